@@ -21,7 +21,7 @@ pub struct Browser {
     messages: Receiver<Value>,
     events: VecDeque<Value>,
     session: Value,
-    last: u64,
+    last_command_id: u64,
     _profile: TempDir,
 }
 
@@ -39,7 +39,7 @@ impl Browser {
             .spawn()
             .unwrap();
         let mut out = BufReader::new(process.stdout.take().unwrap());
-        let (send, messages) = channel();
+        let (sender, messages) = channel();
         std::thread::spawn(move || {
             loop {
                 let mut message = Vec::new();
@@ -47,7 +47,7 @@ impl Browser {
                     Ok(n) if n > 1 => message.pop(),
                     _ => return,
                 };
-                if send.send(serde_json::from_slice(&message).unwrap()).is_err() {
+                if sender.send(serde_json::from_slice(&message).unwrap()).is_err() {
                     return;
                 }
             }
@@ -59,7 +59,7 @@ impl Browser {
             messages,
             events: VecDeque::new(),
             session: Value::Null,
-            last: 0,
+            last_command_id: 0,
             _profile: profile,
         };
         let target = browser.call_devtools("Target.createTarget", json!({"url": "about:blank"}));
@@ -75,8 +75,8 @@ impl Browser {
 
     /// Sends a DevTools command and returns its result.
     pub fn call_devtools(&mut self, method: &str, params: Value) -> Value {
-        self.last += 1;
-        let mut command = json!({"id": self.last, "method": method, "params": params});
+        self.last_command_id += 1;
+        let mut command = json!({"id": self.last_command_id, "method": method, "params": params});
         if !self.session.is_null() {
             command["sessionId"] = self.session.clone();
         }
@@ -92,7 +92,7 @@ impl Browser {
                 )
             });
             match message["id"].as_u64() {
-                Some(id) if id == self.last => {
+                Some(id) if id == self.last_command_id => {
                     assert!(message["error"].is_null(), "{command}: {message}");
                     return message["result"].clone();
                 }
@@ -104,11 +104,11 @@ impl Browser {
 
     /// Opens a page and waits until it is loaded.
     pub fn open(&mut self, url: &str) {
-        let loaded = |browser: &Self| browser.count_events("Page.loadEventFired");
-        let before = loaded(self);
-        let went = self.call_devtools("Page.navigate", json!({"url": url}));
-        assert!(went["errorText"].is_null(), "{url}: {went}");
-        while loaded(self) == before {
+        let load_count = |browser: &Self| browser.count_events("Page.loadEventFired");
+        let before = load_count(self);
+        let navigation = self.call_devtools("Page.navigate", json!({"url": url}));
+        assert!(navigation["errorText"].is_null(), "{url}: {navigation}");
+        while load_count(self) == before {
             let message = self.messages.recv_timeout(BROWSER_RESPONSE_TIMEOUT).expect("the page is loaded");
             self.events.push_back(message);
         }
@@ -149,8 +149,8 @@ impl Browser {
     }
 
     /// Enables or disables JavaScript for pages that are opened afterwards.
-    pub fn enable_scripts(&mut self, run: bool) {
-        self.call_devtools("Emulation.setScriptExecutionDisabled", json!({"value": !run}));
+    pub fn enable_scripts(&mut self, is_enabled: bool) {
+        self.call_devtools("Emulation.setScriptExecutionDisabled", json!({"value": !is_enabled}));
     }
 
     pub fn press_key(&mut self, key: &str) {
@@ -168,14 +168,14 @@ impl Browser {
         let height = self.eval("document.documentElement.scrollHeight").as_u64().unwrap();
         let width = self.eval("innerWidth").as_u64().unwrap();
         let clip = json!({"x": 0, "y": 0, "width": width, "height": height, "scale": 1});
-        let shot = self.call_devtools("Page.captureScreenshot", json!({"captureBeyondViewport": true, "clip": clip}));
-        std::fs::write(Path::new(&dir).join(format!("{name}.png")), decode_base64(shot["data"].as_str().unwrap()))
+        let screenshot = self.call_devtools("Page.captureScreenshot", json!({"captureBeyondViewport": true, "clip": clip}));
+        std::fs::write(Path::new(&dir).join(format!("{name}.png")), decode_base64(screenshot["data"].as_str().unwrap()))
             .unwrap();
     }
 
     /// Returns the console errors, console warnings and exceptions so far.
     pub fn console_errors(&self) -> Vec<String> {
-        let complains = |event: &&Value| match event["method"].as_str().unwrap_or_default() {
+        let is_error = |event: &&Value| match event["method"].as_str().unwrap_or_default() {
             "Runtime.exceptionThrown" => true,
             "Runtime.consoleAPICalled" => {
                 ["error", "warning", "assert"].contains(&event["params"]["type"].as_str().unwrap())
@@ -183,7 +183,7 @@ impl Browser {
             "Log.entryAdded" => ["error", "warning"].contains(&event["params"]["entry"]["level"].as_str().unwrap()),
             _ => false,
         };
-        self.events.iter().filter(complains).map(ToString::to_string).collect()
+        self.events.iter().filter(is_error).map(ToString::to_string).collect()
     }
 
     /// Returns every URL that the browser has requested.
@@ -206,14 +206,14 @@ impl Drop for Browser {
 
 fn decode_base64(text: &str) -> Vec<u8> {
     const BASE64_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let (mut bits, mut held, mut out) = (0u32, 0, Vec::new());
-    for letter in text.bytes().filter(|letter| *letter != b'=') {
+    let (mut bits, mut bit_count, mut out) = (0u32, 0, Vec::new());
+    for character in text.bytes().filter(|character| *character != b'=') {
         bits =
-            bits << 6 | BASE64_ALPHABET.iter().position(|known| *known == letter).expect("a base64 character") as u32;
-        held += 6;
-        if held >= 8 {
-            held -= 8;
-            out.push((bits >> held) as u8);
+            bits << 6 | BASE64_ALPHABET.iter().position(|known| *known == character).expect("a base64 character") as u32;
+        bit_count += 6;
+        if bit_count >= 8 {
+            bit_count -= 8;
+            out.push((bits >> bit_count) as u8);
         }
     }
     out

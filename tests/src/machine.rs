@@ -89,7 +89,7 @@ exec env -i container=imirror-test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/syste
 pub struct Machine {
     holder: Child,
     /// The PID of the container's first process, as seen from outside.
-    init: String,
+    init_pid: String,
     dir: TempDir,
     host: Host,
 }
@@ -120,10 +120,10 @@ impl Machine {
             .stdout(Stdio::piped())
             .spawn()
             .expect("unshare is installed");
-        let mut init = String::new();
-        BufReader::new(holder.stdout.take().unwrap()).read_line(&mut init).unwrap();
-        let machine = Self { holder, init: init.trim().to_owned(), dir, host: host.clone() };
-        assert!(!machine.init.is_empty(), "the test machine did not start");
+        let mut init_pid = String::new();
+        BufReader::new(holder.stdout.take().unwrap()).read_line(&mut init_pid).unwrap();
+        let machine = Self { holder, init_pid: init_pid.trim().to_owned(), dir, host: host.clone() };
+        assert!(!machine.init_pid.is_empty(), "the test machine did not start");
         machine.wait_for("it is up", || machine.succeeds("systemctl --quiet is-active box.target"));
         machine
     }
@@ -139,13 +139,13 @@ impl Machine {
 
     /// Translates a path in the container into one that this process can open.
     pub fn path(&self, path: &str) -> PathBuf {
-        Path::new("/proc").join(&self.init).join("root").join(path.trim_start_matches('/'))
+        Path::new("/proc").join(&self.init_pid).join("root").join(path.trim_start_matches('/'))
     }
 
     /// Returns a command that runs a shell line in the container as root, in `/mnt`, answering yes to every prompt.
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new("nsenter");
-        command.args(["--mount", "--pid", "--ipc", "--uts", "--net", "--target", &self.init, "--"]);
+        command.args(["--mount", "--pid", "--ipc", "--uts", "--net", "--target", &self.init_pid, "--"]);
         command.args([
             "env",
             "-i",
@@ -157,6 +157,7 @@ impl Machine {
         command
     }
 
+    #[deprecated = "RENAME shell_succeeds"]
     pub fn succeeds(&self, line: &str) -> bool {
         self.command(line).output().unwrap().status.success()
     }
@@ -164,14 +165,14 @@ impl Machine {
     /// Runs a shell line in the container and returns its output. Panics if it fails.
     pub fn shell(&self, line: &str) -> String {
         let output = self.command(line).output().unwrap();
-        let message = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{line}\n{message}{}", String::from_utf8_lossy(&output.stderr));
-        message
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "{line}\n{stdout}{}", String::from_utf8_lossy(&output.stderr));
+        stdout
     }
 
-    /// Waits until `done` returns true. Panics after 60 seconds.
-    pub fn wait_for(&self, what: &str, done: impl Fn() -> bool) {
-        assert!(poll_until(Duration::from_secs(60), done), "timed out waiting until {what}");
+    /// Waits until `condition` returns true. Panics after 60 seconds.
+    pub fn wait_for(&self, description: &str, condition: impl Fn() -> bool) {
+        assert!(poll_until(Duration::from_secs(60), condition), "timed out waiting until {description}");
     }
 }
 

@@ -62,13 +62,13 @@ END";
 
 /// Runs a test on a thread in a new network namespace that has only loopback. Child processes inherit the namespace.
 pub fn with_loopback_only(test: impl FnOnce() + Send + 'static) {
-    let inside = move || {
+    let run_in_namespace = move || {
         #[expect(deprecated, reason = "deprecated for what it does to file descriptors, which are not touched here")]
         rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNET).expect("network namespaces need root");
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().expect("iproute2").success());
         test();
     };
-    if let Err(panic) = std::thread::spawn(inside).join() {
+    if let Err(panic) = std::thread::spawn(run_in_namespace).join() {
         std::panic::resume_unwind(panic);
     }
 }
@@ -89,19 +89,19 @@ pub struct Host {
 }
 
 impl Lan {
-    /// Creates `n` hosts with the addresses `10.77.0.1`, `fd77::1`, `fe80::1` and so on.
-    pub fn new(n: usize) -> Self {
-        Self::create_hosts(n, true)
+    /// Creates `host_count` hosts with the addresses `10.77.0.1`, `fd77::1`, `fe80::1` and so on.
+    pub fn new(host_count: usize) -> Self {
+        Self::create_hosts(host_count, true)
     }
 
-    /// Creates `n` hosts without IPv4.
-    pub fn ipv6_only(n: usize) -> Self {
-        Self::create_hosts(n, false)
+    /// Creates `host_count` hosts without IPv4.
+    pub fn ipv6_only(host_count: usize) -> Self {
+        Self::create_hosts(host_count, false)
     }
 
-    fn create_hosts(n: usize, ipv4: bool) -> Self {
+    fn create_hosts(host_count: usize, ipv4: bool) -> Self {
         assert!(rustix::process::getuid().is_root(), "network namespaces need root");
-        assert!((1..=200).contains(&n));
+        assert!((1..=200).contains(&host_count));
         let mut holder = Command::new("unshare")
             .args(["--net", "--mount", "--propagation", "private", "sh", "-ec", NAMESPACE_HOLDER_SCRIPT])
             .stdin(Stdio::piped())
@@ -119,13 +119,13 @@ impl Lan {
             address: address(u8::try_from(number).unwrap()),
         };
         let uplink = Host { namespace: process.join("ns/net"), address: address(254) };
-        let lan = Self { hosts: (1..=n).map(host).collect(), uplink, holder };
-        lan.shell(LAN_SETUP_SCRIPT, &[&n.to_string(), if ipv4 { "4" } else { "" }]);
+        let lan = Self { hosts: (1..=host_count).map(host).collect(), uplink, holder };
+        lan.shell(LAN_SETUP_SCRIPT, &[&host_count.to_string(), if ipv4 { "4" } else { "" }]);
         lan
     }
 
-    pub fn host(&self, i: usize) -> &Host {
-        &self.hosts[i]
+    pub fn host(&self, index: usize) -> &Host {
+        &self.hosts[index]
     }
 
     /// Returns the host that stands for the internet. It is on the bridge itself, so partitions between hosts do not
@@ -134,16 +134,16 @@ impl Lan {
         &self.uplink
     }
 
-    /// Returns a command that runs on host `i`.
-    pub fn command_on_host(&self, i: usize, program: impl AsRef<OsStr>) -> Command {
-        self.hosts[i].command(program)
+    /// Returns a command that runs on host `index`.
+    pub fn command_on_host(&self, index: usize, program: impl AsRef<OsStr>) -> Command {
+        self.hosts[index].command(program)
     }
 
-    /// Limits the link of host `i` in both directions. `rate` uses `tc` syntax, such as `10mbit`.
-    pub fn limit_host_bandwidth(&self, i: usize, rate: &str) {
+    /// Limits the link of host `index` in both directions. `rate` uses `tc` syntax, such as `10mbit`.
+    pub fn limit_host_bandwidth(&self, index: usize, rate: &str) {
         let line = "tc qdisc replace dev \"p$1\" root tbf rate \"$2\" burst 64kb latency 200ms
             tc -n \"h$1\" qdisc replace dev eth0 root tbf rate \"$2\" burst 64kb latency 200ms";
-        self.shell(line, &[&host_number(i), rate]);
+        self.shell(line, &[&host_number(index), rate]);
     }
 
     /// Limits the rate of all traffic from the uplink.
@@ -151,19 +151,19 @@ impl Lan {
         self.shell("tc qdisc replace dev br0 root tbf rate \"$1\" burst 64kb latency 50ms", &[rate]);
     }
 
-    /// Silently drops all packets to and from host `i`.
-    pub fn disconnect_host(&self, i: usize) {
-        self.shell("nft add element bridge lan cut \"{ p$1 }\"", &[&host_number(i)]);
+    /// Silently drops all packets to and from host `index`.
+    pub fn disconnect_host(&self, index: usize) {
+        self.shell("nft add element bridge lan cut \"{ p$1 }\"", &[&host_number(index)]);
     }
 
-    /// Lets packets to and from the disconnected host `i` pass again.
-    pub fn reconnect_host(&self, i: usize) {
-        self.shell("nft delete element bridge lan cut \"{ p$1 }\"", &[&host_number(i)]);
+    /// Lets packets to and from the disconnected host `index` pass again.
+    pub fn reconnect_host(&self, index: usize) {
+        self.shell("nft delete element bridge lan cut \"{ p$1 }\"", &[&host_number(index)]);
     }
 
-    /// Drops all packets between the hosts in `these` and the hosts in `those`.
-    pub fn partition(&self, these: &[usize], those: &[usize]) {
-        for (a, b) in these.iter().flat_map(|a| those.iter().map(move |b| (host_number(*a), host_number(*b)))) {
+    /// Drops all packets between the hosts in `group_a` and the hosts in `group_b`.
+    pub fn partition(&self, group_a: &[usize], group_b: &[usize]) {
+        for (a, b) in group_a.iter().flat_map(|a| group_b.iter().map(move |b| (host_number(*a), host_number(*b)))) {
             self.shell("nft add element bridge lan apart \"{ p$1 . p$2, p$2 . p$1 }\"", &[&a, &b]);
         }
     }
@@ -173,33 +173,33 @@ impl Lan {
         self.shell("nft flush set bridge lan apart", &[]);
     }
 
-    /// Returns the number of bytes that host `i` has sent, including packet headers.
-    pub fn bytes_sent_by(&self, i: usize) -> u64 {
-        self.sent_bytes_and_packets(i).0
+    /// Returns the number of bytes that host `index` has sent, including packet headers.
+    pub fn bytes_sent_by(&self, index: usize) -> u64 {
+        self.sent_bytes_and_packets(index).0
     }
 
-    /// Returns the numbers of bytes and packets that host `i` has sent.
-    pub fn sent_bytes_and_packets(&self, i: usize) -> (u64, u64) {
-        let shown = self.shell("ip -json -stats link show dev \"p$1\"", &[&host_number(i)]);
-        let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
-        let received = &shown[0]["stats64"]["rx"];
+    /// Returns the numbers of bytes and packets that host `index` has sent.
+    pub fn sent_bytes_and_packets(&self, index: usize) -> (u64, u64) {
+        let stats = self.shell("ip -json -stats link show dev \"p$1\"", &[&host_number(index)]);
+        let stats: serde_json::Value = serde_json::from_str(&stats).unwrap();
+        let received = &stats[0]["stats64"]["rx"];
         (received["bytes"].as_u64().unwrap(), received["packets"].as_u64().unwrap())
     }
 
     /// Runs a shell script in the bridge's namespace and returns its output. There, the first host is `h1` and its
     /// bridge port is `p1`, and so on.
-    pub fn shell(&self, lines: &str, arguments: &[&str]) -> String {
+    pub fn shell(&self, script: &str, arguments: &[&str]) -> String {
         let mut command = Command::new("nsenter");
-        command.args(["--net", "--mount", "--target", &self.holder.id().to_string(), "--", "sh", "-ec", lines, "sh"]);
+        command.args(["--net", "--mount", "--target", &self.holder.id().to_string(), "--", "sh", "-ec", script, "sh"]);
         let output = command.args(arguments).output().unwrap();
-        assert!(output.status.success(), "{lines} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success(), "{script} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 }
 
 /// Converts a host index into the number in its namespace and interface names, which start at 1.
-fn host_number(i: usize) -> String {
-    (i + 1).to_string()
+fn host_number(index: usize) -> String {
+    (index + 1).to_string()
 }
 
 impl Drop for Lan {
@@ -229,16 +229,16 @@ impl Host {
         command
     }
 
-    /// Runs `work` on a thread in this host's network namespace. Sockets created there stay in that namespace,
+    /// Runs `action` on a thread in this host's network namespace. Sockets created there stay in that namespace,
     /// whichever thread uses them later.
-    pub fn run_in_network_namespace<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+    pub fn run_in_network_namespace<T: Send>(&self, action: impl FnOnce() -> T + Send) -> T {
         let on_host = || {
             let namespace = File::open(&self.namespace).unwrap();
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
-            work()
+            action()
         };
-        let done = std::thread::scope(|scope| scope.spawn(on_host).join());
-        done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let result = std::thread::scope(|scope| scope.spawn(on_host).join());
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     /// Listens on an ephemeral port at this host's address.
@@ -246,8 +246,8 @@ impl Host {
         self.run_in_network_namespace(|| TcpListener::bind((self.address, 0)).unwrap())
     }
 
-    /// Opens a TCP connection from this simulated host to the address `to`.
-    pub fn connect(&self, to: SocketAddr) -> std::io::Result<TcpStream> {
-        self.run_in_network_namespace(|| TcpStream::connect_timeout(&to, Duration::from_secs(30)))
+    /// Opens a TCP connection from this simulated host to `address`.
+    pub fn connect(&self, address: SocketAddr) -> std::io::Result<TcpStream> {
+        self.run_in_network_namespace(|| TcpStream::connect_timeout(&address, Duration::from_secs(30)))
     }
 }

@@ -30,7 +30,7 @@ impl Nginx {
         )
     }
 
-    fn start(more: &str, location: &str) -> Self {
+    fn start(http_directives: &str, location: &str) -> Self {
         let (dir, address) = (tempfile::tempdir().unwrap(), reserve_loopback_port());
         let path = dir.path().display();
         let config = format!(
@@ -41,7 +41,7 @@ impl Nginx {
                  proxy_cache_path {path}/cache keys_zone=packages:8m max_size=4g use_temp_path=off;
                  proxy_buffer_size 64k; proxy_buffers 16 64k; proxy_busy_buffers_size 512k;
                  open_file_cache max=8192 inactive=10m;
-                 {more}
+                 {http_directives}
                  server {{ listen {address}; location / {{ {location} }} }}
              }}"
         );

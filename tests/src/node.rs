@@ -29,33 +29,33 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node that may connect to the addresses in `allow`. `more` is appended to its configuration and must
-    /// consist of TOML tables.
-    pub fn start(allow: &[&str], more: &str) -> Self {
-        Self::start_at(reserve_loopback_port(), allow, more)
+    /// Starts a node that may connect to the addresses in `allow`. `extra_config` is appended to its configuration and
+    /// must consist of TOML tables.
+    pub fn start(allow: &[&str], extra_config: &str) -> Self {
+        Self::start_at(reserve_loopback_port(), allow, extra_config)
     }
 
-    pub fn start_at(address: SocketAddr, allow: &[&str], more: &str) -> Self {
-        let mut node = Self::new(address, allow, more);
+    pub fn start_at(address: SocketAddr, allow: &[&str], extra_config: &str) -> Self {
+        let mut node = Self::new(address, allow, extra_config);
         node.run();
         node
     }
 
     /// Configures a node without starting it.
-    pub fn new(address: SocketAddr, allow: &[&str], more: &str) -> Self {
+    pub fn new(address: SocketAddr, allow: &[&str], extra_config: &str) -> Self {
         Self::with_generated_config(address, |dirs| {
             format!(
                 "name = \"lab1\"\nlisten = \"{address}\"\n{dirs}[site]\nmdns = false\n\
-                 [upstream]\nallow = {allow:?}\n{more}"
+                 [upstream]\nallow = {allow:?}\n{extra_config}"
             )
         })
     }
 
     /// Configures a node on a host of a [`crate::netns::Lan`] without starting it. Network settings keep their
-    /// defaults. `more` is appended to the configuration and must consist of TOML tables.
-    pub fn on_host(host: &Host, name: &str, more: &str) -> Self {
+    /// defaults. `extra_config` is appended to the configuration and must consist of TOML tables.
+    pub fn on_host(host: &Host, name: &str, extra_config: &str) -> Self {
         let mut node = Self::with_generated_config(SocketAddr::new(host.address(), 3142), |dirs| {
-            format!("name = \"{name}\"\n{dirs}{more}")
+            format!("name = \"{name}\"\n{dirs}{extra_config}")
         });
         node.host = Some(host.clone());
         node
@@ -113,14 +113,14 @@ impl Node {
 
     fn command_with_wrapper(&self, wrapper: &[&str], arguments: &[&str]) -> Command {
         let wrapper = self.wrapper.iter().map(OsString::from).chain(wrapper.iter().map(OsString::from));
-        let mut words = wrapper.chain([imirror_binary().into_os_string()]);
-        let first = words.next().unwrap();
+        let mut command_line = wrapper.chain([imirror_binary().into_os_string()]);
+        let program = command_line.next().unwrap();
         let mut command = match (&self.namespace, &self.host) {
-            (Some(namespace), _) => namespace.command(first),
-            (None, Some(host)) => host.command(first),
-            (None, None) => Command::new(first),
+            (Some(namespace), _) => namespace.command(program),
+            (None, Some(host)) => host.command(program),
+            (None, None) => Command::new(program),
         };
-        command.args(words);
+        command.args(command_line);
         command.args(arguments).arg("--config").arg(self.dir.path().join("imirror.toml"));
         for name in ["http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR"] {
             command.env_remove(name);
@@ -210,8 +210,8 @@ impl Node {
 
     /// Returns the parsed output of `status --json`.
     pub fn status(&self) -> serde_json::Value {
-        let shown = self.command(&["status", "--json"]).output().unwrap();
-        serde_json::from_slice(&shown.stdout).unwrap_or_else(|_| panic!("{shown:?}"))
+        let output = self.command(&["status", "--json"]).output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
     /// Waits until the cache holds exactly this many objects.
@@ -219,14 +219,14 @@ impl Node {
         self.wait_for(|| self.status()["cache"]["objects"] == objects);
     }
 
-    /// Waits until the node's log contains `words`.
-    pub fn wait_for_log(&self, words: &str) {
-        self.wait_for(|| self.log().contains(words));
+    /// Waits until the node's log contains `text`.
+    pub fn wait_for_log(&self, text: &str) {
+        self.wait_for(|| self.log().contains(text));
     }
 
-    /// Waits until `done` returns true. Panics after 30 seconds.
-    pub fn wait_for(&self, done: impl Fn() -> bool) {
-        assert!(poll_until(DEFAULT_TIMEOUT, done), "timed out: {}", self.log());
+    /// Waits until `condition` returns true. Panics after 30 seconds.
+    pub fn wait_for(&self, condition: impl Fn() -> bool) {
+        assert!(poll_until(DEFAULT_TIMEOUT, condition), "timed out: {}", self.log());
     }
 
     /// Sends a signal, such as `-TERM`, to the node without waiting for its effect.
@@ -276,8 +276,8 @@ pub fn cpu_time(pid: u32) -> Duration {
 /// Returns the binary that `IMIRROR_BIN` names, or else the one that was built with the tests.
 pub fn imirror_binary() -> PathBuf {
     std::env::var_os("IMIRROR_BIN").map(PathBuf::from).unwrap_or_else(|| {
-        let me = std::env::current_exe().unwrap();
-        me.ancestors().nth(2).unwrap().join("imirror")
+        let test_binary = std::env::current_exe().unwrap();
+        test_binary.ancestors().nth(2).unwrap().join("imirror")
     })
 }
 
@@ -296,12 +296,12 @@ pub fn reserve_loopback_port() -> SocketAddr {
 }
 
 /// Changes a byte of a file in place, as a failing disk would.
-pub fn flip_byte(path: &Path, at: u64) {
+pub fn flip_byte(path: &Path, offset: u64) {
     use std::os::unix::fs::FileExt;
     let file: File = OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], at).unwrap();
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
 
 #[cfg(test)]

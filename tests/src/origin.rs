@@ -79,7 +79,7 @@ struct OriginState {
     address: String,
     scheme: &'static str,
     pages: Mutex<HashMap<String, Page>>,
-    seen: Mutex<Vec<RecordedRequest>>,
+    requests: Mutex<Vec<RecordedRequest>>,
     released: (Mutex<bool>, Condvar),
     down: AtomicBool,
     connections: AtomicUsize,
@@ -101,8 +101,8 @@ impl Page {
         }
     }
 
-    pub fn with_misbehaviour(self, failure: Misbehaviour) -> Self {
-        Self { misbehaviour: failure, ..self }
+    pub fn with_misbehaviour(self, misbehaviour: Misbehaviour) -> Self {
+        Self { misbehaviour, ..self }
     }
 
     /// Adds a response header line.
@@ -135,8 +135,8 @@ impl Origin {
     }
 
     /// Starts an HTTPS server on loopback.
-    pub fn start_tls(identity: Arc<rustls::ServerConfig>) -> Self {
-        Self::start_with_optional_tls(loopback_listener(), Some(identity))
+    pub fn start_tls(tls_config: Arc<rustls::ServerConfig>) -> Self {
+        Self::start_with_optional_tls(loopback_listener(), Some(tls_config))
     }
 
     /// Starts a server on an existing listener, for example on the uplink of a [`crate::netns::Lan`].
@@ -145,29 +145,29 @@ impl Origin {
     }
 
     /// Starts an HTTPS server on an existing listener.
-    pub fn start_tls_on(listener: TcpListener, identity: Arc<rustls::ServerConfig>) -> Self {
-        Self::start_with_optional_tls(listener, Some(identity))
+    pub fn start_tls_on(listener: TcpListener, tls_config: Arc<rustls::ServerConfig>) -> Self {
+        Self::start_with_optional_tls(listener, Some(tls_config))
     }
 
-    fn start_with_optional_tls(listener: TcpListener, identity: Option<Arc<rustls::ServerConfig>>) -> Self {
+    fn start_with_optional_tls(listener: TcpListener, tls_config: Option<Arc<rustls::ServerConfig>>) -> Self {
         let origin = Self(Arc::new(OriginState {
             address: listener.local_addr().unwrap().to_string(),
-            scheme: if identity.is_some() { "https" } else { "http" },
+            scheme: if tls_config.is_some() { "https" } else { "http" },
             pages: Mutex::default(),
-            seen: Mutex::default(),
+            requests: Mutex::default(),
             released: (Mutex::new(false), Condvar::new()),
             down: AtomicBool::new(false),
             connections: AtomicUsize::new(0),
             connections_max: AtomicUsize::new(usize::MAX),
             refused: AtomicUsize::new(0),
         }));
-        let served = origin.clone();
+        let server = origin.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (origin, identity) = (served.clone(), identity.clone());
-                std::thread::spawn(move || match identity {
-                    Some(identity) => {
-                        let session = rustls::ServerConnection::new(identity).unwrap();
+                let (origin, tls_config) = (server.clone(), tls_config.clone());
+                std::thread::spawn(move || match tls_config {
+                    Some(tls_config) => {
+                        let session = rustls::ServerConnection::new(tls_config).unwrap();
                         origin.serve(rustls::StreamOwned::new(session, stream));
                     }
                     None => origin.serve(stream),
@@ -238,12 +238,12 @@ impl Origin {
 
     /// Returns the requests received for `path` so far.
     pub fn requests(&self, path: &str) -> Vec<RecordedRequest> {
-        self.0.seen.lock().unwrap().iter().filter(|seen| seen.path == path).cloned().collect()
+        self.0.requests.lock().unwrap().iter().filter(|request| request.path == path).cloned().collect()
     }
 
     /// Returns the number of body bytes sent for paths that end with `suffix`.
     pub fn body_bytes_sent(&self, suffix: &str) -> usize {
-        self.0.seen.lock().unwrap().iter().filter(|seen| seen.path.ends_with(suffix)).map(|seen| seen.sent).sum()
+        self.0.requests.lock().unwrap().iter().filter(|request| request.path.ends_with(suffix)).map(|request| request.sent).sum()
     }
 
     /// Limits the server to `max` concurrent connections. Each further connection gets a 503 response and is closed.
@@ -259,8 +259,8 @@ impl Origin {
     fn serve(&self, stream: impl Read + Write) {
         let mut reader = BufReader::new(stream);
         let OriginState { connections, connections_max, refused, .. } = &*self.0;
-        let one_more = |open| (open < connections_max.load(Ordering::SeqCst)).then_some(open + 1);
-        if connections.fetch_update(Ordering::SeqCst, Ordering::SeqCst, one_more).is_ok() {
+        let increment_below_limit = |open| (open < connections_max.load(Ordering::SeqCst)).then_some(open + 1);
+        if connections.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment_below_limit).is_ok() {
             self.serve_requests(reader);
             connections.fetch_sub(1, Ordering::SeqCst);
         } else if read_request(&mut reader).is_some() {
@@ -270,18 +270,18 @@ impl Origin {
     }
 
     fn serve_requests(&self, mut reader: BufReader<impl Read + Write>) {
-        while let Some(mut seen) = read_request(&mut reader) {
+        while let Some(mut request) = read_request(&mut reader) {
             if self.0.down.load(Ordering::SeqCst) {
                 return;
             }
-            seen.path = seen.path.strip_prefix(&format!("http://{}", self.0.address)).unwrap_or(&seen.path).to_owned();
+            request.path = request.path.strip_prefix(&format!("http://{}", self.0.address)).unwrap_or(&request.path).to_owned();
             let (index, page) = {
-                let mut all = self.0.seen.lock().unwrap();
-                all.push(seen.clone());
-                (all.len() - 1, self.0.pages.lock().unwrap().get(&seen.path).cloned())
+                let mut requests = self.0.requests.lock().unwrap();
+                requests.push(request.clone());
+                (requests.len() - 1, self.0.pages.lock().unwrap().get(&request.path).cloned())
             };
-            let count = |sent| self.0.seen.lock().unwrap()[index].sent += sent;
-            if !self.respond(reader.get_mut(), &seen, page, count) {
+            let record_sent = |sent| self.0.requests.lock().unwrap()[index].sent += sent;
+            if !self.respond(reader.get_mut(), &request, page, record_sent) {
                 return;
             }
         }
@@ -291,13 +291,13 @@ impl Origin {
     fn respond(
         &self,
         stream: &mut impl Write,
-        seen: &RecordedRequest,
+        request: &RecordedRequest,
         page: Option<Page>,
-        count: impl Fn(usize),
+        record_sent: impl Fn(usize),
     ) -> bool {
         let Some(page) = page else { return send_short_response(stream, 404, "not here\n") };
         match &page.misbehaviour {
-            Misbehaviour::NotForNodes if seen.headers.contains_key("via") => {
+            Misbehaviour::NotForNodes if request.headers.contains_key("via") => {
                 return send_short_response(stream, 403, "not for you\n");
             }
             Misbehaviour::Status(status) => return send_short_response(stream, *status, "trouble\n"),
@@ -311,36 +311,36 @@ impl Origin {
             self.wait_for_release();
         }
         let mut head = String::new();
-        if seen.method == "POST" || seen.method == "PUT" {
+        if request.method == "POST" || request.method == "PUT" {
             page.headers.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
-            let text = format!("{} {}", seen.method, sha256_hex(&seen.body));
+            let text = format!("{} {}", request.method, sha256_hex(&request.body));
             let head = format!("HTTP/1.1 201 Created\r\n{head}Content-Length: {}\r\n\r\n{text}", text.len());
             return stream.write_all(head.as_bytes()).is_ok();
         }
         page.etag.iter().for_each(|tag| head.push_str(&format!("ETag: {tag}\r\n")));
         page.modified.iter().for_each(|date| head.push_str(&format!("Last-Modified: {date}\r\n")));
         page.headers.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
-        let matches = |name: &str, ours: &Option<String>| {
-            let named = seen.headers.get(name).zip(ours.as_ref());
+        let matches = |name: &str, validator: &Option<String>| {
+            let values = request.headers.get(name).zip(validator.as_ref());
             // Compare the whole header value before splitting it into a list of ETags, because a date also contains a
             // comma.
-            named.is_some_and(|(named, ours)| named == ours || named.split(", ").any(|tag| tag == ours))
+            values.is_some_and(|(header, validator)| header == validator || header.split(", ").any(|tag| tag == validator))
         };
-        let condition = seen.headers.contains_key("if-none-match");
-        let current = match page.misbehaviour {
-            Misbehaviour::NotModified => condition || seen.headers.contains_key("if-modified-since"),
+        let has_if_none_match = request.headers.contains_key("if-none-match");
+        let is_not_modified = match page.misbehaviour {
+            Misbehaviour::NotModified => has_if_none_match || request.headers.contains_key("if-modified-since"),
             Misbehaviour::AlwaysNotModified => true,
-            _ => matches("if-none-match", &page.etag) || !condition && matches("if-modified-since", &page.modified),
+            _ => matches("if-none-match", &page.etag) || !has_if_none_match && matches("if-modified-since", &page.modified),
         };
-        if current {
+        if is_not_modified {
             return stream.write_all(format!("HTTP/1.1 304 Not Modified\r\n{head}\r\n").as_bytes()).is_ok();
         }
         let total = page.body.len() * page.times;
-        let current = seen
+        let if_range_matches = request
             .headers
             .get("if-range")
             .is_none_or(|v| Some(v) == page.etag.as_ref() || Some(v) == page.modified.as_ref());
-        let range = seen.headers.get("range").filter(|_| current && page.misbehaviour != Misbehaviour::NoRanges);
+        let range = request.headers.get("range").filter(|_| if_range_matches && page.misbehaviour != Misbehaviour::NoRanges);
         let (start, end) = match range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-')) {
             Some((first, last)) => {
                 let end = last.parse::<usize>().map_or(total, |last| (last + 1).min(total));
@@ -365,33 +365,33 @@ impl Origin {
             _ => format!("Content-Length: {announced}"),
         };
         let head = format!("HTTP/1.1 {status}\r\n{head}{length}\r\n\r\n");
-        if stream.write_all(head.as_bytes()).is_err() || seen.method == "HEAD" {
-            return seen.method == "HEAD";
+        if stream.write_all(head.as_bytes()).is_err() || request.method == "HEAD" {
+            return request.method == "HEAD";
         }
-        self.send_body(stream, seen, &page, start, end, count)
+        self.send_body(stream, request, &page, start, end, record_sent)
     }
 
     fn send_body(
         &self,
         stream: &mut impl Write,
-        seen: &RecordedRequest,
+        request: &RecordedRequest,
         page: &Page,
         start: usize,
         end: usize,
-        count: impl Fn(usize),
+        record_sent: impl Fn(usize),
     ) -> bool {
-        let mut at = start;
-        while at < end {
-            let mut until = end.min(at + 64 * 1024);
+        let mut offset = start;
+        while offset < end {
+            let mut until = end.min(offset + 64 * 1024);
             match page.misbehaviour {
-                Misbehaviour::CutAt(cut, times) if self.requests(&seen.path).len() <= times => {
-                    if at >= cut {
+                Misbehaviour::CutAt(cut, times) if self.requests(&request.path).len() <= times => {
+                    if offset >= cut {
                         return false;
                     }
                     until = until.min(cut);
                 }
                 Misbehaviour::StallAt(stall) => {
-                    if at >= stall {
+                    if offset >= stall {
                         self.wait_for_release();
                     } else {
                         until = until.min(stall);
@@ -399,18 +399,18 @@ impl Origin {
                 }
                 _ => {}
             }
-            let in_body = at % page.body.len();
-            until = until.min(at - in_body + page.body.len());
-            let piece = &page.body[in_body..in_body + until - at];
+            let body_offset = offset % page.body.len();
+            until = until.min(offset - body_offset + page.body.len());
+            let chunk = &page.body[body_offset..body_offset + until - offset];
             let written = match page.misbehaviour {
-                Misbehaviour::Chunked => write_chunk(stream, piece),
-                _ => stream.write_all(piece),
+                Misbehaviour::Chunked => write_chunk(stream, chunk),
+                _ => stream.write_all(chunk),
             };
             if written.is_err() {
                 return false;
             }
-            count(until - at);
-            at = until;
+            record_sent(until - offset);
+            offset = until;
         }
         if page.misbehaviour == Misbehaviour::Chunked && write_chunk(stream, &[]).is_err() {
             return false;
@@ -420,9 +420,9 @@ impl Origin {
 }
 
 /// Writes one chunk. An empty chunk ends the body.
-fn write_chunk(stream: &mut impl Write, piece: &[u8]) -> std::io::Result<()> {
-    stream.write_all(format!("{:x}\r\n", piece.len()).as_bytes())?;
-    stream.write_all(piece)?;
+fn write_chunk(stream: &mut impl Write, chunk: &[u8]) -> std::io::Result<()> {
+    stream.write_all(format!("{:x}\r\n", chunk.len()).as_bytes())?;
+    stream.write_all(chunk)?;
     stream.write_all(b"\r\n")
 }
 
@@ -434,8 +434,8 @@ fn send_short_response(stream: &mut impl Write, status: u16, text: &str) -> bool
 pub(crate) fn read_request(reader: &mut impl BufRead) -> Option<RecordedRequest> {
     let mut line = String::new();
     reader.read_line(&mut line).ok().filter(|n| *n > 0)?;
-    let mut words = line.split(' ');
-    let (method, path) = (words.next()?.to_owned(), words.next()?.to_owned());
+    let mut fields = line.split(' ');
+    let (method, path) = (fields.next()?.to_owned(), fields.next()?.to_owned());
     let mut headers = HashMap::new();
     loop {
         let mut line = String::new();

@@ -32,53 +32,53 @@ pub struct Registry(Arc<RegistryState>);
 struct RegistryState {
     name: String,
     /// The host and port of the blob server.
-    store: String,
+    blob_server: String,
     contents: Mutex<HashMap<String, Arc<Vec<u8>>>>,
     tags: Mutex<HashMap<String, String>>,
     private: Mutex<HashSet<String>>,
     /// Single-use blob URLs that have been issued but not yet used.
-    signed: Mutex<HashSet<String>>,
+    signed_urls: Mutex<HashSet<String>>,
     misbehaviour: Mutex<Vec<(String, Misbehaviour, usize)>>,
-    seen: Mutex<Vec<RecordedRequest>>,
+    requests: Mutex<Vec<RecordedRequest>>,
     down: AtomicBool,
 }
 
 impl Registry {
     pub fn start(authority: &CertificateAuthority) -> Self {
         let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
-        let (registry, store) = (listen(), listen());
-        let name = registry.local_addr().unwrap().to_string();
-        let blobs = store.local_addr().unwrap().to_string();
-        Self::start_on(registry, store, [&name, &blobs], authority, "127.0.0.1")
+        let (registry_listener, blob_listener) = (listen(), listen());
+        let name = registry_listener.local_addr().unwrap().to_string();
+        let blob_server_name = blob_listener.local_addr().unwrap().to_string();
+        Self::start_on(registry_listener, blob_listener, [&name, &blob_server_name], authority, "127.0.0.1")
     }
 
     /// Starts the registry and its blob server on existing listeners, under the given names and with certificates for
     /// `host`.
     pub fn start_on(
-        registry: TcpListener,
-        store: TcpListener,
-        [name, blobs]: [&str; 2],
+        registry_listener: TcpListener,
+        blob_listener: TcpListener,
+        [name, blob_server_name]: [&str; 2],
         authority: &CertificateAuthority,
         host: &str,
     ) -> Self {
         let shared = Self(Arc::new(RegistryState {
             name: name.into(),
-            store: blobs.into(),
+            blob_server: blob_server_name.into(),
             contents: Mutex::default(),
             tags: Mutex::default(),
             private: Mutex::default(),
-            signed: Mutex::default(),
+            signed_urls: Mutex::default(),
             misbehaviour: Mutex::default(),
-            seen: Mutex::default(),
+            requests: Mutex::default(),
             down: AtomicBool::new(false),
         }));
-        for listener in [registry, store] {
-            let (served, identity) = (shared.clone(), authority.server_config(host, CERTIFICATE_VALIDITY_YEARS));
+        for listener in [registry_listener, blob_listener] {
+            let (server, tls_config) = (shared.clone(), authority.server_config(host, CERTIFICATE_VALIDITY_YEARS));
             std::thread::spawn(move || {
                 for stream in listener.incoming().flatten() {
-                    let session = rustls::ServerConnection::new(identity.clone()).unwrap();
-                    let served = served.clone();
-                    std::thread::spawn(move || served.serve(rustls::StreamOwned::new(session, stream)));
+                    let session = rustls::ServerConnection::new(tls_config.clone()).unwrap();
+                    let server = server.clone();
+                    std::thread::spawn(move || server.serve(rustls::StreamOwned::new(session, stream)));
                 }
             });
         }
@@ -92,22 +92,22 @@ impl Registry {
 
     /// Returns the addresses that a node must be allowed to connect to.
     pub fn addresses(&self) -> [&str; 2] {
-        [&self.0.name, &self.0.store]
+        [&self.0.name, &self.0.blob_server]
     }
 
     /// Publishes an image with one layer, and returns the digests of the manifest and the layer.
     pub fn push_image(&self, tag: &str, layer: Vec<u8>) -> [String; 2] {
-        let part = |kind: &str, bytes: Vec<u8>| {
+        let descriptor = |media_type: &str, bytes: Vec<u8>| {
             let size = bytes.len();
-            format!("{{\"mediaType\": \"{kind}\", \"digest\": \"{}\", \"size\": {size}}}", self.store_content(bytes))
+            format!("{{\"mediaType\": \"{media_type}\", \"digest\": \"{}\", \"size\": {size}}}", self.store_content(bytes))
         };
         let digest = digest(&layer);
         let config = format!(
             "{{\"architecture\": \"amd64\", \"os\": \"linux\", \"config\": {{}}, \
               \"rootfs\": {{\"type\": \"layers\", \"diff_ids\": [\"{digest}\"]}}}}"
         );
-        let config = part("application/vnd.oci.image.config.v1+json", config.into());
-        let layer = part("application/vnd.oci.image.layer.v1.tar", layer);
+        let config = descriptor("application/vnd.oci.image.config.v1+json", config.into());
+        let layer = descriptor("application/vnd.oci.image.layer.v1.tar", layer);
         let manifest = format!(
             "{{\"schemaVersion\": 2, \"mediaType\": \"{MANIFEST_MEDIA_TYPE}\", \"config\": {config}, \"layers\": [{layer}]}}"
         );
@@ -133,32 +133,32 @@ impl Registry {
         self.0.down.store(down, Ordering::SeqCst);
     }
 
-    /// Injects a fault into the next `times` GET requests whose path contains `part`.
-    pub fn inject_fault(&self, part: &str, failure: Misbehaviour, times: usize) {
-        self.0.misbehaviour.lock().unwrap().push((part.into(), failure, times));
+    /// Injects a fault into the next `times` GET requests whose path contains `path_part`.
+    pub fn inject_fault(&self, path_part: &str, fault: Misbehaviour, times: usize) {
+        self.0.misbehaviour.lock().unwrap().push((path_part.into(), fault, times));
     }
 
-    /// Returns the requests with this method whose path contains `part`.
-    pub fn requests(&self, method: &str, part: &str) -> Vec<RecordedRequest> {
-        let seen = self.0.seen.lock().unwrap();
-        seen.iter().filter(|seen| seen.method == method && seen.path.contains(part)).cloned().collect()
+    /// Returns the requests with this method whose path contains `path_part`.
+    pub fn requests(&self, method: &str, path_part: &str) -> Vec<RecordedRequest> {
+        let requests = self.0.requests.lock().unwrap();
+        requests.iter().filter(|request| request.method == method && request.path.contains(path_part)).cloned().collect()
     }
 
     /// Returns the number of content bytes sent for a blob or manifest.
     pub fn content_bytes_sent(&self, digest: &str) -> usize {
-        self.requests("GET", digest).iter().map(|seen| seen.sent).sum()
+        self.requests("GET", digest).iter().map(|request| request.sent).sum()
     }
 
     fn serve(&self, stream: impl Read + Write) {
         let mut reader = BufReader::new(stream);
-        while let Some(seen) = read_request(&mut reader).filter(|_| !self.0.down.load(Ordering::SeqCst)) {
+        while let Some(request) = read_request(&mut reader).filter(|_| !self.0.down.load(Ordering::SeqCst)) {
             let index = {
-                let mut all = self.0.seen.lock().unwrap();
-                all.push(seen.clone());
-                all.len() - 1
+                let mut requests = self.0.requests.lock().unwrap();
+                requests.push(request.clone());
+                requests.len() - 1
             };
-            let sent = self.respond(reader.get_mut(), &seen);
-            self.0.seen.lock().unwrap()[index].sent = sent.unwrap_or_else(|sent| sent);
+            let sent = self.respond(reader.get_mut(), &request);
+            self.0.requests.lock().unwrap()[index].sent = sent.unwrap_or_else(|sent| sent);
             if sent.is_err() {
                 return;
             }
@@ -167,49 +167,49 @@ impl Registry {
 
     /// Responds to one request and returns the number of content bytes sent. `Err` means that the connection cannot be
     /// reused.
-    fn respond(&self, stream: &mut impl Write, seen: &RecordedRequest) -> Result<usize, usize> {
-        let failure = self.next_misbehaviour(seen);
-        if let Some(Misbehaviour::Status(status, line)) = failure {
-            return send_short_response(stream, seen, status, line, "trouble");
+    fn respond(&self, stream: &mut impl Write, request: &RecordedRequest) -> Result<usize, usize> {
+        let fault = self.next_misbehaviour(request);
+        if let Some(Misbehaviour::Status(status, line)) = fault {
+            return send_short_response(stream, request, status, line, "trouble");
         }
-        if let Some(query) = seen.path.strip_prefix("/token?") {
+        if let Some(query) = request.path.strip_prefix("/token?") {
             let scope = query.split('&').find_map(|parameter| parameter.strip_prefix("scope=")).unwrap_or_default();
             let scope = scope.replace("%2F", "/").replace("%3A", ":").replace("%2E", ".");
             let token = format!("{{\"token\": \"{scope}\", \"expires_in\": 300}}");
-            return send_short_response(stream, seen, 200, "Content-Type: application/json", &token);
+            return send_short_response(stream, request, 200, "Content-Type: application/json", &token);
         }
-        if self.0.signed.lock().unwrap().remove(&seen.path) {
-            let digest = seen.path.trim_start_matches('/').split('?').next().unwrap();
-            return self.send_content(stream, seen, digest, "application/octet-stream", failure);
+        if self.0.signed_urls.lock().unwrap().remove(&request.path) {
+            let digest = request.path.trim_start_matches('/').split('?').next().unwrap();
+            return self.send_content(stream, request, digest, "application/octet-stream", fault);
         }
         let challenge = format!("WWW-Authenticate: Bearer realm=\"https://{}/token\",service=\"lab\"", self.0.name);
-        if seen.path == "/v2/" {
-            return send_short_response(stream, seen, 401, &challenge, "{}");
+        if request.path == "/v2/" {
+            return send_short_response(stream, request, 401, &challenge, "{}");
         }
-        let mut parts = seen.path.strip_prefix("/v2/").unwrap_or_default().rsplitn(3, '/');
+        let mut parts = request.path.strip_prefix("/v2/").unwrap_or_default().rsplitn(3, '/');
         let (Some(reference), Some(kind), Some(repository)) = (parts.next(), parts.next(), parts.next()) else {
-            return send_short_response(stream, seen, 403, "X-Error: expired", "");
+            return send_short_response(stream, request, 403, "X-Error: expired", "");
         };
         let token = format!("Bearer repository:{repository}:pull");
-        if seen.headers.get("authorization") != Some(&token) || self.0.private.lock().unwrap().contains(repository) {
-            return send_short_response(stream, seen, 401, &challenge, "{}");
+        if request.headers.get("authorization") != Some(&token) || self.0.private.lock().unwrap().contains(repository) {
+            return send_short_response(stream, request, 401, &challenge, "{}");
         }
         if kind == "blobs" && self.0.contents.lock().unwrap().contains_key(reference) {
-            let path = format!("/{reference}?signature={}", self.0.seen.lock().unwrap().len());
-            let place = format!("Location: https://{}{path}", self.0.store);
-            self.0.signed.lock().unwrap().insert(path);
-            return send_short_response(stream, seen, 307, &place, "");
+            let path = format!("/{reference}?signature={}", self.0.requests.lock().unwrap().len());
+            let location = format!("Location: https://{}{path}", self.0.blob_server);
+            self.0.signed_urls.lock().unwrap().insert(path);
+            return send_short_response(stream, request, 307, &location, "");
         }
         if kind == "tags" {
-            return self.list_tags(stream, seen, repository);
+            return self.list_tags(stream, request, repository);
         }
         let tagged = self.0.tags.lock().unwrap().get(&format!("{repository}:{reference}")).cloned();
-        self.send_content(stream, seen, tagged.as_deref().unwrap_or(reference), MANIFEST_MEDIA_TYPE, failure)
+        self.send_content(stream, request, tagged.as_deref().unwrap_or(reference), MANIFEST_MEDIA_TYPE, fault)
     }
 
     /// Sends one page of a repository's tags, as selected by the parameters `n` and `last`.
-    fn list_tags(&self, stream: &mut impl Write, seen: &RecordedRequest, repository: &str) -> Result<usize, usize> {
-        let parameter = |name| seen.path.split(['?', '&']).find_map(|parameter| parameter.strip_prefix(name));
+    fn list_tags(&self, stream: &mut impl Write, request: &RecordedRequest, repository: &str) -> Result<usize, usize> {
+        let parameter = |name| request.path.split(['?', '&']).find_map(|parameter| parameter.strip_prefix(name));
         let (count, last) = (parameter("n=").map_or(usize::MAX, |n| n.parse().unwrap()), parameter("last="));
         let names: BTreeSet<_> = self.0.tags.lock().unwrap().keys().cloned().collect();
         let tags = names.iter().filter_map(|name| name.strip_prefix(repository)?.strip_prefix(':'));
@@ -221,37 +221,37 @@ impl Registry {
         };
         send_short_response(
             stream,
-            seen,
+            request,
             200,
             &line,
             &serde_json::json!({"name": repository, "tags": page}).to_string(),
         )
     }
 
-    fn next_misbehaviour(&self, seen: &RecordedRequest) -> Option<Misbehaviour> {
-        let mut all = self.0.misbehaviour.lock().unwrap();
+    fn next_misbehaviour(&self, request: &RecordedRequest) -> Option<Misbehaviour> {
+        let mut faults = self.0.misbehaviour.lock().unwrap();
         let is_selected =
-            |(part, _, times): &&mut (String, Misbehaviour, usize)| *times > 0 && seen.path.contains(&**part);
-        let (_, failure, times) = all.iter_mut().find(is_selected).filter(|_| seen.method == "GET")?;
+            |(path_part, _, times): &&mut (String, Misbehaviour, usize)| *times > 0 && request.path.contains(&**path_part);
+        let (_, fault, times) = faults.iter_mut().find(is_selected).filter(|_| request.method == "GET")?;
         *times -= 1;
-        Some(failure.clone())
+        Some(fault.clone())
     }
 
     fn send_content(
         &self,
         stream: &mut impl Write,
-        seen: &RecordedRequest,
+        request: &RecordedRequest,
         digest: &str,
-        kind: &str,
-        failure: Option<Misbehaviour>,
+        media_type: &str,
+        fault: Option<Misbehaviour>,
     ) -> Result<usize, usize> {
         let Some(mut body) = self.0.contents.lock().unwrap().get(digest).cloned() else {
-            return send_short_response(stream, seen, 404, "Content-Type: application/json", "{}");
+            return send_short_response(stream, request, 404, "Content-Type: application/json", "{}");
         };
-        if let Some(Misbehaviour::Instead(other)) = &failure {
+        if let Some(Misbehaviour::Instead(other)) = &fault {
             body = Arc::new(other.clone());
         }
-        let range = seen.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+        let range = request.headers.get("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
         let start = range.map_or(0, |(first, _)| first.parse().unwrap());
         let end = range.and_then(|(_, last)| last.parse().ok()).map_or(body.len(), |last: usize| last + 1);
         let status = if range.is_some() { "206 Partial Content" } else { "200 OK" };
@@ -259,14 +259,14 @@ impl Registry {
         let range = if status.starts_with("206") { &*range } else { "" };
         let length = end - start;
         let head = format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {kind}\r\nDocker-Content-Digest: {digest}\r\n{range}Content-Length: {length}\r\n\r\n"
+            "HTTP/1.1 {status}\r\nContent-Type: {media_type}\r\nDocker-Content-Digest: {digest}\r\n{range}Content-Length: {length}\r\n\r\n"
         );
         stream.write_all(head.as_bytes()).map_err(|_| 0_usize)?;
-        if seen.method == "HEAD" {
+        if request.method == "HEAD" {
             return Ok(0);
         }
-        let until = match failure {
-            Some(Misbehaviour::CutAt(at)) => at.clamp(start, end),
+        let until = match fault {
+            Some(Misbehaviour::CutAt(offset)) => offset.clamp(start, end),
             _ => end,
         };
         let written = stream.write_all(&body[start..until]).and_then(|()| stream.flush());
@@ -280,12 +280,12 @@ fn digest(bytes: &[u8]) -> String {
 
 fn send_short_response(
     stream: &mut impl Write,
-    seen: &RecordedRequest,
+    request: &RecordedRequest,
     status: u16,
     line: &str,
     text: &str,
 ) -> Result<usize, usize> {
     let response = format!("HTTP/1.1 {status} Status\r\n{line}\r\nContent-Length: {}\r\n\r\n", text.len());
-    let text = if seen.method == "HEAD" { "" } else { text };
+    let text = if request.method == "HEAD" { "" } else { text };
     stream.write_all((response + text).as_bytes()).map(|()| 0).map_err(|_| 0)
 }

@@ -125,24 +125,24 @@ impl Squid {
         let path = url.trim_start_matches("http://");
         let lines = || -> Vec<String> {
             let log = self.read_file("access.log");
-            let names = |line: &&str| line.split_whitespace().nth(6).is_some_and(|logged| logged.ends_with(path));
-            log.lines().filter(names).map(ToOwned::to_owned).collect()
+            let is_for_url = |line: &&str| line.split_whitespace().nth(6).is_some_and(|logged| logged.ends_with(path));
+            log.lines().filter(is_for_url).map(ToOwned::to_owned).collect()
         };
         self.wait_for(url, || lines().len() >= times);
         assert_eq!(lines().len(), times, "{url}\n{}", self.read_file("access.log"));
         lines().pop().unwrap().split_whitespace().map(ToOwned::to_owned).collect()
     }
 
-    pub fn wait_for(&self, what: &str, done: impl Fn() -> bool) {
-        assert!(poll_until(Duration::from_secs(60), done), "timed out waiting for {what}");
+    pub fn wait_for(&self, description: &str, condition: impl Fn() -> bool) {
+        assert!(poll_until(Duration::from_secs(60), condition), "timed out waiting for {description}");
     }
 
     /// Returns Squid's CPU time in seconds, excluding its helper processes.
     pub fn cpu_seconds(&self) -> f64 {
         let pid = self.process.as_ref().unwrap().id();
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-        let headers: Vec<&str> = stat.rsplit(") ").next().unwrap().split(' ').collect();
-        let ticks: f64 = headers[11..13].iter().map(|ticks| ticks.parse::<f64>().unwrap()).sum();
+        let fields: Vec<&str> = stat.rsplit(") ").next().unwrap().split(' ').collect();
+        let ticks: f64 = fields[11..13].iter().map(|ticks| ticks.parse::<f64>().unwrap()).sum();
         ticks / rustix::param::clock_ticks_per_second() as f64
     }
 

@@ -39,12 +39,12 @@ pub(super) enum NodeListResponse {
 
 /// The next step of the search for a node.
 pub(super) enum NodeSearchStep<'a> {
-    Ask(Vec<SocketAddr>),
+    Probe(Vec<SocketAddr>),
     /// Wait for more responses, at most until this time after the start of the search.
     Wait(Duration),
     Use(UsableNode<'a>),
     /// No node is usable, and every address in the node lists has been tried.
-    Nothing,
+    NoUsableNode,
 }
 
 /// A node that belongs to the site and has responded, so the client can choose it.
@@ -64,10 +64,10 @@ pub(super) struct NodeSearchSnapshot<'a> {
     pub(super) probes: &'a AddressProbes<NodeListResponse>,
     pub(super) state: &'a DiscoveryState,
     pub(super) network: &'a LocalNetwork,
-    pub(super) memory: &'a NetworkSearchHistory,
+    pub(super) history: &'a NetworkSearchHistory,
     pub(super) except: &'a [String],
     /// Whether the search has timed out, so that no further request is sent or awaited.
-    pub(super) is_final: bool,
+    pub(super) has_timed_out: bool,
 }
 
 impl<'a> NodeSearchSnapshot<'a> {
@@ -136,25 +136,25 @@ impl<'a> NodeSearchSnapshot<'a> {
             }
         }
         let candidates = self.usable_nodes();
-        let Some(shortest) = candidates.iter().map(|candidate| candidate.distance).min() else {
+        let Some(shortest_distance) = candidates.iter().map(|candidate| candidate.distance).min() else {
             return self.probe_nodes_from_signed_lists();
         };
-        let near = 2 * shortest + NEAR_NODE_ROUND_TRIP_MARGIN;
-        let near_candidates = candidates.iter().filter(|candidate| candidate.distance <= near);
+        let near_limit = 2 * shortest_distance + NEAR_NODE_ROUND_TRIP_MARGIN;
+        let near_candidates = candidates.iter().filter(|candidate| candidate.distance <= near_limit);
         let Some(&nearest) =
             near_candidates.min_by_key(|it| (self.proximity_sort_key(it.address, it.distance), &it.node.id))
         else {
-            return NodeSearchStep::Nothing;
+            return NodeSearchStep::NoUsableNode;
         };
-        self.probe_nodes_in_other_zones(nearest, &candidates, near)
-            .unwrap_or_else(|| self.choose_node_in_zone(nearest, &candidates, near))
+        self.probe_nodes_in_other_zones(nearest, &candidates, near_limit)
+            .unwrap_or_else(|| self.choose_node_in_zone(nearest, &candidates, near_limit))
     }
 
     fn probe_nodes_from_signed_lists(&self) -> NodeSearchStep<'a> {
         let listed = self
             .node_lists_of_own_site()
             .flat_map(|(_, list)| self.addresses_in_probe_order(list).into_iter().take(NODES_PROBED_PER_LIST_MAX));
-        self.probe_new_addresses(listed).unwrap_or(NodeSearchStep::Nothing)
+        self.probe_new_addresses(listed).unwrap_or(NodeSearchStep::NoUsableNode)
     }
 
     /// Looks for a node nearer than `nearest` by contacting one node in each other zone (group of nearby nodes).
@@ -163,10 +163,10 @@ impl<'a> NodeSearchSnapshot<'a> {
         &self,
         nearest: UsableNode<'a>,
         candidates: &[UsableNode<'a>],
-        near: Duration,
+        near_limit: Duration,
     ) -> Option<NodeSearchStep<'a>> {
-        let best = self.proximity_sort_key(nearest.address, nearest.distance);
-        if best == (false, Duration::ZERO) {
+        let best_sort_key = self.proximity_sort_key(nearest.address, nearest.distance);
+        if best_sort_key == (false, Duration::ZERO) {
             return None;
         }
         let is_unmeasured = |zone: &Vec<&ListedNode>| {
@@ -179,10 +179,10 @@ impl<'a> NodeSearchSnapshot<'a> {
             zones.filter_map(|zone| zone.into_iter().find(has_not_failed)).map(|node| node.address).collect();
         self.probe_new_addresses(addresses.iter().copied()).or_else(|| {
             let can_be_nearer = |probe: &&AddressProbe<NodeListResponse>| {
-                self.round_trip_to_probed_node(probe).is_none_or(|it| self.proximity_sort_key(probe.address, it) < best)
+                self.round_trip_to_probed_node(probe).is_none_or(|it| self.proximity_sort_key(probe.address, it) < best_sort_key)
             };
             let probes = addresses.iter().filter_map(|address| self.probes.get(*address));
-            probes.filter(can_be_nearer).find_map(|probe| self.wait_if_probe_can_still_win(probe, near, Duration::ZERO))
+            probes.filter(can_be_nearer).find_map(|probe| self.wait_if_probe_can_still_win(probe, near_limit, Duration::ZERO))
         })
     }
 
@@ -190,7 +190,7 @@ impl<'a> NodeSearchSnapshot<'a> {
         &self,
         nearest: UsableNode<'a>,
         candidates: &[UsableNode<'a>],
-        near: Duration,
+        near_limit: Duration,
     ) -> NodeSearchStep<'a> {
         let in_zone = nearest.list.nodes.iter().filter(|node| node.zone == nearest.node.zone);
         let mut order = order::order_nodes_by_weight(in_zone.collect(), self.load_balancing_hash(nearest.list));
@@ -200,9 +200,9 @@ impl<'a> NodeSearchSnapshot<'a> {
             let step = match responses
                 .min_by_key(|candidate| self.proximity_sort_key(candidate.address, candidate.distance))
             {
-                Some(candidate) => (candidate.distance <= near).then_some(NodeSearchStep::Use(*candidate)),
+                Some(candidate) => (candidate.distance <= near_limit).then_some(NodeSearchStep::Use(*candidate)),
                 None => match self.probes.get(node.address) {
-                    Some(probe) => self.wait_if_probe_can_still_win(probe, near, HANDSHAKE_GRACE_PERIOD),
+                    Some(probe) => self.wait_if_probe_can_still_win(probe, near_limit, HANDSHAKE_GRACE_PERIOD),
                     None if index == 0 => self.probe_new_addresses([node.address]),
                     // The preferred node has failed. Probe all remaining nodes of the zone at once, so that their
                     // timeouts do not add up.
@@ -221,7 +221,7 @@ impl<'a> NodeSearchSnapshot<'a> {
     pub(super) fn addresses_in_probe_order(&self, list: &NodeList) -> Vec<SocketAddr> {
         let zones = self.zones_by_likely_distance(list).into_iter();
         let mut nodes: Vec<_> = zones.flat_map(|zone| zone.into_iter().enumerate()).collect();
-        nodes.sort_by_key(|(place, _)| *place);
+        nodes.sort_by_key(|(rank, _)| *rank);
         nodes.into_iter().map(|(_, node)| node.address).collect()
     }
 
@@ -230,9 +230,9 @@ impl<'a> NodeSearchSnapshot<'a> {
     fn zones_by_likely_distance<'list>(&self, list: &'list NodeList) -> Vec<Vec<&'list ListedNode>> {
         let mut zones = order::group_nodes_by_zone(&list.nodes, self.load_balancing_hash(list));
         zones.sort_by_cached_key(|zone| {
-            let round_trip = zone.iter().filter_map(|node| self.memory.round_trip(node.address)).min();
-            let difference = zone.iter().map(|node| order::ip_xor_distance(node.address.ip(), list.client)).min();
-            (round_trip.unwrap_or_default(), difference)
+            let round_trip = zone.iter().filter_map(|node| self.history.round_trip(node.address)).min();
+            let address_distance = zone.iter().map(|node| order::ip_xor_distance(node.address.ip(), list.client)).min();
+            (round_trip.unwrap_or_default(), address_distance)
         });
         zones
     }
@@ -244,7 +244,7 @@ impl<'a> NodeSearchSnapshot<'a> {
     }
 
     fn round_trip_to_probed_node(&self, probe: &AddressProbe<NodeListResponse>) -> Option<Duration> {
-        probe.connected.map(|(_, connection)| self.memory.smoothed_round_trip(probe.address, connection.round_trip))
+        probe.connected.map(|(_, connection)| self.history.smoothed_round_trip(probe.address, connection.round_trip))
     }
 
     /// Returns a sort key that puts nodes in this machine's subnet first, and then orders nodes by distance.
@@ -261,30 +261,30 @@ impl<'a> NodeSearchSnapshot<'a> {
     fn probe_new_addresses(&self, addresses: impl IntoIterator<Item = SocketAddr>) -> Option<NodeSearchStep<'a>> {
         let is_new = |address: &SocketAddr| self.probes.can_start_probe(*address) && !self.is_node_excluded(*address);
         let addresses: Vec<SocketAddr> = addresses.into_iter().filter(is_new).collect();
-        (!addresses.is_empty() && !self.is_final).then_some(NodeSearchStep::Ask(addresses))
+        (!addresses.is_empty() && !self.has_timed_out).then_some(NodeSearchStep::Probe(addresses))
     }
 
     /// Returns the search step that waits for the response to `probe`. Returns `None` if the request has ended or is
-    /// overdue, or if the node is excluded or its round trip is longer than `near`.
+    /// overdue, or if the node is excluded or its round trip is longer than `near_limit`.
     fn wait_if_probe_can_still_win(
         &self,
         probe: &AddressProbe<NodeListResponse>,
-        near: Duration,
+        near_limit: Duration,
         handshake_grace: Duration,
     ) -> Option<NodeSearchStep<'a>> {
         if probe.outcome.is_some()
             || self.is_node_excluded(probe.address)
-            || self.round_trip_to_probed_node(probe) > Some(near)
+            || self.round_trip_to_probed_node(probe) > Some(near_limit)
         {
             return None;
         }
         self.wait_unless_deadline_passed(match probe.connected {
-            Some((since, _)) => since + near + RESPONSE_GRACE_PERIOD,
-            None => probe.started + near + handshake_grace,
+            Some((since, _)) => since + near_limit + RESPONSE_GRACE_PERIOD,
+            None => probe.started + near_limit + handshake_grace,
         })
     }
 
     fn wait_unless_deadline_passed(&self, time: Duration) -> Option<NodeSearchStep<'a>> {
-        (self.probes.now < time && !self.is_final).then_some(NodeSearchStep::Wait(time))
+        (self.probes.now < time && !self.has_timed_out).then_some(NodeSearchStep::Wait(time))
     }
 }

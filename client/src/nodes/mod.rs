@@ -90,20 +90,20 @@ fn try_choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> anyhow::Re
         NodeSettings::Fixed(nodes) => {
             Ok(fixed::choose_first_responding_node(&mut SocketTransport::new(), &nodes, &query.except))
         }
-        NodeSettings::Site(pin, files) => choose_node_of_pinned_site(&pin, &files, query),
+        NodeSettings::Site(pinned_site, state_directories) => choose_node_of_pinned_site(&pinned_site, &state_directories, query),
     }
 }
 
 fn choose_node_of_pinned_site(
-    pin: &PinnedSite,
-    files: &StateDirectories,
+    pinned_site: &PinnedSite,
+    state_directories: &StateDirectories,
     query: &NodeQuery,
 ) -> anyhow::Result<NodeChoice> {
-    let before = files.load(pin.key);
-    let mut state = before.clone();
-    let choice = search::find_best_node(&mut SocketTransport::new(), pin, &mut state, query, new_nonce()?, unix_time());
-    if state != before {
-        files.save(&state, state.key != before.key);
+    let saved_state = state_directories.load(pinned_site.key);
+    let mut state = saved_state.clone();
+    let choice = search::find_best_node(&mut SocketTransport::new(), pinned_site, &mut state, query, new_nonce()?, unix_time());
+    if state != saved_state {
+        state_directories.save(&state, state.key != saved_state.key);
     }
     Ok(choice)
 }

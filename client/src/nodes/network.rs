@@ -54,10 +54,10 @@ impl LocalNetwork {
         // is unknown.
         let addresses = self.addresses.iter().filter(|address| address.addr().is_ipv4() || self.gateway.is_none());
         let subnets = addresses.map(|address| address.trunc().to_string());
-        let mut facts: Vec<String> = subnets.chain(self.tunnels.clone()).chain(self.gateway.clone()).collect();
-        facts.sort();
-        facts.dedup();
-        format!("{:016x}", hash_to_u64(&facts.join(" ")))
+        let mut properties: Vec<String> = subnets.chain(self.tunnels.clone()).chain(self.gateway.clone()).collect();
+        properties.sort();
+        properties.dedup();
+        format!("{:016x}", hash_to_u64(&properties.join(" ")))
     }
 
     /// Returns whether `ip` is in one of this machine's subnets.

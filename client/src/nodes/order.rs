@@ -14,15 +14,15 @@ const SQRT_TWO_HASH_MULTIPLIER: u64 = 0x6a09_e667_f3bc_c909;
 /// Hashes a client's addresses to a number that determines the order in which the client prefers the nodes. The hash
 /// does not depend on any file, so machines cloned from one disk image get different hashes.
 ///
-/// `local` is the client's own address, and `seen` is the address that nodes see. Behind NAT, many virtual machines can
-/// have the same pair of addresses, so `boot_id` is used too.
-pub(super) fn client_hash(local: IpAddr, seen: IpAddr, boot_id: u64) -> u64 {
-    let behind_nat = if local == seen {
+/// `local` is the client's own address, and `observed` is the address that nodes see. Behind NAT, many virtual machines
+/// can have the same pair of addresses, so `boot_id` is used too.
+pub(super) fn client_hash(local: IpAddr, observed: IpAddr, boot_id: u64) -> u64 {
+    let nat_offset = if local == observed {
         0
     } else {
-        address_to_u64(seen).wrapping_mul(SQRT_TWO_HASH_MULTIPLIER).wrapping_add(boot_id)
+        address_to_u64(observed).wrapping_mul(SQRT_TWO_HASH_MULTIPLIER).wrapping_add(boot_id)
     };
-    address_to_u64(local).wrapping_mul(GOLDEN_RATIO_HASH_MULTIPLIER).wrapping_add(behind_nat)
+    address_to_u64(local).wrapping_mul(GOLDEN_RATIO_HASH_MULTIPLIER).wrapping_add(nat_offset)
 }
 
 fn address_to_u64(ip: IpAddr) -> u64 {
@@ -32,14 +32,14 @@ fn address_to_u64(ip: IpAddr) -> u64 {
     }
 }
 
-/// Returns `nodes` in one client's order of preference. `position` is the hash of the client's address, read as a
+/// Returns `nodes` in one client's order of preference. `hash` is derived from the client's address, read as a
 /// fraction of 2^64. Each node is the first choice of a share of all clients that is proportional to its weight, and
 /// the same holds for the later choices. The clients of a failed node therefore spread over all remaining nodes.
-pub(super) fn order_nodes_by_weight(mut nodes: Vec<&ListedNode>, mut position: u64) -> Vec<&ListedNode> {
+pub(super) fn order_nodes_by_weight(mut nodes: Vec<&ListedNode>, mut hash: u64) -> Vec<&ListedNode> {
     let weight = |node: &ListedNode| u128::from(node.weight.max(1));
     let mut ordered = Vec::with_capacity(nodes.len());
     while !nodes.is_empty() {
-        let mut offset = u128::from(position) * nodes.iter().map(|node| weight(node)).sum::<u128>();
+        let mut offset = u128::from(hash) * nodes.iter().map(|node| weight(node)).sum::<u128>();
         let mut index = 0;
         while offset >= weight(nodes[index]) << 64 {
             offset -= weight(nodes[index]) << 64;
@@ -47,19 +47,19 @@ pub(super) fn order_nodes_by_weight(mut nodes: Vec<&ListedNode>, mut position: u
         }
         // Each node owns a part of the hash range. Stretch the chosen node's part to the full range, which gives an
         // evenly distributed hash for choosing the next node.
-        position = (offset / weight(nodes[index])) as u64;
+        hash = (offset / weight(nodes[index])) as u64;
         ordered.push(nodes.remove(index));
     }
     ordered
 }
 
 /// Groups `nodes` by zone (a group of nodes near each other), and orders each zone with [`order_nodes_by_weight`].
-pub(super) fn group_nodes_by_zone(nodes: &[ListedNode], position: u64) -> Vec<Vec<&ListedNode>> {
+pub(super) fn group_nodes_by_zone(nodes: &[ListedNode], hash: u64) -> Vec<Vec<&ListedNode>> {
     let mut zones: BTreeMap<_, Vec<&ListedNode>> = BTreeMap::new();
     for node in nodes {
         zones.entry(&node.zone).or_default().push(node);
     }
-    zones.into_values().map(|zone| order_nodes_by_weight(zone, position)).collect()
+    zones.into_values().map(|zone| order_nodes_by_weight(zone, hash)).collect()
 }
 
 /// Returns the XOR of two IP addresses, which is smaller the longer their common prefix is. It serves as a guess at

@@ -27,7 +27,7 @@ pub(super) struct AddressProbes<T> {
     pub(super) all: Vec<AddressProbe<T>>,
     /// The host names whose DNS lookup is still running.
     resolving: Vec<HostPort>,
-    announcements: usize,
+    mdns_address_count: usize,
     /// The current time, measured from the start of the search for a node. All network events up to this time have been
     /// recorded.
     pub(super) now: Duration,
@@ -55,7 +55,7 @@ impl<T> AddressProbes<T> {
     /// Creates an empty set of requests that will each GET the path `target`. If `target` is `None`, they only open a
     /// TCP connection.
     pub(super) fn new(target: Option<String>) -> Self {
-        Self { target, all: Vec::new(), resolving: Vec::new(), announcements: 0, now: Duration::ZERO }
+        Self { target, all: Vec::new(), resolving: Vec::new(), mdns_address_count: 0, now: Duration::ZERO }
     }
 
     pub(super) fn get(&self, address: SocketAddr) -> Option<&AddressProbe<T>> {
@@ -114,13 +114,13 @@ impl<T> AddressProbes<T> {
         self.resolving.contains(name) || self.probes_for_host(name).any(|probe| probe.outcome.is_none())
     }
 
-    /// Waits for the next network events, at most until `deadline`, and records them. `interpret` validates each
+    /// Waits for the next network events, at most until `deadline`, and records them. `parse_response` validates each
     /// response.
     pub(super) fn wait(
         &mut self,
         transport: &mut impl Transport,
         deadline: Duration,
-        interpret: impl Fn(Response) -> Result<T, String>,
+        parse_response: impl Fn(Response) -> Result<T, String>,
     ) {
         let (now, events) = transport.wait(deadline);
         self.now = now;
@@ -137,13 +137,13 @@ impl<T> AddressProbes<T> {
                 }
                 NetworkEvent::Finished(address, response) => {
                     if let Some(probe) = self.get_mut(address) {
-                        probe.outcome = Some(response.and_then(&interpret));
+                        probe.outcome = Some(response.and_then(&parse_response));
                     }
                 }
                 NetworkEvent::Announced(address)
-                    if self.target.is_some() && self.announcements < MDNS_ADDRESSES_MAX =>
+                    if self.target.is_some() && self.mdns_address_count < MDNS_ADDRESSES_MAX =>
                 {
-                    self.announcements += usize::from(self.can_start_probe(address));
+                    self.mdns_address_count += usize::from(self.can_start_probe(address));
                     self.start(transport, address);
                 }
                 NetworkEvent::Resolved(..) | NetworkEvent::Announced(_) => {}

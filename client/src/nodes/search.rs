@@ -36,11 +36,11 @@ const UPSTREAM_PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long `imirror client pin` waits for a node to send the site's public key, if no key was given.
 const SITE_KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Chooses a node of the site in `pin`, and records the nodes and round-trip times that it has seen in `state`.
+/// Chooses a node of the site in `pinned_site`, and records the nodes and round-trip times that it has seen in `state`.
 /// `unix_time` is used only to shorten the timeout after a recent failed search, so a wrong clock does no harm.
 pub(super) fn find_best_node(
     transport: &mut impl Transport,
-    pin: &PinnedSite,
+    pinned_site: &PinnedSite,
     state: &mut DiscoveryState,
     query: &NodeQuery,
     nonce: String,
@@ -52,46 +52,46 @@ pub(super) fn find_best_node(
     for address in last_node.iter().chain(state.nodes.iter().take(INITIALLY_PROBED_NODES_MAX)) {
         probes.start(transport, *address);
     }
-    for seed in &pin.seeds {
+    for seed in &pinned_site.seeds {
         probes.start_for_host(transport, seed);
     }
-    let mut fallback_ends = None;
+    let mut mdns_deadline = None;
     loop {
         let (now, network) = (probes.now, transport.network().clone());
-        let memory = state.history_of_network(&network.id());
-        let mut situation = NodeSearchSnapshot {
+        let history = state.history_of_network(&network.id());
+        let mut snapshot = NodeSearchSnapshot {
             probes: &probes,
             state,
             network: &network,
-            memory: &memory,
+            history: &history,
             except: &query.except,
-            is_final: false,
+            has_timed_out: false,
         };
-        let deadline = search_deadline(&situation, unix_time);
-        situation.is_final = now >= deadline;
-        let until = match (situation.next_step(), fallback_ends) {
-            (NodeSearchStep::Ask(addresses), _) => {
+        let deadline = search_deadline(&snapshot, unix_time);
+        snapshot.has_timed_out = now >= deadline;
+        let until = match (snapshot.next_step(), mdns_deadline) {
+            (NodeSearchStep::Probe(addresses), _) => {
                 addresses.into_iter().for_each(|address| probes.start(transport, address));
                 continue;
             }
             (NodeSearchStep::Wait(until), _) => until,
-            (NodeSearchStep::Nothing, None)
-                if !situation.is_final && probes.has_pending_probes() && now < FALLBACK_DISCOVERY_DELAY =>
+            (NodeSearchStep::NoUsableNode, None)
+                if !snapshot.has_timed_out && probes.has_pending_probes() && now < FALLBACK_DISCOVERY_DELAY =>
             {
                 FALLBACK_DISCOVERY_DELAY
             }
-            (NodeSearchStep::Nothing, None) if !situation.is_final => {
-                fallback_ends = Some(start_fallback_discovery(transport, &mut probes, pin, state));
+            (NodeSearchStep::NoUsableNode, None) if !snapshot.has_timed_out => {
+                mdns_deadline = Some(start_fallback_discovery(transport, &mut probes, pinned_site, state));
                 continue;
             }
-            (NodeSearchStep::Nothing, Some(_)) if !situation.is_final && probes.has_pending_probes() => deadline,
-            (NodeSearchStep::Nothing, Some(end)) if !situation.is_final && now < end => end,
+            (NodeSearchStep::NoUsableNode, Some(_)) if !snapshot.has_timed_out && probes.has_pending_probes() => deadline,
+            (NodeSearchStep::NoUsableNode, Some(end)) if !snapshot.has_timed_out && now < end => end,
             (step, _) => {
                 let chosen = if let NodeSearchStep::Use(candidate) = step { Some(candidate) } else { None };
-                let choice = decide_and_explain_route(transport, &situation, chosen, query);
-                let used = chosen.filter(|_| choice.node().is_some()).map(|chosen| chosen.node.id.clone());
-                *state = state_after_search(&situation, chosen, unix_time);
-                state.last_node_id = used.or(state.last_node_id.take());
+                let choice = decide_and_explain_route(transport, &snapshot, chosen, query);
+                let used_node_id = chosen.filter(|_| choice.node().is_some()).map(|chosen| chosen.node.id.clone());
+                *state = state_after_search(&snapshot, chosen, unix_time);
+                state.last_node_id = used_node_id.or(state.last_node_id.take());
                 return choice;
             }
         };
@@ -101,21 +101,21 @@ pub(super) fn find_best_node(
 
 /// Returns how long after its start the search for a node gives up. The time is shorter if a recent search on this
 /// network found no node.
-fn search_deadline(situation: &NodeSearchSnapshot<'_>, unix_time: u64) -> Duration {
-    if situation.current_site_key().is_some() || !was_site_unreachable_recently(situation.memory, unix_time) {
+fn search_deadline(snapshot: &NodeSearchSnapshot<'_>, unix_time: u64) -> Duration {
+    if snapshot.current_site_key().is_some() || !was_site_unreachable_recently(snapshot.history, unix_time) {
         return NODE_SEARCH_TIMEOUT;
     }
     // A recent search found no node, so the timeout is short. Count it from the latest TCP handshake. Otherwise a busy
     // client, or a client whose node is far away, would time out in every search and never return to the full timeout.
-    let pending = situation.probes.all.iter().filter(|probe| probe.outcome.is_none());
+    let pending = snapshot.probes.all.iter().filter(|probe| probe.outcome.is_none());
     let latest_handshake = pending.filter_map(|probe| probe.connected).map(|(since, it)| since + it.round_trip).max();
-    let expected_handshake = situation.memory.shortest_round_trip();
+    let expected_handshake = snapshot.history.shortest_round_trip();
     (latest_handshake.max(expected_handshake).unwrap_or_default() + SEARCH_TIMEOUT_AFTER_FAILURE)
         .min(NODE_SEARCH_TIMEOUT)
 }
 
-fn was_site_unreachable_recently(memory: &NetworkSearchHistory, unix_time: u64) -> bool {
-    memory.unreachable_since.is_some_and(|since| since.abs_diff(unix_time) < FAILED_SEARCH_MEMORY_SECONDS)
+fn was_site_unreachable_recently(history: &NetworkSearchHistory, unix_time: u64) -> bool {
+    history.unreachable_since.is_some_and(|since| since.abs_diff(unix_time) < FAILED_SEARCH_MEMORY_SECONDS)
 }
 
 /// Contacts all current and former nodes in the state file, and sends an mDNS query. Returns the time until which mDNS
@@ -123,7 +123,7 @@ fn was_site_unreachable_recently(memory: &NetworkSearchHistory, unix_time: u64) 
 fn start_fallback_discovery(
     transport: &mut impl Transport,
     probes: &mut AddressProbes<NodeListResponse>,
-    pin: &PinnedSite,
+    pinned_site: &PinnedSite,
     state: &DiscoveryState,
 ) -> Duration {
     for address in state.nodes.iter().chain(&state.former_nodes) {
@@ -131,7 +131,7 @@ fn start_fallback_discovery(
     }
     // Send no mDNS query if the only nodes that this client has ever known run on this machine.
     let is_local = |seed: &HostPort| seed.host == "localhost" || seed.address().is_some_and(|it| it.ip().is_loopback());
-    if pin.seeds.first().is_some_and(is_local) && probes.all.iter().all(|probe| probe.address.ip().is_loopback()) {
+    if pinned_site.seeds.first().is_some_and(is_local) && probes.all.iter().all(|probe| probe.address.ip().is_loopback()) {
         return Duration::ZERO;
     }
     transport.multicast();
@@ -149,12 +149,12 @@ fn parse_node_list_response(request: &NodeListRequest, response: Response) -> Re
 
 fn decide_and_explain_route(
     transport: &mut impl Transport,
-    situation: &NodeSearchSnapshot<'_>,
+    snapshot: &NodeSearchSnapshot<'_>,
     chosen: Option<UsableNode<'_>>,
     query: &NodeQuery,
 ) -> NodeChoice {
     // A long round trip to a node in this machine's subnet means that the node is busy, not that it is far away.
-    let is_in_own_subnet = chosen.is_some_and(|chosen| situation.network.is_in_own_subnet(chosen.address.ip()));
+    let is_in_own_subnet = chosen.is_some_and(|chosen| snapshot.network.is_in_own_subnet(chosen.address.ip()));
     let server = query.server.as_deref().and_then(HostPort::from_url).filter(|_| !is_in_own_subnet);
     let (route, reason) = match (chosen, server) {
         (None, _) => {
@@ -167,18 +167,18 @@ fn decide_and_explain_route(
             (DownloadRoute::ServerIsNearer, reason)
         }
         (Some(UsableNode { address, node, .. }), _) => {
-            let how = match situation.network.is_own_address(address.ip()) {
+            let selection_reason = match snapshot.network.is_own_address(address.ip()) {
                 true => "which runs on this machine",
                 false => "chosen from the nearest nodes, which share the clients in proportion to their weights",
             };
             (
                 DownloadRoute::Node(address.to_string()),
-                format!("Using {} at {address}, {how}.", node.name.escape_debug()),
+                format!("Using {} at {address}, {selection_reason}.", node.name.escape_debug()),
             )
         }
     };
-    let key = situation.current_site_key();
-    let describe = |reply: &NodeListResponse| match reply {
+    let key = snapshot.current_site_key();
+    let describe = |response: &NodeListResponse| match response {
         NodeListResponse::List(verified) if Some(verified.list.key) != key => "belongs to another site".to_owned(),
         NodeListResponse::List(verified) => match verified.list.signing_node() {
             Some(node) => {
@@ -188,7 +188,7 @@ fn decide_and_explain_route(
         },
         NodeListResponse::NotFound => "does not serve a signed node list".to_owned(),
     };
-    let details = situation.probes.all.iter().map(|probe| probe.describe_outcome(describe));
+    let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(describe));
     NodeChoice { route, explanation: [reason].into_iter().chain(details).collect() }
 }
 
@@ -217,35 +217,35 @@ fn is_upstream_much_nearer(transport: &mut impl Transport, server: &HostPort, di
 }
 
 fn state_after_search(
-    situation: &NodeSearchSnapshot<'_>,
+    snapshot: &NodeSearchSnapshot<'_>,
     chosen: Option<UsableNode<'_>>,
     unix_time: u64,
 ) -> DiscoveryState {
-    let (mut state, mut memory) = (situation.state.clone(), situation.memory.clone());
-    state.key = situation.current_site_key().unwrap_or(state.key);
-    match chosen.map(|chosen| chosen.list).or_else(|| situation.node_lists_of_own_site().map(|(_, list)| list).next()) {
+    let (mut state, mut history) = (snapshot.state.clone(), snapshot.history.clone());
+    state.key = snapshot.current_site_key().unwrap_or(state.key);
+    match chosen.map(|chosen| chosen.list).or_else(|| snapshot.node_lists_of_own_site().map(|(_, list)| list).next()) {
         Some(list) => {
-            state.replace_known_nodes(situation.addresses_in_probe_order(list));
-            memory.unreachable_since = None;
+            state.replace_known_nodes(snapshot.addresses_in_probe_order(list));
+            history.unreachable_since = None;
         }
-        None if was_site_unreachable_recently(&memory, unix_time) || !situation.is_final => {}
-        None => memory.unreachable_since = Some(unix_time),
+        None if was_site_unreachable_recently(&history, unix_time) || !snapshot.has_timed_out => {}
+        None => history.unreachable_since = Some(unix_time),
     }
-    for (probe, list) in situation.node_lists_of_own_site() {
+    for (probe, list) in snapshot.node_lists_of_own_site() {
         if list.signing_node().is_some_and(|node| node.address == probe.address) {
             state.listed_seeds.extend(probe.names.iter().map(ToString::to_string));
         }
     }
     // A distant node has usually not responded yet, but its TCP handshake already gives a round-trip time to record.
-    let candidates = situation.usable_nodes();
+    let candidates = snapshot.usable_nodes();
     let is_usable = |address: SocketAddr| candidates.iter().any(|it| it.address == address);
-    for probe in situation.probes.all.iter().filter(|probe| probe.outcome.is_none() || is_usable(probe.address)) {
+    for probe in snapshot.probes.all.iter().filter(|probe| probe.outcome.is_none() || is_usable(probe.address)) {
         if let Some((_, connection)) = probe.connected.filter(|_| chosen.is_some()) {
-            memory.record_round_trip(probe.address, connection.round_trip);
+            history.record_round_trip(probe.address, connection.round_trip);
         }
     }
-    memory.last_node = chosen.map(|chosen| chosen.address).or(memory.last_node);
-    state.record_network_history(memory);
+    history.last_node = chosen.map(|chosen| chosen.address).or(history.last_node);
+    state.record_network_history(history);
     state
 }
 
@@ -264,7 +264,7 @@ pub(super) fn pin_site_key(
     for seed in &seeds {
         probes.start_for_host(transport, seed);
     }
-    let key_of = |probes: &AddressProbes<NodeListResponse>, seed: &HostPort| {
+    let key_from_seed = |probes: &AddressProbes<NodeListResponse>, seed: &HostPort| {
         probes.probes_for_host(seed).find_map(|probe| match probe.response()? {
             NodeListResponse::List(verified) if key.is_none() || verified.is_trusted => {
                 Some(key.unwrap_or(verified.list.key))
@@ -277,7 +277,7 @@ pub(super) fn pin_site_key(
         let can_respond = |seed: &HostPort| probes.now < deadline && probes.is_awaiting_host(seed);
         match seeds
             .iter()
-            .map(|seed| (seed, key_of(&probes, seed)))
+            .map(|seed| (seed, key_from_seed(&probes, seed)))
             .find(|(seed, key)| key.is_some() || can_respond(seed))
         {
             Some((_, None)) => {

@@ -152,8 +152,8 @@ impl PendingSocketIo {
                 Err(error) => events.push(NetworkEvent::Finished(address, Err(error.kind().to_string()))),
             },
             Self::Reading { address, stream, mut received } => {
-                let allowed = NODE_RESPONSE_BYTES_MAX + 1 - received.len();
-                let response = match (&stream).take(allowed as u64).read_to_end(&mut received) {
+                let remaining_bytes = NODE_RESPONSE_BYTES_MAX + 1 - received.len();
+                let response = match (&stream).take(remaining_bytes as u64).read_to_end(&mut received) {
                     Ok(_) => parse_response(&received).map_err(str::to_owned),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         return Some(Self::Reading { address, stream, received });

@@ -60,8 +60,8 @@ impl NodeSettingsSource {
             // If the settings file `site`, which has the trusted public key, is damaged, fail instead of using the list
             // in `nodes`. The nodes in that list are not authenticated.
             text => {
-                let pin = text.map_err(anyhow::Error::from).and_then(|text| text.parse());
-                Ok(NodeSettings::Site(pin.with_context(|| format!("cannot read {}", site.display()))?, state))
+                let pinned_site = text.map_err(anyhow::Error::from).and_then(|text| text.parse());
+                Ok(NodeSettings::Site(pinned_site.with_context(|| format!("cannot read {}", site.display()))?, state))
             }
         }
     }
@@ -82,10 +82,10 @@ impl FromStr for PinnedSite {
         let (mut key, mut seeds) = (None, Vec::new());
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.split('#').next().unwrap_or_default().trim();
-            let place = || format!("line {number}");
+            let line_context = || format!("line {number}");
             match line.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
-                Some(("key", value)) => key = Some(value.parse().with_context(place)?),
-                Some(("node", value)) => seeds.push(value.parse().with_context(place)?),
+                Some(("key", value)) => key = Some(value.parse().with_context(line_context)?),
+                Some(("node", value)) => seeds.push(value.parse().with_context(line_context)?),
                 None if !line.is_empty() => bail!("line {number}: expected NAME = VALUE"),
                 // Ignore unknown settings, because later versions may add some.
                 _ => {}

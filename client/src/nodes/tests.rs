@@ -19,12 +19,12 @@ fn route_through_node(ip: &str) -> DownloadRoute {
 }
 
 /// Lets each client choose a node, and returns the number of clients per chosen node, ordered by the node's address.
-fn clients_per_node(world: &SimulatedNetwork, clients: impl IntoIterator<Item = SimulatedClient>) -> Vec<usize> {
-    let mut shares: BTreeMap<String, usize> = BTreeMap::new();
+fn clients_per_node(simulation: &SimulatedNetwork, clients: impl IntoIterator<Item = SimulatedClient>) -> Vec<usize> {
+    let mut client_counts: BTreeMap<String, usize> = BTreeMap::new();
     for mut client in clients {
-        *shares.entry(client.search_for_node(world).choice.node().unwrap().to_owned()).or_default() += 1;
+        *client_counts.entry(client.search_for_node(simulation).choice.node().unwrap().to_owned()).or_default() += 1;
     }
-    shares.into_values().collect()
+    client_counts.into_values().collect()
 }
 
 fn clients_in_one_subnet(count: u8) -> Vec<SimulatedClient> {
@@ -33,13 +33,13 @@ fn clients_in_one_subnet(count: u8) -> Vec<SimulatedClient> {
 
 #[test]
 fn healthy_lan_costs_one_request_and_leaves_the_state_unchanged() {
-    let (world, mut client) = (site_on_lan(20), SimulatedClient::with_ip("10.0.1.100"));
-    let first = client.search_for_node(&world);
-    client.search_for_node(&world);
+    let (simulation, mut client) = (site_on_lan(20), SimulatedClient::with_ip("10.0.1.100"));
+    let first = client.search_for_node(&simulation);
+    client.search_for_node(&simulation);
     let state = client.state.clone();
-    let second = client.search_for_node(&world);
+    let second = client.search_for_node(&simulation);
     assert_eq!((&second.choice.route, &client.state), (&first.choice.route, &state));
-    assert!(second.elapsed < millis(1) && !second.has_multicast && second.contacted.len() <= 9, "{second:?}");
+    assert!(second.elapsed < millis(1) && !second.has_sent_mdns_query && second.contacted.len() <= 9, "{second:?}");
 }
 
 #[test]
@@ -51,24 +51,24 @@ fn added_node_gets_its_share_of_clients_at_the_next_run() {
 
 #[test]
 fn low_weight_node_gets_fewer_clients_and_clients_of_a_dead_node_spread_evenly() {
-    let mut world = site_on_lan(3);
-    world.servers[2].weight = 100;
-    assert!(matches!(clients_per_node(&world, clients_in_one_subnet(105))[..], [48..=52, 48..=52, 4..=6]));
-    let mut world = site_on_lan(3);
-    world.servers[1].behaviour = ServerBehaviour::Refuses;
-    assert!(matches!(clients_per_node(&world, clients_in_one_subnet(100))[..], [46..=54, 46..=54]));
+    let mut simulation = site_on_lan(3);
+    simulation.servers[2].weight = 100;
+    assert!(matches!(clients_per_node(&simulation, clients_in_one_subnet(105))[..], [48..=52, 48..=52, 4..=6]));
+    let mut simulation = site_on_lan(3);
+    simulation.servers[1].behaviour = ServerBehaviour::Refuses;
+    assert!(matches!(clients_per_node(&simulation, clients_in_one_subnet(100))[..], [46..=54, 46..=54]));
 }
 
 #[test]
 fn cloned_machines_with_the_same_address_behind_nat_choose_different_nodes() {
-    let clone = |seen: u8, boot: u64| {
+    let cloned_machine = |nat_address: u8, boot: u64| {
         let mut client = SimulatedClient::with_ip("10.0.2.15");
-        client.seen = Some([10, 0, 1, seen].into());
+        client.nat_address = Some([10, 0, 1, nat_address].into());
         client.network.boot_id = boot.wrapping_mul(0xb504_f333_f9de_6484);
         client
     };
-    assert!(matches!(clients_per_node(&site_on_lan(2), (100..140).map(|seen| clone(seen, 0)))[..], [17..=23, 17..=23]));
-    assert!(matches!(clients_per_node(&site_on_lan(2), (0..40).map(|boot| clone(100, boot)))[..], [17..=23, 17..=23]));
+    assert!(matches!(clients_per_node(&site_on_lan(2), (100..140).map(|nat_address| cloned_machine(nat_address, 0)))[..], [17..=23, 17..=23]));
+    assert!(matches!(clients_per_node(&site_on_lan(2), (0..40).map(|boot| cloned_machine(100, boot)))[..], [17..=23, 17..=23]));
 }
 
 #[test]
@@ -86,10 +86,10 @@ fn machine_that_is_a_node_uses_itself() {
 fn client_keeps_finding_the_site_while_all_nodes_are_replaced() {
     let mut client = SimulatedClient::with_ip("10.0.9.100");
     for first in 1..5 {
-        let world = SimulatedNetwork::new(
+        let simulation = SimulatedNetwork::new(
             [first, first + 1].map(|host| SimulatedServer::node(&format!("10.0.1.{host}"))).into(),
         );
-        let run = client.search_for_node(&world);
+        let run = client.search_for_node(&simulation);
         assert!(run.choice.node().is_some() && run.elapsed < millis(2), "{run:?}");
     }
 }
@@ -107,11 +107,11 @@ fn node_that_was_missing_from_the_last_list_is_still_found() {
 
 #[test]
 fn node_at_a_new_address_is_found_by_mdns_among_foreign_servers() {
-    let stranger = |ip| SimulatedServer { key: 9, ..SimulatedServer::node(ip) };
-    let world =
-        SimulatedNetwork::new(vec![stranger("10.0.1.1"), stranger("10.0.1.2"), SimulatedServer::node("10.0.1.77")]);
-    let run = SimulatedClient::with_ip("10.0.1.100").search_for_node(&world);
-    assert_eq!((run.choice.route, run.has_multicast), (route_through_node("10.0.1.77"), true));
+    let foreign_node = |ip| SimulatedServer { key: 9, ..SimulatedServer::node(ip) };
+    let simulation =
+        SimulatedNetwork::new(vec![foreign_node("10.0.1.1"), foreign_node("10.0.1.2"), SimulatedServer::node("10.0.1.77")]);
+    let run = SimulatedClient::with_ip("10.0.1.100").search_for_node(&simulation);
+    assert_eq!((run.choice.route, run.has_sent_mdns_query), (route_through_node("10.0.1.77"), true));
 }
 
 #[test]
@@ -119,26 +119,26 @@ fn foreign_server_that_relays_a_valid_node_list_is_not_used() {
     let mut client = SimulatedClient::with_ip("10.0.1.100");
     client.search_for_node(&site_on_lan(1));
     let relay = |ip| SimulatedServer { behaviour: ServerBehaviour::RelaysTo(0), key: 9, ..SimulatedServer::node(ip) };
-    let mut world = SimulatedNetwork::new(vec![
+    let mut simulation = SimulatedNetwork::new(vec![
         SimulatedServer::node("10.0.2.1").with_zone_and_delay("main", 1),
         relay("10.0.1.1"),
         relay("10.0.1.5"),
     ]);
-    assert_eq!(client.clone().search_for_node(&world).choice.route, route_through_node("10.0.2.1"));
-    world.servers[0].behaviour = ServerBehaviour::Unreachable;
-    assert_eq!(client.search_for_node(&world).choice.route, DownloadRoute::NoNode, "the list has no reachable node");
+    assert_eq!(client.clone().search_for_node(&simulation).choice.route, route_through_node("10.0.2.1"));
+    simulation.servers[0].behaviour = ServerBehaviour::Unreachable;
+    assert_eq!(client.search_for_node(&simulation).choice.route, DownloadRoute::NoNode, "the list has no reachable node");
 }
 
 #[test]
 fn configured_host_that_forwards_its_port_to_a_node_is_chosen() {
     let container = SimulatedServer { behaviour: ServerBehaviour::Unreachable, ..SimulatedServer::node("172.17.0.2") };
     let host = SimulatedServer { behaviour: ServerBehaviour::RelaysTo(0), key: 9, ..SimulatedServer::node("10.0.1.1") };
-    let (mut world, mut client) =
+    let (mut simulation, mut client) =
         (SimulatedNetwork::new(vec![container, host]), SimulatedClient::with_ip("10.0.1.100"));
-    world.names.insert("cache.example.org", "10.0.1.1");
+    simulation.names.insert("cache.example.org", "10.0.1.1");
     client.pin.seeds = vec!["cache.example.org".parse().unwrap()];
     for _ in 0..2 {
-        assert_eq!(client.search_for_node(&world).choice.route, route_through_node("10.0.1.1"));
+        assert_eq!(client.search_for_node(&simulation).choice.route, route_through_node("10.0.1.1"));
     }
 }
 
@@ -146,9 +146,9 @@ fn configured_host_that_forwards_its_port_to_a_node_is_chosen() {
 fn invalid_responses_make_the_client_bypass_the_cache_within_two_seconds() {
     use ServerBehaviour::*;
     for behaviour in [Forges, Replays, Truncates, Hangs, Unreachable, Refuses, Status(403), Status(404), Status(200)] {
-        let mut world = site_on_lan(1);
-        world.servers[0].behaviour = behaviour;
-        let run = SimulatedClient::with_ip("10.0.1.100").search_for_node(&world);
+        let mut simulation = site_on_lan(1);
+        simulation.servers[0].behaviour = behaviour;
+        let run = SimulatedClient::with_ip("10.0.1.100").search_for_node(&simulation);
         assert!(
             run.choice.route == DownloadRoute::NoNode && run.elapsed <= NODE_SEARCH_TIMEOUT,
             "{behaviour:?}: {run:?}"
@@ -158,44 +158,44 @@ fn invalid_responses_make_the_client_bypass_the_cache_within_two_seconds() {
 
 #[test]
 fn unreachable_and_hanging_nodes_delay_the_choice_only_briefly() {
-    for (behaviour, most) in [(ServerBehaviour::Unreachable, 50), (ServerBehaviour::Hangs, 650)] {
-        let mut world = site_on_lan(20);
-        world.servers[1..].iter_mut().for_each(|server| server.behaviour = behaviour);
+    for (behaviour, max_millis) in [(ServerBehaviour::Unreachable, 50), (ServerBehaviour::Hangs, 650)] {
+        let mut simulation = site_on_lan(20);
+        simulation.servers[1..].iter_mut().for_each(|server| server.behaviour = behaviour);
         for mut client in clients_in_one_subnet(5) {
-            let run = client.search_for_node(&world);
-            assert!(run.choice.route == route_through_node("10.0.1.1") && run.elapsed < millis(most), "{run:?}");
+            let run = client.search_for_node(&simulation);
+            assert!(run.choice.route == route_through_node("10.0.1.1") && run.elapsed < millis(max_millis), "{run:?}");
         }
     }
 }
 
 #[test]
 fn laptop_uses_the_node_of_its_building_among_many_zones() {
-    let site = |here: usize| {
+    let site = |current_zone: usize| {
         let node = |zone: usize| {
             SimulatedServer::node(&format!("10.{zone}.1.1"))
-                .with_zone_and_delay(&zone.to_string(), if zone == here { 0 } else { 4 })
+                .with_zone_and_delay(&zone.to_string(), if zone == current_zone { 0 } else { 4 })
         };
         SimulatedNetwork::new((0..40).map(node).collect())
     };
     let mut laptop = SimulatedClient::with_ip("10.0.7.100");
-    for here in [0, 33, 5, 0] {
-        laptop.network = SimulatedClient::with_ip(&format!("10.{here}.7.100")).network;
-        assert_eq!(laptop.search_for_node(&site(here)).choice.route, route_through_node(&format!("10.{here}.1.1")));
+    for current_zone in [0, 33, 5, 0] {
+        laptop.network = SimulatedClient::with_ip(&format!("10.{current_zone}.7.100")).network;
+        assert_eq!(laptop.search_for_node(&site(current_zone)).choice.route, route_through_node(&format!("10.{current_zone}.1.1")));
     }
 }
 
 #[test]
 fn client_prefers_node_in_its_subnet_and_avoids_distant_node_of_the_same_zone() {
-    let mut world = SimulatedNetwork::new(vec![
+    let mut simulation = SimulatedNetwork::new(vec![
         SimulatedServer::node("10.0.1.1"),
         SimulatedServer::node("10.0.2.1").with_zone_and_delay("annex", 1),
     ]);
     assert_eq!(
-        SimulatedClient::with_ip("10.0.2.100").search_for_node(&world).choice.route,
+        SimulatedClient::with_ip("10.0.2.100").search_for_node(&simulation).choice.route,
         route_through_node("10.0.2.1")
     );
-    world.servers[1] = SimulatedServer::node("10.0.2.1").with_zone_and_delay("main", 30);
-    assert_eq!(clients_per_node(&world, clients_in_one_subnet(8)), [8]);
+    simulation.servers[1] = SimulatedServer::node("10.0.2.1").with_zone_and_delay("main", 30);
+    assert_eq!(clients_per_node(&simulation, clients_in_one_subnet(8)), [8]);
 }
 
 #[test]
@@ -219,12 +219,12 @@ fn laptop_bypasses_the_cache_only_if_upstream_is_much_nearer() {
     {
         let server =
             SimulatedServer { key: 9, ..SimulatedServer::node("198.51.100.1").with_zone_and_delay("", to_server) };
-        let mut world =
+        let mut simulation =
             SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", to_node), server]);
-        world.names.insert("mirror.example.org", "198.51.100.1");
+        simulation.names.insert("mirror.example.org", "198.51.100.1");
         let mut laptop = SimulatedClient::with_ip("192.168.0.7");
         laptop.query.server = Some("http://mirror.example.org:3142/debian".into());
-        let run = laptop.search_for_node(&world);
+        let run = laptop.search_for_node(&simulation);
         assert_eq!(
             run.choice.route,
             if is_direct { DownloadRoute::ServerIsNearer } else { route_through_node("10.0.1.1") },
@@ -238,12 +238,12 @@ fn laptop_bypasses_the_cache_only_if_upstream_is_much_nearer() {
 #[test]
 fn congested_node_in_the_own_subnet_is_not_mistaken_for_a_far_one() {
     let server = SimulatedServer { key: 9, ..SimulatedServer::node("198.51.100.1") };
-    let (world, mut client) = (
+    let (simulation, mut client) = (
         SimulatedNetwork::new(vec![SimulatedServer::node("10.0.1.1").with_zone_and_delay("main", 50), server]),
         SimulatedClient::with_ip("10.0.1.100"),
     );
     client.query.server = Some("http://198.51.100.1:3142".into());
-    assert_eq!(client.search_for_node(&world).choice.route, route_through_node("10.0.1.1"));
+    assert_eq!(client.search_for_node(&simulation).choice.route, route_through_node("10.0.1.1"));
 }
 
 #[test]
@@ -272,19 +272,19 @@ fn only_first_search_without_nodes_waits_for_full_timeout_even_with_wrong_clock(
 
 #[test]
 fn client_adopts_a_new_site_key_only_when_no_node_uses_the_old_key() {
-    let moved = |ip| SimulatedServer { key: 2, former_key: Some(1), ..SimulatedServer::node(ip) };
+    let node_with_new_key = |ip| SimulatedServer { key: 2, former_key: Some(1), ..SimulatedServer::node(ip) };
     let mut client = SimulatedClient::with_ip("10.0.9.100");
     client.search_for_node(&site_on_lan(2));
-    let half = SimulatedNetwork::new(vec![
-        moved("10.0.1.1"),
+    let half_migrated = SimulatedNetwork::new(vec![
+        node_with_new_key("10.0.1.1"),
         SimulatedServer::node("10.0.1.2").with_zone_and_delay("main", 3),
     ]);
     assert_eq!(
-        (client.search_for_node(&half).choice.route, client.state.key),
+        (client.search_for_node(&half_migrated).choice.route, client.state.key),
         (route_through_node("10.0.1.2"), signing_key_from_seed(1).public_key())
     );
     let merged = SimulatedNetwork::new(vec![
-        moved("10.0.1.1").with_zone_and_delay("annex", 9),
+        node_with_new_key("10.0.1.1").with_zone_and_delay("annex", 9),
         SimulatedServer { key: 2, ..SimulatedServer::node("10.0.3.1") },
     ]);
     assert_eq!(
@@ -300,13 +300,13 @@ fn client_adopts_a_new_site_key_only_when_no_node_uses_the_old_key() {
 
 #[test]
 fn old_node_that_cannot_sign_is_used_while_another_node_lists_it() {
-    let mut world = site_on_lan(2);
-    world.servers[1].behaviour = ServerBehaviour::Status(404);
+    let mut simulation = site_on_lan(2);
+    simulation.servers[1].behaviour = ServerBehaviour::Status(404);
     let mut clients = clients_in_one_subnet(8);
-    clients.iter_mut().for_each(|client| drop(client.search_for_node(&world)));
-    assert_eq!(clients_per_node(&world, clients.clone()).len(), 2);
-    world.servers[0].behaviour = ServerBehaviour::Refuses;
-    assert_eq!(clients[0].search_for_node(&world).choice.route, DownloadRoute::NoNode);
+    clients.iter_mut().for_each(|client| drop(client.search_for_node(&simulation)));
+    assert_eq!(clients_per_node(&simulation, clients.clone()).len(), 2);
+    simulation.servers[0].behaviour = ServerBehaviour::Refuses;
+    assert_eq!(clients[0].search_for_node(&simulation).choice.route, DownloadRoute::NoNode);
 }
 
 #[test]
@@ -318,34 +318,34 @@ fn excluded_and_draining_nodes_are_not_chosen() {
             .iter_mut()
             .all(|client| client.search_for_node(&site_on_lan(2)).choice.route == route_through_node("10.0.1.2"))
     );
-    let mut world = site_on_lan(2);
-    world.servers[0].is_draining = true;
+    let mut simulation = site_on_lan(2);
+    simulation.servers[0].is_draining = true;
     assert!(
         clients_in_one_subnet(4)
             .iter_mut()
-            .all(|client| client.search_for_node(&world).choice.route == route_through_node("10.0.1.2"))
+            .all(|client| client.search_for_node(&simulation).choice.route == route_through_node("10.0.1.2"))
     );
 }
 
 #[test]
 fn first_responding_node_of_a_fixed_node_list_is_chosen() {
-    let mut world = site_on_lan(3);
-    world.servers[0].round_trip = Duration::from_millis(300);
+    let mut simulation = site_on_lan(3);
+    simulation.servers[0].round_trip = Duration::from_millis(300);
     let nodes = ["nowhere.example.org", "10.0.1.1", "10.0.1.2", "10.0.1.3"].map(|node| node.parse().unwrap());
-    let chosen = |world: &SimulatedNetwork| {
-        fixed::choose_first_responding_node(&mut world.connect(&SimulatedClient::with_ip("10.0.1.100")), &nodes, &[])
+    let chosen = |simulation: &SimulatedNetwork| {
+        fixed::choose_first_responding_node(&mut simulation.connect(&SimulatedClient::with_ip("10.0.1.100")), &nodes, &[])
             .route
     };
-    assert_eq!(chosen(&world), route_through_node("10.0.1.1"));
-    (world.servers[0].behaviour, world.servers[1].behaviour) = (ServerBehaviour::Hangs, ServerBehaviour::Status(200));
-    assert_eq!(chosen(&world), route_through_node("10.0.1.3"));
+    assert_eq!(chosen(&simulation), route_through_node("10.0.1.1"));
+    (simulation.servers[0].behaviour, simulation.servers[1].behaviour) = (ServerBehaviour::Hangs, ServerBehaviour::Status(200));
+    assert_eq!(chosen(&simulation), route_through_node("10.0.1.3"));
 }
 
 #[test]
 fn pinning_takes_the_site_key_from_the_node_or_checks_the_given_key() {
-    let pin = |world: &SimulatedNetwork, seed: Option<u8>| {
+    let pin = |simulation: &SimulatedNetwork, seed: Option<u8>| {
         let (transport, key) = (
-            &mut world.connect(&SimulatedClient::with_ip("10.0.1.100")),
+            &mut simulation.connect(&SimulatedClient::with_ip("10.0.1.100")),
             seed.map(|seed| signing_key_from_seed(seed).public_key()),
         );
         search::pin_site_key(transport, key, vec!["10.0.1.1".parse().unwrap()], "nonce".into())
@@ -353,8 +353,8 @@ fn pinning_takes_the_site_key_from_the_node_or_checks_the_given_key() {
     };
     let expected = SimulatedClient::with_ip("10.0.1.100").pin;
     assert_eq!(expected.to_string().parse::<PinnedSite>().unwrap(), expected);
-    for (world, seed) in [(site_on_lan(1), None), (site_on_lan(1), Some(1)), (site_on_lan(0), Some(1))] {
-        assert_eq!(pin(&world, seed), Ok(expected.clone()));
+    for (simulation, seed) in [(site_on_lan(1), None), (site_on_lan(1), Some(1)), (site_on_lan(0), Some(1))] {
+        assert_eq!(pin(&simulation, seed), Ok(expected.clone()));
     }
     assert!(pin(&site_on_lan(1), Some(2)).unwrap_err().contains("another key"));
     assert!(pin(&site_on_lan(0), None).unwrap_err().contains("no node responds"));

@@ -41,7 +41,7 @@ pub struct Args {
 }
 
 fn parse_listen_address(text: &str) -> Result<(ListenerRole, SocketAddr), String> {
-    let (port, address) = match text.split_once('=') {
+    let (role, address) = match text.split_once('=') {
         Some((name, address)) => (
             ListenerRole::from_name(name).ok_or(format!("unknown port name {name}; use main or huggingface"))?,
             address,
@@ -52,7 +52,7 @@ fn parse_listen_address(text: &str) -> Result<(ListenerRole, SocketAddr), String
     if !address.ip().is_loopback() {
         return Err("the local proxy serves only this machine; use a loopback address such as 127.0.0.1".into());
     }
-    Ok((port, address))
+    Ok((role, address))
 }
 
 /// Runs the local proxy and logs to stderr. Returns only if the proxy was started by a socket unit and has become idle.
@@ -63,11 +63,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let mut listeners = listeners_from_systemd()?;
     let idle_timeout = (!listeners.is_empty()).then(|| Duration::from_secs(args.idle_timeout.into()));
     if listeners.is_empty() {
-        for (port, address) in args.listen {
-            let listener = bind(address)?;
+        for (role, address) in args.listen {
+            let listener = bind_listener(address)?;
             // Ignore write errors, because the parent process may have closed stdout.
             let _ = writeln!(io::stdout(), "Listening on {}", listener.local_addr()?);
-            listeners.push((port, listener));
+            listeners.push((role, listener));
         }
     }
     // Log without timestamps, because the systemd journal adds them. `try_init` fails only if logging is already set
@@ -85,18 +85,18 @@ fn listeners_from_systemd() -> anyhow::Result<Vec<(ListenerRole, TcpListener)>> 
     let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
     let mut sockets = ListenFd::from_env();
     let count = sockets.len();
-    let take = |index: usize| {
-        let port =
+    let take_listener = |index: usize| {
+        let role =
             names.split(':').nth(index).and_then(ListenerRole::from_name).or(ListenerRole::from_socket_index(index));
-        match (port, sockets.take_tcp_listener(index)) {
-            (Some(port), Ok(Some(listener))) => Ok((port, listener)),
+        match (role, sockets.take_tcp_listener(index)) {
+            (Some(role), Ok(Some(listener))) => Ok((role, listener)),
             _ => bail!("cannot use socket {} from systemd; run imirror-setup to restore the socket unit", index + 1),
         }
     };
-    (0..count).map(take).collect()
+    (0..count).map(take_listener).collect()
 }
 
-fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
+fn bind_listener(address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address).with_context(|| format!("the local proxy cannot listen on {address}"))
 }
 
@@ -130,13 +130,13 @@ impl TemporaryProxy {
         Self::with_settings(ListenerRole::Main, address, Settings::for_this_machine(nodes, None))
     }
 
-    pub(super) fn with_settings(port: ListenerRole, address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
-        let listener = bind(address)?;
+    pub(super) fn with_settings(role: ListenerRole, address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
+        let listener = bind_listener(address)?;
         let address = listener.local_addr()?;
         let (stop, stopped) = oneshot::channel();
         let serve = async move {
             tokio::select! {
-                _ = server::serve(Proxy::new(settings), vec![(port, listener)], None) => {}
+                _ = server::serve(Proxy::new(settings), vec![(role, listener)], None) => {}
                 _ = stopped => {}
             }
         };
@@ -173,9 +173,9 @@ pub fn fetch_url_blocking(url: &str, headers: HeaderMap, timeout: Duration) -> a
             true => proxy.http.fetch_following_redirects(Method::GET, &url, headers).await?,
             false => proxy.http.get_from_lan(&url, headers).await?,
         };
-        let mut document = http::Response::new(response.body.read_to_end(FETCHED_BODY_BYTES_MAX, &proxy.memory).await?);
-        (*document.status_mut(), *document.headers_mut()) = (response.status, response.headers);
-        Ok::<_, Failure>(document)
+        let mut buffered = http::Response::new(response.body.read_to_end(FETCHED_BODY_BYTES_MAX, &proxy.memory).await?);
+        (*buffered.status_mut(), *buffered.headers_mut()) = (response.status, response.headers);
+        Ok::<_, Failure>(buffered)
     };
     let result = block_on(async { tokio::time::timeout(timeout, fetch).await })?;
     Ok(result.map_err(|_| anyhow!("{} did not respond in time", url.authority()))??)

@@ -87,12 +87,12 @@ pub(super) async fn deliver_verified(
     }
     let mut download =
         VerifyingDownload::start(proxy.clone(), forwardable_request_headers(request.headers()), content).await?;
-    while !download.state.should_begin_response(Instant::now()) && !download.is_over_budget {
+    while !download.buffer.should_begin_response(Instant::now()) && !download.is_over_budget {
         download.receive_chunk_or_fall_back().await?;
     }
-    let (length, source) = (download.state.begin_response(), download.source.source_header_value());
+    let (length, source) = (download.buffer.begin_response(), download.source.source_header_value());
     let mut response =
-        Response::new(streaming_body(futures_util::stream::try_unfold(download, VerifyingDownload::next_piece)));
+        Response::new(streaming_body(futures_util::stream::try_unfold(download, VerifyingDownload::next_chunk_for_client)));
     let headers = response.headers_mut();
     headers.extend([
         (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")),
@@ -117,8 +117,8 @@ pub(super) async fn fetch_verified_into_memory(
     let fetch = async {
         let mut download =
             VerifyingDownload::start(proxy.clone(), forwardable_request_headers(request.headers()), content).await?;
-        while !download.state.is_verified() {
-            if download.state.received_bytes().max(download.body.length().unwrap_or(0)) > max_bytes {
+        while !download.buffer.is_verified() {
+            if download.buffer.received_bytes().max(download.body.length().unwrap_or(0)) > max_bytes {
                 download.fall_back_to_origin(download.body.size_limit_failure(max_bytes)).await?;
             } else {
                 download.receive_chunk_or_fall_back().await?;
@@ -127,10 +127,10 @@ pub(super) async fn fetch_verified_into_memory(
                 return Err(Failure::overloaded());
             }
         }
-        download.state.begin_response();
+        download.buffer.begin_response();
         download.memory.release();
-        let pieces: Vec<Bytes> = std::iter::from_fn(|| download.state.pop_sendable_chunk()).collect();
-        Ok((proxy.memory.reserve_for_buffer(pieces.concat())?, download.source.source_header_value()))
+        let chunks: Vec<Bytes> = std::iter::from_fn(|| download.buffer.pop_sendable_chunk()).collect();
+        Ok((proxy.memory.reserve_for_buffer(chunks.concat())?, download.source.source_header_value()))
     };
     with_timeout(BUFFERED_DOWNLOAD_TIMEOUT, FailureKind::Interrupted, &server, fetch).await
 }
@@ -138,8 +138,8 @@ pub(super) async fn fetch_verified_into_memory(
 /// Returns whether `request` is a GET for a whole file, or for the rest of a file (`Range: bytes=N-`). Only these
 /// requests can be served with a digest check.
 pub(super) fn is_whole_file_or_resume_request(request: &Request) -> bool {
-    let is_open = |range: &HeaderValue| range.as_bytes().ends_with(b"-") && !range.as_bytes().contains(&b',');
-    request.method() == Method::GET && request.headers().get(RANGE).is_none_or(is_open)
+    let is_open_ended = |range: &HeaderValue| range.as_bytes().ends_with(b"-") && !range.as_bytes().contains(&b',');
+    request.method() == Method::GET && request.headers().get(RANGE).is_none_or(is_open_ended)
 }
 
 /// Returns the client's request headers that can be forwarded to a node or sent in an anonymous request to the origin:
@@ -175,14 +175,14 @@ pub(super) async fn request_from_node(
 
 enum DownloadSource {
     Node(SelectedNode),
-    Origin { why_not_node: Failure },
+    Origin { bypass_reason: Failure },
 }
 
 impl DownloadSource {
     fn source_header_value(&self) -> HeaderValue {
         sanitised_header_value(&match self {
             Self::Node(node) => format!("node {}", node.address()),
-            Self::Origin { why_not_node } => format!("origin; {why_not_node}"),
+            Self::Origin { bypass_reason } => format!("origin; {bypass_reason}"),
         })
     }
 }
@@ -195,9 +195,9 @@ struct VerifyingDownload {
     body: ResponseBody,
     /// The number of bytes to discard from the start of `body`. They were already received before the download was
     /// resumed from a server that ignored the requested range.
-    skip: u64,
+    bytes_to_skip: u64,
     verifier: DigestVerifier,
-    state: UnverifiedBodyBuffer,
+    buffer: UnverifiedBodyBuffer,
     /// The part of the local proxy's memory limit that is reserved for received data that has not been sent to the
     /// client yet.
     memory: MemoryReservation,
@@ -220,25 +220,25 @@ impl VerifyingDownload {
         });
         let (source, body) = match from_node {
             Ok((node, body)) => (DownloadSource::Node(node), body),
-            Err(why_not_node) => {
-                why_not_node.log(&content.url, "Bypassing the cache for");
+            Err(bypass_reason) => {
+                bypass_reason.log(&content.url, "Bypassing the cache for");
                 let response = proxy.fetch_anonymously(Method::GET, &content.url, headers.clone()).await?;
-                (DownloadSource::Origin { why_not_node }, response.require_status(StatusCode::OK).await?.body)
+                (DownloadSource::Origin { bypass_reason }, response.require_status(StatusCode::OK).await?.body)
             }
         };
-        let mut state = UnverifiedBodyBuffer::default();
-        state.accept_announced_length(body.length());
+        let mut buffer = UnverifiedBodyBuffer::default();
+        buffer.accept_announced_length(body.length());
         let (verifier, memory) = (DigestVerifier::new(&content.digest), proxy.memory.empty_reservation());
-        Ok(Self { proxy, content, headers, source, body, skip: 0, verifier, state, memory, is_over_budget: false })
+        Ok(Self { proxy, content, headers, source, body, bytes_to_skip: 0, verifier, buffer, memory, is_over_budget: false })
     }
 
     /// Returns the next chunk of the body to send to the client, after the response headers have been sent.
-    async fn next_piece(mut self) -> Result<Option<(Bytes, Self)>, Failure> {
+    async fn next_chunk_for_client(mut self) -> Result<Option<(Bytes, Self)>, Failure> {
         loop {
-            if let Some(piece) = self.state.pop_sendable_chunk() {
-                return Ok(Some((piece, self)));
+            if let Some(chunk) = self.buffer.pop_sendable_chunk() {
+                return Ok(Some((chunk, self)));
             }
-            if self.state.is_verified() {
+            if self.buffer.is_verified() {
                 return Ok(None);
             }
             self.memory.release();
@@ -259,22 +259,22 @@ impl VerifyingDownload {
 
     async fn receive_and_hash_chunk(&mut self) -> Result<(), Failure> {
         let is_consistent = match self.body.next_chunk().await? {
-            Some(piece) if piece.len() as u64 <= self.skip => {
-                self.skip -= piece.len() as u64;
+            Some(chunk) if chunk.len() as u64 <= self.bytes_to_skip => {
+                self.bytes_to_skip -= chunk.len() as u64;
                 true
             }
-            Some(piece) => {
-                let piece = piece.slice(usize::try_from(std::mem::take(&mut self.skip)).unwrap_or(0)..);
-                self.is_over_budget = self.memory.grow(piece.len() + BUFFERED_CHUNK_OVERHEAD_BYTES).is_err();
-                self.verifier.update(piece.clone()).await;
-                self.state.push(piece, Instant::now())
+            Some(chunk) => {
+                let chunk = chunk.slice(usize::try_from(std::mem::take(&mut self.bytes_to_skip)).unwrap_or(0)..);
+                self.is_over_budget = self.memory.grow(chunk.len() + BUFFERED_CHUNK_OVERHEAD_BYTES).is_err();
+                self.verifier.update(chunk.clone()).await;
+                self.buffer.push(chunk, Instant::now())
             }
-            None => self.verifier.finish().await && self.state.mark_verified(),
+            None => self.verifier.finish().await && self.buffer.mark_verified(),
         };
         if !is_consistent {
             return Err(self.digest_mismatch_failure());
         }
-        if let (DownloadSource::Node(node), true) = (&self.source, self.state.is_verified()) {
+        if let (DownloadSource::Node(node), true) = (&self.source, self.buffer.is_verified()) {
             node.report_success();
         }
         Ok(())
@@ -292,7 +292,7 @@ impl VerifyingDownload {
         if let DownloadSource::Node(node) = &self.source {
             node.report_failure(&failure.kind);
         }
-        let offset = match self.state.decide_recovery(matches!(self.source, DownloadSource::Node(_)), &failure.kind) {
+        let offset = match self.buffer.decide_recovery(matches!(self.source, DownloadSource::Node(_)), &failure.kind) {
             DownloadRecovery::GiveUp => return Err(failure),
             DownloadRecovery::Resume { offset } => offset,
             DownloadRecovery::Restart => {
@@ -303,7 +303,7 @@ impl VerifyingDownload {
         };
         failure.log(&self.content.url, "Retrying at the origin server for");
         if let DownloadSource::Node(_) = self.source {
-            self.source = DownloadSource::Origin { why_not_node: failure };
+            self.source = DownloadSource::Origin { bypass_reason: failure };
         }
         self.request_remainder_from_origin(offset).await
     }
@@ -326,8 +326,8 @@ impl VerifyingDownload {
                 (body, 0, length)
             }
         };
-        (self.body, self.skip) = (body, offset - start);
-        if self.state.accept_announced_length(length) { Ok(()) } else { Err(self.digest_mismatch_failure()) }
+        (self.body, self.bytes_to_skip) = (body, offset - start);
+        if self.buffer.accept_announced_length(length) { Ok(()) } else { Err(self.digest_mismatch_failure()) }
     }
 }
 

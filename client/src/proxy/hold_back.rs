@@ -36,12 +36,12 @@ pub(super) enum DownloadRecovery {
 
 #[derive(Debug, Default)]
 pub(super) struct UnverifiedBodyBuffer {
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     received: u64,
     /// The length of the file, if the sending server has announced it.
     length: Option<u64>,
-    first_byte: Option<Instant>,
-    has_begun: bool,
+    first_byte_at: Option<Instant>,
+    has_response_begun: bool,
     is_verified: bool,
     origin_retries: u32,
 }
@@ -50,21 +50,21 @@ impl UnverifiedBodyBuffer {
     /// Records the length that a node or the origin announces for the whole file. Returns false if the response has
     /// already begun with another length.
     pub(super) fn accept_announced_length(&mut self, length: Option<u64>) -> bool {
-        if !self.has_begun {
+        if !self.has_response_begun {
             self.length = length;
         }
-        self.length.zip(length).is_none_or(|(promised, announced)| promised == announced)
+        self.length.zip(length).is_none_or(|(expected, announced)| expected == announced)
     }
 
     /// Adds a received chunk, which must not be empty. Returns false if the file is now longer than announced.
-    pub(super) fn push(&mut self, piece: Bytes, now: Instant) -> bool {
-        self.first_byte.get_or_insert(now);
-        self.received += piece.len() as u64;
+    pub(super) fn push(&mut self, chunk: Bytes, now: Instant) -> bool {
+        self.first_byte_at.get_or_insert(now);
+        self.received += chunk.len() as u64;
         // Reject bytes beyond the announced length. Only the last chunk is withheld until the digest is verified. If
         // that chunk were surplus, the client would receive a complete but unverified file.
         let fits = self.length.is_none_or(|length| self.received <= length);
         if fits {
-            self.pieces.push_back(piece);
+            self.chunks.push_back(chunk);
         }
         fits
     }
@@ -79,7 +79,7 @@ impl UnverifiedBodyBuffer {
     /// download is too slow or too large to wait for.
     pub(super) fn should_begin_response(&self, now: Instant) -> bool {
         let has_waited =
-            self.first_byte.is_some_and(|time| now - time >= UNVERIFIED_BUFFERING_TIME_MAX) && self.received > 0;
+            self.first_byte_at.is_some_and(|time| now - time >= UNVERIFIED_BUFFERING_TIME_MAX) && self.received > 0;
         // If all bytes have arrived, keep holding them back, because the digest is about to be verified.
         let is_complete = self.length == Some(self.received);
         self.is_verified || !is_complete && (has_waited || self.received > UNVERIFIED_BUFFER_BYTES_MAX)
@@ -87,15 +87,15 @@ impl UnverifiedBodyBuffer {
 
     /// Records that the response to the client has begun. Returns the file's length if it is known.
     pub(super) fn begin_response(&mut self) -> Option<u64> {
-        self.has_begun = true;
+        self.has_response_begun = true;
         self.length
     }
 
     /// Returns the next chunk that can be sent to the client. The file's last chunk is returned only after the digest
     /// has been verified.
     pub(super) fn pop_sendable_chunk(&mut self) -> Option<Bytes> {
-        let can_send = self.has_begun && (self.is_verified || self.pieces.len() > 1);
-        if can_send { self.pieces.pop_front() } else { None }
+        let can_send = self.has_response_begun && (self.is_verified || self.chunks.len() > 1);
+        if can_send { self.chunks.pop_front() } else { None }
     }
 
     pub(super) fn is_verified(&self) -> bool {
@@ -114,9 +114,9 @@ impl UnverifiedBodyBuffer {
         if !is_node && (!is_interrupted || self.origin_retries > ORIGIN_RETRIES_MAX) {
             return DownloadRecovery::GiveUp;
         }
-        if !self.has_begun && is_node {
+        if !self.has_response_begun && is_node {
             // Discard the node's bytes. They may be wrong, and the client has not received any of them yet.
-            (self.pieces, self.received, self.length) = (VecDeque::new(), 0, None);
+            (self.chunks, self.received, self.length) = (VecDeque::new(), 0, None);
             return DownloadRecovery::Restart;
         }
         if is_interrupted { DownloadRecovery::Resume { offset: self.received } } else { DownloadRecovery::GiveUp }
@@ -127,80 +127,79 @@ impl UnverifiedBodyBuffer {
 mod tests {
     use super::*;
 
-    /// Returns a buffer for a download whose server has announced `length` and has sent the chunks `pieces` at time
-    /// `now`.
-    fn buffer_after_receiving(length: Option<u64>, pieces: &[&'static str], now: Instant) -> UnverifiedBodyBuffer {
-        let mut state = UnverifiedBodyBuffer::default();
-        assert!(state.accept_announced_length(length));
-        pieces.iter().for_each(|piece| assert!(state.push(Bytes::from(*piece), now)));
-        state
+    /// Returns a buffer for a download whose server has announced `length` and has sent `chunks` at time `now`.
+    fn buffer_after_receiving(length: Option<u64>, chunks: &[&'static str], now: Instant) -> UnverifiedBodyBuffer {
+        let mut buffer = UnverifiedBodyBuffer::default();
+        assert!(buffer.accept_announced_length(length));
+        chunks.iter().for_each(|chunk| assert!(buffer.push(Bytes::from(*chunk), now)));
+        buffer
     }
 
-    fn take_sendable_bytes(state: &mut UnverifiedBodyBuffer) -> Vec<u8> {
-        std::iter::from_fn(|| state.pop_sendable_chunk()).flatten().collect()
+    fn take_sendable_bytes(buffer: &mut UnverifiedBodyBuffer) -> Vec<u8> {
+        std::iter::from_fn(|| buffer.pop_sendable_chunk()).flatten().collect()
     }
 
     #[test]
     fn unverified_response_begins_after_buffering_two_seconds_or_16_mib() {
         let now = Instant::now();
-        let mut state = buffer_after_receiving(None, &["a"], now);
+        let mut buffer = buffer_after_receiving(None, &["a"], now);
         assert!(
-            !state.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX / 2)
-                && state.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX)
+            !buffer.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX / 2)
+                && buffer.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX)
         );
-        state.push(vec![0; usize::try_from(UNVERIFIED_BUFFER_BYTES_MAX).unwrap()].into(), now);
-        assert!(state.should_begin_response(now) && state.pop_sendable_chunk().is_none());
+        buffer.push(vec![0; usize::try_from(UNVERIFIED_BUFFER_BYTES_MAX).unwrap()].into(), now);
+        assert!(buffer.should_begin_response(now) && buffer.pop_sendable_chunk().is_none());
     }
 
     #[test]
     fn fully_received_file_is_held_back_until_it_is_verified() {
         let now = Instant::now();
-        let mut state = buffer_after_receiving(Some(2), &["a", "b"], now);
-        assert!(!state.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX));
-        assert!(state.mark_verified() && state.should_begin_response(now));
+        let mut buffer = buffer_after_receiving(Some(2), &["a", "b"], now);
+        assert!(!buffer.should_begin_response(now + UNVERIFIED_BUFFERING_TIME_MAX));
+        assert!(buffer.mark_verified() && buffer.should_begin_response(now));
     }
 
     #[test]
     fn last_chunk_is_sent_only_after_digest_verification() {
-        let mut state = buffer_after_receiving(Some(3), &["a", "b", "c"], Instant::now());
-        assert_eq!((state.begin_response(), take_sendable_bytes(&mut state)), (Some(3), b"ab".to_vec()));
-        assert!(state.mark_verified());
-        assert_eq!(take_sendable_bytes(&mut state), b"c");
+        let mut buffer = buffer_after_receiving(Some(3), &["a", "b", "c"], Instant::now());
+        assert_eq!((buffer.begin_response(), take_sendable_bytes(&mut buffer)), (Some(3), b"ab".to_vec()));
+        assert!(buffer.mark_verified());
+        assert_eq!(take_sendable_bytes(&mut buffer), b"c");
     }
 
     #[test]
     fn server_cannot_change_content_length_after_the_response_has_begun() {
         let now = Instant::now();
-        let mut state = buffer_after_receiving(Some(2), &["a"], now);
-        state.begin_response();
-        assert!(!state.accept_announced_length(Some(3)) && state.accept_announced_length(None));
-        assert!(state.push(Bytes::from("b"), now) && !state.push(Bytes::from("c"), now));
-        assert!(!state.mark_verified());
-        assert_eq!(take_sendable_bytes(&mut state), b"a");
+        let mut buffer = buffer_after_receiving(Some(2), &["a"], now);
+        buffer.begin_response();
+        assert!(!buffer.accept_announced_length(Some(3)) && buffer.accept_announced_length(None));
+        assert!(buffer.push(Bytes::from("b"), now) && !buffer.push(Bytes::from("c"), now));
+        assert!(!buffer.mark_verified());
+        assert_eq!(take_sendable_bytes(&mut buffer), b"a");
     }
 
     #[test]
     fn origin_replaces_failed_node_unless_wrong_bytes_were_already_sent() {
-        for (has_begun, failure, recovery) in [
+        for (has_response_begun, failure, recovery) in [
             (false, FailureKind::WrongDigest, DownloadRecovery::Restart),
             (false, FailureKind::Interrupted, DownloadRecovery::Restart),
             (true, FailureKind::Interrupted, DownloadRecovery::Resume { offset: 2 }),
             (true, FailureKind::WrongDigest, DownloadRecovery::GiveUp),
         ] {
-            let mut state = buffer_after_receiving(Some(3), &["a", "b"], Instant::now());
-            state.has_begun = has_begun;
-            assert_eq!(state.decide_recovery(true, &failure), recovery);
-            assert_eq!(state.received_bytes(), if has_begun { 2 } else { 0 });
+            let mut buffer = buffer_after_receiving(Some(3), &["a", "b"], Instant::now());
+            buffer.has_response_begun = has_response_begun;
+            assert_eq!(buffer.decide_recovery(true, &failure), recovery);
+            assert_eq!(buffer.received_bytes(), if has_response_begun { 2 } else { 0 });
         }
     }
 
     #[test]
     fn origin_is_retried_only_a_few_times_and_only_if_interrupted() {
-        let mut state = buffer_after_receiving(Some(3), &["a"], Instant::now());
+        let mut buffer = buffer_after_receiving(Some(3), &["a"], Instant::now());
         for _ in 0..ORIGIN_RETRIES_MAX {
-            assert_eq!(state.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::Resume { offset: 1 });
+            assert_eq!(buffer.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::Resume { offset: 1 });
         }
-        assert_eq!(state.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::GiveUp);
+        assert_eq!(buffer.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::GiveUp);
         assert_eq!(
             UnverifiedBodyBuffer::default().decide_recovery(false, &FailureKind::WrongDigest),
             DownloadRecovery::GiveUp

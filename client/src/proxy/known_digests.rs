@@ -40,12 +40,12 @@ impl KnownDigests {
     /// pages list different digests for a URL, neither digest is trusted, and the file bypasses the cache.
     pub(super) fn record(&self, url: &Url, sha256: Option<&Digest>) {
         let (key, listed) = (lookup_key_for_url(url), sha256.and_then(|digest| digest.bytes().try_into().ok()));
-        let mut generations = self.0.lock();
-        let is_consistent = generations.get(&key).is_none_or(|known| known == listed);
-        if generations.current.len() >= DIGESTS_PER_MAP_MAX {
-            generations.previous = std::mem::take(&mut generations.current);
+        let mut maps = self.0.lock();
+        let is_consistent = maps.get(&key).is_none_or(|known| known == listed);
+        if maps.current.len() >= DIGESTS_PER_MAP_MAX {
+            maps.previous = std::mem::take(&mut maps.current);
         }
-        generations.current.insert(key, listed.filter(|_| is_consistent));
+        maps.current.insert(key, listed.filter(|_| is_consistent));
     }
 
     pub(super) fn get(&self, url: &Url) -> Option<Digest> {

@@ -14,7 +14,7 @@ pub(super) struct MemoryBudget(Arc<Semaphore>);
 /// Bytes taken from a [`MemoryBudget`]. They are returned on drop.
 pub(super) struct MemoryReservation {
     budget: Arc<Semaphore>,
-    taken: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl MemoryBudget {
@@ -23,7 +23,7 @@ impl MemoryBudget {
     }
 
     pub(super) fn empty_reservation(&self) -> MemoryReservation {
-        MemoryReservation { budget: self.0.clone(), taken: None }
+        MemoryReservation { budget: self.0.clone(), permit: None }
     }
 
     /// Counts `buffer` against the budget until the returned bytes are dropped.
@@ -36,17 +36,17 @@ impl MemoryBudget {
 
 impl MemoryReservation {
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
-        let more = u32::try_from(bytes).ok().and_then(|bytes| self.budget.clone().try_acquire_many_owned(bytes).ok());
-        let more = more.ok_or_else(Failure::overloaded)?;
-        match &mut self.taken {
-            Some(taken) => taken.merge(more),
-            None => self.taken = Some(more),
+        let additional = u32::try_from(bytes).ok().and_then(|bytes| self.budget.clone().try_acquire_many_owned(bytes).ok());
+        let additional = additional.ok_or_else(Failure::overloaded)?;
+        match &mut self.permit {
+            Some(permit) => permit.merge(additional),
+            None => self.permit = Some(additional),
         }
         Ok(())
     }
 
     pub(super) fn release(&mut self) {
-        self.taken = None;
+        self.permit = None;
     }
 
     /// Converts `buffer` to `Bytes`, and keeps this memory reserved until those bytes are dropped.

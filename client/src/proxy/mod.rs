@@ -66,7 +66,7 @@ struct Settings {
     tls: Option<Arc<ClientConfig>>,
     node_timeout: Duration,
     /// The `HOST[:PORT]` of the Hugging Face Hub.
-    hub: String,
+    hub_host: String,
 }
 
 impl Settings {
@@ -78,7 +78,7 @@ impl Settings {
             upstream_proxies: http_client::upstream_proxies_of_machine(),
             tls: None,
             node_timeout: NODE_STALL_TIMEOUT,
-            hub: HUGGINGFACE_HUB_HOST.to_owned(),
+            hub_host: HUGGINGFACE_HUB_HOST.to_owned(),
         }
     }
 }
@@ -88,15 +88,15 @@ struct Proxy {
     http: HttpClient,
     nodes: Arc<NodeSelector>,
     node_timeout: Duration,
-    hub: String,
+    hub_host: String,
     tokens: RegistryTokens,
     digests: KnownDigests,
     pages: IndexPageCache,
     memory: MemoryBudget,
     /// A semaphore that allows only one conda or Python package index to be parsed at a time, because parsing can take
     /// several times the index's size in memory.
-    parsing: Arc<Semaphore>,
-    background_requests: Arc<Semaphore>,
+    parse_permits: Arc<Semaphore>,
+    preconnect_permits: Arc<Semaphore>,
 }
 
 impl Proxy {
@@ -106,13 +106,13 @@ impl Proxy {
             http: HttpClient::new(Connector::new(settings.upstream_proxies, settings.tls, nodes.clone())),
             nodes,
             node_timeout: settings.node_timeout,
-            hub: settings.hub,
+            hub_host: settings.hub_host,
             tokens: RegistryTokens::default(),
             digests: KnownDigests::default(),
             pages: IndexPageCache::new(settings.cache_dir),
             memory: MemoryBudget::new(BUFFERED_BYTES_MAX),
-            parsing: Arc::new(Semaphore::new(1)),
-            background_requests: Arc::new(Semaphore::new(CONCURRENT_PRECONNECTS_MAX)),
+            parse_permits: Arc::new(Semaphore::new(1)),
+            preconnect_permits: Arc::new(Semaphore::new(CONCURRENT_PRECONNECTS_MAX)),
         })
     }
 }

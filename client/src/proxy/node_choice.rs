@@ -52,9 +52,9 @@ pub(super) struct NodeSelector {
 /// The node that was selected for one request. The request's success or failure is reported through this value, so that
 /// a failing node is avoided.
 pub(super) struct SelectedNode {
-    choice: Arc<NodeSelector>,
+    selector: Arc<NodeSelector>,
     address: String,
-    since: Instant,
+    selected_at: Instant,
 }
 
 impl NodeSelector {
@@ -69,12 +69,12 @@ impl NodeSelector {
         loop {
             let search_ended = self.search_ended.notified();
             let now = Instant::now();
-            let (step, search) = self.state.lock().decide_routing(&server, now);
+            let (decision, search) = self.state.lock().decide_routing(&server, now);
             if let Some(query) = search {
                 spawn(self.clone().run_node_search(query));
             }
-            match step {
-                RoutingDecision::Use(address) => return Ok(SelectedNode { choice: self.clone(), address, since: now }),
+            match decision {
+                RoutingDecision::Use(address) => return Ok(SelectedNode { selector: self.clone(), address, selected_at: now }),
                 RoutingDecision::Bypass(reason) => return Err(reason),
                 RoutingDecision::Wait(time) => {
                     timeout_at(*deadline.get_or_insert(now + time), search_ended).await.map_err(|_| NO_NODE_MESSAGE)?;
@@ -101,12 +101,12 @@ impl SelectedNode {
     }
 
     pub(super) fn report_success(&self) {
-        self.choice.state.lock().record_success(&self.address, self.since);
+        self.selector.state.lock().record_success(&self.address, self.selected_at);
     }
 
     pub(super) fn report_failure(&self, failure: &FailureKind) {
         let is_wrong_content = *failure == FailureKind::WrongDigest;
-        self.choice.state.lock().record_failure(&self.address, self.since, is_wrong_content, Instant::now());
+        self.selector.state.lock().record_failure(&self.address, self.selected_at, is_wrong_content, Instant::now());
     }
 }
 
@@ -127,19 +127,19 @@ struct NodeSelectorState {
     choices: HashMap<Option<String>, (Instant, Option<String>)>,
     is_searching: bool,
     /// The time at which the last search for a node ended, if that search found no node.
-    outage: Option<Instant>,
+    last_failed_search: Option<Instant>,
     failures: HashMap<String, NodeFailureRecord>,
 }
 
 struct NodeFailureRecord {
-    last: Instant,
+    last_failure: Instant,
     /// The index into `FAILED_NODE_BACKOFF_PERIODS`, which rises with each consecutive failure of the node.
-    level: usize,
+    backoff_index: usize,
 }
 
 impl NodeFailureRecord {
     fn is_node_avoided(&self, now: Instant) -> bool {
-        now < self.last + FAILED_NODE_BACKOFF_PERIODS[self.level]
+        now < self.last_failure + FAILED_NODE_BACKOFF_PERIODS[self.backoff_index]
     }
 }
 
@@ -148,13 +148,13 @@ impl NodeSelectorState {
     /// node must start now, also returns the parameters of that search.
     fn decide_routing(&mut self, server: &Option<String>, now: Instant) -> (RoutingDecision, Option<NodeQuery>) {
         let choice = self.choices.get(server).filter(|(time, _)| now - *time < NODE_CHOICE_EXPIRY_AGE);
-        let (step, needs_search) = match (choice, self.outage) {
+        let (decision, needs_search) = match (choice, self.last_failed_search) {
             (Some((time, node)), _) => {
-                let step = node.clone().map_or(
+                let decision = node.clone().map_or(
                     RoutingDecision::Bypass("the origin server is much nearer than any node"),
                     RoutingDecision::Use,
                 );
-                (step, now - *time >= NODE_CHOICE_REFRESH_AGE)
+                (decision, now - *time >= NODE_CHOICE_REFRESH_AGE)
             }
             (None, Some(time)) if self.is_searching || now - time < NODE_SEARCH_RETRY_INTERVAL => {
                 (RoutingDecision::Bypass(NO_NODE_MESSAGE), false)
@@ -163,18 +163,18 @@ impl NodeSelectorState {
             (None, None) => (RoutingDecision::Wait(NODE_SEARCH_WAIT_MAX), true),
         };
         if !needs_search || std::mem::replace(&mut self.is_searching, true) {
-            return (step, None);
+            return (decision, None);
         }
         let avoided = self.failures.iter().filter(|(_, record)| record.is_node_avoided(now));
-        (step, Some(NodeQuery { server: server.clone(), except: avoided.map(|(node, _)| node.clone()).collect() }))
+        (decision, Some(NodeQuery { server: server.clone(), except: avoided.map(|(node, _)| node.clone()).collect() }))
     }
 
     /// Records the result of a search for a node. Returns true if nodes have just become unavailable or available
     /// again, which is worth logging.
     fn record_search_result(&mut self, server: Option<String>, route: DownloadRoute, now: Instant) -> bool {
-        let was_outage = self.outage.is_some();
-        (self.is_searching, self.outage) = (false, (route == DownloadRoute::NoNode).then_some(now));
-        if self.outage.is_some() || self.choices.len() >= SELECTOR_MAP_ENTRIES_MAX {
+        let was_outage = self.last_failed_search.is_some();
+        (self.is_searching, self.last_failed_search) = (false, (route == DownloadRoute::NoNode).then_some(now));
+        if self.last_failed_search.is_some() || self.choices.len() >= SELECTOR_MAP_ENTRIES_MAX {
             self.choices.clear();
         }
         match route {
@@ -185,30 +185,30 @@ impl NodeSelectorState {
             DownloadRoute::ServerIsNearer => drop(self.choices.insert(server, (now, None))),
             DownloadRoute::NoNode => {}
         }
-        was_outage != self.outage.is_some()
+        was_outage != self.last_failed_search.is_some()
     }
 
-    /// Records that a request that began at `since` has got its content from `node`.
-    fn record_success(&mut self, node: &str, since: Instant) {
-        if self.failures.get(node).is_some_and(|record| since > record.last) {
+    /// Records that a request that began at `selected_at` has got its content from `node`.
+    fn record_success(&mut self, node: &str, selected_at: Instant) {
+        if self.failures.get(node).is_some_and(|record| selected_at > record.last_failure) {
             self.failures.remove(node);
         }
     }
 
-    /// Records that a request to `node` that began at `since` has failed.
-    fn record_failure(&mut self, node: &str, since: Instant, is_wrong_content: bool, now: Instant) {
-        let level = match self.failures.get(node) {
+    /// Records that a request to `node` that began at `selected_at` has failed.
+    fn record_failure(&mut self, node: &str, selected_at: Instant, is_wrong_content: bool, now: Instant) {
+        let backoff_index = match self.failures.get(node) {
             _ if is_wrong_content => FAILED_NODE_BACKOFF_PERIODS.len() - 1,
             // Ignore a request that began before the node's last recorded failure, so that concurrent requests count as
             // one failure.
-            Some(record) if since <= record.last => return,
-            Some(record) => (record.level + 1).min(FAILED_NODE_BACKOFF_PERIODS.len() - 1),
+            Some(record) if selected_at <= record.last_failure => return,
+            Some(record) => (record.backoff_index + 1).min(FAILED_NODE_BACKOFF_PERIODS.len() - 1),
             None => 0,
         };
         if self.failures.len() >= SELECTOR_MAP_ENTRIES_MAX {
             self.failures.clear();
         }
-        self.failures.insert(node.to_owned(), NodeFailureRecord { last: now, level });
+        self.failures.insert(node.to_owned(), NodeFailureRecord { last_failure: now, backoff_index });
         self.choices.retain(|_, (_, chosen)| chosen.as_deref() != Some(node));
     }
 }
@@ -223,8 +223,8 @@ mod tests {
     /// Returns the routing decision for a request at `now` and, if a search for a node starts, the number of failed
     /// nodes that the search excludes.
     fn decision_and_excluded_count(state: &mut NodeSelectorState, now: Instant) -> (RoutingDecision, Option<usize>) {
-        let (step, search) = state.decide_routing(&None, now);
-        (step, search.map(|query| query.except.len()))
+        let (decision, search) = state.decide_routing(&None, now);
+        (decision, search.map(|query| query.except.len()))
     }
 
     fn record_found_node(state: &mut NodeSelectorState, now: Instant) {
@@ -273,10 +273,10 @@ mod tests {
     fn node_is_avoided_longer_with_each_failure_in_a_row() {
         let (mut state, mut now) = (NodeSelectorState::default(), Instant::now());
         for avoidance in [1, 10, 60, 60].map(Duration::from_secs) {
-            let since = now;
+            let selected_at = now;
             now += 5 * SECOND;
             for _concurrent_request in 0..8 {
-                state.record_failure(NODE_ADDRESS, since, false, now);
+                state.record_failure(NODE_ADDRESS, selected_at, false, now);
             }
             assert!(state.failures[NODE_ADDRESS].is_node_avoided(now + avoidance / 2));
             now += avoidance;

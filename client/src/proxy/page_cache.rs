@@ -60,7 +60,7 @@ impl IndexPageCache {
 
     /// Returns the page that is cached under `key`, unless it is missing or damaged.
     pub(super) async fn load(&self, key: KeyHash, memory: &MemoryBudget) -> Option<IndexPage> {
-        let (path, mut reservation) = (self.directory.as_ref()?.join(file_name(key)), memory.empty_reservation());
+        let (path, mut reservation) = (self.directory.as_ref()?.join(page_file_name(key)), memory.empty_reservation());
         let read = move || {
             let (file, mut bytes) = (File::open(path).ok()?, Vec::new());
             let length = file.metadata().ok()?.len().min(PAGE_FILE_BYTES_MAX);
@@ -84,7 +84,7 @@ impl IndexPageCache {
             self.written_since_eviction.store(0, Ordering::Relaxed);
             evict_least_recently_used_pages(directory, PAGE_CACHE_BYTES_MAX);
         }
-        if let Err(error) = write_file(directory, key, page) {
+        if let Err(error) = write_page_file(directory, key, page) {
             tracing::warn!("Cannot cache an index page in {}: {error}", directory.display());
         }
     }
@@ -93,11 +93,11 @@ impl IndexPageCache {
 /// The suffix of the cache's file names. Eviction deletes only files with this suffix.
 const PAGE_FILE_SUFFIX: &str = ".imirror-page";
 
-fn file_name(key: KeyHash) -> String {
+fn page_file_name(key: KeyHash) -> String {
     format!("{key:?}{PAGE_FILE_SUFFIX}")
 }
 
-fn write_file(directory: &Path, key: KeyHash, page: &IndexPage) -> io::Result<()> {
+fn write_page_file(directory: &Path, key: KeyHash, page: &IndexPage) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let headers = serde_json::to_string(&page.headers)? + "\n";
     let mut checksum = Context::new(&SHA256);
@@ -105,7 +105,7 @@ fn write_file(directory: &Path, key: KeyHash, page: &IndexPage) -> io::Result<()
     checksum.update(&page.body);
     let mut file = tempfile::Builder::new().suffix(PAGE_FILE_SUFFIX).tempfile_in(directory)?;
     [checksum.finish().as_ref(), headers.as_bytes(), &page.body].iter().try_for_each(|part| file.write_all(part))?;
-    file.persist(directory.join(file_name(key)))?;
+    file.persist(directory.join(page_file_name(key)))?;
     Ok(())
 }
 
@@ -152,7 +152,7 @@ mod tests {
         let headers = PageHeaders { url, etag: None, content_type: None, cache_control: None, is_gzip: false };
         let page = IndexPage { headers, body: Bytes::from("a\nb") };
         let keys = [0, 1, 2].map(|number| KeyHash([number; 16]));
-        let path = |index: usize| directory.path().join(file_name(keys[index]));
+        let path = |index: usize| directory.path().join(page_file_name(keys[index]));
         for (index, key) in keys.into_iter().enumerate() {
             cache.store(key, &page);
             let time = SystemTime::UNIX_EPOCH + Duration::from_secs(index as u64);

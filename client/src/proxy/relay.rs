@@ -37,11 +37,11 @@ pub(super) async fn relay_request_to_origin(
 pub(super) fn stream_origin_response(upstream: UpstreamResponse) -> Response {
     let UpstreamResponse { status, mut headers, body, url } = upstream;
     strip_hop_by_hop(&mut headers);
-    let pieces = futures_util::stream::try_unfold((body, url), |(mut body, url)| async move {
-        let piece = body.next_chunk().await.inspect_err(|failure| failure.log(&url, "Aborting the response for"))?;
-        Ok(piece.map(|piece| (piece, (body, url))))
+    let chunks = futures_util::stream::try_unfold((body, url), |(mut body, url)| async move {
+        let chunk = body.next_chunk().await.inspect_err(|failure| failure.log(&url, "Aborting the response for"))?;
+        Ok(chunk.map(|chunk| (chunk, (body, url))))
     });
-    let mut response = Response::new(streaming_body(pieces));
+    let mut response = Response::new(streaming_body(chunks));
     (*response.status_mut(), *response.headers_mut()) = (status, headers);
     response
 }

@@ -31,8 +31,8 @@ pub(super) fn full_body(bytes: Bytes) -> Body {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
-pub(super) fn streaming_body(pieces: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Body {
-    StreamBody::new(pieces.map_ok(Frame::data)).boxed_unsync()
+pub(super) fn streaming_body(chunks: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Body {
+    StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync()
 }
 
 /// Returns a response without a body.

@@ -44,18 +44,18 @@ pub(super) async fn serve(
     listeners: Vec<(ListenerRole, std::net::TcpListener)>,
     idle_timeout: Option<Duration>,
 ) -> io::Result<()> {
-    let register = |(port, listener): (ListenerRole, std::net::TcpListener)| {
+    let register = |(role, listener): (ListenerRole, std::net::TcpListener)| {
         listener.set_nonblocking(true)?;
-        Ok((port, TcpListener::from_std(listener)?))
+        Ok((role, TcpListener::from_std(listener)?))
     };
     let listeners = listeners.into_iter().map(register).collect::<io::Result<Vec<_>>>()?;
     let slots = Arc::new(Semaphore::new(CLIENT_CONNECTIONS_MAX));
     while let Ok(slot) = slots.clone().acquire_owned().await {
         match tokio::time::timeout(idle_timeout.unwrap_or(Duration::MAX), accept(&listeners)).await {
-            Ok(Ok((port, stream))) => {
+            Ok(Ok((role, stream))) => {
                 let proxy = proxy.clone();
                 spawn(async move {
-                    serve_connection(proxy, port, stream).await;
+                    serve_connection(proxy, role, stream).await;
                     drop(slot);
                 });
             }
@@ -75,13 +75,13 @@ pub(super) async fn serve(
 async fn accept(listeners: &[(ListenerRole, TcpListener)]) -> io::Result<(ListenerRole, TcpStream)> {
     poll_fn(|context| {
         let mut polls =
-            listeners.iter().map(|(port, listener)| listener.poll_accept(context).map_ok(|it| (*port, it.0)));
+            listeners.iter().map(|(role, listener)| listener.poll_accept(context).map_ok(|it| (*role, it.0)));
         polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
     })
     .await
 }
 
-async fn serve_connection(proxy: Arc<Proxy>, port: ListenerRole, stream: TcpStream) {
+async fn serve_connection(proxy: Arc<Proxy>, role: ListenerRole, stream: TcpStream) {
     // Serve only local clients, because a socket unit can be edited to listen on any address.
     if !stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
         return;
@@ -93,7 +93,7 @@ async fn serve_connection(proxy: Arc<Proxy>, port: ListenerRole, stream: TcpStre
         let proxy = proxy.clone();
         async move {
             Ok::<_, Infallible>(match is_non_browser_request(request.headers()) {
-                true => adapters::handle(proxy, port, request).await,
+                true => adapters::handle(proxy, role, request).await,
                 false => response::empty(StatusCode::FORBIDDEN),
             })
         }

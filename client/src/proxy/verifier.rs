@@ -10,24 +10,24 @@ const INLINE_HASHING_BYTES_MAX: usize = 32 * 1024;
 
 pub(super) struct DigestVerifier {
     expected: Digest,
-    /// The hash state. It is `None` while the task in `running` owns the hasher, and after the end of the stream.
+    /// The hash state. It is `None` while `hashing_task` owns the hasher, and after the end of the stream.
     hasher: Option<DigestHasher>,
-    running: Option<JoinHandle<DigestHasher>>,
+    hashing_task: Option<JoinHandle<DigestHasher>>,
 }
 
 impl DigestVerifier {
     pub(super) fn new(expected: &Digest) -> Self {
-        Self { expected: expected.clone(), hasher: Some(DigestHasher::new(expected.algorithm())), running: None }
+        Self { expected: expected.clone(), hasher: Some(DigestHasher::new(expected.algorithm())), hashing_task: None }
     }
 
-    pub(super) async fn update(&mut self, piece: Bytes) {
+    pub(super) async fn update(&mut self, chunk: Bytes) {
         let Some(mut hasher) = self.take_hasher().await else { return };
-        if piece.len() <= INLINE_HASHING_BYTES_MAX {
-            hasher.update(&piece);
+        if chunk.len() <= INLINE_HASHING_BYTES_MAX {
+            hasher.update(&chunk);
             self.hasher = Some(hasher);
         } else {
-            self.running = Some(spawn_blocking(move || {
-                hasher.update(&piece);
+            self.hashing_task = Some(spawn_blocking(move || {
+                hasher.update(&chunk);
                 hasher
             }));
         }
@@ -39,7 +39,7 @@ impl DigestVerifier {
     }
 
     async fn take_hasher(&mut self) -> Option<DigestHasher> {
-        match self.running.take() {
+        match self.hashing_task.take() {
             Some(task) => task.await.ok(),
             None => self.hasher.take(),
         }

@@ -64,11 +64,11 @@ pub(super) struct FileChangeSet {
 
 impl FileChangeSet {
     pub(super) fn new(machine: &Machine, inventory: &InstalledFiles, targets: &[ToolWithPlan]) -> Result<Self> {
-        let mut wanted: OwnedFiles = targets.iter().flat_map(|target| target.plan.files.clone()).collect();
+        let mut desired_files: OwnedFiles = targets.iter().flat_map(|target| target.plan.files.clone()).collect();
         // Keep the files that all tools share, such as the systemd units, if this run changes no tool. Also keep the
         // Python-based local proxy of earlier releases until a tool has been tested with the new local proxy.
         let keeps_shared_files =
-            wanted.is_empty() && (targets.is_empty() || machine.exists(units::LEGACY_PYTHON_PROXY_PATH));
+            desired_files.is_empty() && (targets.is_empty() || machine.exists(units::LEGACY_PYTHON_PROXY_PATH));
         // Returns the paths of the files that imirror installs for one tool, without shared files such as the systemd
         // units. Returns `None` if the tool is not set up after this run.
         let own_paths = |name: &str| -> Option<Vec<&str>> {
@@ -86,28 +86,28 @@ impl FileChangeSet {
             SUPPORTED_TOOLS.iter().filter_map(|tool| Some((*tool, own_paths(tool.name())?))).collect();
         let extra_addresses: Vec<&str> = remaining.iter().filter_map(|(tool, _)| tool.extra_listen_address()).collect();
 
-        let mut set = Self::default();
+        let mut change_set = Self::default();
         for (tool, paths) in remaining {
-            let files = set.files.entry(tool.name()).or_default();
+            let files = change_set.files.entry(tool.name()).or_default();
             files.extend(paths.iter().map(|path| (*path).to_owned()));
             if !keeps_shared_files {
                 let shared = units::files_shared_between_tools(machine, &paths, &extra_addresses);
                 files.extend(shared.keys().cloned());
-                wanted.extend(shared);
+                desired_files.extend(shared);
             }
         }
-        for (path, content) in wanted {
-            set.add_owned_file_change(machine, path, Some(content))?;
+        for (path, content) in desired_files {
+            change_set.add_owned_file_change(machine, path, Some(content))?;
         }
-        set.changes.extend(targets.iter().flat_map(|target| target.edits.iter().cloned()));
-        let listed: BTreeSet<&str> =
+        change_set.changes.extend(targets.iter().flat_map(|target| target.edits.iter().cloned()));
+        let installed_paths: BTreeSet<&str> =
             SUPPORTED_TOOLS.iter().flat_map(|tool| inventory.files_of_tool(tool.name())).collect();
-        for path in listed {
-            if !set.files.values().any(|files| files.contains(path)) {
-                set.add_owned_file_change(machine, path.to_owned(), None)?;
+        for path in installed_paths {
+            if !change_set.files.values().any(|files| files.contains(path)) {
+                change_set.add_owned_file_change(machine, path.to_owned(), None)?;
             }
         }
-        Ok(set)
+        Ok(change_set)
     }
 
     /// Adds a change to a file that imirror owns, unless the file already has the content `after` or somebody has

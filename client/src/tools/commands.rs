@@ -77,17 +77,17 @@ impl ToolSetupArguments {
         action(&SetupRun {
             machine: &machine_at_root(self.root.clone()),
             inventory: &read_installed_file_list(&self.installed)?,
-            named: &self.families,
+            requested_tools: &self.families,
             is_dry_run: self.dry_run.is_some(),
         })
     }
 
     /// In a dry run, writes the changed files under the `--dry-run` directory, from which the setup script shows a
     /// diff.
-    fn write_dry_run_files<T>(&self, (report, set): (T, FileChangeSet)) -> Result<T> {
+    fn write_dry_run_files<T>(&self, (report, change_set): (T, FileChangeSet)) -> Result<T> {
         if let Some(directory) = &self.dry_run {
             let preview = machine_at_root(Some(directory.clone()));
-            for change in &set.changes {
+            for change in &change_set.changes {
                 preview.replace_or_delete(&change.path, change.after.as_ref())?;
             }
         }

@@ -57,10 +57,10 @@ impl Tool for Conda {
         directories.dedup();
         // The setup never changes a conda in a home directory, but its owner can enable imirror's plugin manually. The
         // plugin's files are therefore installed even if that is the only conda.
-        let in_homes = find_user_installations(machine, HOME_CONDA_GLOBS)
+        let user_site_packages = find_user_installations(machine, HOME_CONDA_GLOBS)
             .into_iter()
             .flat_map(|conda| find_site_packages_directories(machine, &conda));
-        let directory = directories.iter().cloned().chain(in_homes).next();
+        let directory = directories.iter().cloned().chain(user_site_packages).next();
         let directory = directory.context("this conda is too old for plugins; version 23.9 or later is needed")?;
         let constants = machine.read_lossy(&format!("{directory}/conda/base/constants.py"))?;
         let alias = constants.lines().find(|line| line.starts_with("DEFAULT_CHANNEL_ALIAS"));
@@ -143,9 +143,9 @@ fn find_user_installations(machine: &Machine, patterns: [&str; 2]) -> Vec<String
 /// `https://conda.NAME.org`.
 fn read_pixi_channel_host(machine: &Machine, path: &str) -> Option<String> {
     let path = machine.host_path_no_follow(&machine.resolve_symlinks(path).ok()?).ok().filter(|path| path.is_file())?;
-    let pieces = BufReader::new(File::open(path).ok()?.take(PIXI_BINARY_SCAN_BYTES_MAX)).split(b':');
-    pieces.map_while(Result::ok).filter(|piece| piece.starts_with(b"//conda.")).find_map(|piece| {
-        let text = String::from_utf8_lossy(&piece[2..]);
+    let segments = BufReader::new(File::open(path).ok()?.take(PIXI_BINARY_SCAN_BYTES_MAX)).split(b':');
+    segments.map_while(Result::ok).filter(|segment| segment.starts_with(b"//conda.")).find_map(|segment| {
+        let text = String::from_utf8_lossy(&segment[2..]);
         let host = &text[..text.find(".org")? + ".org".len()];
         (host.matches('.').count() == 2 && require_plain_host_name(host).is_ok()).then(|| host.to_owned())
     })

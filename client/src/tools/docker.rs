@@ -42,7 +42,7 @@ impl Tool for Docker {
         let path = config_file(&service);
         let original = without_registry_mirror(path, machine.read(path)?)?;
         let settings = parse_json(path, original.as_deref().unwrap_or_default())?;
-        check_no_proxy_conflict(machine, &service, path, &settings)?;
+        check_upstream_proxy_settings(machine, &service, path, &settings)?;
 
         let mut restrictions = read_certs_d_restrictions(machine, REGISTRY_HOSTS_DIRECTORY);
         let mut restrict = |scope: &str, source: &str, name: &str| {
@@ -125,7 +125,7 @@ fn registry_pattern_from_setting(scope: &str) -> &str {
     if scope == "all" { "" } else { scope }
 }
 
-fn check_no_proxy_conflict(
+fn check_upstream_proxy_settings(
     machine: &Machine,
     service: &ServiceFlagsAndEnvironment,
     path: &str,
@@ -183,12 +183,12 @@ fn without_registry_mirror(path: &str, text: Option<String>) -> Result<Option<St
         .with_context(|| format!("{path} is not valid JSON; remove {} from it", local_proxy_url()))?;
     if let Some(property) = root.object_value().and_then(|object| object.get(MIRRORS_KEY)) {
         let mirrors = property.array_value().map(|array| array.elements()).unwrap_or_default();
-        let (ours, others): (Vec<_>, Vec<_>) = mirrors.into_iter().partition(|mirror| {
+        let (proxy_mirrors, other_mirrors): (Vec<_>, Vec<_>) = mirrors.into_iter().partition(|mirror| {
             mirror.as_string_lit().is_some_and(|url| url.decoded_value().is_ok_and(|url| url == local_proxy_url()))
         });
-        match others.is_empty() && !ours.is_empty() {
+        match other_mirrors.is_empty() && !proxy_mirrors.is_empty() {
             true => property.remove(),
-            false => ours.into_iter().for_each(|mirror| mirror.remove()),
+            false => proxy_mirrors.into_iter().for_each(|mirror| mirror.remove()),
         }
     }
     Ok(Some(root.to_string()))

@@ -14,10 +14,10 @@ impl InstalledFiles {
     /// a slash is a directory that the setup created.
     pub(super) fn parse(text: &str) -> Self {
         let mut inventory = Self::default();
-        for (family, path) in text.lines().filter_map(|line| line.split_once(' ')) {
+        for (tool, path) in text.lines().filter_map(|line| line.split_once(' ')) {
             match path.strip_suffix('/') {
                 Some(directory) => inventory.directories.insert(directory.to_owned()),
-                None => inventory.files.entry(family.to_owned()).or_default().insert(path.to_owned()),
+                None => inventory.files.entry(tool.to_owned()).or_default().insert(path.to_owned()),
             };
         }
         inventory

@@ -103,12 +103,12 @@ impl Machine<'_> {
     }
 
     fn glob_in_directory(&self, directory: &str, pattern: &str) -> Vec<String> {
-        let Ok(located) = self.resolve_symlinks(directory).map(|resolved| self.host_path(&resolved)) else {
+        let Ok(real_path) = self.resolve_symlinks(directory).map(|resolved| self.host_path(&resolved)) else {
             return Vec::new();
         };
         let names: Vec<String> = match pattern.split_once('*') {
-            None => located.join(pattern).symlink_metadata().into_iter().map(|_| pattern.to_owned()).collect(),
-            Some((start, end)) => (fs::read_dir(located).into_iter().flatten().flatten())
+            None => real_path.join(pattern).symlink_metadata().into_iter().map(|_| pattern.to_owned()).collect(),
+            Some((start, end)) => (fs::read_dir(real_path).into_iter().flatten().flatten())
                 .map(|entry| entry.file_name().to_string_lossy().into_owned())
                 .filter(|name| name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)))
                 .filter(|name| !name.starts_with('.'))
@@ -151,12 +151,12 @@ impl Machine<'_> {
     /// Returns the text and mode of the file at `path`, or the link's target if `path` is a symbolic link. Returns
     /// `None` if `path` does not exist.
     pub(super) fn read_file_or_symlink(&self, path: &str) -> Result<Option<FileOrSymlink>> {
-        let located = self.host_path_no_follow(path)?;
-        let metadata = none_if_missing(located.symlink_metadata()).with_context(|| format!("cannot read {path}"))?;
+        let real_path = self.host_path_no_follow(path)?;
+        let metadata = none_if_missing(real_path.symlink_metadata()).with_context(|| format!("cannot read {path}"))?;
         Ok(match metadata {
             None => None,
             Some(metadata) if metadata.is_symlink() => {
-                Some(FileOrSymlink::Link(fs::read_link(located)?.to_string_lossy().into_owned()))
+                Some(FileOrSymlink::Link(fs::read_link(real_path)?.to_string_lossy().into_owned()))
             }
             Some(metadata) => self.read(path)?.map(|text| FileOrSymlink::File { text, mode: metadata.mode() & 0o7777 }),
         })
@@ -178,11 +178,11 @@ impl Machine<'_> {
     /// Fails if `path` is read-only or immutable, or if it is a link that leads to no regular file.
     pub(super) fn check_editable(&self, path: &str) -> Result<()> {
         let resolved = self.resolve_symlinks(path)?;
-        let located = self.host_path(&resolved);
-        match located.metadata() {
+        let real_path = self.host_path(&resolved);
+        match real_path.metadata() {
             Ok(metadata) if metadata.is_file() => {
                 // Missing write permission is not an error, because users other than root can do a dry run.
-                let access = rustix::fs::access(&located, Access::WRITE_OK);
+                let access = rustix::fs::access(&real_path, Access::WRITE_OK);
                 let is_protected =
                     metadata.permissions().readonly() || matches!(access, Err(Errno::ROFS | Errno::PERM));
                 ensure!(!is_protected, "{path} is read-only");
@@ -242,16 +242,16 @@ fn none_if_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Creates `path` with the owner and the extended attributes of `model`, if that is a file.
-fn create_with_attributes_of(path: &Path, content: &FileOrSymlink, model: &Path) -> io::Result<()> {
+/// Creates `path` with the owner and the extended attributes of `template`, if that is a file.
+fn create_with_attributes_of(path: &Path, content: &FileOrSymlink, template: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     match content {
         FileOrSymlink::Link(target) => symlink(target, path),
         FileOrSymlink::File { text, mode } => {
             let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-            if let Some(metadata) = model.symlink_metadata().ok().filter(|metadata| metadata.is_file()) {
+            if let Some(metadata) = template.symlink_metadata().ok().filter(|metadata| metadata.is_file()) {
                 fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;
-                copy_extended_attributes(model, &file);
+                copy_extended_attributes(template, &file);
             }
             file.write_all(text.as_bytes())?;
             file.set_permissions(Permissions::from_mode(*mode))?;

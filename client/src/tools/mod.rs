@@ -117,7 +117,7 @@ trait Tool {
     fn regenerated_files(
         &self,
         machine: &Machine,
-        _mirror_lists: remotes::MirrorListRefreshMode,
+        _refresh_mode: remotes::MirrorListRefreshMode,
     ) -> Result<OwnedFiles> {
         Ok(self.plan(machine).map(|plan| plan.files).unwrap_or_default())
     }

@@ -60,17 +60,17 @@ impl Tool for Pip {
                 &without_legacy_index_url(&machine.read_lossy(&path)?).unwrap_or_default(),
             )?;
         }
-        let index = PypiHosts::read(machine)?;
+        let pypi = PypiHosts::read(machine)?;
         let mut plan = ToolSetupPlan::default();
         let settings = plan.add_proxy_dependent_file(
             "pip.conf",
-            &format!("[global]\nindex-url = {}\n", index.index_url_on_local_proxy()),
+            &format!("[global]\nindex-url = {}\n", pypi.index_url_on_local_proxy()),
         );
         match PIP_CONF_SYMLINK_PATHS.into_iter().find(|path| !machine.has_non_imirror_file(path)) {
             Some(path) => plan.add_symlink(path, settings),
             // If an earlier release has added the proxy's index URL to the administrator's file, keep it there.
             None => {
-                match machine.read(ETC_PIP_CONF_PATH)?.filter(|text| text.contains(&index.index_url_on_local_proxy())) {
+                match machine.read(ETC_PIP_CONF_PATH)?.filter(|text| text.contains(&pypi.index_url_on_local_proxy())) {
                     Some(text) => plan.add_third_party_file_edit(ETC_PIP_CONF_PATH, text),
                     None => bail!(
                         "both {} exist, but the setup needs one of these paths for a link to its own pip settings",
@@ -79,7 +79,7 @@ impl Tool for Pip {
                 }
             }
         }
-        index.add_test_request_to(&mut plan);
+        pypi.add_test_request_to(&mut plan);
         plan.notes.push(
             "pip-compile copies the local proxy's URL into requirements.txt unless you pass --no-emit-index-url. Users \
              who set http_proxy must add 127.0.0.1 to no_proxy."

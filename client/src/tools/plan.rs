@@ -21,7 +21,7 @@ pub(super) struct ThirdPartyFileEdit {
 /// A request that tests the local proxy after the setup.
 #[derive(Debug)]
 pub(super) struct TestRequest {
-    /// What the request stands for, such as "images of docker.io". The setup's output lists this text as cached if a
+    /// The content that the request tests, such as "images of docker.io". The setup's output lists this text as cached if a
     /// node serves the request.
     pub(super) name: String,
     /// The path to request from the local proxy, with its leading slash.
@@ -34,7 +34,7 @@ pub(super) struct TestRequest {
 pub(super) struct ToolSetupPlan {
     pub(super) files: OwnedFiles,
     pub(super) edits: Vec<ThirdPartyFileEdit>,
-    pub(super) probes: Vec<TestRequest>,
+    pub(super) test_requests: Vec<TestRequest>,
     /// The container registries or OSTree remotes that bypass the cache, each as `SUBJECT: REASON`.
     pub(super) skipped: Vec<String>,
     /// Sentences that are printed if the setup changes the tool's settings.
@@ -67,7 +67,7 @@ impl ToolSetupPlan {
     }
 
     pub(super) fn add_test_request(&mut self, name: impl Into<String>, path: impl Into<String>) {
-        self.probes.push(TestRequest { name: name.into(), path: path.into() });
+        self.test_requests.push(TestRequest { name: name.into(), path: path.into() });
     }
 
     /// Adds a request that tests whether the node can serve files from `host` under `/by-digest/`, which older nodes

@@ -49,7 +49,7 @@ impl Tool for Podman {
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
-        check_no_proxy_conflict(machine)?;
+        check_upstream_proxy_settings(machine)?;
         let mut plan = ToolSetupPlan::default();
         let registries = select_unrestricted_registries(self.name(), &read_registry_restrictions(machine)?, &mut plan);
         let table = |registry: &&str| {
@@ -89,7 +89,7 @@ impl Tool for Podman {
     }
 }
 
-fn check_no_proxy_conflict(machine: &Machine) -> Result<()> {
+fn check_upstream_proxy_settings(machine: &Machine) -> Result<()> {
     check_https_proxy_is_not_bypassed(machine, &read_login_variables(machine), "the login environment")?;
     check_https_proxy_is_not_bypassed(
         machine,

@@ -18,10 +18,10 @@ pub(super) fn regenerate_files_of_all_tools(machine: &Machine, inventory: &Insta
     // Downloading mirror lists can be slow, so the first pass applies only local changes, and the second pass
     // downloads. The third pass picks up settings that changed in the meantime, because systemd does not start the
     // refresh service again while it is running.
-    for mirror_lists in [MirrorListRefreshMode::Reuse, MirrorListRefreshMode::Download, MirrorListRefreshMode::Reuse] {
+    for refresh_mode in [MirrorListRefreshMode::Reuse, MirrorListRefreshMode::Download, MirrorListRefreshMode::Reuse] {
         errors = tools
             .iter()
-            .filter_map(|tool| regenerate_files_of_tool(machine, inventory, **tool, mirror_lists).err())
+            .filter_map(|tool| regenerate_files_of_tool(machine, inventory, **tool, refresh_mode).err())
             .collect();
     }
     errors
@@ -31,22 +31,22 @@ fn regenerate_files_of_tool(
     machine: &Machine,
     inventory: &InstalledFiles,
     tool: &dyn Tool,
-    mirror_lists: MirrorListRefreshMode,
+    refresh_mode: MirrorListRefreshMode,
 ) -> Result<()> {
-    let files = tool.regenerated_files(machine, mirror_lists)?;
+    let files = tool.regenerated_files(machine, refresh_mode)?;
     for path in inventory.files_of_tool(tool.name()) {
-        let wanted = files.get(path);
+        let desired_content = files.get(path);
         if units::is_shared_between_tools(path)
             || machine.has_non_imirror_file(path)
-            || machine.read_file_or_symlink(path)?.as_ref() == wanted
+            || machine.read_file_or_symlink(path)?.as_ref() == desired_content
         {
             continue;
         }
-        machine.replace_or_delete(path, wanted)?;
+        machine.replace_or_delete(path, desired_content)?;
         // After deleting a registry's hosts.toml, remove its directory too, because even an empty one makes containerd
         // ignore the administrator's `_default` directory.
         let directory = split_path(path).0;
-        if wanted.is_none() && inventory.has_created_directory(directory) {
+        if desired_content.is_none() && inventory.has_created_directory(directory) {
             machine.remove_directory_if_empty(directory);
         }
     }

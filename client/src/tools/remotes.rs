@@ -30,12 +30,12 @@ const UNSUPPORTED_REMOTE_KEYS: [&str; 6] =
 
 pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
     name: "flatpak",
-    configs: "/var/lib/flatpak/repo/config",
+    config_glob: "/var/lib/flatpak/repo/config",
     watched: &["/var/lib/flatpak/repo/config"],
 };
 
 pub(super) const OSTREE: OstreeBasedTool =
-    OstreeBasedTool { name: "ostree", configs: "/etc/ostree/remotes.d/*.conf", watched: &["/etc/ostree/remotes.d"] };
+    OstreeBasedTool { name: "ostree", config_glob: "/etc/ostree/remotes.d/*.conf", watched: &["/etc/ostree/remotes.d"] };
 
 /// Whether to download the mirror list of a Flatpak or OSTree remote again, or to reuse the servers that were saved
 /// from it earlier. The setup reuses them, because upstream may return other mirrors each time, and a second setup must
@@ -49,7 +49,7 @@ pub(super) enum MirrorListRefreshMode {
 pub(super) struct OstreeBasedTool {
     name: &'static str,
     /// A glob pattern for the configuration files that define this tool's remotes (repositories).
-    configs: &'static str,
+    config_glob: &'static str,
     watched: &'static [&'static str],
 }
 
@@ -60,13 +60,13 @@ impl Tool for OstreeBasedTool {
 
     fn is_installed(&self, machine: &Machine) -> bool {
         let has_remotes = |path: &String| machine.read_lossy(path).is_ok_and(|text| !parse_remotes(&text).is_empty());
-        machine.glob(self.configs).iter().any(has_remotes)
+        machine.glob(self.config_glob).iter().any(has_remotes)
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         check_login_proxy_variables(machine)?;
         let mut plan = ToolSetupPlan::default();
-        for path in machine.glob(self.configs) {
+        for path in machine.glob(self.config_glob) {
             let text = machine.read(&path)?.unwrap_or_default();
             if let Some(index) = parse_ini(&text, &['=']).iter().position(|line| line.kind == LineKind::Other) {
                 bail!("{path} is invalid in line {}", index + 1);
@@ -98,7 +98,7 @@ impl Tool for OstreeBasedTool {
 
     fn revert(&self, machine: &Machine) -> Result<Vec<ThirdPartyFileEdit>> {
         let mut edits = Vec::new();
-        for path in machine.glob(self.configs) {
+        for path in machine.glob(self.config_glob) {
             if machine.read_lossy(&path)?.contains("imirror") {
                 let text = machine.read(&path)?.map(|text| point_remotes_at_mirror_lists(&text, &BTreeMap::new()));
                 edits.push(ThirdPartyFileEdit { path, text });
@@ -123,7 +123,7 @@ impl Tool for OstreeBasedTool {
 
     /// Regenerates the mirror list file of each remote whose `contenturl` points at one. Even a remote that can no
     /// longer be cached keeps the file, without the local proxy in it, because OSTree fails if the file is missing.
-    fn regenerated_files(&self, machine: &Machine, mirror_lists: MirrorListRefreshMode) -> Result<OwnedFiles> {
+    fn regenerated_files(&self, machine: &Machine, refresh_mode: MirrorListRefreshMode) -> Result<OwnedFiles> {
         let can_use_proxy = check_login_proxy_variables(machine).is_ok();
         // Keep even the mirror lists to which no remote refers, because a text editor may have moved the remote's
         // configuration file away for a moment while saving it.
@@ -131,10 +131,10 @@ impl Tool for OstreeBasedTool {
         for path in machine.glob(&format!("{MIRROR_LIST_DIRECTORY}/{}-*", self.name)) {
             files.extend(machine.read_file_or_symlink(&path)?.map(|content| (path, content)));
         }
-        for path in machine.glob(self.configs) {
+        for path in machine.glob(self.config_glob) {
             for remote in parse_remotes(&machine.read_lossy(&path)?) {
                 let Some(list_path) = remote.generated_mirror_list_path() else { continue };
-                let text = match remote.content_server_urls(machine, list_path, mirror_lists) {
+                let text = match remote.content_server_urls(machine, list_path, refresh_mode) {
                     Ok(servers) => {
                         remote.format_mirror_list(&servers, can_use_proxy && remote.check_cacheable().is_ok())
                     }
@@ -219,7 +219,7 @@ impl<'a> Remote<'a> {
         &self,
         machine: &Machine,
         list_path: &str,
-        mirror_lists: MirrorListRefreshMode,
+        refresh_mode: MirrorListRefreshMode,
     ) -> Result<Vec<String>> {
         let Some(list_url) = self.original_content_url().strip_prefix("mirrorlist=") else {
             return Ok(vec![self.original_content_url().to_owned()]);
@@ -239,7 +239,7 @@ impl<'a> Remote<'a> {
             Ok(servers)
         };
         match reusable.filter(|servers| !servers.is_empty()) {
-            Some(servers) if mirror_lists == MirrorListRefreshMode::Reuse => Ok(servers),
+            Some(servers) if refresh_mode == MirrorListRefreshMode::Reuse => Ok(servers),
             Some(servers) => Ok(download().unwrap_or(servers)),
             None => download(),
         }
@@ -289,29 +289,29 @@ fn parse_remotes(text: &str) -> Vec<Remote<'_>> {
 /// other remotes restored. A remote that is already in the wanted state is not touched.
 fn point_remotes_at_mirror_lists(text: &str, lists: &BTreeMap<&str, String>) -> String {
     let remotes = parse_remotes(text);
-    let mut added = BTreeSet::new();
+    let mut updated_remotes = BTreeSet::new();
     let mut edited = String::new();
     for line in parse_ini(text, &['=']) {
         let Some(remote) = remotes.iter().find(|remote| Some(remote.name) == remote_name(&line)) else {
             edited += line.text;
             continue;
         };
-        let (current, wanted) = (remote.generated_mirror_list_path(), lists.get(remote.name).map(String::as_str));
+        let (current, desired) = (remote.generated_mirror_list_path(), lists.get(remote.name).map(String::as_str));
         match line.key_and_value() {
             // Drop the backup of the remote's original `contenturl` if the administrator has since replaced the value
             // that imirror set.
             Some((SAVED_CONTENT_URL_KEY, _)) if current.is_none() => {}
-            _ if current == wanted && current.is_some() => edited += line.text,
+            _ if current == desired && current.is_some() => edited += line.text,
             Some((CONTENT_URL_KEY, value)) if parse_generated_list_path(value).is_some() => {}
-            Some((CONTENT_URL_KEY, _)) if wanted.is_some() => {
+            Some((CONTENT_URL_KEY, _)) if desired.is_some() => {
                 edited += &line.text.replacen(CONTENT_URL_KEY, SAVED_CONTENT_URL_KEY, 1)
             }
-            Some((SAVED_CONTENT_URL_KEY, _)) if wanted.is_none() => {
+            Some((SAVED_CONTENT_URL_KEY, _)) if desired.is_none() => {
                 edited += &line.text.replacen(SAVED_CONTENT_URL_KEY, CONTENT_URL_KEY, 1);
             }
             _ => edited += line.text,
         }
-        if let Some(list) = wanted.filter(|_| current != wanted && added.insert(remote.name)) {
+        if let Some(list) = desired.filter(|_| current != desired && updated_remotes.insert(remote.name)) {
             edited += &format!("{CONTENT_URL_KEY}=mirrorlist=file://{list}\n");
         }
     }

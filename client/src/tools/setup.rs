@@ -18,7 +18,7 @@ pub(super) struct SetupRun<'a> {
     pub(super) inventory: &'a InstalledFiles,
     /// The tools that were named with `--family`. If there are none, the run covers all tools except those that are set
     /// up only on request.
-    pub(super) named: &'a [String],
+    pub(super) requested_tools: &'a [String],
     pub(super) is_dry_run: bool,
 }
 
@@ -37,10 +37,10 @@ impl SetupRun<'_> {
             let (is_installed, is_set_up) = (tool.is_installed(self.machine), self.inventory.is_tool_set_up(name));
             let is_selected = match tool.opt_in_drawback() {
                 _ if is_set_up => self.is_tool_selected(tool) || is_migration,
-                Some(cost) if self.named.is_empty() => {
+                Some(drawback) if self.requested_tools.is_empty() => {
                     if tool.should_suggest_opt_in(self.machine) {
-                        let offer = format!("To cache {name} too, run `imirror-setup --family {name}`. {cost}");
-                        report.add(name, ReportLineKind::Note, offer);
+                        let hint = format!("To cache {name} too, run `imirror-setup --family {name}`. {drawback}");
+                        report.add(name, ReportLineKind::Note, hint);
                     }
                     false
                 }
@@ -85,7 +85,7 @@ impl SetupRun<'_> {
     }
 
     fn is_tool_selected(&self, tool: &dyn Tool) -> bool {
-        self.named.is_empty() || self.named.iter().any(|name| name == tool.name())
+        self.requested_tools.is_empty() || self.requested_tools.iter().any(|name| name == tool.name())
     }
 
     fn selected_tools_that_are_set_up(&self) -> impl Iterator<Item = &'static dyn Tool> {
@@ -131,18 +131,18 @@ impl SetupRun<'_> {
             }
         }
         loop {
-            let set = FileChangeSet::new(self.machine, self.inventory, &targets)?;
-            let mut results = SetupReport::default();
+            let change_set = FileChangeSet::new(self.machine, self.inventory, &targets)?;
+            let mut test_report = SetupReport::default();
             let is_applied = !self.is_dry_run && !targets.is_empty();
             let failures =
-                if is_applied { self.apply_changes_and_test_tools(&targets, &set, &mut results)? } else { Vec::new() };
+                if is_applied { self.apply_changes_and_test_tools(&targets, &change_set, &mut test_report)? } else { Vec::new() };
             if failures.is_empty() {
-                if is_applied && set.files.is_empty() {
+                if is_applied && change_set.files.is_empty() {
                     units::remove_runtime_files(self.machine);
                 }
-                report.append(results);
-                self.add_changes_to_report(&targets, &set, &mut report);
-                return Ok((report, set));
+                report.append(test_report);
+                self.add_changes_to_report(&targets, &change_set, &mut report);
+                return Ok((report, change_set));
             }
             restore_from_journal(self.machine)?;
             targets.retain(|target| failures.iter().all(|(name, _)| *name != target.tool.name()));
@@ -150,51 +150,51 @@ impl SetupRun<'_> {
         }
     }
 
-    /// Applies the file changes in `set` and tests each tool in `targets`. Returns the name and the error of each of
-    /// those tools that has failed.
+    /// Applies the file changes in `change_set` and tests each tool in `targets`. Returns the name and the error of
+    /// each of those tools that has failed.
     fn apply_changes_and_test_tools(
         &self,
         targets: &[ToolWithPlan],
-        set: &FileChangeSet,
-        results: &mut SetupReport,
+        change_set: &FileChangeSet,
+        test_report: &mut SetupReport,
     ) -> Result<ToolFailures> {
         let machine = self.machine;
-        let blame = |is_affected: &dyn Fn(&ToolWithPlan) -> bool, error: anyhow::Error| -> Result<ToolFailures> {
+        let fail_affected_tools = |is_affected: &dyn Fn(&ToolWithPlan) -> bool, error: anyhow::Error| -> Result<ToolFailures> {
             let affected = targets.iter().filter(|target| is_affected(target));
             let failures: ToolFailures = affected.map(|target| (target.tool.name(), format!("{error:#}"))).collect();
             if failures.is_empty() { Err(error) } else { Ok(failures) }
         };
-        if !set.changes.is_empty() {
-            write_rollback_journal(machine, set.changes.clone())
+        if !change_set.changes.is_empty() {
+            write_rollback_journal(machine, change_set.changes.clone())
                 .context("cannot write the setup's rollback journal")?;
         }
-        for change in &set.changes {
+        for change in &change_set.changes {
             if let Err(error) = machine.replace_or_delete(&change.path, change.after.as_ref()) {
-                return blame(&|target| set.is_change_for_tool(change, target, self.inventory), error);
+                return fail_affected_tools(&|target| change_set.is_change_for_tool(change, target, self.inventory), error);
             }
         }
         let has_systemd = units::is_systemd_running(machine);
-        let started = if has_systemd { units::apply_unit_changes(machine, &set.changes) } else { Ok(()) };
+        let start_result = if has_systemd { units::apply_unit_changes(machine, &change_set.changes) } else { Ok(()) };
         // Skip the tests if the target is a system image under `--root`, or if this run only undoes setups. An undo
         // must succeed even if the local proxy does not start for the remaining tools.
         if !machine.is_running_system || !targets.iter().any(ToolWithPlan::will_be_set_up) {
             return Ok(Vec::new());
         }
-        let proxy = started.and_then(|()| match has_systemd {
+        let proxy = start_result.and_then(|()| match has_systemd {
             true => ProxyUnderTest::connect_to_systemd_service(machine),
-            false => ProxyUnderTest::start_temporary(machine, &set.changes),
+            false => ProxyUnderTest::start_temporary(machine, &change_set.changes),
         });
         let proxy = match proxy {
             Ok(proxy) => proxy,
-            Err(error) => return blame(&ToolWithPlan::will_be_set_up, error),
+            Err(error) => return fail_affected_tools(&ToolWithPlan::will_be_set_up, error),
         };
         let mut failures = Vec::new();
         for target in targets.iter().filter(|target| target.will_be_set_up()) {
             let name = target.tool.name();
-            if let Err(reason) = proxy.test_tool_setup(target.tool, &target.plan, results) {
+            if let Err(reason) = proxy.test_tool_setup(target.tool, &target.plan, test_report) {
                 failures.push((name, format!("{reason:#}")));
             } else if !has_systemd {
-                results.add(
+                test_report.add(
                     name,
                     ReportLineKind::Note,
                     "systemd is not running, so the local proxy starts at the next boot.",
@@ -204,14 +204,14 @@ impl SetupRun<'_> {
         Ok(failures)
     }
 
-    fn add_changes_to_report(&self, targets: &[ToolWithPlan], set: &FileChangeSet, report: &mut SetupReport) {
-        for (name, files) in &set.files {
+    fn add_changes_to_report(&self, targets: &[ToolWithPlan], change_set: &FileChangeSet, report: &mut SetupReport) {
+        for (name, files) in &change_set.files {
             files.iter().for_each(|path| report.add(name, ReportLineKind::File, path));
         }
         for target in targets {
             let name = target.tool.name();
             let changes: Vec<_> =
-                set.changes.iter().filter(|change| set.is_change_for_tool(change, target, self.inventory)).collect();
+                change_set.changes.iter().filter(|change| change_set.is_change_for_tool(change, target, self.inventory)).collect();
             for change in &changes {
                 report.add(name, ReportLineKind::Changed, &change.path);
                 if let Some(unit) = units::unit_name(&change.path).filter(|_| change.before.is_none()) {

@@ -50,9 +50,9 @@ impl Tool for Uv {
         );
         let has_index_proxy = read_login_variables(machine).contains_key("UV_PROXY_INDEX");
         ensure!(!has_index_proxy, "the login environment sets UV_PROXY_INDEX, which the setup would override");
-        let index = PypiHosts::read(machine)?;
-        let (public_url, proxy_url) = (format!("https://{}/simple", index.host), index.index_url_on_local_proxy());
-        let file_path = local_proxy_path_for_url(&index.file_host);
+        let pypi = PypiHosts::read(machine)?;
+        let (public_url, proxy_url) = (format!("https://{}/simple", pypi.host), pypi.index_url_on_local_proxy());
+        let file_path = local_proxy_path_for_url(&pypi.file_host);
 
         let mut plan = ToolSetupPlan::default();
         // Declare PyPI as a named index in uv.toml. With an index proxy for PyPI, uv would otherwise reject projects
@@ -67,7 +67,7 @@ impl Tool for Uv {
              export UV_PROXY_INDEX_IMIRROR_ARTIFACT_BASE_URL=http://{PROXY_ADDRESS}{file_path}/packages/\n"
         );
         plan.add_proxy_dependent_file("uv.sh", &variables);
-        index.add_test_request_to(&mut plan);
+        pypi.add_test_request_to(&mut plan);
         plan.notes.push("uv will use the cache after your next login.".to_owned());
         Ok(plan)
     }

@@ -50,20 +50,20 @@ impl<'a> ProxyUnderTest<'a> {
             let url = format!("http://{}{path}", self.proxy.address);
             self.machine.host.get(&url).with_context(|| format!("the local proxy does not respond to {path}"))
         };
-        for probe in &plan.probes {
-            let response = get(&probe.path)?;
+        for request in &plan.test_requests {
+            let response = get(&request.path)?;
             ensure!(
                 response.status < 500,
                 "the local proxy cannot fetch {}: {}",
-                probe.path,
+                request.path,
                 response.failure_reason()
             );
-            match get(&format!("/-/check{}", probe.path))? {
-                response if response.status == 200 => report.add(tool.name(), ReportLineKind::Cached, &probe.name),
+            match get(&format!("/-/check{}", request.path))? {
+                response if response.status == 200 => report.add(tool.name(), ReportLineKind::Cached, &request.name),
                 response => report.add(
                     tool.name(),
                     ReportLineKind::Skipped,
-                    format!("{}: {}", probe.name, response.failure_reason()),
+                    format!("{}: {}", request.name, response.failure_reason()),
                 ),
             }
         }

@@ -42,10 +42,10 @@ fn check_and_json_flags_report_exactly_what_the_setup_changes() {
     assert_eq!((outcome(&checked), &checked["files"]), ((5, true), &json!(["/etc/apt/apt.conf.d/imirror.conf"])));
     assert_eq!(outcome(&run("--undo --check")), (5, true));
     assert_eq!((outcome(&run("--undo")), outcome(&run("--undo"))), ((0, true), (0, false)));
-    let wrong = run("--node a\"b\\");
+    let usage_error = run("--node a\"b\\");
     assert!(
-        outcome(&wrong) == (2, false) && wrong["error"].as_str().unwrap().starts_with("--node a\"b\\: "),
-        "{wrong}"
+        outcome(&usage_error) == (2, false) && usage_error["error"].as_str().unwrap().starts_with("--node a\"b\\: "),
+        "{usage_error}"
     );
 }
 
@@ -53,8 +53,8 @@ fn check_and_json_flags_report_exactly_what_the_setup_changes() {
 fn package_manager_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
     let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
     machine.write("etc/pacman.conf", b"[core]\n");
-    let fails = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up - 'pacman: broken'; }\n{ main \"$@\"; }\n";
-    let script = node.script.replace("\n{ main \"$@\"; }\n", fails);
+    let failing_code = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up - 'pacman: broken'; }\n{ main \"$@\"; }\n";
+    let script = node.script.replace("\n{ main \"$@\"; }\n", failing_code);
     let changed = |flags| parse_json_result(machine.run_script(&script, &["sh"], flags))["changed"].clone();
     assert_eq!([changed("--json"), changed("--json"), changed("--json --check")], [true, false, false]);
     assert!(!machine.path("usr/local/bin").exists());

@@ -37,10 +37,10 @@ impl FakeNodeServingBinary {
     pub(super) fn start(expected: &[u8], served: &[u8]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let machine = String::from_utf8(Command::new("uname").arg("-m").output().unwrap().stdout).unwrap();
-        let checksums = format!("\nIMIRROR_BINARIES='00 vax\n{:x} {}'\n", Sha256::digest(expected), machine.trim());
-        let plain = script().replacen('\n', &checksums, 1);
-        let script = format!("IMIRROR_SITE='{address}'\nIMIRROR_SITE_KEY=right\nIMIRROR_SOURCE='{address}'\n{plain}");
+        let architecture = String::from_utf8(Command::new("uname").arg("-m").output().unwrap().stdout).unwrap();
+        let checksums = format!("\nIMIRROR_BINARIES='00 vax\n{:x} {}'\n", Sha256::digest(expected), architecture.trim());
+        let base_script = script().replacen('\n', &checksums, 1);
+        let script = format!("IMIRROR_SITE='{address}'\nIMIRROR_SITE_KEY=right\nIMIRROR_SOURCE='{address}'\n{base_script}");
         let (served, downloads) = (served.to_vec(), Arc::new(AtomicUsize::new(0)));
         let counter = downloads.clone();
         std::thread::spawn(move || {
@@ -48,7 +48,7 @@ impl FakeNodeServingBinary {
                 let mut request = [0; 4096];
                 let length = stream.read(&mut request).unwrap_or(0);
                 let body = match String::from_utf8_lossy(&request[..length]).split(' ').nth(1).unwrap_or_default() {
-                    "/-/setup.sh" => plain.as_bytes(),
+                    "/-/setup.sh" => base_script.as_bytes(),
                     path if path.starts_with("/-/program/") => {
                         counter.fetch_add(1, Ordering::SeqCst);
                         &served[..]
@@ -123,26 +123,26 @@ fn setup_with_unusable_binary_uses_a_fixed_node_list_and_explains_why() {
         (other_architecture, other_architecture, "built for another architecture"),
         (old_version, old_version, "imirror 0.1 is too old"),
     ];
-    let without_binary = |node: &FakeNodeServingBinary, script: &str, reason: &str| {
+    let assert_setup_without_binary = |node: &FakeNodeServingBinary, script: &str, reason: &str| {
         let machine = apt_machine();
         let (code, output) = machine.run_script(script, &["sh"], "");
         assert!(code == 0 && output.contains(reason) && output.contains("--binary FILE"), "{reason}: {output}");
         assert_eq!(machine.read("usr/local/lib/imirror/nodes").trim(), node.address);
-        let is_left = |path: &PathBuf| {
+        let is_leftover = |path: &PathBuf| {
             path.ends_with(INSTALLED_BINARY_PATH)
                 || path.ends_with(PINNED_SITE_FILE_PATH)
                 || path.ends_with(".imirror.download")
         };
         assert!(
-            machine.path("etc/apt/apt.conf.d/imirror.conf").exists() && !machine.snapshot_files().keys().any(is_left)
+            machine.path("etc/apt/apt.conf.d/imirror.conf").exists() && !machine.snapshot_files().keys().any(is_leftover)
         );
     };
     for (expected, served, reason) in cases {
         let node = FakeNodeServingBinary::start(expected, served);
-        without_binary(&node, &node.script, reason);
+        assert_setup_without_binary(&node, &node.script, reason);
     }
     let node = FakeNodeServingBinary::start_with_valid_binary();
-    without_binary(&node, &node.script.replace("machine=$(uname -m)", "machine=riscv64"), "no binary for riscv64");
+    assert_setup_without_binary(&node, &node.script.replace("machine=$(uname -m)", "machine=riscv64"), "no binary for riscv64");
 }
 
 #[test]
@@ -182,8 +182,8 @@ fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     let before = machine.snapshot_files();
     let newer = format!("{FAKE_BINARY}# newer\n");
     let node = FakeNodeServingBinary::start(newer.as_bytes(), newer.as_bytes());
-    let interrupts = "\ntest_family() { family=$1; give_up - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
-    let (code, output) = machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupts), &["sh"], "");
+    let interrupting_code = "\ntest_family() { family=$1; give_up - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
+    let (code, output) = machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupting_code), &["sh"], "");
     assert!(code == 1 && output.contains("nothing was changed: the setup was interrupted"), "{output}");
     assert_eq!(machine.snapshot_files(), before);
 }

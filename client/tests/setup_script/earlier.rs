@@ -45,14 +45,14 @@ fn sources_rewritten_by_apt_get_their_original_urls_back() {
     assert!(edited.contains("mirror+file:") && edited.contains("deb http://pinned."), "{edited}");
     fs::rename(machine.path("etc/apt/sources.list"), machine.path("etc/apt/sources.list.bak")).unwrap();
     let stanza = |uri: &str| format!("Types: deb\nURIs: {uri}\nSuites: stable\nComponents: main\n\n");
-    let anew = |one: &str, pinned: &str| stanza(one) + &stanza(pinned);
+    let modernized_sources = |one: &str, pinned: &str| stanza(one) + &stanza(pinned);
     let list = "mirror+file:/etc/apt/imirror/one.example.org_debian.list/";
-    machine.write("etc/apt/sources.list.d/main.sources", anew(list, "http://pinned.example.org/apt/").as_bytes());
+    machine.write("etc/apt/sources.list.d/main.sources", modernized_sources(list, "http://pinned.example.org/apt/").as_bytes());
     for flags in [format!("--node {node}"), "--undo".into()] {
         assert_eq!(machine.run_setup(&flags).0, 0);
         assert_eq!(
             machine.read("etc/apt/sources.list.d/main.sources"),
-            anew("https://one.example.org/debian", "https://pinned.example.org/apt/"),
+            modernized_sources("https://one.example.org/debian", "https://pinned.example.org/apt/"),
             "{flags}"
         );
         assert_eq!(machine.read("etc/apt/sources.list.bak"), sources);

@@ -72,24 +72,24 @@ impl Machine {
 
     /// Returns the names, permissions and contents of all files.
     fn snapshot_files(&self) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
-        fn collect_files(dir: &Path, all: &mut BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+        fn collect_files(dir: &Path, snapshot: &mut BTreeMap<PathBuf, (u32, Vec<u8>)>) {
             for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-                let kind = fs::symlink_metadata(&path).unwrap();
-                let text = if kind.is_file() { fs::read(&path).unwrap() } else { Vec::new() };
-                all.insert(path.clone(), (kind.permissions().mode(), text));
-                if kind.is_dir() {
-                    collect_files(&path, all);
+                let metadata = fs::symlink_metadata(&path).unwrap();
+                let text = if metadata.is_file() { fs::read(&path).unwrap() } else { Vec::new() };
+                snapshot.insert(path.clone(), (metadata.permissions().mode(), text));
+                if metadata.is_dir() {
+                    collect_files(&path, snapshot);
                 }
             }
         }
-        let mut all = BTreeMap::new();
-        collect_files(self.0.path(), &mut all);
-        all
+        let mut snapshot = BTreeMap::new();
+        collect_files(self.0.path(), &mut snapshot);
+        snapshot
     }
 
     /// Recreates the files that [`Self::snapshot_files`] has returned.
-    fn restore_snapshot(&self, all: &BTreeMap<PathBuf, (u32, Vec<u8>)>) {
-        for (path, (mode, text)) in all {
+    fn restore_snapshot(&self, snapshot: &BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+        for (path, (mode, text)) in snapshot {
             const FILE_TYPE_MASK: u32 = 0o170_000;
             if mode & FILE_TYPE_MASK == 0o040_000 {
                 fs::create_dir_all(path).unwrap();
@@ -109,12 +109,12 @@ impl Machine {
     fn run_script(&self, script: &str, shell: &[&str], flags: &str) -> (i32, String) {
         let mut sh = Command::new(shell[0]);
         sh.args(&shell[1..]).args(["-s", "--", "--root"]).arg(self.0.path()).args(flags.split_whitespace());
-        let mut running = sh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        running.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
-        let ended = running.wait_with_output().unwrap();
-        let output = [ended.stdout, ended.stderr].concat();
+        let mut child = sh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+        let result = child.wait_with_output().unwrap();
+        let output = [result.stdout, result.stderr].concat();
         let output = String::from_utf8_lossy(&output).replace(self.0.path().to_str().unwrap(), "");
-        (ended.status.code().unwrap(), output)
+        (result.status.code().unwrap(), output)
     }
 
     fn run_setup(&self, flags: &str) -> (i32, String) {
@@ -174,12 +174,12 @@ fn machine_with_unusual_configs() -> Machine {
 
 /// Returns the mode and content of the machine's files, except those that the setup script installs.
 fn files_not_owned_by_imirror(machine: &Machine) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
-    let is_ours = |text: &[u8]| String::from_utf8_lossy(text).contains("Written by imirror");
+    let is_written_by_imirror = |text: &[u8]| String::from_utf8_lossy(text).contains("Written by imirror");
     let dir = machine.path("usr/local/lib/imirror");
     machine
         .snapshot_files()
         .into_iter()
-        .filter(|(path, (_, text))| !path.starts_with(&dir) && !text.is_empty() && !is_ours(text))
+        .filter(|(path, (_, text))| !path.starts_with(&dir) && !text.is_empty() && !is_written_by_imirror(text))
         .collect()
 }
 
@@ -189,24 +189,24 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
     let mut expected = None;
     for shell in SHELLS {
         let machine = machine_with_unusual_configs();
-        let (before, theirs) = (machine.snapshot_files(), files_not_owned_by_imirror(&machine));
-        let set_up = format!("--node {node}");
-        let (code, output) = machine.run_setup_in_shell(shell, &format!("{set_up} --dry-run"));
+        let (before, third_party_files) = (machine.snapshot_files(), files_not_owned_by_imirror(&machine));
+        let setup_flags = format!("--node {node}");
+        let (code, output) = machine.run_setup_in_shell(shell, &format!("{setup_flags} --dry-run"));
         assert!(
             code == 0
                 && output.contains("\n+++ /etc/apt/apt.conf.d/imirror.conf")
                 && machine.snapshot_files() == before,
             "{shell:?}: {output}"
         );
-        let (code, output) = machine.run_setup_in_shell(shell, &set_up);
+        let (code, output) = machine.run_setup_in_shell(shell, &setup_flags);
         assert!(
             code == 0 && output.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"),
             "{shell:?}: {output}"
         );
-        assert_eq!(files_not_owned_by_imirror(&machine), theirs, "{shell:?}");
+        assert_eq!(files_not_owned_by_imirror(&machine), third_party_files, "{shell:?}");
         assert_eq!(machine.read("usr/local/lib/imirror/nodes"), format!("{node}\n"));
         let after = machine.snapshot_files();
-        let (code, output) = machine.run_setup_in_shell(shell, &set_up);
+        let (code, output) = machine.run_setup_in_shell(shell, &setup_flags);
         assert!(
             code == 0 && output.contains("already set up") && machine.snapshot_files() == after,
             "{shell:?}: {output}"
@@ -244,13 +244,13 @@ fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
     let (node, machine) = (start_fake_node(), Machine::with_files(&[("etc/apt/apt.conf.d/x", b"")]));
     let counter = tempfile::NamedTempFile::new().unwrap();
     for step in ["mkdir", "mv", "rm"] {
-        let interrupts = format!(
+        let interrupting_script = format!(
             "#!/bin/sh\n/bin/{step} \"$@\" || exit\ncase $* in *{}/*) ;; *) exit 0 ;; esac\n\
              read -r left <{counter}; echo $((left - 1)) >{counter}; [ $left -gt 0 ] || kill -INT $PPID\n",
             machine.0.path().display(),
             counter = counter.path().display()
         );
-        machine.install_fake_program(step, &interrupts);
+        machine.install_fake_program(step, &interrupting_script);
     }
     let before = machine.snapshot_files();
     assert_eq!(machine.run_setup(&format!("--node {node}")).0, 0);
@@ -277,12 +277,12 @@ fn two_runs_at_once_wait_for_each_other() {
     let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
     let (node, dir) = (start_fake_node(), tempfile::tempdir().unwrap());
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
-    let holds = format!(
+    let blocking_script = format!(
         "#!/bin/sh\n: >{}; until [ -e {} ]; do :; done; exec /bin/sort \"$@\"\n",
         first.display(),
         second.display()
     );
-    machine.install_fake_program("sort", &holds);
+    machine.install_fake_program("sort", &blocking_script);
     machine.install_fake_program(
         "flock",
         &format!("#!/bin/sh\n[ ! -e {} ] || : >{}; exec /usr/bin/flock \"$@\"\n", first.display(), second.display()),
@@ -308,8 +308,8 @@ fn two_runs_at_once_wait_for_each_other() {
 fn sudo_rule_that_names_the_real_program_keeps_working() {
     let machine = Machine::with_files(&[("etc/pacman.conf", b"[core]\n"), ("etc/apt/apt.conf.d/x", b"")]);
     machine.install_fake_program("pacman", "");
-    let set_up = format!("--node {}", start_fake_node());
-    let ours = machine.path("usr/local/bin/pacman");
+    let setup_flags = format!("--node {}", start_fake_node());
+    let wrapper = machine.path("usr/local/bin/pacman");
     let rules: [(&str, bool); 6] = [
         ("%wheel ALL=(ALL) ALL", true),
         ("joe ALL=(root) NOPASSWD: /bin/pacman -Syu", false),
@@ -323,22 +323,22 @@ fn sudo_rule_that_names_the_real_program_keeps_working() {
     ];
     for (rule, is_set_up) in rules {
         machine.write("etc/sudoers.d/joe", rule.as_bytes());
-        let (code, output) = machine.run_setup(&set_up);
-        assert_eq!((code, ours.exists()), (0, is_set_up), "{rule}: {output}");
-        let why =
+        let (code, output) = machine.run_setup(&setup_flags);
+        assert_eq!((code, wrapper.exists()), (0, is_set_up), "{rule}: {output}");
+        let reason =
             "Not cached: pacman: a sudo rule names /bin/pacman and would block the imirror wrapper. Add /usr/local/";
-        assert_eq!(output.contains(why), !is_set_up, "{rule}: {output}");
+        assert_eq!(output.contains(reason), !is_set_up, "{rule}: {output}");
     }
     // The imirror wrapper is written even if sudo finds the real package manager first, because it still serves all
     // other callers.
     machine.write("etc/sudoers", b"Defaults secure_path=/bin:/usr/local/bin\njoe ALL=/usr/bin/pacman\n");
-    let (code, output) = machine.run_setup(&set_up);
-    assert!(code == 0 && ours.exists() && output.contains("pacman when run by sudo: /bin comes before"), "{output}");
+    let (code, output) = machine.run_setup(&setup_flags);
+    assert!(code == 0 && wrapper.exists() && output.contains("pacman when run by sudo: /bin comes before"), "{output}");
     // The output must suggest `hash -r`, because an open shell would keep looking for the removed wrapper.
     let (code, output) = machine.run_setup("--undo");
     assert!(
         code == 0
-            && !ours.exists()
+            && !wrapper.exists()
             && output.contains("/usr/local/bin/pacman does not exist, run: hash -r\nSetup removed"),
         "{output}"
     );
@@ -374,9 +374,9 @@ fn truncated_script_changes_nothing() {
     for end in ends.filter(|end| script().is_char_boundary(*end) && *end < script().trim_end().len()) {
         let mut sh = Command::new("sh");
         sh.args(["-s", "--", "--node", &node, "--root"]).arg(machine.0.path()).stdin(Stdio::piped());
-        let mut running = sh.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let _ = running.stdin.take().unwrap().write_all(&script().as_bytes()[..end]);
-        running.wait().unwrap();
+        let mut child = sh.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let _ = child.stdin.take().unwrap().write_all(&script().as_bytes()[..end]);
+        child.wait().unwrap();
         assert_eq!(machine.snapshot_files(), before, "{end}");
     }
 }
@@ -384,7 +384,7 @@ fn truncated_script_changes_nothing() {
 #[test]
 fn wrong_usage_exits_2_with_the_reason() {
     let machine = Machine::with_files(&[("etc/yum.repos.d/a.repo", b"[a]\nbaseurl=https://example.org/\n")]);
-    for (flags, why) in [
+    for (flags, reason) in [
         ("", "Use --node HOST:PORT"),
         ("--node", "--node requires a value"),
         ("--node 2001:db8::1", "put an IPv6 address in brackets"),
@@ -398,7 +398,7 @@ fn wrong_usage_exits_2_with_the_reason() {
         ("--nod lab1", "Unknown option: --nod"),
     ] {
         let (code, output) = machine.run_setup(flags);
-        assert!(code == 2 && output.contains(why), "{flags}: {output}");
+        assert!(code == 2 && output.contains(reason), "{flags}: {output}");
     }
     let (code, output) = machine.run_setup("--node lab1 --family pacman");
     assert!(code == 1 && output.contains("pacman is not installed: /etc/pacman.conf does not exist"), "{output}");

@@ -60,15 +60,15 @@ fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
           my ($kind, $url) = /(\S+) (.*)/;
           print "$kind: $url\n" if is_private($url) xor $kind ne 'public';
         }"#;
-    let table = || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
+    let open_fixture = || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
     for shell in SHELLS {
         assert_eq!(
-            run_with_interpreter(shell, &[installable_script_text("client.sh"), shell_code].concat(), table()),
+            run_with_interpreter(shell, &[installable_script_text("client.sh"), shell_code].concat(), open_fixture()),
             "",
             "{shell:?}"
         );
     }
-    assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(perl_code), table()), "");
+    assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(perl_code), open_fixture()), "");
 }
 
 /// Starts a server that responds to every request with a web page, as a captive portal does.
@@ -88,14 +88,14 @@ fn start_captive_portal() -> String {
 /// `directory`.
 fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
     const DOWNLOAD_URL: &str = "https://me:secret@example.org:8443/debian/x?y";
-    let here = directory.display().to_string();
+    let settings_directory = directory.display().to_string();
     let shell_code =
-        format!("{}HERE={here}; find_node '{DOWNLOAD_URL}'; echo \"$node\"", installable_script_text("client.sh"));
+        format!("{}HERE={settings_directory}; find_node '{DOWNLOAD_URL}'; echo \"$node\"", installable_script_text("client.sh"));
     for shell in SHELLS {
         assert_eq!(run_with_interpreter(shell, &shell_code, Stdio::null()).trim_end(), expected, "{shell:?}: {case}");
     }
     let perl_code = format!(
-        "$HERE = '{here}'; $apt_pid = $$; @listed_nodes = split ' ', read_file(\"$HERE/nodes\");
+        "$HERE = '{settings_directory}'; $apt_pid = $$; @listed_nodes = split ' ', read_file(\"$HERE/nodes\");
          print choose_node('{DOWNLOAD_URL}') // '';"
     );
     assert_eq!(
@@ -107,35 +107,35 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
 
 #[test]
 fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() {
-    let (listed, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
+    let (listed_node, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
     let (binary, calls) = (directory.path().join("imirror"), directory.path().join("calls"));
-    fs::write(directory.path().join("nodes"), format!("{}\n{listed}\n{}\n", start_captive_portal(), start_fake_node()))
+    fs::write(directory.path().join("nodes"), format!("{}\n{listed_node}\n{}\n", start_captive_portal(), start_fake_node()))
         .unwrap();
     let install = |code: &str| {
         fs::write(&binary, format!("#!/bin/sh\necho \"$*\" >>{}\n{code}\n", calls.display())).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
     };
     install("echo chosen.example.org:3142");
-    assert_chosen_node(directory.path(), &listed, "the site is not pinned");
+    assert_chosen_node(directory.path(), &listed_node, "the site is not pinned");
 
     fs::write(directory.path().join("site"), "").unwrap();
     assert_chosen_node(directory.path(), "chosen.example.org:3142", "the site is pinned");
-    let once = "client choose --server https://example.org:8443\n";
-    assert_eq!(fs::read_to_string(&calls).unwrap(), once.repeat(SHELLS.len() + 1));
+    let expected_call = "client choose --server https://example.org:8443\n";
+    assert_eq!(fs::read_to_string(&calls).unwrap(), expected_call.repeat(SHELLS.len() + 1));
     for (code, expected) in [
         ("echo '[2001:db8::1]:3142'", "[2001:db8::1]:3142"),
         ("exit 3", ""),
         ("exit 4", ""),
-        ("exit 0", &listed),
-        ("echo 'not a node:1'", &listed),
-        ("echo error >&2; exit 2", &listed),
-        ("kill -KILL $$", &listed),
+        ("exit 0", &listed_node),
+        ("echo 'not a node:1'", &listed_node),
+        ("echo error >&2; exit 2", &listed_node),
+        ("kill -KILL $$", &listed_node),
     ] {
         install(code);
         assert_chosen_node(directory.path(), expected, code);
     }
     fs::remove_file(&binary).unwrap();
-    assert_chosen_node(directory.path(), &listed, "the binary is missing");
+    assert_chosen_node(directory.path(), &listed_node, "the binary is missing");
 }
 
 #[test]

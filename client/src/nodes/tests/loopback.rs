@@ -22,9 +22,9 @@ fn start_http_server(respond: impl Fn(SocketAddr, &str) -> String + Send + 'stat
     let address = listener.local_addr().unwrap();
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let head: Vec<String> =
+            let request_lines: Vec<String> =
                 BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-            if let Some(target) = head.first().and_then(|line| line.split(' ').nth(1)) {
+            if let Some(target) = request_lines.first().and_then(|line| line.split(' ').nth(1)) {
                 let _ = write!(stream, "HTTP/1.0 200 OK\r\n\r\n{}", respond(address, target));
             }
         }
@@ -112,8 +112,8 @@ fn single_request_sends_the_given_user_agent_and_returns_the_status() {
         for status in [200, 502] {
             let (mut stream, _) = listener.accept().unwrap();
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            assert!(head[0].starts_with("GET /a?b ") && head.contains(&"User-Agent: ZYpp 17".into()), "{head:?}");
+            let request_lines: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            assert!(request_lines[0].starts_with("GET /a?b ") && request_lines.contains(&"User-Agent: ZYpp 17".into()), "{request_lines:?}");
             write!(stream, "HTTP/1.0 {status} Status\r\n\r\n").unwrap();
         }
     });

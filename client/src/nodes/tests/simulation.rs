@@ -85,12 +85,12 @@ impl SimulatedNetwork {
     pub(super) fn connect(&self, client: &SimulatedClient) -> SimulatedTransport<'_> {
         let (events, contacted) = Default::default();
         SimulatedTransport {
-            world: self,
+            simulation: self,
             client: client.clone(),
             now: Duration::ZERO,
             events,
             contacted,
-            has_multicast: false,
+            has_sent_mdns_query: false,
         }
     }
 
@@ -124,7 +124,7 @@ pub(super) struct SimulatedClient {
     pub(super) state: DiscoveryState,
     pub(super) network: LocalNetwork,
     /// The address that nodes see, if the client is behind NAT.
-    pub(super) seen: Option<IpAddr>,
+    pub(super) nat_address: Option<IpAddr>,
     pub(super) query: NodeQuery,
     pub(super) unix_time: u64,
 }
@@ -134,7 +134,7 @@ pub(super) struct SearchResult {
     pub(super) choice: NodeChoice,
     pub(super) elapsed: Duration,
     pub(super) contacted: Vec<SocketAddr>,
-    pub(super) has_multicast: bool,
+    pub(super) has_sent_mdns_query: bool,
 }
 
 impl SimulatedClient {
@@ -145,14 +145,14 @@ impl SimulatedClient {
             state: DiscoveryState::new(pin.key),
             pin,
             network,
-            seen: None,
+            nat_address: None,
             query: NodeQuery::default(),
             unix_time: 0,
         }
     }
 
-    pub(super) fn search_for_node(&mut self, world: &SimulatedNetwork) -> SearchResult {
-        let mut transport = world.connect(self);
+    pub(super) fn search_for_node(&mut self, simulation: &SimulatedNetwork) -> SearchResult {
+        let mut transport = simulation.connect(self);
         let choice = search::find_best_node(
             &mut transport,
             &self.pin,
@@ -165,18 +165,18 @@ impl SimulatedClient {
             choice,
             elapsed: transport.now,
             contacted: transport.contacted,
-            has_multicast: transport.has_multicast,
+            has_sent_mdns_query: transport.has_sent_mdns_query,
         }
     }
 }
 
 pub(super) struct SimulatedTransport<'a> {
-    world: &'a SimulatedNetwork,
+    simulation: &'a SimulatedNetwork,
     client: SimulatedClient,
     now: Duration,
     events: Vec<(Duration, NetworkEvent)>,
     contacted: Vec<SocketAddr>,
-    has_multicast: bool,
+    has_sent_mdns_query: bool,
 }
 
 impl Transport for SimulatedTransport<'_> {
@@ -190,14 +190,14 @@ impl Transport for SimulatedTransport<'_> {
 
     fn resolve(&mut self, name: &HostPort) {
         let address =
-            self.world.names.get(name.host.as_str()).map(|ip| SocketAddr::new(ip.parse().unwrap(), name.port));
+            self.simulation.names.get(name.host.as_str()).map(|ip| SocketAddr::new(ip.parse().unwrap(), name.port));
         self.events
             .push((self.now + LAN_ROUND_TRIP, NetworkEvent::Resolved(name.clone(), address.into_iter().collect())));
     }
 
     fn connect(&mut self, address: SocketAddr, target: Option<&str>) {
         self.contacted.push(address);
-        let Some(server) = self.world.servers.iter().find(|server| server.address == address) else { return };
+        let Some(server) = self.simulation.servers.iter().find(|server| server.address == address) else { return };
         let (local, round_trip) = (self.client.network.addresses[0].addr(), server.round_trip);
         match server.behaviour {
             ServerBehaviour::Unreachable => return,
@@ -211,20 +211,20 @@ impl Transport for SimulatedTransport<'_> {
                 .push((self.now + round_trip, NetworkEvent::Connected(address, ConnectionInfo { local, round_trip }))),
         }
         let Some(target) = target else { return };
-        let respond = |server| self.world.response_body(server, target, self.client.seen.unwrap_or(local)).into_bytes();
+        let respond = |server| self.simulation.response_body(server, target, self.client.nat_address.unwrap_or(local)).into_bytes();
         let response = match server.behaviour {
             ServerBehaviour::Hangs => return,
             ServerBehaviour::Status(status) => Response { status, body: Vec::new() },
-            ServerBehaviour::RelaysTo(index) => Response { status: 200, body: respond(&self.world.servers[index]) },
+            ServerBehaviour::RelaysTo(index) => Response { status: 200, body: respond(&self.simulation.servers[index]) },
             _ => Response { status: 200, body: respond(server) },
         };
         self.events.push((self.now + 2 * round_trip, NetworkEvent::Finished(address, Ok(response))));
     }
 
     fn multicast(&mut self) {
-        assert!(!std::mem::replace(&mut self.has_multicast, true), "only one query is allowed");
+        assert!(!std::mem::replace(&mut self.has_sent_mdns_query, true), "only one query is allowed");
         for server in
-            self.world.servers.iter().filter(|server| self.client.network.is_in_own_subnet(server.address.ip()))
+            self.simulation.servers.iter().filter(|server| self.client.network.is_in_own_subnet(server.address.ip()))
         {
             self.events.push((self.now + server.round_trip, NetworkEvent::Announced(server.address)));
         }

@@ -17,8 +17,8 @@ use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, ERROR_HEADER, Response
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
-    port: ListenerRole::Main,
-    claims: |request| {
+    role: ListenerRole::Main,
+    matches_request: |request| {
         let path = request.uri().path();
         is_get_or_head(request) && (path == "/-/health" || path.starts_with("/-/check/"))
     },

@@ -31,8 +31,8 @@ use crate::proxy::response::{self, Response};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
-    port: ListenerRole::Main,
-    claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/conda/"),
+    role: ListenerRole::Main,
+    matches_request: |request| is_get_or_head(request) && request.uri().path().starts_with("/conda/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 
@@ -176,23 +176,23 @@ fn join_https_url(url: &Url, reference: &str) -> Result<Url, Failure> {
 
 /// Downloads and parses a `.json.zst` or `.msgpack.zst` file.
 async fn fetch_compressed_index<T: DeserializeOwned + Send + 'static>(proxy: &Proxy, url: &Url) -> Result<T, Failure> {
-    let (packed, is_json) =
+    let (compressed, is_json) =
         (fetch_small_file(proxy, url, COMPRESSED_INDEX_BYTES_MAX).await?, url.path().ends_with(".json.zst"));
-    let permit = proxy.parsing.clone().acquire_owned().await;
+    let permit = proxy.parse_permits.clone().acquire_owned().await;
     let parsed = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        parse_compressed_index(&packed, is_json)
+        parse_compressed_index(&compressed, is_json)
     });
     let parsed = parsed.await.unwrap_or_else(|error| Err(error.into()));
     parsed.map_err(|error| Failure::caused_by(FailureKind::InvalidContent, format!("cannot parse {url}"), &error))
 }
 
-fn parse_compressed_index<T: DeserializeOwned>(packed: &Bytes, is_json: bool) -> io::Result<T> {
-    let unpacked = BufReader::new(zstd::Decoder::with_buffer(&packed[..])?.take(DECOMPRESSED_INDEX_BYTES_MAX));
+fn parse_compressed_index<T: DeserializeOwned>(compressed: &Bytes, is_json: bool) -> io::Result<T> {
+    let decompressed = BufReader::new(zstd::Decoder::with_buffer(&compressed[..])?.take(DECOMPRESSED_INDEX_BYTES_MAX));
     if is_json {
-        Ok(serde_json::from_reader(unpacked)?)
+        Ok(serde_json::from_reader(decompressed)?)
     } else {
-        rmp_serde::from_read(unpacked).map_err(io::Error::other)
+        rmp_serde::from_read(decompressed).map_err(io::Error::other)
     }
 }
 

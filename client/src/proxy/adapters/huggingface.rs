@@ -25,8 +25,8 @@ use crate::proxy::response::{self, Response, full_body, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
-    port: ListenerRole::HuggingFace,
-    claims: |_| true,
+    role: ListenerRole::HuggingFace,
+    matches_request: |_| true,
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 
@@ -51,7 +51,7 @@ struct LfsFile {
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let file = LfsFile::from_path_on_proxy(request.uri().path()).filter(|_| is_get_or_head(&request));
     let path = file.as_ref().map_or(path_and_query(&request), |file| &file.path);
-    let Ok(url) = Url::from_parts(true, &proxy.hub, path) else { return response::empty(StatusCode::BAD_REQUEST) };
+    let Ok(url) = Url::from_parts(true, &proxy.hub_host, path) else { return response::empty(StatusCode::BAD_REQUEST) };
     match file {
         Some(file) if request.method() == Method::HEAD => file.head_response(),
         Some(file) => {
@@ -126,11 +126,11 @@ fn client_restarts_download_after_200(headers: &HeaderMap) -> bool {
 
 /// Rewrites `Link` and `Location` headers that point at the Hugging Face Hub to point at the local proxy. The client
 /// would drop its access token if it followed a link to another host.
-fn rewrite_hub_links_to_proxy(headers: &mut HeaderMap, hub: &str, local: &str) {
+fn rewrite_hub_links_to_proxy(headers: &mut HeaderMap, hub_url: &str, proxy_url: &str) {
     for (name, value) in headers.iter_mut() {
         let rewritten = match value.to_str() {
-            Ok(links) if name == LINK => links.replace(&format!("<{hub}"), &format!("<{local}")),
-            Ok(location) if name == LOCATION && location.starts_with(hub) => location.replacen(hub, local, 1),
+            Ok(links) if name == LINK => links.replace(&format!("<{hub_url}"), &format!("<{proxy_url}")),
+            Ok(location) if name == LOCATION && location.starts_with(hub_url) => location.replacen(hub_url, proxy_url, 1),
             _ => continue,
         };
         if let Ok(rewritten) = rewritten.parse() {

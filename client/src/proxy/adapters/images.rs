@@ -25,8 +25,8 @@ use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, Response, sanitised_he
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
-    port: ListenerRole::Main,
-    claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/v2/"),
+    role: ListenerRole::Main,
+    matches_request: |request| is_get_or_head(request) && request.uri().path().starts_with("/v2/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 

@@ -23,8 +23,8 @@ use super::failure::Failure;
 use super::response::{self, Response};
 use super::{Proxy, Request};
 
-/// The request handlers for all package ecosystems. A request goes to the first adapter whose `claims` function returns
-/// true.
+/// The request handlers for all package ecosystems. A request goes to the first adapter whose `matches_request`
+/// function returns true.
 const ADAPTERS: &[EcosystemAdapter] = &[
     checks::ADAPTER,
     conda::ADAPTER,
@@ -49,23 +49,23 @@ pub(super) enum ListenerRole {
 
 impl ListenerRole {
     pub(super) fn from_name(name: &str) -> Option<Self> {
-        LISTENER_ROLE_NAMES.iter().find(|(_, known)| *known == name).map(|(port, _)| *port)
+        LISTENER_ROLE_NAMES.iter().find(|(_, known)| *known == name).map(|(role, _)| *role)
     }
 
     pub(super) fn from_socket_index(index: usize) -> Option<Self> {
-        LISTENER_ROLE_NAMES.get(index).map(|(port, _)| *port)
+        LISTENER_ROLE_NAMES.get(index).map(|(role, _)| *role)
     }
 }
 
 struct EcosystemAdapter {
-    port: ListenerRole,
+    role: ListenerRole,
     /// Returns whether this adapter handles the request.
-    claims: fn(&Request) -> bool,
+    matches_request: fn(&Request) -> bool,
     handle: fn(Arc<Proxy>, Request) -> BoxFuture<'static, Response>,
 }
 
-pub(super) async fn handle(proxy: Arc<Proxy>, port: ListenerRole, request: Request) -> Response {
-    let adapter = ADAPTERS.iter().find(|adapter| adapter.port == port && (adapter.claims)(&request));
+pub(super) async fn handle(proxy: Arc<Proxy>, role: ListenerRole, request: Request) -> Response {
+    let adapter = ADAPTERS.iter().find(|adapter| adapter.role == role && (adapter.matches_request)(&request));
     match adapter {
         Some(adapter) => (adapter.handle)(proxy, request).await,
         None if is_get_or_head(&request) => response::empty(StatusCode::NOT_FOUND),

@@ -26,8 +26,8 @@ use crate::proxy::response::{self, Response};
 use crate::proxy::{Proxy, Request, spawn};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
-    port: ListenerRole::Main,
-    claims: |request| {
+    role: ListenerRole::Main,
+    matches_request: |request| {
         let is_libostree = |agent: &HeaderValue| agent.as_bytes().starts_with(b"libostree/");
         is_get_or_head(request)
             && request.uri().path().starts_with("/HTTPS///")
@@ -48,14 +48,14 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         return response::empty(StatusCode::NOT_FOUND);
     };
     let (directories, name) = split_directories_and_file(&url);
-    let listed = match ostree_object_digest(&directories, name) {
+    let digest_and_prefix_length = match ostree_object_digest(&directories, name) {
         Some(digest) => Some((digest, url_length_without_last_segments(&url, 3))),
         None if is_ostree_delta_part(&directories, name) => {
             proxy.digests.get(&url).map(|digest| (digest, url_length_without_last_segments(&url, 4)))
         }
         None => None,
     };
-    let result = match listed {
+    let result = match digest_and_prefix_length {
         _ if !is_whole_file_or_resume_request(&request) => {
             Err(Failure::declined("a HEAD or range request cannot be verified against the file's digest"))
         }
@@ -88,7 +88,7 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 /// wait for a TLS handshake. There is time for this after libostree has tested a mirror by requesting `config`, because
 /// libostree next reads the summary directly from the origin.
 fn preconnect_to_origin(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
-    let Ok(permit) = proxy.background_requests.clone().try_acquire_owned() else { return };
+    let Ok(permit) = proxy.preconnect_permits.clone().try_acquire_owned() else { return };
     let (proxy, url) = (proxy.clone(), url.clone());
     spawn(async move {
         let node = async {

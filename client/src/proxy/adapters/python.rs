@@ -33,8 +33,8 @@ use crate::proxy::response::{self, Response, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
-    port: ListenerRole::Main,
-    claims: |request| is_get_or_head(request) && request.uri().path().starts_with("/HTTPS///"),
+    role: ListenerRole::Main,
+    matches_request: |request| is_get_or_head(request) && request.uri().path().starts_with("/HTTPS///"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
 
@@ -90,17 +90,17 @@ async fn serve_index_page(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> R
     let fetch = fetch_index_page(proxy, url, forwardable_request_headers(request.headers()));
     let IndexPage { headers, body } = with_timeout(INDEX_PAGE_TIMEOUT, FailureKind::Interrupted, url, fetch).await?;
     let base = Url::parse(&headers.url).map_err(invalid_content_failure)?;
-    let permit = proxy.parsing.clone().acquire_owned().await;
-    let (shared, is_gzip) = (proxy.clone(), headers.is_gzip);
+    let permit = proxy.parse_permits.clone().acquire_owned().await;
+    let (task_proxy, is_gzip) = (proxy.clone(), headers.is_gzip);
     let rewrite = move || {
         let _permit = permit;
         let text = if is_gzip { Bytes::from(decompress_page(&body).map_err(invalid_content_failure)?) } else { body };
         let page = rewrite_links(&text, &base, LinkFragments::WithDigest, |file| {
-            route_link_and_record_digests(&shared, &file)
+            route_link_and_record_digests(&task_proxy, &file)
         })
         .map_err(invalid_content_failure)?;
         drop(text);
-        shared.memory.reserve_for_buffer(page)
+        task_proxy.memory.reserve_for_buffer(page)
     };
     let page = tokio::task::spawn_blocking(rewrite).await.map_err(invalid_content_failure)??;
     let mut response =
@@ -125,13 +125,13 @@ async fn fetch_index_page(proxy: &Arc<Proxy>, url: &Url, mut headers: HeaderMap)
         return Ok(page);
     }
     let response = response.require_status(StatusCode::OK).await?;
-    let text = |name: HeaderName| response.headers.get(name)?.to_str().ok().map(str::to_owned);
+    let header_value = |name: HeaderName| response.headers.get(name)?.to_str().ok().map(str::to_owned);
     let headers = PageHeaders {
         url: response.url.to_string(),
-        etag: text(ETAG),
-        content_type: text(CONTENT_TYPE),
-        cache_control: text(CACHE_CONTROL),
-        is_gzip: text(CONTENT_ENCODING).is_some_and(|coding| !coding.eq_ignore_ascii_case("identity")),
+        etag: header_value(ETAG),
+        content_type: header_value(CONTENT_TYPE),
+        cache_control: header_value(CACHE_CONTROL),
+        is_gzip: header_value(CONTENT_ENCODING).is_some_and(|coding| !coding.eq_ignore_ascii_case("identity")),
     };
     let page = IndexPage { headers, body: response.body.read_to_end(INDEX_PAGE_BYTES_MAX, &proxy.memory).await? };
     let forbids_caching = page.headers.cache_control.as_ref().is_some_and(|value| value.contains("no-store"));

@@ -8,7 +8,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use imirror_common::url::Url;
 
-use super::pool::Connection;
+use super::pool::PooledConnection;
 use super::with_timeout;
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::memory::MemoryBudget;
@@ -23,12 +23,12 @@ pub(in crate::proxy) struct ResponseBody {
     url: Url,
     incoming: Incoming,
     length: Option<u64>,
-    connection: Option<Connection>,
+    connection: Option<PooledConnection>,
     timeout: Duration,
 }
 
 impl ResponseBody {
-    pub(super) fn new(url: Url, incoming: Incoming, connection: Connection, timeout: Duration) -> Self {
+    pub(super) fn new(url: Url, incoming: Incoming, connection: PooledConnection, timeout: Duration) -> Self {
         let mut body =
             Self { url, length: incoming.size_hint().exact(), incoming, connection: Some(connection), timeout };
         if body.incoming.is_end_stream() {
@@ -61,17 +61,17 @@ impl ResponseBody {
         };
         let read = async {
             while let Some(frame) = incoming.frame().await {
-                if let Some(piece) = frame.map_err(interrupted)?.into_data().ok().filter(|piece| !piece.is_empty()) {
-                    return Ok(Some(piece));
+                if let Some(chunk) = frame.map_err(interrupted)?.into_data().ok().filter(|chunk| !chunk.is_empty()) {
+                    return Ok(Some(chunk));
                 }
             }
             Ok(None)
         };
-        let piece = with_timeout(self.timeout, FailureKind::Interrupted, url, read).await?;
-        if piece.is_none() || self.incoming.is_end_stream() {
+        let chunk = with_timeout(self.timeout, FailureKind::Interrupted, url, read).await?;
+        if chunk.is_none() || self.incoming.is_end_stream() {
             self.release_connection();
         }
-        Ok(piece)
+        Ok(chunk)
     }
 
     /// Reads the whole body. Its size counts against the memory limit `memory` until the returned bytes are dropped.
@@ -81,12 +81,12 @@ impl ResponseBody {
         memory: &MemoryBudget,
     ) -> Result<Bytes, Failure> {
         let (mut bytes, mut reservation) = (Vec::new(), memory.empty_reservation());
-        while let Some(piece) = self.next_chunk().await? {
-            if self.length.unwrap_or((bytes.len() + piece.len()) as u64) > max_bytes as u64 {
+        while let Some(chunk) = self.next_chunk().await? {
+            if self.length.unwrap_or((bytes.len() + chunk.len()) as u64) > max_bytes as u64 {
                 return Err(self.size_limit_failure(max_bytes as u64));
             }
-            reservation.grow(piece.len())?;
-            bytes.extend_from_slice(&piece);
+            reservation.grow(chunk.len())?;
+            bytes.extend_from_slice(&chunk);
         }
         Ok(reservation.attach_to_buffer(bytes))
     }

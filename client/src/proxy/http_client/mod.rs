@@ -17,7 +17,7 @@ use imirror_common::url::Url;
 pub(super) use self::body::ResponseBody;
 pub(super) use self::connect::Connector;
 pub(super) use self::environment::upstream_proxies_of_machine;
-use self::pool::{Connection, Pool};
+use self::pool::{ConnectionPool, PooledConnection};
 use super::failure::{Failure, FailureKind};
 use super::response::{Body, full_body};
 
@@ -39,7 +39,7 @@ const TIMER_TICKS_PER_TIMEOUT: u32 = 5;
 
 pub(super) struct HttpClient {
     connector: Connector,
-    pool: Arc<Pool>,
+    pool: Arc<ConnectionPool>,
 }
 
 pub(super) struct UpstreamResponse {
@@ -130,7 +130,7 @@ impl HttpClient {
             let is_reused = reused.is_some();
             let mut connection = match reused.take() {
                 Some(connection) => connection,
-                None => Connection::new(url, self.connector.connect(url).await?, &self.pool),
+                None => PooledConnection::new(url, self.connector.connect(url).await?, &self.pool),
             };
             match connection.sender.send_request(request).await {
                 Ok(response) => {
@@ -188,7 +188,7 @@ mod tests {
             respond.send(())
         };
         assert!(tokio::join!(biased; request, pause).0.is_ok());
-        let silence = std::future::pending::<Result<(), Failure>>();
-        assert!(with_timeout(timeout, FailureKind::NoResponse, &url, silence).await.is_err());
+        let never_responds = std::future::pending::<Result<(), Failure>>();
+        assert!(with_timeout(timeout, FailureKind::NoResponse, &url, never_responds).await.is_err());
     }
 }

@@ -19,23 +19,23 @@ const CONNECTION_READY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The idle connections, with the least recently used first.
 #[derive(Default)]
-pub(super) struct Pool(Mutex<VecDeque<IdleConnection>>);
+pub(super) struct ConnectionPool(Mutex<VecDeque<IdleConnection>>);
 
 struct IdleConnection {
     server: String,
     sender: SendRequest<Body>,
-    since: Duration,
+    idle_since: Duration,
 }
 
 /// A connection that is in use. It is closed if it is dropped instead of released.
-pub(super) struct Connection {
+pub(super) struct PooledConnection {
     server: String,
     pub(super) sender: SendRequest<Body>,
-    pool: Arc<Pool>,
+    pool: Arc<ConnectionPool>,
 }
 
-impl Connection {
-    pub(super) fn new(url: &Url, sender: SendRequest<Body>, pool: &Arc<Pool>) -> Self {
+impl PooledConnection {
+    pub(super) fn new(url: &Url, sender: SendRequest<Body>, pool: &Arc<ConnectionPool>) -> Self {
         Self { server: scheme_and_authority(url), sender, pool: pool.clone() }
     }
 
@@ -45,26 +45,26 @@ impl Connection {
         if idle.len() == IDLE_CONNECTIONS_MAX {
             idle.pop_front();
         }
-        idle.push_back(IdleConnection { server: self.server, sender: self.sender, since: time_since_boot() });
+        idle.push_back(IdleConnection { server: self.server, sender: self.sender, idle_since: time_since_boot() });
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     /// Returns an open connection to the server of `url` that has been idle for less than `max_idle_time`.
-    pub(super) async fn take(self: &Arc<Self>, url: &Url, max_idle_time: Duration) -> Option<Connection> {
+    pub(super) async fn take(self: &Arc<Self>, url: &Url, max_idle_time: Duration) -> Option<PooledConnection> {
         let server = scheme_and_authority(url);
         loop {
-            let mut sender = self.remove(&server, time_since_boot().saturating_sub(max_idle_time))?;
+            let mut sender = self.remove_newest_idle(&server, time_since_boot().saturating_sub(max_idle_time))?;
             if let Ok(Ok(())) = tokio::time::timeout(CONNECTION_READY_TIMEOUT, sender.ready()).await {
-                return Some(Connection { server, sender, pool: self.clone() });
+                return Some(PooledConnection { server, sender, pool: self.clone() });
             }
         }
     }
 
-    fn remove(&self, server: &str, used_after: Duration) -> Option<SendRequest<Body>> {
+    fn remove_newest_idle(&self, server: &str, used_after: Duration) -> Option<SendRequest<Body>> {
         let mut idle = self.0.lock();
         let index = idle.iter().rposition(|connection| connection.server == server)?;
-        idle.remove(index).filter(|connection| connection.since > used_after).map(|connection| connection.sender)
+        idle.remove(index).filter(|connection| connection.idle_since > used_after).map(|connection| connection.sender)
     }
 }
 
@@ -85,13 +85,13 @@ mod tests {
 
     #[tokio::test]
     async fn old_and_surplus_connections_are_not_reused() {
-        let pool = Arc::<Pool>::default();
+        let pool = Arc::<ConnectionPool>::default();
         let url = |number: usize| Url::parse(&format!("https://{number}.example.org/")).unwrap();
         for number in 0..=IDLE_CONNECTIONS_MAX {
             let (sender, _) = hyper::client::conn::http1::handshake(TokioIo::new(tokio::io::empty())).await.unwrap();
-            Connection::new(&url(number), sender, &pool).release();
+            PooledConnection::new(&url(number), sender, &pool).release();
         }
-        let is_reused = |number, used_after| pool.remove(&scheme_and_authority(&url(number)), used_after).is_some();
+        let is_reused = |number, used_after| pool.remove_newest_idle(&scheme_and_authority(&url(number)), used_after).is_some();
         assert!(!is_reused(0, Duration::ZERO) && is_reused(1, Duration::ZERO));
         assert!(!is_reused(2, time_since_boot()));
     }

@@ -12,15 +12,15 @@ use imirror_common::url::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::mock::{MockNodeAndOrigin, MockServer, ProxyClient, Reply, closed_port, send};
+use super::mock::{MockNodeAndOrigin, MockServer, ProxyClient, Reply, closed_port, send_request};
 use crate::proxy::adapters::ListenerRole;
 use crate::proxy::relay::{relay_request_to_origin, stream_origin_response};
 use crate::proxy::{Proxy, Settings, server, spawn};
 
 #[tokio::test]
 async fn browser_requests_and_post_requests_are_refused() {
-    let world = MockNodeAndOrigin::new().await;
-    let tool = world.start_local_proxy();
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = mocks.start_local_proxy();
     for (header, status) in [
         (("host", "localhost:3143"), 200),
         (("host", "[::1]:3143"), 200),
@@ -28,16 +28,16 @@ async fn browser_requests_and_post_requests_are_refused() {
         (("origin", "https://example.org"), 403),
         (("sec-fetch-site", "cross-site"), 403),
     ] {
-        assert_eq!(tool.get("/-/health", &[header]).await.status, status, "{header:?}");
+        assert_eq!(client.get("/-/health", &[header]).await.status, status, "{header:?}");
     }
-    assert_eq!(send(tool.0.address(), Method::POST, "/v2/a/blobs/uploads/", &[], Bytes::new()).await.status, 405);
+    assert_eq!(send_request(client.0.address(), Method::POST, "/v2/a/blobs/uploads/", &[], Bytes::new()).await.status, 405);
 }
 
 #[tokio::test]
 async fn tls_handshake_is_rejected_at_once() {
-    let world = MockNodeAndOrigin::new().await;
-    let tool = world.start_local_proxy();
-    let mut stream = TcpStream::connect(tool.0.address()).await.unwrap();
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = mocks.start_local_proxy();
+    let mut stream = TcpStream::connect(client.0.address()).await.unwrap();
     stream.write_all(b"\x16\x03\x01\x02\x00").await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
@@ -46,51 +46,51 @@ async fn tls_handshake_is_rejected_at_once() {
 
 #[tokio::test]
 async fn check_endpoint_reports_whether_the_node_serves_a_public_path() {
-    let world = MockNodeAndOrigin::new().await;
-    world.node.set_replies(&world.proxied_origin_path("/repo/config"), [Reply::ok("")]);
-    let tool = world.start_local_proxy();
+    let mocks = MockNodeAndOrigin::new().await;
+    mocks.node.set_replies(&mocks.proxied_origin_path("/repo/config"), [Reply::ok("")]);
+    let client = mocks.start_local_proxy();
     for (path, status) in [("/repo/config", 200), ("/missing/config", 502), ("/hV7sQ2pLx9KdTz4R/config", 502)] {
         assert_eq!(
-            tool.get(&format!("/-/check{}", world.proxied_origin_path(path)), &[]).await.status,
+            client.get(&format!("/-/check{}", mocks.proxied_origin_path(path)), &[]).await.status,
             status,
             "{path}"
         );
     }
-    assert_eq!(world.node.requests_containing("config").len(), 2);
+    assert_eq!(mocks.node.requests_containing("config").len(), 2);
 }
 
 #[tokio::test]
 async fn configured_upstream_proxy_is_used_and_never_bypassed() {
-    let (world, upstream) = (MockNodeAndOrigin::new().await, MockServer::start(None).await);
-    world.origin.set_replies("/simple/a/", [Reply::ok("page")]);
-    world.node.tunnel_to(world.origin.address);
+    let (mocks, upstream) = (MockNodeAndOrigin::new().await, MockServer::start(None).await);
+    mocks.origin.set_replies("/simple/a/", [Reply::ok("page")]);
+    mocks.node.tunnel_to(mocks.origin.address);
     let upstream_proxies = Matcher::builder().https(format!("http://user:password@{}", upstream.address)).build();
-    let tool = ProxyClient::start_with_settings(Settings { upstream_proxies, ..world.proxy_settings() });
-    let refused = tool.get(&world.proxied_origin_path("/simple/a/"), &[]).await;
-    assert_eq!((refused.status, world.origin.connection_count()), (307, 0));
+    let client = ProxyClient::start_with_settings(Settings { upstream_proxies, ..mocks.proxy_settings() });
+    let refused = client.get(&mocks.proxied_origin_path("/simple/a/"), &[]).await;
+    assert_eq!((refused.status, mocks.origin.connection_count()), (307, 0));
     assert!(!refused.header("imirror-error").contains("password"));
-    upstream.tunnel_to(world.origin.address);
-    tool.get(&world.proxied_origin_path("/simple/a/"), &[]).await.assert_body_and_source(b"page", "");
+    upstream.tunnel_to(mocks.origin.address);
+    client.get(&mocks.proxied_origin_path("/simple/a/"), &[]).await.assert_body_and_source(b"page", "");
     assert!(upstream.requests_containing("")[1].headers().contains_key("proxy-authorization"));
 }
 
 #[tokio::test]
 async fn unreachable_origin_is_reached_through_the_nodes_tunnel() {
-    let (world, (_socket, unreachable)) = (MockNodeAndOrigin::new().await, closed_port());
-    world.origin.set_replies("/simple/a/", [Reply::ok("page")]);
-    world.node.tunnel_to(world.origin.address);
-    let tool = world.start_local_proxy();
+    let (mocks, (_socket, unreachable)) = (MockNodeAndOrigin::new().await, closed_port());
+    mocks.origin.set_replies("/simple/a/", [Reply::ok("page")]);
+    mocks.node.tunnel_to(mocks.origin.address);
+    let client = mocks.start_local_proxy();
     for _ in 0..3 {
-        tool.get(&format!("/HTTPS///{unreachable}/simple/a/"), &[]).await.assert_body_and_source(b"page", "");
+        client.get(&format!("/HTTPS///{unreachable}/simple/a/"), &[]).await.assert_body_and_source(b"page", "");
     }
-    assert_eq!(world.origin.connection_count(), 1);
+    assert_eq!(mocks.origin.connection_count(), 1);
 }
 
 #[tokio::test]
 async fn relay_passes_method_credentials_and_bodies_through() {
-    let world = MockNodeAndOrigin::new().await;
-    world.origin.set_replies("/upload", [Reply::status(302).header("location", "/elsewhere")]);
-    let (proxy, url) = (Proxy::new(world.proxy_settings()), Url::parse(&world.origin_url("/upload")).unwrap());
+    let mocks = MockNodeAndOrigin::new().await;
+    mocks.origin.set_replies("/upload", [Reply::status(302).header("location", "/elsewhere")]);
+    let (proxy, url) = (Proxy::new(mocks.proxy_settings()), Url::parse(&mocks.origin_url("/upload")).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let service = service_fn(move |request| {
@@ -104,21 +104,21 @@ async fn relay_passes_method_credentials_and_bodies_through() {
         let _ = hyper::server::conn::http1::Builder::new().serve_connection(stream, service).await;
     });
     let upload = Bytes::from(vec![7; 1 << 20]);
-    let received = send(address, Method::PUT, "/", &[("authorization", "Bearer secret")], upload.clone()).await;
+    let received = send_request(address, Method::PUT, "/", &[("authorization", "Bearer secret")], upload.clone()).await;
     assert_eq!((received.status, received.header("location")), (302, "/elsewhere"));
     assert_eq!(received.body, Some(Bytes::from("an error page")));
-    let request = &world.origin.requests_containing("/upload")[0];
+    let request = &mocks.origin.requests_containing("/upload")[0];
     assert!(request.method() == Method::PUT && *request.body() == upload);
     assert_eq!(request.headers()["authorization"], "Bearer secret");
 }
 
 #[tokio::test(start_paused = true)]
 async fn proxy_exits_when_idle_but_not_while_a_connection_is_open() {
-    let (world, idle_timeout) = (MockNodeAndOrigin::new().await, Duration::from_secs(1));
+    let (mocks, idle_timeout) = (MockNodeAndOrigin::new().await, Duration::from_secs(1));
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let connection = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let serving =
-        server::serve(Proxy::new(world.proxy_settings()), vec![(ListenerRole::Main, listener)], Some(idle_timeout));
+        server::serve(Proxy::new(mocks.proxy_settings()), vec![(ListenerRole::Main, listener)], Some(idle_timeout));
     let mut serving = std::pin::pin!(serving);
     assert!(tokio::time::timeout(10 * idle_timeout, &mut serving).await.is_err());
     drop(connection);

@@ -21,11 +21,11 @@ struct ImageLayer {
 
 impl ImageLayer {
     /// Creates an image layer of `length` bytes, and makes the mock origin serve it.
-    fn new(world: &MockNodeAndOrigin, length: usize) -> Self {
+    fn new(mocks: &MockNodeAndOrigin, length: usize) -> Self {
         // The byte pattern repeats every 251 bytes, a prime number, so that content from a wrong offset does not match.
         let bytes = Bytes::from((0..251).collect::<Vec<u8>>().repeat(length / 251 + 1)).slice(..length);
         let layer = Self { path: format!("/v2/team/a/blobs/{}", sha256(&bytes)), bytes };
-        world.origin.set_replies(&layer.path, [layer.correct_reply()]);
+        mocks.origin.set_replies(&layer.path, [layer.correct_reply()]);
         layer
     }
 
@@ -39,83 +39,83 @@ impl ImageLayer {
 
     async fn get(
         &self,
-        world: &MockNodeAndOrigin,
-        tool: &ProxyClient,
+        mocks: &MockNodeAndOrigin,
+        client: &ProxyClient,
         headers: &[(&'static str, &str)],
     ) -> ReceivedResponse {
-        tool.get(&format!("{}?ns={}", self.path, world.origin.address), headers).await
+        client.get(&format!("{}?ns={}", self.path, mocks.origin.address), headers).await
     }
 }
 
 #[tokio::test]
 async fn content_comes_from_the_node_over_one_connection() {
-    let world = MockNodeAndOrigin::new().await;
-    let tool = world.start_local_proxy();
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = mocks.start_local_proxy();
     for length in [0, 1, 100_000, STREAMED_FILE_BYTES] {
-        let layer = ImageLayer::new(&world, length);
-        world.node.set_replies(&layer.path, [layer.correct_reply()]);
-        let received = layer.get(&world, &tool, &[]).await;
-        received.assert_body_and_source(&layer.bytes, &format!("node {}", world.node.address));
+        let layer = ImageLayer::new(&mocks, length);
+        mocks.node.set_replies(&layer.path, [layer.correct_reply()]);
+        let received = layer.get(&mocks, &client, &[]).await;
+        received.assert_body_and_source(&layer.bytes, &format!("node {}", mocks.node.address));
         assert_eq!(received.header("content-length"), length.to_string());
     }
     // The node has two connections: one for the downloads, and one from the search for a node.
-    assert_eq!((world.node.connection_count(), world.origin.connection_count()), (2, 0));
+    assert_eq!((mocks.node.connection_count(), mocks.origin.connection_count()), (2, 0));
 }
 
 #[tokio::test]
 async fn small_forged_file_is_replaced_and_its_node_is_avoided() {
-    let world = MockNodeAndOrigin::new().await;
-    let (tool, layer) = (world.start_local_proxy(), ImageLayer::new(&world, 100_000));
-    world.node.set_replies(&layer.path, [layer.corrupted_reply(), layer.correct_reply()]);
-    let received = layer.get(&world, &tool, &[]).await;
+    let mocks = MockNodeAndOrigin::new().await;
+    let (client, layer) = (mocks.start_local_proxy(), ImageLayer::new(&mocks, 100_000));
+    mocks.node.set_replies(&layer.path, [layer.corrupted_reply(), layer.correct_reply()]);
+    let received = layer.get(&mocks, &client, &[]).await;
     received.assert_body_and_source(&layer.bytes, "origin");
     assert!(received.header("imirror-source").contains("does not match sha256:"));
-    layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, "origin; no node");
-    assert_eq!(world.node.requests_containing(&layer.path).len(), 1);
+    layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, "origin; no node");
+    assert_eq!(mocks.node.requests_containing(&layer.path).len(), 1);
 }
 
 #[tokio::test]
 async fn large_forged_file_is_cut_short_and_the_retry_starts_again() {
-    let world = MockNodeAndOrigin::new().await;
-    let (tool, layer) = (world.start_local_proxy(), ImageLayer::new(&world, STREAMED_FILE_BYTES));
-    world.node.set_replies(&layer.path, [layer.corrupted_reply()]);
-    let received = layer.get(&world, &tool, &[]).await;
+    let mocks = MockNodeAndOrigin::new().await;
+    let (client, layer) = (mocks.start_local_proxy(), ImageLayer::new(&mocks, STREAMED_FILE_BYTES));
+    mocks.node.set_replies(&layer.path, [layer.corrupted_reply()]);
+    let received = layer.get(&mocks, &client, &[]).await;
     assert!(received.status == 200 && received.body.is_none());
-    let resumed = layer.get(&world, &tool, &[("range", &format!("bytes={OFFSET_BEYOND_INITIAL_BUFFER}-"))]).await;
+    let resumed = layer.get(&mocks, &client, &[("range", &format!("bytes={OFFSET_BEYOND_INITIAL_BUFFER}-"))]).await;
     resumed.assert_body_and_source(&layer.bytes, "origin");
 }
 
 #[tokio::test]
 async fn forged_first_bytes_abort_a_download_that_resumes_from_the_origin() {
-    let world = MockNodeAndOrigin::new().await;
-    let layer = ImageLayer::new(&world, STREAMED_FILE_BYTES);
-    world.node.set_replies(
+    let mocks = MockNodeAndOrigin::new().await;
+    let layer = ImageLayer::new(&mocks, STREAMED_FILE_BYTES);
+    mocks.node.set_replies(
         &layer.path,
         [layer.corrupted_reply().with_fault(ResponseFault::HangUpAfter(OFFSET_BEYOND_INITIAL_BUFFER))],
     );
-    assert!(layer.get(&world, &world.start_local_proxy(), &[]).await.body.is_none());
+    assert!(layer.get(&mocks, &mocks.start_local_proxy(), &[]).await.body.is_none());
 }
 
 #[tokio::test]
 async fn response_continues_from_the_origin_after_the_node_hangs_up() {
-    let world = MockNodeAndOrigin::new().await;
-    let layer = ImageLayer::new(&world, STREAMED_FILE_BYTES);
-    world.node.set_replies(
+    let mocks = MockNodeAndOrigin::new().await;
+    let layer = ImageLayer::new(&mocks, STREAMED_FILE_BYTES);
+    mocks.node.set_replies(
         &layer.path,
         [layer.correct_reply().with_fault(ResponseFault::HangUpAfter(OFFSET_BEYOND_INITIAL_BUFFER))],
     );
     for reply in [layer.correct_reply(), layer.correct_reply().with_fault(ResponseFault::IgnoresRange)] {
-        world.origin.set_replies(&layer.path, [reply]);
-        layer.get(&world, &world.start_local_proxy(), &[]).await.assert_body_and_source(&layer.bytes, "node");
+        mocks.origin.set_replies(&layer.path, [reply]);
+        layer.get(&mocks, &mocks.start_local_proxy(), &[]).await.assert_body_and_source(&layer.bytes, "node");
     }
     assert!(
-        world.origin.requests_containing(&layer.path).iter().all(|request| request.headers().contains_key("range"))
+        mocks.origin.requests_containing(&layer.path).iter().all(|request| request.headers().contains_key("range"))
     );
 }
 
 #[tokio::test]
 async fn download_completes_from_the_origin_if_the_node_stalls_or_disconnects() {
-    let world = MockNodeAndOrigin::new().await;
+    let mocks = MockNodeAndOrigin::new().await;
     for (length, fault) in [
         (1000, ResponseFault::Silent),
         (1000, ResponseFault::StallAfter(0)),
@@ -123,37 +123,37 @@ async fn download_completes_from_the_origin_if_the_node_stalls_or_disconnects() 
         (1000, ResponseFault::HangUpAfter(500)),
         (STREAMED_FILE_BYTES, ResponseFault::StallAfter(OFFSET_BEYOND_INITIAL_BUFFER)),
     ] {
-        let layer = ImageLayer::new(&world, length);
-        world.node.set_replies(&layer.path, [layer.correct_reply().with_fault(fault)]);
-        let tool = ProxyClient::start_with_settings(Settings {
+        let layer = ImageLayer::new(&mocks, length);
+        mocks.node.set_replies(&layer.path, [layer.correct_reply().with_fault(fault)]);
+        let client = ProxyClient::start_with_settings(Settings {
             node_timeout: Duration::from_millis(200),
-            ..world.proxy_settings()
+            ..mocks.proxy_settings()
         });
-        layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, "");
+        layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, "");
     }
 }
 
 #[tokio::test]
 async fn next_node_is_used_after_a_failure() {
-    let (world, second) = (MockNodeAndOrigin::new().await, MockNodeAndOrigin::new().await.node);
-    let layer = ImageLayer::new(&world, 1000);
-    world.node.set_replies(&layer.path, [layer.corrupted_reply()]);
+    let (mocks, second) = (MockNodeAndOrigin::new().await, MockNodeAndOrigin::new().await.node);
+    let layer = ImageLayer::new(&mocks, 1000);
+    mocks.node.set_replies(&layer.path, [layer.corrupted_reply()]);
     second.set_replies(&layer.path, [layer.correct_reply()]);
-    let nodes = NodeSettingsSource::Fixed(vec![world.node.address.to_string(), second.address.to_string()]);
-    let tool = ProxyClient::start_with_settings(Settings { nodes, ..world.proxy_settings() });
-    layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, "origin");
-    layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, &format!("node {}", second.address));
+    let nodes = NodeSettingsSource::Fixed(vec![mocks.node.address.to_string(), second.address.to_string()]);
+    let client = ProxyClient::start_with_settings(Settings { nodes, ..mocks.proxy_settings() });
+    layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, "origin");
+    layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, &format!("node {}", second.address));
 }
 
 #[tokio::test]
 async fn download_from_the_origin_is_resumed_and_verified_while_the_node_is_down() {
-    let (world, (_socket, closed)) = (MockNodeAndOrigin::new().await, closed_port());
-    let tool = ProxyClient::start_with_settings(Settings {
+    let (mocks, (_socket, closed)) = (MockNodeAndOrigin::new().await, closed_port());
+    let client = ProxyClient::start_with_settings(Settings {
         nodes: NodeSettingsSource::Fixed(vec![closed.to_string()]),
-        ..world.proxy_settings()
+        ..mocks.proxy_settings()
     });
-    let layer = ImageLayer::new(&world, 100_000);
-    world.origin.set_replies(
+    let layer = ImageLayer::new(&mocks, 100_000);
+    mocks.origin.set_replies(
         &layer.path,
         [
             layer.correct_reply().with_fault(ResponseFault::HangUpAfter(50_000)),
@@ -161,25 +161,25 @@ async fn download_from_the_origin_is_resumed_and_verified_while_the_node_is_down
             layer.corrupted_reply(),
         ],
     );
-    layer.get(&world, &tool, &[]).await.assert_body_and_source(&layer.bytes, "origin; no node");
-    let refused = layer.get(&world, &tool, &[]).await;
+    layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, "origin; no node");
+    let refused = layer.get(&mocks, &client, &[]).await;
     assert!(refused.status == 404 && refused.header("imirror-error").contains("does not match"));
 }
 
 #[tokio::test]
 async fn proxy_forwards_neither_credentials_to_a_node_nor_its_401_or_redirect_to_the_client() {
-    let world = MockNodeAndOrigin::new().await;
-    let (tool, layer) = (world.start_local_proxy(), ImageLayer::new(&world, 1000));
+    let mocks = MockNodeAndOrigin::new().await;
+    let (client, layer) = (mocks.start_local_proxy(), ImageLayer::new(&mocks, 1000));
     let challenge = Reply::status(401).header("www-authenticate", "Basic realm=\"node\"");
-    let redirect = Reply::status(307).header("location", format!("http://{}/elsewhere", world.node.address));
+    let redirect = Reply::status(307).header("location", format!("http://{}/elsewhere", mocks.node.address));
     for reply in [challenge, redirect, Reply::status(500), layer.correct_reply().header("www-authenticate", "Basic")] {
-        world.node.set_replies(&layer.path, [reply]);
-        let received = layer.get(&world, &tool, &[("authorization", "Basic c2VjcmV0"), ("cookie", "secret")]).await;
+        mocks.node.set_replies(&layer.path, [reply]);
+        let received = layer.get(&mocks, &client, &[("authorization", "Basic c2VjcmV0"), ("cookie", "secret")]).await;
         received.assert_body_and_source(&layer.bytes, "");
         assert_eq!([received.header("www-authenticate"), received.header("location")], ["", ""]);
     }
-    let requests = world.node.requests_containing(&layer.path);
-    assert_eq!((requests.len(), world.node.requests_containing("elsewhere").len()), (4, 0));
+    let requests = mocks.node.requests_containing(&layer.path);
+    assert_eq!((requests.len(), mocks.node.requests_containing("elsewhere").len()), (4, 0));
     assert!(
         requests.iter().flat_map(|request| request.headers().keys()).all(|name| name == "host" || name == "user-agent")
     );

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use http::Method;
 
-use super::mock::{MockNodeAndOrigin, MockServer, ProxyClient, Reply, ResponseFault, send, sha256};
+use super::mock::{MockNodeAndOrigin, MockServer, ProxyClient, Reply, ResponseFault, send_request, sha256};
 use crate::nodes::NodeSettingsSource;
 use crate::proxy::Settings;
 
@@ -14,102 +14,102 @@ fn manifest_path() -> String {
     format!("/v2/team/a/manifests/{}", sha256(MANIFEST.as_bytes()))
 }
 
-fn bearer_auth_challenge(world: &MockNodeAndOrigin) -> Reply {
-    Reply::status(401).header("www-authenticate", format!("Bearer realm=\"{}\"", world.origin_url("/token")))
+fn bearer_auth_challenge(mocks: &MockNodeAndOrigin) -> Reply {
+    Reply::status(401).header("www-authenticate", format!("Bearer realm=\"{}\"", mocks.origin_url("/token")))
 }
 
 /// Returns the registry API `path` as podman requests it from a mirror, with the registry's address after `/v2/`.
-fn podman_request_target(world: &MockNodeAndOrigin, path: &str) -> String {
-    path.replacen("/v2/", &format!("/v2/{}/", world.origin.address), 1)
+fn podman_request_target(mocks: &MockNodeAndOrigin, path: &str) -> String {
+    path.replacen("/v2/", &format!("/v2/{}/", mocks.origin.address), 1)
 }
 
 #[tokio::test]
 async fn registry_resolves_the_tag_and_the_node_serves_the_manifest() {
-    let (world, digest) = (MockNodeAndOrigin::new().await, sha256(MANIFEST.as_bytes()));
-    world.origin.set_replies(
+    let (mocks, digest) = (MockNodeAndOrigin::new().await, sha256(MANIFEST.as_bytes()));
+    mocks.origin.set_replies(
         MANIFEST_BY_TAG_PATH,
-        [bearer_auth_challenge(&world), Reply::ok("").header("docker-content-digest", &digest)],
+        [bearer_auth_challenge(&mocks), Reply::ok("").header("docker-content-digest", &digest)],
     );
-    world.origin.set_replies("/token", [Reply::ok(format!(r#"{{"token": "anonymous", "expires_in": {}}}"#, u64::MAX))]);
-    world.node.set_replies(&manifest_path(), [Reply::ok(MANIFEST).header("content-type", "text/html")]);
-    let tool = world.start_local_proxy();
-    assert_eq!(tool.get("/v2/", &[]).await.status, 200);
-    let received = tool.get(&podman_request_target(&world, MANIFEST_BY_TAG_PATH), &[]).await;
+    mocks.origin.set_replies("/token", [Reply::ok(format!(r#"{{"token": "anonymous", "expires_in": {}}}"#, u64::MAX))]);
+    mocks.node.set_replies(&manifest_path(), [Reply::ok(MANIFEST).header("content-type", "text/html")]);
+    let client = mocks.start_local_proxy();
+    assert_eq!(client.get("/v2/", &[]).await.status, 200);
+    let received = client.get(&podman_request_target(&mocks, MANIFEST_BY_TAG_PATH), &[]).await;
     received.assert_body_and_source(MANIFEST.as_bytes(), "node");
     assert_eq!(received.header("content-type"), "application/vnd.oci.image.manifest.v1+json");
-    let head =
-        send(tool.0.address(), Method::HEAD, &podman_request_target(&world, MANIFEST_BY_TAG_PATH), &[], Bytes::new())
+    let head_response =
+        send_request(client.0.address(), Method::HEAD, &podman_request_target(&mocks, MANIFEST_BY_TAG_PATH), &[], Bytes::new())
             .await;
-    assert_eq!(head.header("docker-content-digest"), digest.to_string());
-    assert_eq!(head.header("content-length"), MANIFEST.len().to_string());
+    assert_eq!(head_response.header("docker-content-digest"), digest.to_string());
+    assert_eq!(head_response.header("content-length"), MANIFEST.len().to_string());
 
-    let lookups = world.origin.requests_containing(MANIFEST_BY_TAG_PATH);
+    let lookups = mocks.origin.requests_containing(MANIFEST_BY_TAG_PATH);
     assert!(lookups.iter().all(|request| request.method() == Method::HEAD));
     assert_eq!(lookups[2].headers()["authorization"], "Bearer anonymous");
     assert_eq!(
-        (world.origin.requests_containing("/token").len(), world.node.requests_containing("latest").len()),
+        (mocks.origin.requests_containing("/token").len(), mocks.node.requests_containing("latest").len()),
         (1, 0)
     );
-    assert!(world.node.requests_containing("").iter().all(|request| !request.headers().contains_key("authorization")));
+    assert!(mocks.node.requests_containing("").iter().all(|request| !request.headers().contains_key("authorization")));
 }
 
 #[tokio::test]
 async fn manifest_by_digest_is_verified_completely() {
-    let world = MockNodeAndOrigin::new().await;
-    for bad in
+    let mocks = MockNodeAndOrigin::new().await;
+    for bad_reply in
         [Reply::ok(MANIFEST.replace("[]", "{}")), Reply::ok(vec![b' '; 1 << 16]).with_fault(ResponseFault::Endless)]
     {
-        world.node.set_replies(&manifest_path(), [bad.clone()]);
-        world.origin.set_replies(&manifest_path(), [Reply::ok(MANIFEST), bad]);
-        let (tool, target) = (world.start_local_proxy(), podman_request_target(&world, &manifest_path()));
-        tool.get(&target, &[]).await.assert_body_and_source(MANIFEST.as_bytes(), "origin");
-        assert_eq!(tool.get(&target, &[]).await.status, 404);
+        mocks.node.set_replies(&manifest_path(), [bad_reply.clone()]);
+        mocks.origin.set_replies(&manifest_path(), [Reply::ok(MANIFEST), bad_reply]);
+        let (client, target) = (mocks.start_local_proxy(), podman_request_target(&mocks, &manifest_path()));
+        client.get(&target, &[]).await.assert_body_and_source(MANIFEST.as_bytes(), "origin");
+        assert_eq!(client.get(&target, &[]).await.status, 404);
     }
 }
 
 #[tokio::test]
 async fn private_image_missing_node_or_invalid_request_gets_404() {
-    let world = MockNodeAndOrigin::new().await;
-    world.origin.set_replies(MANIFEST_BY_TAG_PATH, [bearer_auth_challenge(&world)]);
-    let tool = world.start_local_proxy();
+    let mocks = MockNodeAndOrigin::new().await;
+    mocks.origin.set_replies(MANIFEST_BY_TAG_PATH, [bearer_auth_challenge(&mocks)]);
+    let client = mocks.start_local_proxy();
     for token in
         [Reply::ok(r#"{"token": "refused"}"#), Reply::ok(vec![b' '; 1 << 16]).with_fault(ResponseFault::Endless)]
     {
-        world.origin.set_replies("/token", [token]);
-        let private = tool.get(&podman_request_target(&world, MANIFEST_BY_TAG_PATH), &[]).await;
+        mocks.origin.set_replies("/token", [token]);
+        let private = client.get(&podman_request_target(&mocks, MANIFEST_BY_TAG_PATH), &[]).await;
         assert_eq!((private.status, private.header("www-authenticate")), (404, ""));
     }
-    assert!(world.node.requests_containing("/v2/").is_empty());
+    assert!(mocks.node.requests_containing("/v2/").is_empty());
     let without_node = ProxyClient::start_with_settings(Settings {
         nodes: NodeSettingsSource::Fixed(Vec::new()),
-        ..world.proxy_settings()
+        ..mocks.proxy_settings()
     });
     assert_eq!(without_node.get("/v2/", &[]).await.status, 404);
-    assert_eq!(without_node.get(&podman_request_target(&world, MANIFEST_BY_TAG_PATH), &[]).await.status, 404);
-    for odd in ["/v2/a/manifests/1?ns=%00", "/v2/a/manifests/1?ns=a%0Ab", "/v2/a/manifests/%0A", "/v2/a/tags/list?ns=@"]
+    assert_eq!(without_node.get(&podman_request_target(&mocks, MANIFEST_BY_TAG_PATH), &[]).await.status, 404);
+    for invalid_target in ["/v2/a/manifests/1?ns=%00", "/v2/a/manifests/1?ns=a%0Ab", "/v2/a/manifests/%0A", "/v2/a/tags/list?ns=@"]
     {
-        assert_eq!(tool.get(odd, &[]).await.status, 404, "{odd}");
+        assert_eq!(client.get(invalid_target, &[]).await.status, 404, "{invalid_target}");
     }
 }
 
 #[tokio::test]
 async fn layer_download_forwards_429_and_follows_a_redirect_without_the_token() {
-    let (world, path) = (MockNodeAndOrigin::new().await, format!("/v2/team/a/blobs/{}", sha256(b"layer")));
-    let storage = MockServer::start(Some(world.acceptor.clone())).await;
+    let (mocks, path) = (MockNodeAndOrigin::new().await, format!("/v2/team/a/blobs/{}", sha256(b"layer")));
+    let storage = MockServer::start(Some(mocks.acceptor.clone())).await;
     storage.set_replies("/signed", [Reply::ok("layer")]);
     let redirect = Reply::status(307).header("location", format!("https://{}/signed?key=1", storage.address));
-    world
+    mocks
         .origin
-        .set_replies(&path, [Reply::status(429).header("retry-after", 7), bearer_auth_challenge(&world), redirect]);
-    world.origin.set_replies("/token", [Reply::ok(r#"{"token": "anonymous"}"#)]);
-    let (tool, target) = (world.start_local_proxy(), podman_request_target(&world, &path));
-    let limited = tool.get(&target, &[]).await;
+        .set_replies(&path, [Reply::status(429).header("retry-after", 7), bearer_auth_challenge(&mocks), redirect]);
+    mocks.origin.set_replies("/token", [Reply::ok(r#"{"token": "anonymous"}"#)]);
+    let (client, target) = (mocks.start_local_proxy(), podman_request_target(&mocks, &path));
+    let limited = client.get(&target, &[]).await;
     assert_eq!((limited.status, limited.header("retry-after")), (429, "7"));
-    tool.get(&target, &[]).await.assert_body_and_source(b"layer", "origin");
+    client.get(&target, &[]).await.assert_body_and_source(b"layer", "origin");
     assert!(!storage.requests_containing("/signed")[0].headers().contains_key("authorization"));
 
     // A part of a file cannot be verified against the file's digest, so it never comes from a node.
-    let part = tool.get(&target, &[("range", "bytes=1-2")]).await;
+    let part = client.get(&target, &[("range", "bytes=1-2")]).await;
     assert_eq!((part.status, part.body), (206, Some(Bytes::from("ay"))));
-    assert_eq!(world.node.requests_containing(&path).len(), 2);
+    assert_eq!(mocks.node.requests_containing(&path).len(), 2);
 }

@@ -7,7 +7,7 @@ use http::Method;
 use imirror_common::digest::Digest;
 use serde_json::json;
 
-use super::mock::{MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, ResponseFault, send, sha256};
+use super::mock::{MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, ResponseFault, send_request, sha256};
 use crate::proxy::adapters::ListenerRole;
 
 const MODEL_COMMIT_ID: &str = "0123456789abcdef0123456789abcdef01234567";
@@ -15,8 +15,8 @@ const MODEL_PATH: &str = "/lab/tiny/resolve/main/model.bin";
 const HEADERS_WITH_TOKEN: &[(&str, &str)] =
     &[("authorization", "Bearer secret"), ("user-agent", "hf/None; hf_hub/2.8.0; python/3")];
 
-fn by_digest_path_on_node(world: &MockNodeAndOrigin, digest: &Digest, path: &str) -> String {
-    format!("/by-digest/{digest}/{}{path}", world.origin.address)
+fn by_digest_path_on_node(mocks: &MockNodeAndOrigin, digest: &Digest, path: &str) -> String {
+    format!("/by-digest/{digest}/{}{path}", mocks.origin.address)
 }
 
 fn model_path_at_commit() -> String {
@@ -34,84 +34,84 @@ fn lfs_redirect_reply(content: &[u8]) -> Reply {
         .header("x-xet-hash", "1")
 }
 
-async fn send_head_request(tool: &ProxyClient, target: &str, headers: &[(&'static str, &str)]) -> ReceivedResponse {
-    send(tool.0.address(), Method::HEAD, target, headers, Bytes::new()).await
+async fn send_head_request(client: &ProxyClient, target: &str, headers: &[(&'static str, &str)]) -> ReceivedResponse {
+    send_request(client.0.address(), Method::HEAD, target, headers, Bytes::new()).await
 }
 
 #[tokio::test]
 async fn node_serves_public_model_at_the_resolved_commit_and_never_receives_the_token() {
-    let world = MockNodeAndOrigin::new().await;
-    let tool = ProxyClient::start_with_role(ListenerRole::HuggingFace, world.proxy_settings());
-    world.origin.set_replies(MODEL_PATH, [lfs_redirect_reply(b"weights"), lfs_redirect_reply(b"newer weights")]);
-    world.origin.set_replies(&model_path_at_commit(), [lfs_redirect_reply(b"weights")]);
-    world.node.set_replies(
-        &by_digest_path_on_node(&world, &sha256(b"weights"), &model_path_at_commit()),
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
+    mocks.origin.set_replies(MODEL_PATH, [lfs_redirect_reply(b"weights"), lfs_redirect_reply(b"newer weights")]);
+    mocks.origin.set_replies(&model_path_at_commit(), [lfs_redirect_reply(b"weights")]);
+    mocks.node.set_replies(
+        &by_digest_path_on_node(&mocks, &sha256(b"weights"), &model_path_at_commit()),
         [Reply::ok("weights")],
     );
-    let target = send_head_request(&tool, MODEL_PATH, HEADERS_WITH_TOKEN).await.header("location").to_owned();
-    let described = send_head_request(&tool, &target, HEADERS_WITH_TOKEN).await;
-    assert_eq!((described.header("x-repo-commit"), described.header("content-length")), (MODEL_COMMIT_ID, "7"));
-    tool.get(&target, HEADERS_WITH_TOKEN).await.assert_body_and_source(b"weights", "node");
-    tool.get(&target, &[("range", "bytes=3-")]).await.assert_body_and_source(b"weights", "node");
+    let target = send_head_request(&client, MODEL_PATH, HEADERS_WITH_TOKEN).await.header("location").to_owned();
+    let head_response = send_head_request(&client, &target, HEADERS_WITH_TOKEN).await;
+    assert_eq!((head_response.header("x-repo-commit"), head_response.header("content-length")), (MODEL_COMMIT_ID, "7"));
+    client.get(&target, HEADERS_WITH_TOKEN).await.assert_body_and_source(b"weights", "node");
+    client.get(&target, &[("range", "bytes=3-")]).await.assert_body_and_source(b"weights", "node");
     assert_eq!(
-        tool.get(&target, &[("range", "bytes=0-1")]).await.header("location"),
-        world.origin_url(&model_path_at_commit())
+        client.get(&target, &[("range", "bytes=0-1")]).await.header("location"),
+        mocks.origin_url(&model_path_at_commit())
     );
-    assert!(world.node.requests_containing("/").iter().all(|request| !request.headers().contains_key("authorization")));
+    assert!(mocks.node.requests_containing("/").iter().all(|request| !request.headers().contains_key("authorization")));
 }
 
 #[tokio::test]
 async fn node_that_announces_another_length_than_the_hub_is_bypassed() {
-    let world = MockNodeAndOrigin::new().await;
-    let tool = ProxyClient::start_with_role(ListenerRole::HuggingFace, world.proxy_settings());
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
     let digest = sha256(b"weights");
-    world.origin.set_replies(&model_path_at_commit(), [Reply::ok("weights")]);
-    world.node.set_replies(
-        &by_digest_path_on_node(&world, &digest, &model_path_at_commit()),
+    mocks.origin.set_replies(&model_path_at_commit(), [Reply::ok("weights")]);
+    mocks.node.set_replies(
+        &by_digest_path_on_node(&mocks, &digest, &model_path_at_commit()),
         [Reply::ok(vec![0; 1 << 20]).with_fault(ResponseFault::Endless)],
     );
     let target = format!("/-/file/{}/7{}", digest.hex(), model_path_at_commit());
-    tool.get(&target, &[]).await.assert_body_and_source(b"weights", "origin");
+    client.get(&target, &[]).await.assert_body_and_source(b"weights", "origin");
 }
 
 #[tokio::test]
 async fn resumed_download_is_never_redirected_to_the_hub() {
-    let world = MockNodeAndOrigin::new().await;
-    let tool = ProxyClient::start_with_role(ListenerRole::HuggingFace, world.proxy_settings());
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
     let target = format!("/-/file/{}/7{}", sha256(b"weights").hex(), model_path_at_commit());
-    assert_eq!(tool.get(&target, &[]).await.status, 307);
-    assert_eq!(tool.get(&target, &[("range", "bytes=3-")]).await.status, 502);
+    assert_eq!(client.get(&target, &[]).await.status, 307);
+    assert_eq!(client.get(&target, &[("range", "bytes=3-")]).await.status, 502);
 }
 
 #[tokio::test]
 async fn gated_models_old_clients_and_uploads_bypass_the_cache() {
-    let world = MockNodeAndOrigin::new().await;
-    let tool = ProxyClient::start_with_role(ListenerRole::HuggingFace, world.proxy_settings());
-    world.origin.set_replies(MODEL_PATH, [lfs_redirect_reply(b"weights")]);
-    world.origin.set_replies(&model_path_at_commit(), [Reply::status(401)]);
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
+    mocks.origin.set_replies(MODEL_PATH, [lfs_redirect_reply(b"weights")]);
+    mocks.origin.set_replies(&model_path_at_commit(), [Reply::status(401)]);
     for headers in [HEADERS_WITH_TOKEN, &[("user-agent", "hf_hub/0.34.4; python/3")], &[("user-agent", "hf_hub/1.4.1")]]
     {
-        let response = send_head_request(&tool, MODEL_PATH, headers).await;
+        let response = send_head_request(&client, MODEL_PATH, headers).await;
         assert_eq!((response.status, response.header("x-xet-hash")), (302, "1"), "{headers:?}");
     }
-    send(tool.0.address(), Method::POST, "/api/commit", HEADERS_WITH_TOKEN, "notes".into()).await;
-    let upload = &world.origin.requests_containing("/api/commit")[0];
+    send_request(client.0.address(), Method::POST, "/api/commit", HEADERS_WITH_TOKEN, "notes".into()).await;
+    let upload = &mocks.origin.requests_containing("/api/commit")[0];
     assert_eq!(
         (&upload.body()[..], upload.headers()["authorization"].to_str().unwrap()),
         (&b"notes"[..], HEADERS_WITH_TOKEN[0].1)
     );
-    assert!(world.node.requests_containing("tiny").is_empty());
+    assert!(mocks.node.requests_containing("tiny").is_empty());
 }
 
 #[tokio::test]
 async fn hub_file_listing_keeps_xet_hashes_only_for_huge_files_and_links_to_the_proxy() {
-    let (world, path) = (MockNodeAndOrigin::new().await, "/api/models/lab/tiny/tree/main");
-    let tool = ProxyClient::start_with_role(ListenerRole::HuggingFace, world.proxy_settings());
+    let (mocks, path) = (MockNodeAndOrigin::new().await, "/api/models/lab/tiny/tree/main");
+    let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
     let huge = json!({"size": 60_000_000_000_u64, "xetHash": "2"});
     let listing = Reply::ok(json!([{"size": 7, "xetHash": "1"}, huge]).to_string());
-    world.origin.set_replies(path, [listing.header("link", format!("<{}>; rel=\"next\"", world.origin_url("/2")))]);
-    let response = tool.get(path, HEADERS_WITH_TOKEN).await;
-    assert_eq!(response.header("link"), format!("<http://{}/2>; rel=\"next\"", tool.0.address()));
+    mocks.origin.set_replies(path, [listing.header("link", format!("<{}>; rel=\"next\"", mocks.origin_url("/2")))]);
+    let response = client.get(path, HEADERS_WITH_TOKEN).await;
+    assert_eq!(response.header("link"), format!("<http://{}/2>; rel=\"next\"", client.0.address()));
     assert_eq!(response.body.unwrap(), json!([{"size": 7}, huge]).to_string());
 }
 
@@ -121,54 +121,54 @@ fn zstd_reply(bytes: &[u8]) -> Reply {
 
 #[tokio::test]
 async fn conda_package_is_verified_against_the_whole_index_which_reloads_for_a_new_release() {
-    let world = MockNodeAndOrigin::new().await;
-    let (tool, files) = (world.start_local_proxy(), ["a-b-1-0.conda", "a-b-2-0.conda"]);
+    let mocks = MockNodeAndOrigin::new().await;
+    let (client, files) = (mocks.start_local_proxy(), ["a-b-1-0.conda", "a-b-2-0.conda"]);
     let index = |file: &str| json!({"packages.conda": {file: {"sha256": sha256(file.as_bytes()).hex()}}}).to_string();
-    world.origin.set_replies("/bio/noarch/repodata.json.zst", files.map(|file| zstd_reply(index(file).as_bytes())));
+    mocks.origin.set_replies("/bio/noarch/repodata.json.zst", files.map(|file| zstd_reply(index(file).as_bytes())));
     for (file, from_node, source) in [(files[0], files[0], "node"), (files[1], "forged", "origin")] {
         let path = format!("/bio/noarch/{file}");
-        world.origin.set_replies(&path, [Reply::ok(file)]);
-        world
+        mocks.origin.set_replies(&path, [Reply::ok(file)]);
+        mocks
             .node
-            .set_replies(&by_digest_path_on_node(&world, &sha256(file.as_bytes()), &path), [Reply::ok(from_node)]);
-        tool.get(&format!("/conda/{}{path}", world.origin.address), &[])
+            .set_replies(&by_digest_path_on_node(&mocks, &sha256(file.as_bytes()), &path), [Reply::ok(from_node)]);
+        client.get(&format!("/conda/{}{path}", mocks.origin.address), &[])
             .await
             .assert_body_and_source(file.as_bytes(), source);
     }
     for path in ["/bio/noarch/repodata.json", "/bio/noarch/unlisted-1-0.conda", "/t/secret/bio/noarch/a-b-1-0.conda"] {
-        let response = tool.get(&format!("/conda/{}{path}", world.origin.address), &[]).await;
-        assert_eq!(response.header("location"), world.origin_url(path));
+        let response = client.get(&format!("/conda/{}{path}", mocks.origin.address), &[]).await;
+        assert_eq!(response.header("location"), mocks.origin_url(path));
     }
 }
 
 #[tokio::test]
 async fn conda_package_digest_is_found_in_sharded_repodata() {
-    let (world, path) = (MockNodeAndOrigin::new().await, "/forge/noarch/a-b-1-0.tar.bz2");
+    let (mocks, path) = (MockNodeAndOrigin::new().await, "/forge/noarch/a-b-1-0.tar.bz2");
     let (digest, shard) = (sha256(b"package"), sha256(b"shard").hex());
     let index = json!({"info": {"shards_base_url": "./shards"}, "shards": {"a-b": shard}});
     let records = json!({"packages": {"a-b-1-0.tar.bz2": {"sha256": digest.hex()}}});
     for (file, content) in [("repodata_shards".to_owned(), index), (format!("shards/{shard}"), records)] {
-        world.origin.set_replies(
+        mocks.origin.set_replies(
             &format!("/forge/noarch/{file}.msgpack.zst"),
             [zstd_reply(&rmp_serde::to_vec(&content).unwrap())],
         );
     }
-    world.node.set_replies(&by_digest_path_on_node(&world, &digest, path), [Reply::ok("package")]);
-    let tool = world.start_local_proxy();
-    tool.get(&format!("/conda/{}{path}", world.origin.address), &[]).await.assert_body_and_source(b"package", "node");
+    mocks.node.set_replies(&by_digest_path_on_node(&mocks, &digest, path), [Reply::ok("package")]);
+    let client = mocks.start_local_proxy();
+    client.get(&format!("/conda/{}{path}", mocks.origin.address), &[]).await.assert_body_and_source(b"package", "node");
 }
 
 #[tokio::test]
 async fn go_gets_404_for_private_modules_other_files_and_archives_that_do_not_match() {
-    let world = MockNodeAndOrigin::new().await;
-    let (tool, host, digest) = (world.start_local_proxy(), world.origin.address, BASE64_STANDARD.encode([7; 32]));
+    let mocks = MockNodeAndOrigin::new().await;
+    let (client, host, digest) = (mocks.start_local_proxy(), mocks.origin.address, BASE64_STANDARD.encode([7; 32]));
     let record = format!("1\nexample.org/m v1.0.0/go.mod h1:AA==\nexample.org/m v1.0.0 h1:{digest}\n");
-    world.origin.set_replies("/lookup/example.org/m@v1.0.0", [Reply::ok(record)]);
-    world.origin.set_replies("/example.org/m/@v/v1.0.0.zip", [Reply::ok("not the archive")]);
+    mocks.origin.set_replies("/lookup/example.org/m@v1.0.0", [Reply::ok(record)]);
+    mocks.origin.set_replies("/example.org/m/@v/v1.0.0.zip", [Reply::ok("not the archive")]);
     for file in ["m/@v/list", "private/@v/v1.0.0.zip", "m/@v/v1.0.0.zip"] {
-        assert_eq!(tool.get(&format!("/go/{host}/{host}/example.org/{file}"), &[]).await.status, 404, "{file}");
+        assert_eq!(client.get(&format!("/go/{host}/{host}/example.org/{file}"), &[]).await.status, 404, "{file}");
     }
-    let requests = world.node.requests_containing("example.org");
+    let requests = mocks.node.requests_containing("example.org");
     let expected = format!("/by-digest/h1:{}/{host}/example.org/m/@v/v1.0.0.zip", "07".repeat(32));
     assert_eq!(requests.iter().map(|request| request.uri().to_string()).collect::<Vec<_>>(), [expected]);
 }

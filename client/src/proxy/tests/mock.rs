@@ -243,7 +243,7 @@ impl MockNodeAndOrigin {
             upstream_proxies: Matcher::builder().build(),
             tls: Some(self.tls.clone()),
             node_timeout: Duration::from_secs(3600),
-            hub: self.origin.address.to_string(),
+            hub_host: self.origin.address.to_string(),
         }
     }
 
@@ -292,16 +292,16 @@ impl ProxyClient {
         Self::start_with_role(ListenerRole::Main, settings)
     }
 
-    pub(super) fn start_with_role(port: ListenerRole, settings: Settings) -> Self {
-        Self(TemporaryProxy::with_settings(port, "127.0.0.1:0".parse().unwrap(), settings).unwrap())
+    pub(super) fn start_with_role(role: ListenerRole, settings: Settings) -> Self {
+        Self(TemporaryProxy::with_settings(role, "127.0.0.1:0".parse().unwrap(), settings).unwrap())
     }
 
     pub(super) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> ReceivedResponse {
-        send(self.0.address(), Method::GET, target, headers, Bytes::new()).await
+        send_request(self.0.address(), Method::GET, target, headers, Bytes::new()).await
     }
 }
 
-pub(super) async fn send(
+pub(super) async fn send_request(
     server: SocketAddr,
     method: Method,
     target: &str,

@@ -12,104 +12,104 @@ use crate::proxy::Settings;
 
 const INDEX_PAGE_PATH: &str = "/simple/a/";
 
-async fn fetch_index_page_text(world: &MockNodeAndOrigin, tool: &ProxyClient) -> String {
-    let received = tool.get(&world.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
+async fn fetch_index_page_text(mocks: &MockNodeAndOrigin, client: &ProxyClient) -> String {
+    let received = client.get(&mocks.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
     assert_eq!(received.status, 200, "{:?}", received.headers);
     String::from_utf8(received.body.unwrap().into()).unwrap()
 }
 
 #[tokio::test]
 async fn files_are_delivered_by_the_digests_on_their_index_page() {
-    let world = MockNodeAndOrigin::new().await;
+    let mocks = MockNodeAndOrigin::new().await;
     let (wheel, metadata) = (sha256(b"wheel").hex(), sha256(b"metadata").hex());
     let page = format!(
         r#"{{"files": [{{"url": "/a.whl", "hashes": {{"sha256": "{wheel}"}}, "core-metadata": {{"sha256": "{metadata}"}}}},
         {{"url": "/b.whl", "hashes": {{}}}}, {{"url": "/c.whl?key=1", "hashes": {{"sha256": "{wheel}"}}}}]}}"#
     );
-    world.origin.set_replies(INDEX_PAGE_PATH, [Reply::ok(page)]);
-    world.origin.set_replies("/a.whl.metadata", [Reply::ok("metadata")]);
-    world.node.set_replies(&world.proxied_origin_path("/a.whl"), [Reply::ok("wheel")]);
-    world.node.set_replies(&world.proxied_origin_path("/a.whl.metadata"), [Reply::ok("forged")]);
-    let tool = world.start_local_proxy();
-    let unlisted = tool.get(&world.proxied_origin_path("/a.whl"), &[]).await;
-    assert_eq!((unlisted.status, unlisted.header("location")), (307, &*world.origin_url("/a.whl")));
+    mocks.origin.set_replies(INDEX_PAGE_PATH, [Reply::ok(page)]);
+    mocks.origin.set_replies("/a.whl.metadata", [Reply::ok("metadata")]);
+    mocks.node.set_replies(&mocks.proxied_origin_path("/a.whl"), [Reply::ok("wheel")]);
+    mocks.node.set_replies(&mocks.proxied_origin_path("/a.whl.metadata"), [Reply::ok("forged")]);
+    let client = mocks.start_local_proxy();
+    let unlisted = client.get(&mocks.proxied_origin_path("/a.whl"), &[]).await;
+    assert_eq!((unlisted.status, unlisted.header("location")), (307, &*mocks.origin_url("/a.whl")));
 
-    let text = fetch_index_page_text(&world, &tool).await;
+    let text = fetch_index_page_text(&mocks, &client).await;
     for link in [
-        world.proxied_origin_path(&format!("/a.whl#sha256={wheel}")),
-        world.origin_url("/b.whl"),
-        world.origin_url(&format!("/c.whl?key=1#sha256={wheel}")),
+        mocks.proxied_origin_path(&format!("/a.whl#sha256={wheel}")),
+        mocks.origin_url("/b.whl"),
+        mocks.origin_url(&format!("/c.whl?key=1#sha256={wheel}")),
     ] {
         assert!(text.contains(&format!("\"{link}\"")), "{link} in {text}");
     }
-    tool.get(&world.proxied_origin_path("/a.whl"), &[]).await.assert_body_and_source(b"wheel", "node");
-    tool.get(&world.proxied_origin_path("/a.whl.metadata"), &[]).await.assert_body_and_source(b"metadata", "origin");
-    assert!(world.node.requests_containing(INDEX_PAGE_PATH).is_empty());
+    client.get(&mocks.proxied_origin_path("/a.whl"), &[]).await.assert_body_and_source(b"wheel", "node");
+    client.get(&mocks.proxied_origin_path("/a.whl.metadata"), &[]).await.assert_body_and_source(b"metadata", "origin");
+    assert!(mocks.node.requests_containing(INDEX_PAGE_PATH).is_empty());
 }
 
 #[tokio::test]
 async fn file_from_a_lock_file_is_delivered_by_the_digest_in_its_path_unless_its_url_is_private() {
-    let (world, hex) = (MockNodeAndOrigin::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
+    let (mocks, hex) = (MockNodeAndOrigin::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
     let path = format!("/packages/{}/{}/{}/a.whl", &hex[..2], &hex[2..4], &hex[4..]);
     let private = format!("/hV7sQ2pLx9KdTz4R{path}");
-    world.node.set_replies(&world.proxied_origin_path(&path), [Reply::ok("wheel")]);
-    world.origin.set_replies(&path, [Reply::ok("wheel")]);
-    world.origin.set_replies(&private, [Reply::ok("wheel")]);
-    let tool = world.start_local_proxy();
-    tool.get(&world.proxied_origin_path(&path), &[]).await.assert_body_and_source(b"wheel", "node");
+    mocks.node.set_replies(&mocks.proxied_origin_path(&path), [Reply::ok("wheel")]);
+    mocks.origin.set_replies(&path, [Reply::ok("wheel")]);
+    mocks.origin.set_replies(&private, [Reply::ok("wheel")]);
+    let client = mocks.start_local_proxy();
+    client.get(&mocks.proxied_origin_path(&path), &[]).await.assert_body_and_source(b"wheel", "node");
     for secret in [private, format!("{path}?key=1")] {
-        tool.get(&world.proxied_origin_path(&secret), &[]).await.assert_body_and_source(b"wheel", "origin");
+        client.get(&mocks.proxied_origin_path(&secret), &[]).await.assert_body_and_source(b"wheel", "origin");
     }
-    let part = tool.get(&world.proxied_origin_path(&path), &[("range", "bytes=-2")]).await;
-    assert_eq!((part.status, part.header("location")), (307, &*world.origin_url(&path)));
-    assert_eq!(world.node.requests_containing("a.whl").len(), 1);
+    let part = client.get(&mocks.proxied_origin_path(&path), &[("range", "bytes=-2")]).await;
+    assert_eq!((part.status, part.header("location")), (307, &*mocks.origin_url(&path)));
+    assert_eq!(mocks.node.requests_containing("a.whl").len(), 1);
 }
 
 #[tokio::test]
 async fn page_is_compressed_and_is_revalidated_after_a_restart() {
-    let (world, directory) = (MockNodeAndOrigin::new().await, tempfile::tempdir().unwrap());
+    let (mocks, directory) = (MockNodeAndOrigin::new().await, tempfile::tempdir().unwrap());
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(b"first").unwrap();
     let first = Reply::ok(gzip.finish().unwrap()).header("content-encoding", "gzip").header("etag", "\"1\"");
-    world.origin.set_replies(INDEX_PAGE_PATH, [first, Reply::status(304), Reply::ok("second")]);
+    mocks.origin.set_replies(INDEX_PAGE_PATH, [first, Reply::status(304), Reply::ok("second")]);
     for expected in ["first", "first", "second"] {
-        let tool = ProxyClient::start_with_settings(Settings {
+        let client = ProxyClient::start_with_settings(Settings {
             cache_dir: Some(directory.path().join("pages")),
-            ..world.proxy_settings()
+            ..mocks.proxy_settings()
         });
-        assert_eq!(fetch_index_page_text(&world, &tool).await, expected);
+        assert_eq!(fetch_index_page_text(&mocks, &client).await, expected);
     }
-    let requests = world.origin.requests_containing(INDEX_PAGE_PATH);
+    let requests = mocks.origin.requests_containing(INDEX_PAGE_PATH);
     assert_eq!(requests[0].headers()["accept-encoding"], "gzip");
     assert_eq!(requests[1].headers()["if-none-match"], "\"1\"");
 }
 
 #[tokio::test]
 async fn broken_or_oversized_index_page_gets_502_with_the_reason() {
-    let world = MockNodeAndOrigin::new().await;
-    let tool = world.start_local_proxy();
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = mocks.start_local_proxy();
     for (reply, reason) in [
         (Reply::ok(vec![b' '; 100_000]).with_fault(ResponseFault::HangUpAfter(50_000)), "interrupted"),
         (Reply::ok(vec![b' '; 1 << 20]).with_fault(ResponseFault::Endless), "exceeds"),
         (Reply::ok(format!("{{{}", "[".repeat(100))), "nesting"),
         (Reply::ok("not gzip").header("content-encoding", "gzip"), "decompressed"),
     ] {
-        world.origin.set_replies(INDEX_PAGE_PATH, [reply]);
-        let received = tool.get(&world.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
+        mocks.origin.set_replies(INDEX_PAGE_PATH, [reply]);
+        let received = client.get(&mocks.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
         assert!(received.status == 502 && received.header("imirror-error").contains(reason), "{:?}", received.headers);
     }
-    assert_eq!(tool.get(&world.proxied_origin_path("/simple/missing/"), &[]).await.status, 404);
+    assert_eq!(client.get(&mocks.proxied_origin_path("/simple/missing/"), &[]).await.status, 404);
 }
 
 #[tokio::test]
 async fn installer_is_redirected_to_an_index_that_the_proxy_cannot_read() {
-    let world = MockNodeAndOrigin::new().await;
-    world.origin.set_replies(INDEX_PAGE_PATH, [Reply::status(401)]);
-    let distrusting =
-        ProxyClient::start_with_settings(Settings { tls: Some(new_certificate().1), ..world.proxy_settings() });
-    for (tool, reason) in [(world.start_local_proxy(), "401"), (distrusting, "certificate")] {
-        let received = tool.get(&world.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
-        assert_eq!((received.status, received.header("location")), (307, &*world.origin_url(INDEX_PAGE_PATH)));
+    let mocks = MockNodeAndOrigin::new().await;
+    mocks.origin.set_replies(INDEX_PAGE_PATH, [Reply::status(401)]);
+    let client_without_ca =
+        ProxyClient::start_with_settings(Settings { tls: Some(new_certificate().1), ..mocks.proxy_settings() });
+    for (client, reason) in [(mocks.start_local_proxy(), "401"), (client_without_ca, "certificate")] {
+        let received = client.get(&mocks.proxied_origin_path(INDEX_PAGE_PATH), &[]).await;
+        assert_eq!((received.status, received.header("location")), (307, &*mocks.origin_url(INDEX_PAGE_PATH)));
         assert!(received.header("imirror-error").contains(reason), "{:?}", received.headers);
     }
 }

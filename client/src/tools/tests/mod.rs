@@ -48,7 +48,7 @@ struct TestMachine {
     /// Commands and URLs that contain one of these texts fail.
     failing: RefCell<Vec<&'static str>>,
     /// The response body that the simulated network returns for each URL.
-    pages: RefCell<BTreeMap<&'static str, &'static str>>,
+    responses: RefCell<BTreeMap<&'static str, &'static str>>,
     is_port_taken: bool,
 }
 
@@ -60,7 +60,7 @@ impl TestMachine {
             file_list: RefCell::default(),
             commands: RefCell::default(),
             failing: RefCell::default(),
-            pages: RefCell::default(),
+            responses: RefCell::default(),
             is_port_taken: false,
         };
         machine.write("/run/systemd/system/.keep", "");
@@ -108,10 +108,10 @@ impl TestMachine {
         files
     }
 
-    fn with_setup_run<T>(&self, named: &[&str], is_dry_run: bool, action: impl FnOnce(&SetupRun) -> T) -> T {
-        let named: Vec<String> = named.iter().map(|name| (*name).to_owned()).collect();
+    fn with_setup_run<T>(&self, requested_tools: &[&str], is_dry_run: bool, action: impl FnOnce(&SetupRun) -> T) -> T {
+        let requested_tools: Vec<String> = requested_tools.iter().map(|name| (*name).to_owned()).collect();
         let inventory = InstalledFiles::parse(&self.file_list.borrow());
-        action(&SetupRun { machine: &self.machine(), inventory: &inventory, named: &named, is_dry_run })
+        action(&SetupRun { machine: &self.machine(), inventory: &inventory, requested_tools: &requested_tools, is_dry_run })
     }
 
     fn record_files_and_delete_journal(&self, report: SetupReport) -> SetupReport {
@@ -126,12 +126,12 @@ impl TestMachine {
         report
     }
 
-    fn set_up(&self, named: &[&str]) -> SetupReport {
-        self.record_files_and_delete_journal(self.with_setup_run(named, false, |run| run.set_up().unwrap().0))
+    fn set_up(&self, requested_tools: &[&str]) -> SetupReport {
+        self.record_files_and_delete_journal(self.with_setup_run(requested_tools, false, |run| run.set_up().unwrap().0))
     }
 
-    fn undo(&self, named: &[&str]) -> SetupReport {
-        self.record_files_and_delete_journal(self.with_setup_run(named, false, |run| run.undo().unwrap().0))
+    fn undo(&self, requested_tools: &[&str]) -> SetupReport {
+        self.record_files_and_delete_journal(self.with_setup_run(requested_tools, false, |run| run.undo().unwrap().0))
     }
 
     fn refresh(&self) {
@@ -141,11 +141,11 @@ impl TestMachine {
 
     /// Sets the machine up, and checks that a dry run predicts the changes, that a second run changes nothing, and that
     /// an undo restores every file. `inspect` runs while the machine is set up.
-    fn assert_setup_and_undo_round_trip(&self, named: &[&str], inspect: impl FnOnce(&SetupReport)) {
+    fn assert_setup_and_undo_round_trip(&self, requested_tools: &[&str], inspect: impl FnOnce(&SetupReport)) {
         let before = self.snapshot_files();
-        let predicted = self.with_setup_run(named, true, |run| run.set_up().unwrap().0);
+        let predicted = self.with_setup_run(requested_tools, true, |run| run.set_up().unwrap().0);
         assert_eq!(self.snapshot_files(), before);
-        let report = self.set_up(named);
+        let report = self.set_up(requested_tools);
         for tool in SUPPORTED_TOOLS.iter().map(|tool| tool.name()) {
             assert_eq!(
                 report.line_texts(tool, ReportLineKind::Changed),
@@ -155,9 +155,9 @@ impl TestMachine {
         }
         inspect(&report);
         let after = self.snapshot_files();
-        let again = self.set_up(named).to_string();
+        let second_report = self.set_up(requested_tools).to_string();
         self.refresh();
-        assert!(!again.contains(" changed "), "{again}");
+        assert!(!second_report.contains(" changed "), "{second_report}");
         assert_eq!(self.snapshot_files(), after);
         self.undo(&[]);
         assert_eq!(self.snapshot_files(), before);
@@ -186,8 +186,8 @@ impl Host for TestMachine {
     fn get(&self, url: &str) -> Result<HttpResponse> {
         self.fail_if_failure_is_injected(url)?;
         let is_foreign_server = self.is_port_taken && url.contains(PROXY_ADDRESS);
-        let body = match self.pages.borrow().get(url) {
-            Some(page) => page,
+        let body = match self.responses.borrow().get(url) {
+            Some(response) => response,
             None if url.ends_with("/-/health") && !is_foreign_server => "imirror local proxy 1\n",
             None => "",
         };

@@ -61,12 +61,12 @@ fn upstream_mirror_list_is_reused_by_a_setup_and_renewed_by_a_refresh() {
     let (url, list) = ("https://example.org/list", "/etc/ostree/imirror/ostree-os");
     let config = format!("[remote \"os\"]\nurl=https://example.org\ncontenturl=mirrorlist={url}\n");
     let machine = TestMachine::with_files(&[("/etc/ostree/remotes.d/os.conf", &config)]);
-    machine.pages.borrow_mut().insert(url, "<html>\n");
+    machine.responses.borrow_mut().insert(url, "<html>\n");
     assert_reported(&machine.set_up(&[]), "ostree", ReportLineKind::Skipped, "lists no https:// server");
 
-    machine.pages.borrow_mut().insert(url, "# comment\nhttps://a.example.org\n");
+    machine.responses.borrow_mut().insert(url, "# comment\nhttps://a.example.org\n");
     machine.set_up(&[]);
-    machine.pages.borrow_mut().insert(url, "https://b.example.org\n");
+    machine.responses.borrow_mut().insert(url, "https://b.example.org\n");
     machine.set_up(&[]);
     assert_eq!(read_mirror_list_urls(&machine, list)[1..], ["https://a.example.org", "https://example.org"]);
     machine.refresh();
@@ -85,8 +85,8 @@ fn undo_keeps_a_contenturl_that_the_administrator_has_set_since() {
         &format!("{CONFIG_WITH_ONE_REMOTE}\ncontenturl=https://a.example.org\n"),
     )]);
     machine.set_up(&[]);
-    let own = format!("mirrorlist=file://{MIRROR_LIST_PATH}");
-    machine.write(FLATPAK_CONFIG, &machine.read(FLATPAK_CONFIG).replace(&own, "https://b.example.org"));
+    let generated_url = format!("mirrorlist=file://{MIRROR_LIST_PATH}");
+    machine.write(FLATPAK_CONFIG, &machine.read(FLATPAK_CONFIG).replace(&generated_url, "https://b.example.org"));
     machine.undo(&[]);
     let config = machine.read(FLATPAK_CONFIG);
     assert!(config.contains("\ncontenturl=https://b.example.org\n") && !config.contains("a.example.org"), "{config}");
