@@ -12,11 +12,11 @@ use super::{ContentClass, DistributionRules, FamilyRules, MagicNumber};
 pub(super) struct ByDigestRules;
 
 impl FamilyRules for ByDigestRules {
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        if place.parent != CACHE_KEY_PATH_SEGMENT || place.query_parameters().next().is_some() {
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
+        if url_path.parent != CACHE_KEY_PATH_SEGMENT || url_path.query_parameters().next().is_some() {
             return None;
         }
-        Some((ContentClass::Package, Some(parse_digest(&place.name)?)))
+        Some((ContentClass::Package, Some(parse_digest(&url_path.name)?)))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {

@@ -20,7 +20,7 @@ pub(super) type PathClassification = Option<(ContentClass, Option<Digest>)>;
 pub(super) struct InstallerFile {
     /// The name of the checksum file that lists this installer file, and how many directory levels higher the checksum
     /// file is.
-    pub(super) list: Option<(&'static str, usize)>,
+    pub(super) checksum_file: Option<(&'static str, usize)>,
 }
 
 /// The kind of content at a URL, which determines whether it can change.
@@ -74,12 +74,12 @@ pub enum VersionSelector {
 impl UrlClassification {
     /// Returns the expected content based on the URL alone, without consulting repository metadata.
     pub fn expected_content(&self) -> ExpectedContent {
-        let which = match &self.digest {
+        let selector = match &self.digest {
             Some(digest) => VersionSelector::Exact(ExpectedChecksum { digest: digest.clone(), size: None }),
             None if self.is_installer || self.class == ContentClass::MutableMetadata => VersionSelector::Current,
             None => VersionSelector::Immutable,
         };
-        ExpectedContent { class: self.class, selector: which }
+        ExpectedContent { class: self.class, selector }
     }
 
     /// Returns whether a digest in the file name may be wrong, in which case repository metadata takes precedence.
@@ -147,17 +147,17 @@ impl From<ContentClass> for RequestedContentKind {
 
 /// Determines the content class, package family and embedded digest of `url`.
 pub fn classify_url(url: &Url) -> UrlClassification {
-    let place = UrlPath::from_url(url);
-    let found = match is_redirector_info_query(&place) {
+    let url_path = UrlPath::from_url(url);
+    let found = match is_redirector_info_query(&url_path) {
         true => None,
-        false => Family::ALL.iter().find_map(|family| Some((*family, family.rules().classify(&place)?))),
+        false => Family::ALL.iter().find_map(|family| Some((*family, family.rules().classify(&url_path)?))),
     };
     if let Some((family, (class, digest))) = found {
         return UrlClassification { class, family: Some(family), digest, is_installer: false };
     }
-    let (class, family, is_installer) = match classify_installer_file(&place) {
+    let (class, family, is_installer) = match classify_installer_file(&url_path) {
         Some((family, _)) => (ContentClass::Package, family, true),
-        None if images::is_checksum_file(&place) || images::is_image_or_checksum_signature(&place) => {
+        None if images::is_checksum_file(&url_path) || images::is_image_or_checksum_signature(&url_path) => {
             (ContentClass::MutableMetadata, None, false)
         }
         None => (ContentClass::Other, None, false),
@@ -172,31 +172,31 @@ pub fn is_checksum_file(url: &Url) -> bool {
 
 /// Returns the URL of the checksum file that covers the installer file at `url`, if its installation tree has one.
 pub fn checksum_file_url(url: &Url) -> Option<Url> {
-    let (name, above) = classify_installer_file(&UrlPath::from_url(url))?.1.list?;
-    let dir = url.as_str().rsplitn(above + 2, '/').last()?;
+    let (name, levels_up) = classify_installer_file(&UrlPath::from_url(url))?.1.checksum_file?;
+    let dir = url.as_str().rsplitn(levels_up + 2, '/').last()?;
     Url::parse(&format!("{dir}/{name}")).ok()
 }
 
 /// Recognises installer files. URLs with a query string are excluded, because they are usually specific to one client.
-fn classify_installer_file(place: &UrlPath<'_>) -> Option<(Option<Family>, InstallerFile)> {
-    if place.query_parameters().next().is_some() || place.name.is_empty() || images::is_checksum_file(place) {
+fn classify_installer_file(url_path: &UrlPath<'_>) -> Option<(Option<Family>, InstallerFile)> {
+    if url_path.query_parameters().next().is_some() || url_path.name.is_empty() || images::is_checksum_file(url_path) {
         return None;
     }
     // Try the package families in reverse order, so that RPM comes last. RPM's pattern, `boot/x86_64` anywhere in the
     // path, also matches the installation trees of other families.
-    let of_family = Family::ALL.iter().rev().find_map(|family| {
-        Some((Some(*family), family.rules().distribution_rules()?.recognise_installer_file(place)?))
+    let family_match = Family::ALL.iter().rev().find_map(|family| {
+        Some((Some(*family), family.rules().distribution_rules()?.recognise_installer_file(url_path)?))
     });
-    of_family.or_else(|| Some((None, images::classify_installer_file(place)?)))
+    family_match.or_else(|| Some((None, images::classify_installer_file(url_path)?)))
 }
 
 /// Detects URLs such as `a.rpm?mirrorlist`, which request information about the file from a mirror redirector such as
 /// MirrorBrain. The format of the response depends on the client's request headers.
-fn is_redirector_info_query(place: &UrlPath<'_>) -> bool {
-    place.query_parameters().any(|parameter| {
-        let questions =
+fn is_redirector_info_query(url_path: &UrlPath<'_>) -> bool {
+    url_path.query_parameters().any(|parameter| {
+        let info_parameters =
             ["mirrorlist", "metalink", "meta4", "torrent", "magnet", "zsync", "btih", "md5", "sha1", "sha256"];
-        matches!(parameter, (name, None) if questions.contains(&name))
+        matches!(parameter, (name, None) if info_parameters.contains(&name))
     })
 }
 
@@ -204,25 +204,25 @@ fn is_redirector_info_query(place: &UrlPath<'_>) -> bool {
 /// still receives the original URL.
 pub fn cache_key_url(url: &Url) -> Url {
     let Some(query) = url.query() else { return url.clone() };
-    let place = UrlPath::from_url(url);
-    let Some(idle) = Family::ALL
+    let url_path = UrlPath::from_url(url);
+    let Some(ignored_name) = Family::ALL
         .iter()
-        .find_map(|family| family.rules().distribution_rules()?.query_parameter_ignored_in_cache_key(&place))
+        .find_map(|family| family.rules().distribution_rules()?.query_parameter_ignored_in_cache_key(&url_path))
     else {
         return url.clone();
     };
-    let is_idle = |part: &&str| part.split_once('=').is_some_and(|(name, _)| name == idle);
-    let kept: Vec<_> = query.split('&').filter(|part| !is_idle(part)).collect();
-    let request = if kept.is_empty() { "" } else { "?" };
-    url.with_path_and_query(&format!("{}{request}{}", url.path(), kept.join("&"))).unwrap_or_else(|_| url.clone())
+    let is_ignored = |part: &&str| part.split_once('=').is_some_and(|(name, _)| name == ignored_name);
+    let kept: Vec<_> = query.split('&').filter(|part| !is_ignored(part)).collect();
+    let separator = if kept.is_empty() { "" } else { "?" };
+    url.with_path_and_query(&format!("{}{separator}{}", url.path(), kept.join("&"))).unwrap_or_else(|_| url.clone())
 }
 
-/// Strips `ending` from `name`. Returns `None` if `name` has a different ending or nothing would remain.
-pub(super) fn stem_before_suffix<'n>(name: &'n str, ending: &str) -> Option<&'n str> {
-    name.strip_suffix(ending).filter(|stem| !stem.is_empty())
+/// Strips `suffix` from `name`. Returns `None` if `name` has a different ending or nothing would remain.
+pub(super) fn stem_before_suffix<'n>(name: &'n str, suffix: &str) -> Option<&'n str> {
+    name.strip_suffix(suffix).filter(|stem| !stem.is_empty())
 }
 
-/// Returns whether `text` is non-empty and contains only ASCII letters, digits and the characters in `and`.
-pub(super) fn is_alphanumeric_or_any_of(text: &str, and: &str) -> bool {
-    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || and.contains(c))
+/// Returns whether `text` is non-empty and contains only ASCII letters, digits and the characters in `extra_chars`.
+pub(super) fn is_alphanumeric_or_any_of(text: &str, extra_chars: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || extra_chars.contains(c))
 }

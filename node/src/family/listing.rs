@@ -27,7 +27,7 @@ pub struct MetadataListing {
     pub parts: BTreeMap<String, String>,
     /// `Release` can list a package index with several digest algorithms. This maps each additional digest to the one
     /// digest that [`Self::files`] stores for the same index.
-    pub same: BTreeMap<Digest, Digest>,
+    pub digest_aliases: BTreeMap<Digest, Digest>,
     /// Whether files can also be downloaded by digest (`Acquire-By-Hash`).
     pub by_hash: bool,
 }
@@ -40,32 +40,32 @@ impl MetadataListing {
 
     /// Returns all relative paths of the file with `digest`, including its `by-hash` path if the repository has one.
     pub(crate) fn paths_with_digest<'l>(&'l self, digest: &'l Digest) -> impl Iterator<Item = String> + 'l {
-        let named = self.files.iter().filter(move |(_, checksum)| checksum.digest == *digest).map(|(path, _)| path);
-        named.flat_map(move |path| {
+        let paths = self.files.iter().filter(move |(_, checksum)| checksum.digest == *digest).map(|(path, _)| path);
+        paths.flat_map(move |path| {
             [Some(path.clone()), self.by_hash.then(|| by_hash_path(path, digest))].into_iter().flatten()
         })
     }
 
-    /// Given the `path` of a file in `other`, an earlier version of the metadata, returns the path of the file that
+    /// Given the `path` of a file in the `earlier` version of the metadata, returns the path of the file that
     /// replaces it in this version.
-    pub fn path_of_replacement_file<'l>(&'l self, other: &Self, path: &'l str) -> Option<&'l str> {
-        match other.parts.iter().find(|(_, part)| *part == path) {
+    pub fn path_of_replacement_file<'l>(&'l self, earlier: &Self, path: &'l str) -> Option<&'l str> {
+        match earlier.parts.iter().find(|(_, part)| *part == path) {
             Some((kind, _)) => self.parts.get(kind).map(String::as_str),
             None => self.files.contains_key(path).then_some(path),
         }
     }
 
-    /// Adds a file to the listing. `is_list` marks the file as a package index.
+    /// Adds a file to the listing. `is_package_index` marks the file as a package index.
     ///
     /// # Errors
     /// Fails if the listing already has `LISTED_FILES_MAX` files.
-    pub(super) fn add_file(&mut self, path: String, checksum: ExpectedChecksum, is_list: bool) -> io::Result<()> {
+    pub(super) fn add_file(&mut self, path: String, checksum: ExpectedChecksum, is_package_index: bool) -> io::Result<()> {
         if self.files.len() >= LISTED_FILES_MAX {
             return Err(invalid_data_error(format!(
                 "the repository metadata lists more than {LISTED_FILES_MAX} files"
             )));
         }
-        if is_list {
+        if is_package_index {
             self.package_indexes.push(path.clone());
         }
         self.files.insert(path, checksum);
@@ -109,8 +109,8 @@ pub(crate) fn strip_inline_signature(bytes: &[u8]) -> io::Result<&[u8]> {
     let find = |needle: &[u8], from: usize| {
         bytes[from..].windows(needle.len()).position(|window| window == needle).map(|at| at + from)
     };
-    let head = [&b"\n\n"[..], b"\n\r\n"].iter().filter_map(|blank| find(blank, 0).map(|at| at + blank.len())).min();
-    let (Some(start), Some(end)) = (head, find(b"\n-----BEGIN PGP SIGNATURE-----", 0)) else {
+    let header_end = [&b"\n\n"[..], b"\n\r\n"].iter().filter_map(|blank| find(blank, 0).map(|at| at + blank.len())).min();
+    let (Some(start), Some(end)) = (header_end, find(b"\n-----BEGIN PGP SIGNATURE-----", 0)) else {
         return Err(invalid_data_error("the file's inline PGP signature is incomplete"));
     };
     bytes.get(start..end).ok_or_else(|| invalid_data_error("the file's inline PGP signature is incomplete"))

@@ -24,22 +24,22 @@ const GENERIC_MAGIC_NUMBERS: [MagicNumber; 10] = [
 const HTML_START_TAGS: [&str; 9] =
     ["<!doctype html", "<html", "<head", "<body", "<title", "<meta", "<script", "<style", "<h1"];
 
-/// Returns whether `first`, the start of a response body, has the magic bytes that the file extension in `url` requires
-/// and is not an HTML page. A few bytes are enough for most file types, but an HTML page can start with several hundred
-/// bytes of comments.
-pub fn first_bytes_match_file_type(url: &Url, first: &[u8]) -> bool {
-    let place = UrlPath::from_url(url);
+/// Returns whether `first_bytes`, the start of a response body, has the magic bytes that the file extension in `url`
+/// requires and is not an HTML page. A few bytes are enough for most file types, but an HTML page can start with
+/// several hundred bytes of comments.
+pub fn first_bytes_match_file_type(url: &Url, first_bytes: &[u8]) -> bool {
+    let url_path = UrlPath::from_url(url);
     // Only the last file extension determines the expected magic bytes, so a signature such as `a.pkg.tar.zst.sig` is
     // not expected to be zstd data.
-    let all = Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&GENERIC_MAGIC_NUMBERS);
-    let forms = all.into_iter().find(|(endings, _)| endings.iter().any(|ending| place.name.ends_with(ending)));
-    let begins = |form: &&[u8]| first.iter().zip(form.iter()).all(|(came, due)| came == due);
-    forms.is_none_or(|(_, forms)| forms.iter().any(begins)) && !is_html(first)
+    let known_types = Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&GENERIC_MAGIC_NUMBERS);
+    let magic_numbers = known_types.into_iter().find(|(suffixes, _)| suffixes.iter().any(|suffix| url_path.name.ends_with(suffix)));
+    let is_at_start = |magic: &&[u8]| first_bytes.iter().zip(magic.iter()).all(|(actual, expected)| actual == expected);
+    magic_numbers.is_none_or(|(_, magic_numbers)| magic_numbers.iter().any(is_at_start)) && !is_html(first_bytes)
 }
 
-/// Returns whether `first` is the start of an HTML or XHTML page.
-pub fn is_html(first: &[u8]) -> bool {
-    let mut rest = first.strip_prefix(b"\xef\xbb\xbf").unwrap_or(first).trim_ascii_start();
+/// Returns whether `first_bytes` is the start of an HTML or XHTML page.
+pub fn is_html(first_bytes: &[u8]) -> bool {
+    let mut rest = first_bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(first_bytes).trim_ascii_start();
     // Skip the XML declaration and any comments.
     for (begin, end) in [(&b"<?"[..], &b"?>"[..]), (b"<!--", b"-->")].iter().cycle().take(16) {
         if rest.starts_with(begin)
@@ -48,13 +48,13 @@ pub fn is_html(first: &[u8]) -> bool {
             rest = rest[at + end.len()..].trim_ascii_start();
         }
     }
-    let begins = |tag: &&str| {
+    let is_at_start = |tag: &&str| {
         let (name, next) = (rest.get(..tag.len()), rest.get(tag.len()));
         // The tag name must end here, or `<meta` would also match `<metalink`.
         name.is_some_and(|name| name.eq_ignore_ascii_case(tag.as_bytes()))
             && next.is_some_and(|next| !next.is_ascii_alphanumeric())
     };
-    HTML_START_TAGS.iter().any(begins)
+    HTML_START_TAGS.iter().any(is_at_start)
 }
 
 #[cfg(test)]
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn body_with_expected_magic_bytes_is_accepted() {
-        for (path, first) in [
+        for (path, first_bytes) in [
             ("/a-1-1.x86_64.rpm", &b"\xed\xab\xee\xdb\x03\0"[..]),
             ("/a-1_2.x86_64.drpm", b"drpm\0"),
             ("/a_1_amd64.deb", b"!<arch>\ndebian-binary   "),
@@ -93,15 +93,15 @@ mod tests {
             ("/i/debian-12-amd64.qcow2", b"QFI\xfb\0"),
         ] {
             assert!(
-                first_bytes_match_file_type(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
-                "{path} {first:?}"
+                first_bytes_match_file_type(&Url::parse(&format!("http://example.org{path}")).unwrap(), first_bytes),
+                "{path} {first_bytes:?}"
             );
         }
     }
 
     #[test]
     fn html_page_or_wrong_magic_bytes_are_rejected() {
-        for (path, first) in [
+        for (path, first_bytes) in [
             ("/a-1-1.x86_64.rpm", HTML_PAGE),
             ("/a_1_amd64.deb", b"404 Not Found"),
             ("/a_1_amd64.deb", b"\x1f\x8b\x08"),
@@ -117,8 +117,8 @@ mod tests {
             ("/i/debian-12-amd64-netinst.iso", HTML_PAGE),
         ] {
             assert!(
-                !first_bytes_match_file_type(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
-                "{path} {first:?}"
+                !first_bytes_match_file_type(&Url::parse(&format!("http://example.org{path}")).unwrap(), first_bytes),
+                "{path} {first_bytes:?}"
             );
         }
     }

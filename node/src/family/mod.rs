@@ -109,7 +109,7 @@ impl Family {
 trait FamilyRules: Sync {
     /// Returns the kind of content (package or metadata) at a URL path and any digest in the path, or `None` if the
     /// path does not belong to this package family.
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification;
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification;
 
     /// Returns whether a digest in a file name always matches the file's content.
     fn has_reliable_digests_in_names(&self) -> bool;
@@ -131,10 +131,10 @@ trait FamilyRules: Sync {
 trait DistributionRules: MetadataFormat {
     /// Recognises a file that is used to install the distribution, such as a netboot kernel. Returns `None` for any
     /// other path.
-    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile>;
+    fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile>;
 
     /// Returns a query parameter that does not affect the content of this URL and is left out of the cache key.
-    fn query_parameter_ignored_in_cache_key(&self, place: &UrlPath<'_>) -> Option<&'static str>;
+    fn query_parameter_ignored_in_cache_key(&self, url_path: &UrlPath<'_>) -> Option<&'static str>;
 
     /// Extracts a package's name and architecture from its directory and file name. Returns `None` for other files.
     fn package_name_and_arch<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)>;
@@ -212,15 +212,15 @@ pub trait MetadataFormat: Debug + Sync {
     /// when that file is missing.
     fn fallback_metadata_name(&self, name: &str) -> Option<&'static str>;
 
-    /// Parses a decompressed package index and calls `each` for every package. Missing details of one package do not
-    /// prevent the others from being read.
+    /// Parses a decompressed package index and calls `on_package` for every package. Missing details of one package do
+    /// not prevent the others from being read.
     ///
     /// # Errors
-    /// Fails if the index is malformed or in another format, or if `each` fails.
+    /// Fails if the index is malformed or in another format, or if `on_package` fails.
     fn read_packages(
         &self,
         package_index: &mut dyn BufRead,
-        each: &mut dyn FnMut(Package) -> io::Result<()>,
+        on_package: &mut dyn FnMut(Package) -> io::Result<()>,
     ) -> io::Result<()>;
 
     /// Compares two versions. The order is total, and versions that differ only in notation are equal.
@@ -281,7 +281,7 @@ pub enum SignatureLocation {
     /// The signature is in a separate file, named like the metadata file plus this suffix.
     Detached(&'static str),
     /// The signature has a format that only the package manager verifies.
-    ByClients,
+    VerifiedByClient,
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use crate::content::Url;
 
 /// Returns `NAME:ARCH` for the package at `url`, or `None` if `url` is not a package.
 pub fn package_name_with_arch(url: &Url) -> Option<String> {
-    let place = UrlPath::from_url(url);
-    package_name_from_file_name(&place.parent, &place.name)
+    let url_path = UrlPath::from_url(url);
+    package_name_from_file_name(&url_path.parent, &url_path.name)
 }
 
 /// Returns `NAME:ARCH` for a path from a package index, or `None` if the path is not a package.
@@ -21,8 +21,8 @@ pub fn package_name_from_path(path: &str) -> Option<String> {
 /// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes.
 pub fn file_name_has_version(url: &Url) -> bool {
     let file = UrlPath::from_url(url).name;
-    let of_family = Family::ALL.iter().find_map(|family| family.rules().file_name_has_version(&file));
-    of_family.unwrap_or_else(|| has_digit(&file))
+    let family_result = Family::ALL.iter().find_map(|family| family.rules().file_name_has_version(&file));
+    family_result.unwrap_or_else(|| has_digit(&file))
 }
 
 fn package_name_from_file_name(dir: &str, file: &str) -> Option<String> {

@@ -61,21 +61,21 @@ pub(crate) fn invalid_data_error(message: impl Into<String>) -> io::Error {
 
 /// Normalises a path, so that `./a//b` becomes `a/b`. Fails if it is empty or contains `..` or control characters.
 pub(super) fn normalise_safe_path(path: &str) -> io::Result<String> {
-    let short = normalise_path(path);
-    if short.is_empty() || short.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
+    let normalised = normalise_path(path);
+    if normalised.is_empty() || normalised.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
         return Err(invalid_data_error(format!("the path {path:?} points outside the repository")));
     }
-    Ok(short)
+    Ok(normalised)
 }
 
 /// Works like `normalise_safe_path`, but allows leading `../` components. All of Amazon Linux's packages have such
 /// paths.
 pub(super) fn normalise_package_path(path: &str) -> io::Result<String> {
-    let short = normalise_path(path);
-    let below = short.trim_start_matches(PARENT_DIR);
-    let above = &short[..short.len() - below.len()];
-    match above.len() <= LEADING_DOT_DOT_SEGMENTS_MAX * PARENT_DIR.len() {
-        true => Ok(format!("{above}{}", normalise_safe_path(below)?)),
+    let normalised = normalise_path(path);
+    let remainder = normalised.trim_start_matches(PARENT_DIR);
+    let parent_prefix = &normalised[..normalised.len() - remainder.len()];
+    match parent_prefix.len() <= LEADING_DOT_DOT_SEGMENTS_MAX * PARENT_DIR.len() {
+        true => Ok(format!("{parent_prefix}{}", normalise_safe_path(remainder)?)),
         false => Err(invalid_data_error(format!("the path {path:?} points outside any repository"))),
     }
 }

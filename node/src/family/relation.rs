@@ -76,14 +76,14 @@ impl Requirement<'_> {
     /// several versions, each version constraint can be satisfied by a different one.
     pub fn is_satisfied_by<'p>(
         &self,
-        by: &dyn MetadataFormat,
+        metadata_format: &dyn MetadataFormat,
         provided: impl Iterator<Item = ProvidedName<'p>> + Clone,
     ) -> bool {
-        let mut named = provided.filter(|provided| provided.name == self.name);
+        let mut candidates = provided.filter(|provided| provided.name == self.name);
         match &self.bounds[..] {
-            [] => named.next().is_some(),
+            [] => candidates.next().is_some(),
             bounds => bounds.iter().all(|(comparison, bound)| {
-                named.clone().any(|it| by.satisfies_constraint(it.version, *comparison, bound))
+                candidates.clone().any(|it| metadata_format.satisfies_constraint(it.version, *comparison, bound))
             }),
         }
     }
@@ -106,8 +106,8 @@ impl<'t> From<Requirement<'t>> for Dependency<'t> {
 impl fmt::Display for Dependency<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, relation) in self.any_of.iter().enumerate() {
-            let or = if i > 0 { " | " } else { "" };
-            write!(f, "{or}{}", relation.name)?;
+            let separator = if i > 0 { " | " } else { "" };
+            write!(f, "{separator}{}", relation.name)?;
             for (comparison, bound) in &relation.bounds {
                 write!(f, " {} {bound}", comparison.symbol())?;
             }
@@ -118,46 +118,46 @@ impl fmt::Display for Dependency<'_> {
 
 /// Parses dependencies in a package family's syntax. Version constraints on the same name are merged into one
 /// requirement, which a single package must satisfy.
-pub fn parse_dependencies<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Dependency<'t>> {
-    let mut first: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut joined: Vec<Dependency<'_>> = Vec::new();
-    for need in of.parse_dependencies(text) {
-        if let ([relation], false) = (&need.any_of[..], need.is_optional) {
-            if let Some(Dependency { any_of, .. }) = first.get(relation.name).and_then(|index| joined.get_mut(*index)) {
+pub fn parse_dependencies<'t>(metadata_format: &dyn MetadataFormat, text: &'t str) -> Vec<Dependency<'t>> {
+    let mut index_by_name: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut merged: Vec<Dependency<'_>> = Vec::new();
+    for dependency in metadata_format.parse_dependencies(text) {
+        if let ([relation], false) = (&dependency.any_of[..], dependency.is_optional) {
+            if let Some(Dependency { any_of, .. }) = index_by_name.get(relation.name).and_then(|index| merged.get_mut(*index)) {
                 any_of[0].bounds.extend(&relation.bounds);
                 continue;
             }
-            first.insert(relation.name, joined.len());
+            index_by_name.insert(relation.name, merged.len());
         }
-        joined.push(need);
+        merged.push(dependency);
     }
-    joined
+    merged
 }
 
 /// Parses the names that a package provides, in a family's syntax. Only exact (`=`) versions are kept.
-pub fn parse_provides<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<ProvidedName<'t>> {
-    let exact = |relation: &Requirement<'t>| {
+pub fn parse_provides<'t>(metadata_format: &dyn MetadataFormat, text: &'t str) -> Vec<ProvidedName<'t>> {
+    let exact_version = |relation: &Requirement<'t>| {
         relation
             .bounds
             .iter()
             .find(|(comparison, _)| *comparison == VersionOperator::Equal)
             .map(|(_, version)| *version)
     };
-    of.parse_provides(text)
+    metadata_format.parse_provides(text)
         .iter()
-        .map(|relation| ProvidedName { name: relation.name, version: exact(relation) })
+        .map(|relation| ProvidedName { name: relation.name, version: exact_version(relation) })
         .collect()
 }
 
 /// Parses `NAME` or `NAME>=VERSION` without spaces. Alpine's `@REPOSITORY` suffixes and `><` checksums are ignored.
 pub(super) fn parse_unspaced_relation(text: &str) -> Option<Requirement<'_>> {
     let text = text.trim();
-    let is_sign = |c: char| matches!(c, '<' | '=' | '>' | '~');
-    let at = text.find(is_sign).unwrap_or(text.len());
+    let is_operator_char = |c: char| matches!(c, '<' | '=' | '>' | '~');
+    let at = text.find(is_operator_char).unwrap_or(text.len());
     let (name, bound) = text.split_at(at);
     let name = name.split('@').next()?;
-    let (sign, version) = bound.split_at(bound.find(|c| !is_sign(c)).unwrap_or(bound.len()));
-    let bounds = VersionOperator::parse(sign).filter(|_| !version.is_empty()).map(|comparison| (comparison, version));
+    let (operator, version) = bound.split_at(bound.find(|c| !is_operator_char(c)).unwrap_or(bound.len()));
+    let bounds = VersionOperator::parse(operator).filter(|_| !version.is_empty()).map(|comparison| (comparison, version));
     (!name.is_empty()).then(|| Requirement { name, bounds: bounds.into_iter().collect() })
 }
 
@@ -173,9 +173,9 @@ mod tests {
     }
 
     /// Parses dependencies and formats them as text, with a question mark after optional ones.
-    fn format_dependencies(of: &dyn MetadataFormat, text: &str) -> Vec<String> {
-        let show = |need: &Dependency<'_>| format!("{need}{}", if need.is_optional { "?" } else { "" });
-        parse_dependencies(of, text).iter().map(show).collect()
+    fn format_dependencies(metadata_format: &dyn MetadataFormat, text: &str) -> Vec<String> {
+        let show = |dependency: &Dependency<'_>| format!("{dependency}{}", if dependency.is_optional { "?" } else { "" });
+        parse_dependencies(metadata_format, text).iter().map(show).collect()
     }
 
     #[test]
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn provided_name_satisfies_dependency_within_its_bounds() {
-        for (family, provided_text, need, expected) in [
+        for (family, provided_text, dependency, expected) in [
             (Family::Rpm, "foo = 1.2-3", "foo = 1.2", true),
             (Family::Rpm, "foo = 1.2-3", "foo > 1.2", false),
             (Family::Rpm, "foo = 1.2-3", "foo > 1.2-2", true),
@@ -243,21 +243,21 @@ mod tests {
             (Family::Alpine, "cmd:sh=1.36-r2", "cmd:sh~1.36", true),
             (Family::Alpine, "cmd:sh", "cmd:sh>1", false),
         ] {
-            let of = metadata_format_of(family);
-            let provided = parse_provides(of, provided_text);
-            let relation = &parse_dependencies(of, need)[0].any_of[0];
-            assert_eq!(relation.is_satisfied_by(of, provided.iter().cloned()), expected, "{provided_text} for {need}");
+            let metadata_format = metadata_format_of(family);
+            let provided = parse_provides(metadata_format, provided_text);
+            let relation = &parse_dependencies(metadata_format, dependency)[0].any_of[0];
+            assert_eq!(relation.is_satisfied_by(metadata_format, provided.iter().cloned()), expected, "{provided_text} for {dependency}");
         }
     }
 
     proptest! {
         #[test]
         fn arbitrary_text_never_yields_empty_names(text in prop_oneof!["[a-c()<>=~,|! \n0-9:@.]{0,60}", "(\\(|a|b >= 1| or | and | with | if | else |\\)){0,30}", any::<String>()]) {
-            for of in Family::ALL.iter().filter_map(|family| family.metadata_format()) {
-                for need in parse_dependencies(of, &text) {
-                    prop_assert!(!need.any_of.is_empty() && need.any_of.iter().all(|relation| !relation.name.is_empty()));
+            for metadata_format in Family::ALL.iter().filter_map(|family| family.metadata_format()) {
+                for dependency in parse_dependencies(metadata_format, &text) {
+                    prop_assert!(!dependency.any_of.is_empty() && dependency.any_of.iter().all(|relation| !relation.name.is_empty()));
                 }
-                prop_assert!(parse_provides(of, &text).iter().all(|provided| !provided.name.is_empty()));
+                prop_assert!(parse_provides(metadata_format, &text).iter().all(|provided| !provided.name.is_empty()));
             }
         }
     }

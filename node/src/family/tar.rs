@@ -9,14 +9,14 @@ const LONG_NAME_BYTES_MAX: usize = 4096;
 /// Maximum size of a pax extended header, in bytes.
 const PAX_HEADER_BYTES_MAX: u64 = 64 * 1024;
 
-/// Calls `each` with the path and content of every regular file. `each` does not have to read the content. Zero blocks
-/// are skipped wherever they occur, so that concatenated archives work.
+/// Calls `on_file` with the path and content of every regular file. `on_file` does not have to read the content. Zero
+/// blocks are skipped wherever they occur, so that concatenated archives work.
 ///
 /// # Errors
-/// Fails if the input is not a tar archive or is truncated, or if `each` fails.
+/// Fails if the input is not a tar archive or is truncated, or if `on_file` fails.
 pub(crate) fn for_each_file(
     mut input: impl BufRead,
-    mut each: impl FnMut(&str, &mut dyn BufRead) -> io::Result<()>,
+    mut on_file: impl FnMut(&str, &mut dyn BufRead) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut is_archive = false;
     // Extended headers apply to the next file in the archive.
@@ -36,7 +36,7 @@ pub(crate) fn for_each_file(
         match header.kind {
             b'0' | 0 | b'7' => {
                 let path = std::mem::take(&mut next).path.unwrap_or(header.path);
-                each(&path, &mut content)?;
+                on_file(&path, &mut content)?;
             }
             b'x' => next.apply_pax_records(&read_extended_header_data(&mut content, PAX_HEADER_BYTES_MAX)?),
             b'L' => {
@@ -47,8 +47,8 @@ pub(crate) fn for_each_file(
             b'g' | b'K' => {}
             _ => next = ExtendedHeader::default(),
         }
-        let left = content.limit();
-        if io::copy(&mut content, &mut io::sink())? != left {
+        let remaining = content.limit();
+        if io::copy(&mut content, &mut io::sink())? != remaining {
             return Err(invalid_data_error("the tar archive is truncated"));
         }
         let padding = size.next_multiple_of(BLOCK_BYTES as u64) - size;
@@ -120,10 +120,10 @@ fn read_block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
     }
 }
 
-fn read_extended_header_data(content: &mut impl Read, most: u64) -> io::Result<Vec<u8>> {
+fn read_extended_header_data(content: &mut impl Read, max_bytes: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    content.take(most + 1).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 <= most {
+    content.take(max_bytes + 1).read_to_end(&mut bytes)?;
+    match bytes.len() as u64 <= max_bytes {
         true => Ok(bytes),
         false => Err(invalid_data_error("a file name in the tar archive is too long")),
     }
@@ -223,13 +223,13 @@ pub(crate) mod tests {
 
     #[test]
     fn corrupt_archive_is_rejected() {
-        let right = build_tar_archive(&[("a", "text"), ("b", "more")]);
-        assert_eq!(read_archive(&right).unwrap().len(), 2);
+        let valid = build_tar_archive(&[("a", "text"), ("b", "more")]);
+        assert_eq!(read_archive(&valid).unwrap().len(), 2);
         for end in [1, 511, 513, 600, 1025, 1500] {
-            assert!(read_archive(&right[..end]).is_err(), "{end}");
+            assert!(read_archive(&valid[..end]).is_err(), "{end}");
         }
         for at in [0, 124, 148, 156, 300, 1024] {
-            let mut tampered = right.clone();
+            let mut tampered = valid.clone();
             tampered[at] ^= 1;
             assert!(read_archive(&tampered).is_err(), "{at}");
         }
@@ -245,13 +245,13 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn corrupted_archive_never_panics(at in 0usize..3000, with in any::<Vec<u8>>(), kind in any::<u8>(), content in any::<Vec<u8>>()) {
+        fn corrupted_archive_never_panics(at in 0usize..3000, replacement in any::<Vec<u8>>(), kind in any::<u8>(), content in any::<Vec<u8>>()) {
             let mut bytes = [build_tar_entry("x", b'x', &content), build_tar_entry("f", kind, &content), build_tar_archive(&[("a", "b")])].concat();
             let at = at.min(bytes.len());
-            let end = (at + with.len()).min(bytes.len());
-            bytes[at..end].copy_from_slice(&with[..end - at]);
+            let end = (at + replacement.len()).min(bytes.len());
+            bytes[at..end].copy_from_slice(&replacement[..end - at]);
             let _ = read_archive(&bytes);
-            let _ = read_archive(&with);
+            let _ = read_archive(&replacement);
         }
     }
 }

@@ -20,8 +20,8 @@ pub(super) struct UrlPath<'a> {
 impl<'a> UrlPath<'a> {
     pub(super) fn from_url(url: &'a Url) -> Self {
         let (dirs, name) = url.path().rsplit_once('/').unwrap_or_default();
-        let mut above = dirs.rsplit('/').map(percent_decode);
-        let (parent, grandparent) = (above.next().unwrap_or_default(), above.next().unwrap_or_default());
+        let mut ancestors = dirs.rsplit('/').map(percent_decode);
+        let (parent, grandparent) = (ancestors.next().unwrap_or_default(), ancestors.next().unwrap_or_default());
         Self { name: percent_decode(name), parent, grandparent, dirs, query: url.query().unwrap_or_default() }
     }
 

@@ -24,9 +24,9 @@ impl<'v> EpochVersionRelease<'v> {
     }
 
     /// Compares the epoch, version and release one after another, using the package family's comparison function
-    /// `part`. A missing release sorts before any release.
-    pub(super) fn compare(&self, other: &Self, part: fn(&[u8], &[u8]) -> Ordering) -> Ordering {
-        self.compare_ignoring_missing_release(other, part)
+    /// `compare_part`. A missing release sorts before any release.
+    pub(super) fn compare(&self, other: &Self, compare_part: fn(&[u8], &[u8]) -> Ordering) -> Ordering {
+        self.compare_ignoring_missing_release(other, compare_part)
             .then_with(|| self.release.is_some().cmp(&other.release.is_some()))
     }
 
@@ -35,10 +35,10 @@ impl<'v> EpochVersionRelease<'v> {
     pub(super) fn compare_ignoring_missing_release(
         &self,
         other: &Self,
-        part: fn(&[u8], &[u8]) -> Ordering,
+        compare_part: fn(&[u8], &[u8]) -> Ordering,
     ) -> Ordering {
-        let release = || self.release.zip(other.release).map_or(Ordering::Equal, |(a, b)| part(a, b));
-        part(self.epoch, other.epoch).then_with(|| part(self.version, other.version)).then_with(release)
+        let release = || self.release.zip(other.release).map_or(Ordering::Equal, |(a, b)| compare_part(a, b));
+        compare_part(self.epoch, other.epoch).then_with(|| compare_part(self.version, other.version)).then_with(release)
     }
 }
 
@@ -57,9 +57,9 @@ impl<'v> VersionNumber<'v> {
     }
 }
 
-/// Removes and returns the longest prefix of `text` whose bytes all satisfy `fits`.
-pub(super) fn take_prefix_while<'v>(text: &mut &'v [u8], fits: impl Fn(&u8) -> bool) -> &'v [u8] {
-    let (taken, rest) = text.split_at(text.iter().take_while(|b| fits(b)).count());
+/// Removes and returns the longest prefix of `text` whose bytes all satisfy `predicate`.
+pub(super) fn take_prefix_while<'v>(text: &mut &'v [u8], predicate: impl Fn(&u8) -> bool) -> &'v [u8] {
+    let (taken, rest) = text.split_at(text.iter().take_while(|b| predicate(b)).count());
     *text = rest;
     taken
 }
@@ -84,9 +84,9 @@ pub(super) mod tests {
     }
 
     fn arbitrary_version_string() -> impl Strategy<Value = String> {
-        let shaped =
+        let realistic =
             "([0-9]{0,2}:)?[0-9]{1,2}([.~^+_]{0,2}([0-9]{1,3}|[a-c]{1,2}|rc|_alpha|_p)){0,4}(-r?[0-9.~a]{0,3})?";
-        prop_oneof![shaped.prop_map(String::from), "[01a.~^:_-]{0,6}", any::<String>()]
+        prop_oneof![realistic.prop_map(String::from), "[01a.~^:_-]{0,6}", any::<String>()]
     }
 
     proptest! {

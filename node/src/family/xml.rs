@@ -7,10 +7,10 @@ use quick_xml::events::{BytesRef, BytesStart};
 
 /// Returns the unescaped value of an attribute, or `None` if the element does not have it.
 pub(crate) fn attribute_value(element: &BytesStart<'_>, name: &str) -> io::Result<Option<String>> {
-    let bad = |error: String| io::Error::new(io::ErrorKind::InvalidData, error);
-    let found = element.try_get_attribute(name).map_err(|e| bad(e.to_string()))?;
+    let invalid_data = |error: String| io::Error::new(io::ErrorKind::InvalidData, error);
+    let found = element.try_get_attribute(name).map_err(|e| invalid_data(e.to_string()))?;
     let value = found.map(|found| found.normalized_value(Explicit1_0)).transpose();
-    Ok(value.map_err(|e| bad(e.to_string()))?.map(|value| value.into_owned()))
+    Ok(value.map_err(|e| invalid_data(e.to_string()))?.map(|value| value.into_owned()))
 }
 
 /// Resolves a character reference or a predefined XML entity. Any other entity is an error.

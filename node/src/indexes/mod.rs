@@ -61,8 +61,8 @@ fn accepted_media_types(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 }
 
 fn upstream_accept_header(headers: &HeaderMap) -> Option<&'static str> {
-    let versioned = || accepted_media_types(headers).filter(|kind| kind.starts_with("application/vnd.pypi.simple."));
-    if versioned().any(|kind| kind.ends_with("+json")) {
+    let versioned = || accepted_media_types(headers).filter(|media_type| media_type.starts_with("application/vnd.pypi.simple."));
+    if versioned().any(|media_type| media_type.ends_with("+json")) {
         return Some(ACCEPT_HEADER_PREFERRING_JSON);
     }
     let is_pip = headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"pip/"));
@@ -71,23 +71,23 @@ fn upstream_accept_header(headers: &HeaderMap) -> Option<&'static str> {
 
 /// Serves a Python package index page as JSON or HTML, whichever the installer (such as pip) accepts.
 pub async fn serve_python_index_page(proxy: &Proxy, request: &ClientRequest) -> ProxyResponse {
-    let mut reply = serve_page_with_retries(proxy, request)
+    let mut response = serve_page_with_retries(proxy, request)
         .await
         .unwrap_or_else(|fault| proxy.error_response(&fault, &request.url));
-    if reply.status.is_success() {
-        set_html_content_type(&request.headers, &mut reply.headers);
+    if response.status.is_success() {
+        set_html_content_type(&request.headers, &mut response.headers);
     }
-    reply
+    response
 }
 
 /// Changes the `Content-Type` of an HTML page to the PEP 691 media type, if the client does not accept `text/html`.
 fn set_html_content_type(request: &HeaderMap, response: &mut HeaderMap) {
-    let accepts = |kind| accepted_media_types(request).any(|accepted| accepted == kind);
-    let parameters = response.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.strip_prefix(HTML_MEDIA_TYPE));
+    let accepts = |media_type| accepted_media_types(request).any(|accepted| accepted == media_type);
+    let parameters = response.get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok()?.strip_prefix(HTML_MEDIA_TYPE));
     if let Some(parameters) = parameters.filter(|_| accepts(PEP_691_HTML_MEDIA_TYPE) && !accepts(HTML_MEDIA_TYPE))
-        && let Ok(kind) = HeaderValue::try_from(format!("{PEP_691_HTML_MEDIA_TYPE}{parameters}"))
+        && let Ok(media_type) = HeaderValue::try_from(format!("{PEP_691_HTML_MEDIA_TYPE}{parameters}"))
     {
-        response.insert(CONTENT_TYPE, kind);
+        response.insert(CONTENT_TYPE, media_type);
     }
 }
 
@@ -95,7 +95,7 @@ async fn serve_page_with_retries(proxy: &Proxy, request: &ClientRequest) -> Resu
     proxy.check_for_forwarding_loop(&request.headers)?;
     for _ in 0..SERVE_PAGE_ATTEMPTS_MAX {
         match try_serve_page(proxy, request).await {
-            Ok(Some(reply)) => return Ok(reply),
+            Ok(Some(response)) => return Ok(response),
             Ok(None) | Err(Fault { cause: Cause::Corrupt { .. }, .. }) => {}
             Err(fault) => return Err(fault),
         }
@@ -106,41 +106,41 @@ async fn serve_page_with_retries(proxy: &Proxy, request: &ClientRequest) -> Resu
 /// Makes one attempt to serve an index page. Returns `None` if the cached page was removed during the attempt, and
 /// fails with `Corrupt` if it was damaged.
 async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyResponse>, Fault> {
-    let form = upstream_accept_header(&request.headers).unwrap_or(HTML_MEDIA_TYPE);
+    let accept = upstream_accept_header(&request.headers).unwrap_or(HTML_MEDIA_TYPE);
     // The JSON and HTML pages are cached separately, so that neither replaces the other.
-    let key = if form == ACCEPT_HEADER_PREFERRING_JSON {
+    let key = if accept == ACCEPT_HEADER_PREFERRING_JSON {
         GeneratedCacheEntryKind::JsonPage
     } else {
         GeneratedCacheEntryKind::HtmlPage
     }
     .cache_url_for(&request.url)?;
     let (store, fetcher) = (&proxy.components().store, &proxy.fetcher);
-    let wanted = ExpectedContent { class: ContentClass::MutableMetadata, selector: VersionSelector::Current };
+    let expected = ExpectedContent { class: ContentClass::MutableMetadata, selector: VersionSelector::Current };
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
-    let named = ResolvedUrl { key, sources: vec![request.url.clone()] };
+    let resolved = ResolvedUrl { key, sources: vec![request.url.clone()] };
     let headers = hops::cdn_loop_headers(&request.headers);
-    let fetch = FetchRequest { cached: cached.clone(), headers, ..FetchRequest::new(named, wanted) };
+    let fetch = FetchRequest { cached: cached.clone(), headers, ..FetchRequest::new(resolved, expected) };
     // A response to a request with credentials must not be cached or shared.
-    if let Some(password) = request.headers.get(AUTHORIZATION) {
-        let headers = HeaderMap::from_iter([(AUTHORIZATION, password.clone())]);
-        let response = request_page_from_upstream(proxy, &fetch, form, headers).await?;
+    if let Some(credentials) = request.headers.get(AUTHORIZATION) {
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);
+        let response = request_page_from_upstream(proxy, &fetch, accept, headers).await?;
         return Ok(Some(proxy.forward_buffered_response(
             request,
             &read_page_and_rewrite_links(proxy, response, Some(request.url.clone())).await?,
         )));
     }
     let (waiter, leader) = fetcher.join_or_register_fetch(&fetch);
-    let (asking, own) = (proxy.clone(), fetch.clone());
+    let (task_proxy, task_fetch) = (proxy.clone(), fetch.clone());
     let work = leader.map(|leader| {
         async move {
             if let Some(leader) = leader.finish_if_already_stored().await {
-                leader.finish(revalidate_and_cache_page(&asking, &own, form).await);
+                leader.finish(revalidate_and_cache_page(&task_proxy, &task_fetch, accept).await);
             }
         }
         .boxed()
     });
-    let (fetched, has_joined) = tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await;
-    let (entry, outcome) = match fetched {
+    let (fetch_outcome, has_joined) = tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await;
+    let (entry, outcome) = match fetch_outcome {
         FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.forward_buffered_response(request, &response))),
         FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
         FetchOutcome::Replaced(entry) => {
@@ -178,10 +178,10 @@ async fn serve_page_from_peer(
     download: &Arc<Download>,
 ) -> Result<ProxyResponse, Fault> {
     let max = REWRITTEN_PAGE_BYTES_MAX as u64;
-    let mut reply = proxy.buffered_response(request, download, Outcome::Stale, max).await?;
-    let page = proxy.read_whole_body(&mut reply.content, max).await?;
+    let mut response = proxy.buffered_response(request, download, Outcome::Stale, max).await?;
+    let page = proxy.read_whole_body(&mut response.content, max).await?;
     record_digests_of_rewritten_page(proxy, &request.url, page).await?;
-    Ok(reply)
+    Ok(response)
 }
 
 /// Records the digests on a page that was rewritten earlier, by this node or by a peer. Digests are kept only in
@@ -203,11 +203,11 @@ async fn record_digests_of_rewritten_page(proxy: &Proxy, url: &Url, page: Vec<By
 }
 
 /// Revalidates the cached page with the Python package index, and caches the new page if it has changed.
-async fn revalidate_and_cache_page(proxy: &Proxy, fetch: &FetchRequest, form: &'static str) -> FetchOutcome {
+async fn revalidate_and_cache_page(proxy: &Proxy, fetch: &FetchRequest, accept: &'static str) -> FetchOutcome {
     let cached = fetch.cached.clone();
     let failed = |fault| if fetch.cached.is_some() { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) };
-    let known = cached.as_ref().map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default();
-    let response = match request_page_from_upstream(proxy, fetch, form, known).await {
+    let conditions = cached.as_ref().map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default();
+    let response = match request_page_from_upstream(proxy, fetch, accept, conditions).await {
         Ok(response) => response,
         Err(fault) => return failed(fault),
     };
@@ -231,14 +231,14 @@ async fn revalidate_and_cache_page(proxy: &Proxy, fetch: &FetchRequest, form: &'
 async fn request_page_from_upstream(
     proxy: &Proxy,
     fetch: &FetchRequest,
-    form: &'static str,
-    more: HeaderMap,
+    accept: &'static str,
+    extra_headers: HeaderMap,
 ) -> Result<UpstreamResponse, Fault> {
     let mut headers = fetch.request_headers(&proxy.components().hops);
-    headers.insert(ACCEPT, HeaderValue::from_static(form));
+    headers.insert(ACCEPT, HeaderValue::from_static(accept));
     // Compression shrinks an index page to about a tenth of its size.
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-    headers.extend(more);
+    headers.extend(extra_headers);
     let url = fetch
         .sources
         .first()
@@ -250,26 +250,26 @@ async fn request_page_from_upstream(
 
 /// Reads a whole response, rewrites the page's links to point to this node, and records the checksums that it lists.
 ///
-/// If the client has sent credentials, `private_to` is the URL that they are for. Links to other servers then bypass
-/// the node: an installer sends its credentials with every request to the node, which would forward them.
+/// If the client has sent credentials, `credentials_url` is the URL that they are for. Links to other servers then
+/// bypass the node: an installer sends its credentials with every request to the node, which would forward them.
 async fn read_page_and_rewrite_links(
     proxy: &Proxy,
     mut response: UpstreamResponse,
-    private_to: Option<Url>,
+    credentials_url: Option<Url>,
 ) -> Result<BufferedResponse, Fault> {
     if response.status != StatusCode::OK {
         return read_small_response(response).await;
     }
     let (url, mut headers) = (response.url.clone(), std::mem::take(&mut response.headers));
-    let (text, end) = response.body.read_up_to(INDEX_PAGE_BYTES_MAX).await;
-    end?;
-    let is_packed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
+    let (text, read_result) = response.body.read_up_to(INDEX_PAGE_BYTES_MAX).await;
+    read_result?;
+    let is_compressed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
     headers.remove(CONTENT_LENGTH);
     let page = tasks::run_blocking("read a page", move || {
-        let text = if is_packed { decompress_page(&text)?.into() } else { text };
+        let text = if is_compressed { decompress_page(&text)?.into() } else { text };
         let mut digests = Vec::new();
         let page = rewrite_links(&text, &url, LinkFragments::Unchanged, |file| {
-            let bypasses = private_to.as_ref().is_some_and(|index| !is_same_origin(index, &file.url));
+            let bypasses = credentials_url.as_ref().is_some_and(|index| !is_same_origin(index, &file.url));
             digests.extend(file.digest.map(|digest| (file.url, digest)));
             if bypasses { LinkDestination::Direct } else { LinkDestination::Cache }
         })?;
@@ -289,7 +289,7 @@ async fn read_page_and_rewrite_links(
 async fn cache_page(proxy: &Proxy, fetch: &FetchRequest, page: &BufferedResponse) -> Option<Arc<CacheEntry>> {
     packages::check_storable(&fetch.url, page.status, &page.headers).ok()?;
     let head = packages::status_and_headers_to_cache(&page.headers, proxy.components().clock.now());
-    let plan =
+    let metadata =
         NewObjectMetadata::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, Some(page.body.len() as u64));
-    copy_into_cache(&proxy.components().store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
+    copy_into_cache(&proxy.components().store, metadata, std::io::Cursor::new(page.body.clone())).await.ok()
 }

@@ -13,15 +13,15 @@ use crate::upstream::resolve_reference;
 
 /// Returns one page of a registry's list of tags or referrers.
 pub(super) async fn serve_tag_or_referrer_list(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
-    let mut reply = proxy.fetch_for_client_uncached(request, &classify_url(&request.url).expected_content()).await?;
-    if let Entry::Occupied(mut links) = reply.headers.entry(LINK) {
+    let mut response = proxy.fetch_for_client_uncached(request, &classify_url(&request.url).expected_content()).await?;
+    if let Entry::Occupied(mut links) = response.headers.entry(LINK) {
         for link in links.iter_mut() {
             if let Some(rewritten) = rewrite_link_header(link, &request.url) {
                 *link = rewritten;
             }
         }
     }
-    Ok(reply)
+    Ok(response)
 }
 
 /// Rewrites each target in a `Link` header (RFC 8288) that is a URL of a registry.

@@ -19,7 +19,7 @@ pub(super) async fn serve_manifest_by_digest(
 ) -> Result<ProxyResponse, Fault> {
     match read_and_verify_manifest(proxy, request, digest).await {
         Err(Fault { cause: Cause::Corrupt { .. }, .. }) => read_and_verify_manifest(proxy, request, digest).await,
-        reply => reply,
+        response => response,
     }
 }
 
@@ -28,11 +28,11 @@ async fn read_and_verify_manifest(
     request: &ClientRequest,
     digest: &Digest,
 ) -> Result<ProxyResponse, Fault> {
-    let mut reply = proxy.handle(request.as_unconditional_get(), None).await;
-    if reply.status != StatusCode::OK {
-        return Ok(reply);
+    let mut response = proxy.handle(request.as_unconditional_get(), None).await;
+    if response.status != StatusCode::OK {
+        return Ok(response);
     }
-    let bytes = proxy.buffer_body(&mut reply, RegistryPath::MANIFEST_BYTES_MAX).await?;
+    let bytes = proxy.buffer_body(&mut response, RegistryPath::MANIFEST_BYTES_MAX).await?;
     let got = digest_of(digest.algorithm(), &bytes);
     if got.as_ref() != Some(digest) {
         let (host, expected) = (request.url.host().into(), digest.to_string().into());
@@ -41,8 +41,8 @@ async fn read_and_verify_manifest(
     }
     // Derive the media type from the content, because a manifest that was first requested as a blob was cached without
     // a media type.
-    if let Some(kind) = manifest_media_type(&bytes) {
-        reply.headers.insert(CONTENT_TYPE, kind);
+    if let Some(media_type) = manifest_media_type(&bytes) {
+        response.headers.insert(CONTENT_TYPE, media_type);
     }
-    Ok(reply)
+    Ok(response)
 }

@@ -27,55 +27,55 @@ use crate::upstream::registry_key;
 
 /// Returns the response to the API version check, `GET /v2/`.
 pub fn api_version_check_response() -> ProxyResponse {
-    let mut reply = ProxyResponse::text(StatusCode::OK, "{}", Outcome::Own);
-    reply.headers = HeaderMap::from_iter([
+    let mut response = ProxyResponse::text(StatusCode::OK, "{}", Outcome::Own);
+    response.headers = HeaderMap::from_iter([
         (CONTENT_TYPE, HeaderValue::from_static("application/json")),
         (HeaderName::from_static("docker-distribution-api-version"), HeaderValue::from_static("registry/2.0")),
     ]);
-    reply
+    response
 }
 
 /// Handles a registry request for a manifest, a blob, or a list of tags or referrers.
 pub async fn handle_registry_request(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
     if request.method != Method::GET && request.method != Method::HEAD {
-        let mut reply = error_response(
+        let mut response = error_response(
             StatusCode::METHOD_NOT_ALLOWED,
             "UNSUPPORTED",
             "this registry mirror only supports pulling images",
         );
-        reply.headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return reply;
+        response.headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+        return response;
     }
     let url = request.url.clone();
-    let content = RegistryPath::parse(url.path());
+    let registry_path = RegistryPath::parse(url.path());
     let (kind, digest) =
-        (content.map_or(ResourceKind::List, |content| content.kind), content.and_then(|it| it.digest()));
+        (registry_path.map_or(ResourceKind::List, |registry_path| registry_path.kind), registry_path.and_then(|it| it.digest()));
     if kind == ResourceKind::Manifest {
         sync_backoff_with_peers(proxy, &url);
     }
-    let answered = match (kind, &digest) {
+    let result = match (kind, &digest) {
         (ResourceKind::Manifest, Some(digest)) => manifest::serve_manifest_by_digest(proxy, &request, digest).await,
         (ResourceKind::Manifest, None) => tags::serve_manifest_by_tag(proxy, &request).await,
         (ResourceKind::Blob, _) => Ok(proxy.handle(request, None).await),
         (ResourceKind::List, _) => lists::serve_tag_or_referrer_list(proxy, &request).await,
     };
-    let mut reply = answered.unwrap_or_else(|fault| proxy.error_response(&fault, &url));
-    if is_forwardable_status(reply.status) {
-        reply.headers.extend(digest.and_then(|digest| digest_header(&digest)));
-        return reply;
+    let mut response = result.unwrap_or_else(|fault| proxy.error_response(&fault, &url));
+    if is_forwardable_status(response.status) {
+        response.headers.extend(digest.and_then(|digest| digest_header(&digest)));
+        return response;
     }
     sync_backoff_with_peers(proxy, &url);
-    if kind == ResourceKind::Blob && reply.status == StatusCode::TOO_MANY_REQUESTS {
-        return rate_limited_response(&url, &reply);
+    if kind == ResourceKind::Blob && response.status == StatusCode::TOO_MANY_REQUESTS {
+        return rate_limited_response(&url, &response);
     }
-    failure_as_not_found(&url, reply)
+    failure_as_not_found(&url, response)
 }
 
 /// Builds a 429 response for the client from a registry's 429, keeping its `Retry-After` header.
-fn rate_limited_response(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
+fn rate_limited_response(url: &Url, response: &ProxyResponse) -> ProxyResponse {
     let mut limited =
-        error_response(reply.status, "TOOMANYREQUESTS", &format!("{} responded with 429", url.authority()));
-    limited.headers.extend(reply.headers.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
+        error_response(response.status, "TOOMANYREQUESTS", &format!("{} responded with 429", url.authority()));
+    limited.headers.extend(response.headers.get(RETRY_AFTER).map(|time| (RETRY_AFTER, time.clone())));
     limited
 }
 
@@ -83,10 +83,10 @@ fn rate_limited_response(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
 /// wins. All nodes share one public IP address, and therefore one rate limit.
 fn sync_backoff_with_peers(proxy: &Proxy, url: &Url) {
     let (upstreams, site, registry) = (&proxy.components().upstreams, &proxy.components().site, registry_key(url));
-    let (here, elsewhere) = (upstreams.remaining_rate_limit_pause(url), site.remaining_upstream_backoff(&registry));
-    match here.cmp(&elsewhere) {
-        Ordering::Less => upstreams.pause_manifest_requests(url, elsewhere),
-        Ordering::Greater => site.back_off_from_upstream(&registry, here),
+    let (local_pause, site_pause) = (upstreams.remaining_rate_limit_pause(url), site.remaining_upstream_backoff(&registry));
+    match local_pause.cmp(&site_pause) {
+        Ordering::Less => upstreams.pause_manifest_requests(url, site_pause),
+        Ordering::Greater => site.back_off_from_upstream(&registry, local_pause),
         Ordering::Equal => {}
     }
 }
@@ -100,23 +100,23 @@ fn digest_header(digest: &Digest) -> Option<(HeaderName, HeaderValue)> {
     Some((CONTENT_DIGEST_HEADER, HeaderValue::try_from(digest.to_string()).ok()?))
 }
 
-fn failure_as_not_found(url: &Url, reply: ProxyResponse) -> ProxyResponse {
-    let why = match (reply.status.as_u16(), &reply.content) {
+fn failure_as_not_found(url: &Url, response: ProxyResponse) -> ProxyResponse {
+    let reason = match (response.status.as_u16(), &response.content) {
         // Forward the registry's own 404 unchanged.
-        (404, _) => return reply,
+        (404, _) => return response,
         (401 | 403, _) => format!("{} requires an account for this request", url.authority()),
         (_, ResponseContent::Text(text)) => {
             String::from_utf8_lossy(text).split_whitespace().collect::<Vec<_>>().join(" ")
         }
         (status, _) => format!("{} responded with {status}", url.authority()),
     };
-    error_response(StatusCode::NOT_FOUND, "NAME_UNKNOWN", &why)
+    error_response(StatusCode::NOT_FOUND, "NAME_UNKNOWN", &reason)
 }
 
 /// Builds an error response in the JSON format that registries use.
 fn error_response(status: StatusCode, code: &str, message: &str) -> ProxyResponse {
     let text = serde_json::json!({"errors": [{"code": code, "message": message}]}).to_string();
-    let mut reply = ProxyResponse::text(status, text, Outcome::Pass);
-    reply.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    reply
+    let mut response = ProxyResponse::text(status, text, Outcome::Pass);
+    response.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }

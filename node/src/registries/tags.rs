@@ -29,8 +29,8 @@ pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest
     if request.headers.contains_key(AUTHORIZATION) {
         return Ok(proxy.handle(request.clone(), None).await);
     }
-    let last = LastKnownTagManifest::for_tag(&request.url)?;
-    let cached = last.find(proxy).await;
+    let last_known = LastKnownTagManifest::for_tag(&request.url)?;
+    let cached = last_known.find(proxy).await;
     let digest = match resolve_tag(proxy, request, cached.is_some()).await {
         Ok(response) if response.status == StatusCode::OK => match content_digest_header(&response) {
             Some(digest) => digest,
@@ -40,22 +40,22 @@ pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest
             }
         },
         Ok(response) if !is_temporary_failure(response.status) => {
-            last.remove(proxy).await;
+            last_known.remove(proxy).await;
             // Forward the registry's error without `Content-Length`. The node sent a HEAD request, so it does not have
             // the body that this header announces.
-            let mut reply =
+            let mut client_response =
                 ProxyResponse { content: ResponseContent::Text(Bytes::new()), ..proxy.pass_through_response(response) };
-            reply.headers.remove(CONTENT_LENGTH);
-            return Ok(reply);
+            client_response.headers.remove(CONTENT_LENGTH);
+            return Ok(client_response);
         }
-        silent => {
-            let status = |response: UpstreamResponse| {
+        failure => {
+            let fault_from_status = |response: UpstreamResponse| {
                 Fault::from_http_status(request.url.host(), response.status, &response.headers)
             };
-            let fault = silent.map_or_else(|fault| fault, status);
+            let fault = failure.map_or_else(|fault| fault, fault_from_status);
             let cached = match cached {
                 Some(entry) => Some((entry.head.clone(), entry.digest.clone())),
-                None => last.find_at_peers(proxy, request).await,
+                None => last_known.find_at_peers(proxy, request).await,
             };
             let cached = cached.filter(|(head, _)| accepts_manifest_type(&request.headers, head));
             tracing::debug!(url = %request.url, %fault, "cannot revalidate the image tag with the registry; using its last known digest, if any");
@@ -65,15 +65,15 @@ pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest
     let url = manifest_url_for_digest(&request.url, &digest)?;
     let request =
         ClientRequest { url: url.clone(), key: url.clone(), sources: vec![url], line: None, ..request.clone() };
-    let mut reply = manifest::serve_manifest_by_digest(proxy, &request, &digest).await?;
-    reply.headers.extend(digest_header(&digest));
-    last.save(proxy, &digest).await;
-    Ok(reply)
+    let mut client_response = manifest::serve_manifest_by_digest(proxy, &request, &digest).await?;
+    client_response.headers.extend(digest_header(&digest));
+    last_known.save(proxy, &digest).await;
+    Ok(client_response)
 }
 
-/// Sends a HEAD request for an image tag. If the manifest that the tag last resolved to is cached (`has_last`), fails
-/// fast when the registry is slow or down, so that this manifest can be served.
-async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bool) -> Result<UpstreamResponse, Fault> {
+/// Sends a HEAD request for an image tag. If the manifest that the tag last resolved to is cached
+/// (`has_cached_manifest`), fails fast when the registry is slow or down, so that this manifest can be served.
+async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_cached_manifest: bool) -> Result<UpstreamResponse, Fault> {
     let mut headers = default_request_headers();
     headers.extend(proxy.components().hops.loop_detection_headers(&client_request.headers));
     // The digest of a tag may depend on the manifest formats that the client accepts.
@@ -83,7 +83,7 @@ async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bo
         .extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
     let request = Request::new(Method::HEAD, client_request.url.clone(), headers);
     let upstreams = &proxy.components().upstreams;
-    if !has_last {
+    if !has_cached_manifest {
         return upstreams.fetch(request).await;
     }
     if let Some(fault) = upstreams.known_outage_error(&client_request.url) {
@@ -106,9 +106,9 @@ fn is_temporary_failure(status: StatusCode) -> bool {
 
 /// Returns whether the client accepts the media type of this manifest.
 fn accepts_manifest_type(headers: &HeaderMap, manifest: &CachedResponseHead) -> bool {
-    let Some(kind) = manifest.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) else { return true };
+    let Some(media_type) = manifest.headers.get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok()) else { return true };
     let mut accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
-    accepted.peek().is_none() || accepted.any(|accepted| accepted.contains(kind) || accepted.contains("*/*"))
+    accepted.peek().is_none() || accepted.any(|accepted| accepted.contains(media_type) || accepted.contains("*/*"))
 }
 
 fn manifest_url_for_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
@@ -135,8 +135,8 @@ impl LastKnownTagManifest {
         proxy: &Proxy,
         request: &ClientRequest,
     ) -> Option<(CachedResponseHead, Option<Digest>)> {
-        let wanted = ExpectedContent { class: ContentClass::ImmutableMetadata, selector: VersionSelector::Immutable };
-        let fetch = FetchRequest::new(ResolvedUrl { key: self.0.clone(), sources: Vec::new() }, wanted);
+        let expected = ExpectedContent { class: ContentClass::ImmutableMetadata, selector: VersionSelector::Immutable };
+        let fetch = FetchRequest::new(ResolvedUrl { key: self.0.clone(), sources: Vec::new() }, expected);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
         proxy.buffered_response(request, &download, Outcome::Stale, RegistryPath::MANIFEST_BYTES_MAX).await.ok()?;
         Some((download.object_plan().head.clone(), download.object_plan().digest.clone()))

@@ -64,15 +64,15 @@ fn block_checksum(block: &[u8]) -> BlockChecksum {
 #[derive(Debug)]
 pub struct PackageCatalogue {
     family: Family,
-    metadata: &'static dyn MetadataFormat,
+    metadata_format: &'static dyn MetadataFormat,
     mapping: Arc<FileMapping>,
-    index: usize,
+    index_offset: usize,
     count: usize,
     arches: BTreeMap<String, u32>,
     parent_dirs: BTreeSet<String>,
     /// A short checksum of each block of the catalogue file, computed when the file is opened. These checksums detect
     /// damage that occurs while the file is in use.
-    blocks: Vec<BlockChecksum>,
+    block_checksums: Vec<BlockChecksum>,
     is_damaged: AtomicBool,
 }
 
@@ -105,8 +105,8 @@ impl PackageCatalogue {
     /// # Errors
     /// Fails if the package index is malformed or the file cannot be written. No new file is left behind.
     pub fn write(family: Family, package_index: impl Read, path: &Path) -> io::Result<u64> {
-        let (new, count) = Self::write_temporary(family, package_index, path)?;
-        std::fs::rename(&new, path).inspect_err(|_| drop(std::fs::remove_file(&new)))?;
+        let (temporary_path, count) = Self::write_temporary(family, package_index, path)?;
+        std::fs::rename(&temporary_path, path).inspect_err(|_| drop(std::fs::remove_file(&temporary_path)))?;
         Ok(count)
     }
 
@@ -116,11 +116,11 @@ impl PackageCatalogue {
         // The temporary file name must be unique, because two mirrors can deliver the same package index at the same
         // time.
         static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
-        let new = path.with_extension(format!("{}.new", NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed)));
-        match write_catalogue_file(family, package_index, &new) {
-            Ok(count) => Ok((new, count)),
+        let temporary_path = path.with_extension(format!("{}.new", NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed)));
+        match write_catalogue_file(family, package_index, &temporary_path) {
+            Ok(count) => Ok((temporary_path, count)),
             Err(error) => {
-                let _ = std::fs::remove_file(&new);
+                let _ = std::fs::remove_file(&temporary_path);
                 Err(error)
             }
         }
@@ -131,41 +131,41 @@ impl PackageCatalogue {
     /// # Errors
     /// Fails if the file is missing (`NotFound`), unreadable, corrupt or in another format version.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let torn = || {
+        let corrupt_error = || {
             io::Error::new(io::ErrorKind::InvalidData, "the parsed package index is damaged or has an unknown format")
         };
         let file = File::open(path)?;
         let len = file.metadata()?.len();
-        let hashed = len.checked_sub(TRAILER_LEN as u64).ok_or_else(torn)?;
+        let hashed_len = len.checked_sub(TRAILER_LEN as u64).ok_or_else(corrupt_error)?;
         let mut hasher = blake3::Hasher::new();
-        io::copy(&mut BufReader::with_capacity(IO_BUFFER_BYTES, &file).take(hashed), &mut hasher)?;
+        io::copy(&mut BufReader::with_capacity(IO_BUFFER_BYTES, &file).take(hashed_len), &mut hasher)?;
         let mapping = FileMapping::map_or_copy_into_memory(file, len)?;
-        let trailer = usize::try_from(hashed).map_err(io::Error::other)?;
+        let trailer = usize::try_from(hashed_len).map_err(io::Error::other)?;
         let head = mapping.read(0..HEADER_LEN.min(trailer))?;
-        let letter = head.strip_prefix(MAGIC).and_then(|letter| letter.first()).ok_or_else(torn)?;
-        let of_family = |family: &Family| {
-            Some((*family, family.metadata_format().filter(|it| it.on_disk_format_byte() == *letter)?))
+        let format_byte = head.strip_prefix(MAGIC).and_then(|rest| rest.first()).ok_or_else(corrupt_error)?;
+        let match_family = |family: &Family| {
+            Some((*family, family.metadata_format().filter(|it| it.on_disk_format_byte() == *format_byte)?))
         };
-        let (family, metadata) = Family::ALL.iter().find_map(of_family).ok_or_else(torn)?;
+        let (family, metadata_format) = Family::ALL.iter().find_map(match_family).ok_or_else(corrupt_error)?;
         let (numbers, hash) = mapping.read(trailer..trailer + TRAILER_LEN)?.split_at(16);
         let number =
             |at: usize| usize::try_from(u64::from_le_bytes(numbers[at..at + 8].try_into().unwrap_or_default()));
         let (Ok(count), Ok(index), true) = (number(0), number(8), hasher.finalize().as_bytes() == hash) else {
-            return Err(torn());
+            return Err(corrupt_error());
         };
-        let arches = count.checked_mul(PATH_INDEX_ENTRY_LEN).and_then(|len| index.checked_add(len)).ok_or_else(torn)?;
-        let (arches, above) = postcard::take_from_bytes(mapping.read(arches..trailer)?).map_err(|_| torn())?;
-        let above = postcard::from_bytes(above).unwrap_or_default();
-        let blocks = mapping.read(0..index)?.chunks(CHECKSUM_BLOCK_BYTES).map(block_checksum).collect();
+        let arches = count.checked_mul(PATH_INDEX_ENTRY_LEN).and_then(|len| index.checked_add(len)).ok_or_else(corrupt_error)?;
+        let (arches, parent_dirs) = postcard::take_from_bytes(mapping.read(arches..trailer)?).map_err(|_| corrupt_error())?;
+        let parent_dirs = postcard::from_bytes(parent_dirs).unwrap_or_default();
+        let block_checksums = mapping.read(0..index)?.chunks(CHECKSUM_BLOCK_BYTES).map(block_checksum).collect();
         Ok(Self {
             family,
-            metadata,
+            metadata_format,
             mapping,
-            index,
+            index_offset: index,
             count,
             arches,
-            parent_dirs: above,
-            blocks,
+            parent_dirs,
+            block_checksums,
             is_damaged: AtomicBool::new(false),
         })
     }
@@ -182,7 +182,7 @@ impl PackageCatalogue {
 
     /// Returns the package family's rules for comparing versions and parsing dependencies.
     pub fn metadata_format(&self) -> &'static dyn MetadataFormat {
-        self.metadata
+        self.metadata_format
     }
 
     /// Returns the number of package files that the package index lists.
@@ -218,11 +218,11 @@ impl PackageCatalogue {
 
     /// Looks up a package by its path relative to the repository's base URL.
     pub fn find_package_by_path(&self, path: &str) -> Option<Package> {
-        let wanted = path_hash(path);
-        let mut at = partition_point(self.count, |i| self.path_index_entry(i).is_some_and(|(hash, _)| hash < wanted));
+        let target_hash = path_hash(path);
+        let mut at = partition_point(self.count, |i| self.path_index_entry(i).is_some_and(|(hash, _)| hash < target_hash));
         while at < self.count {
             let (hash, offset) = self.path_index_entry(at)?;
-            if hash != wanted {
+            if hash != target_hash {
                 return None;
             }
             if let Some(package) = self.package_at_offset(offset).filter(|package| package.path == path) {
@@ -242,19 +242,19 @@ impl PackageCatalogue {
     /// Returns the package at `index` with its dependencies parsed. Recommended packages become optional dependencies.
     pub fn package_with_dependencies(&self, index: usize) -> Option<resolve::Package<'_>> {
         let record = self.decode_record(self.record_offset(index)?)?;
-        let recommended = relation::parse_dependencies(self.metadata, record.recommends).into_iter();
-        let recommended = recommended.map(|need| relation::Dependency { is_optional: true, ..need });
+        let recommended = relation::parse_dependencies(self.metadata_format, record.recommends).into_iter();
+        let recommended = recommended.map(|dependency| relation::Dependency { is_optional: true, ..dependency });
         Some(resolve::Package {
             name: record.name,
             version: record.version,
             arch: record.arch,
-            provides: relation::parse_provides(self.metadata, record.provides),
-            needs: relation::parse_dependencies(self.metadata, record.needs).into_iter().chain(recommended).collect(),
+            provides: relation::parse_provides(self.metadata_format, record.provides),
+            needs: relation::parse_dependencies(self.metadata_format, record.needs).into_iter().chain(recommended).collect(),
         })
     }
 
     fn path_index_entry(&self, index: usize) -> Option<([u8; PATH_HASH_LEN], usize)> {
-        let at = self.index + index * PATH_INDEX_ENTRY_LEN;
+        let at = self.index_offset + index * PATH_INDEX_ENTRY_LEN;
         let (hash, offset) = self.read_or_mark_damaged(at..at + PATH_INDEX_ENTRY_LEN)?.split_at(PATH_HASH_LEN);
         Some((hash.try_into().ok()?, usize::try_from(u64::from_le_bytes(offset.try_into().ok()?)).ok()?))
     }
@@ -279,10 +279,10 @@ impl PackageCatalogue {
     fn is_record_intact(&self, offset: usize) -> bool {
         let matches = |block: usize| {
             let bytes = self
-                .read_or_mark_damaged(block * CHECKSUM_BLOCK_BYTES..self.index.min((block + 1) * CHECKSUM_BLOCK_BYTES));
-            bytes.is_some_and(|bytes| self.blocks.get(block) == Some(&block_checksum(bytes)))
+                .read_or_mark_damaged(block * CHECKSUM_BLOCK_BYTES..self.index_offset.min((block + 1) * CHECKSUM_BLOCK_BYTES));
+            bytes.is_some_and(|bytes| self.block_checksums.get(block) == Some(&block_checksum(bytes)))
         };
-        let range = self.record_range(offset).filter(|range| range.end <= self.index);
+        let range = self.record_range(offset).filter(|range| range.end <= self.index_offset);
         let is_intact = range.is_some_and(|range| {
             (offset / CHECKSUM_BLOCK_BYTES..range.end.div_ceil(CHECKSUM_BLOCK_BYTES)).all(matches)
         });
@@ -346,12 +346,12 @@ impl resolve::PackageSet for CatalogueSet<'_> {
     }
 }
 
-/// Uses binary search to find the first index below `count` for which `before` is false.
-fn partition_point(count: usize, before: impl Fn(usize) -> bool) -> usize {
+/// Uses binary search to find the first index below `count` for which `is_before` is false.
+fn partition_point(count: usize, is_before: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high) = (0, count);
     while low < high {
         let middle = low + (high - low) / 2;
-        if before(middle) { low = middle + 1 } else { high = middle }
+        if is_before(middle) { low = middle + 1 } else { high = middle }
     }
     low
 }
@@ -364,25 +364,25 @@ fn path_hash(path: &str) -> [u8; PATH_HASH_LEN] {
 
 /// For a path that starts with `../`, returns the prefix up to its first named directory, such as `../../pool/`.
 fn package_dir_above_base(path: &str) -> Option<String> {
-    let below = path.trim_start_matches(PARENT_DIR);
-    let up = path.len() - below.len();
-    let down = below.find('/').map_or(0, |at| at + 1);
-    (up > 0).then(|| path[..up + down].to_owned())
+    let remainder = path.trim_start_matches(PARENT_DIR);
+    let parent_prefix_len = path.len() - remainder.len();
+    let first_dir_len = remainder.find('/').map_or(0, |at| at + 1);
+    (parent_prefix_len > 0).then(|| path[..parent_prefix_len + first_dir_len].to_owned())
 }
 
 fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -> io::Result<u64> {
-    let metadata = family.metadata_format().ok_or_else(|| {
+    let metadata_format = family.metadata_format().ok_or_else(|| {
         invalid_data_error("cannot parse the file as a package index, because this repository type has none")
     })?;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
     let mut out = BufWriter::with_capacity(IO_BUFFER_BYTES, &mut file);
     out.write_all(MAGIC)?;
-    out.write_all(&[metadata.on_disk_format_byte()])?;
+    out.write_all(&[metadata_format.on_disk_format_byte()])?;
     let mut at = HEADER_LEN as u64;
     let mut index = Vec::new();
     let mut arches: BTreeMap<String, u32> = BTreeMap::new();
-    let mut above = BTreeSet::new();
-    list::read_package_index(metadata, package_index, |package| {
+    let mut parent_dirs = BTreeSet::new();
+    list::read_package_index(metadata_format, package_index, |package| {
         let record = PackageRecord {
             path: &package.path,
             name: &package.name,
@@ -402,8 +402,8 @@ fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -
         if arches.len() < COUNTED_ARCHITECTURES_MAX || arches.contains_key(&package.arch) {
             *arches.entry(package.arch).or_default() += 1;
         }
-        if above.len() < DIRS_ABOVE_BASE_MAX {
-            above.extend(package_dir_above_base(&package.path));
+        if parent_dirs.len() < DIRS_ABOVE_BASE_MAX {
+            parent_dirs.extend(package_dir_above_base(&package.path));
         }
         at += 4 + u64::from(length);
         Ok(())
@@ -414,17 +414,17 @@ fn write_catalogue_file(family: Family, package_index: impl Read, path: &Path) -
         out.write_all(hash)?;
         out.write_all(&offset.to_le_bytes())?;
     }
-    out.write_all(&postcard::to_allocvec(&(arches, above)).map_err(io::Error::other)?)?;
+    out.write_all(&postcard::to_allocvec(&(arches, parent_dirs)).map_err(io::Error::other)?)?;
     out.write_all(&(index.len() as u64).to_le_bytes())?;
     out.write_all(&at.to_le_bytes())?;
     out.flush()?;
     drop(out);
     // The final checksum covers the whole file except the record count and the index offset. The checksum is computed
     // by reading the file back.
-    let hashed = file.seek(SeekFrom::End(0))? - 16;
+    let hashed_len = file.seek(SeekFrom::End(0))? - 16;
     file.seek(SeekFrom::Start(0))?;
     let mut hasher = blake3::Hasher::new();
-    io::copy(&mut BufReader::with_capacity(IO_BUFFER_BYTES, &mut file).take(hashed), &mut hasher)?;
+    io::copy(&mut BufReader::with_capacity(IO_BUFFER_BYTES, &mut file).take(hashed_len), &mut hasher)?;
     file.seek(SeekFrom::End(0))?;
     file.write_all(hasher.finalize().as_bytes())?;
     file.sync_data()?;
@@ -491,16 +491,16 @@ mod tests {
             "two",
             "vlc-bin;Recommends: codecs, gone\nglibc;Provides: libc (= 2.1)\ncodecs;Pre-Depends: dpkg\n",
         );
-        let stock = CatalogueSet(vec![&one, &two]);
-        let resolution = resolve::resolve_dependencies(&stock, one.metadata_format(), None, &["vlc"]);
+        let catalogues = CatalogueSet(vec![&one, &two]);
+        let resolution = resolve::resolve_dependencies(&catalogues, one.metadata_format(), None, &["vlc"]);
         let package = |index: &usize| {
-            stock.locate_package(*index).and_then(|(catalogue, index)| catalogue.package_at_index(index)).unwrap()
+            catalogues.locate_package(*index).and_then(|(catalogue, index)| catalogue.package_at_index(index)).unwrap()
         };
         let paths: Vec<String> = resolution.packages.iter().map(|index| package(index).path).collect();
         assert_eq!(paths, ["vlc.deb", "vlc-bin.deb", "glibc.deb", "codecs.deb"]);
         let missing: Vec<&str> = resolution.missing.iter().map(|missing| &*missing.dependency).collect();
         assert_eq!(missing, ["dpkg"]);
-        assert_eq!((one.family(), stock.locate_package(5).is_none()), (Family::Deb, true));
+        assert_eq!((one.family(), catalogues.locate_package(5).is_none()), (Family::Deb, true));
     }
 
     #[test]
@@ -523,14 +523,14 @@ mod tests {
         PackageCatalogue::write(Family::Deb, sample_packages_index(1000).as_bytes(), &path).unwrap();
         let len = std::fs::metadata(&path).unwrap().len();
         // Truncating the file simulates a bad sector: in both cases, touching the mapped page kills the process.
-        for left in [len - 20_000, 8192, 0] {
+        for remaining in [len - 20_000, 8192, 0] {
             PackageCatalogue::write(Family::Deb, sample_packages_index(1000).as_bytes(), &path).unwrap();
             let catalogue = PackageCatalogue::open(&path).unwrap();
             assert!(catalogue.package_at_index(7).is_some() && !catalogue.is_damaged());
-            File::options().write(true).open(&path).unwrap().set_len(left).unwrap();
+            File::options().write(true).open(&path).unwrap().set_len(remaining).unwrap();
             let found =
                 (0..1000).filter(|i| catalogue.find_package_by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).is_some());
-            assert!(found.count() < 1000 && catalogue.is_damaged(), "{left}");
+            assert!(found.count() < 1000 && catalogue.is_damaged(), "{remaining}");
             let _ = (0..1000)
                 .filter_map(|i| catalogue.package_with_dependencies(i).map(|_| catalogue.package_summary(i)))
                 .count();
@@ -542,19 +542,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
         PackageCatalogue::write(Family::Deb, sample_packages_index(20).as_bytes(), &path).unwrap();
-        let right = std::fs::read(&path).unwrap();
-        for end in [0, 1, 15, 16, right.len() / 2, right.len() - 33, right.len() - 1] {
-            std::fs::write(&path, &right[..end]).unwrap();
+        let valid = std::fs::read(&path).unwrap();
+        for end in [0, 1, 15, 16, valid.len() / 2, valid.len() - 33, valid.len() - 1] {
+            std::fs::write(&path, &valid[..end]).unwrap();
             assert!(PackageCatalogue::open(&path).is_err(), "{end}");
         }
-        for at in [0, 20, right.len() - TRAILER_LEN, right.len() - 40, right.len() - 1] {
-            let mut tampered = right.clone();
+        for at in [0, 20, valid.len() - TRAILER_LEN, valid.len() - 40, valid.len() - 1] {
+            let mut tampered = valid.clone();
             tampered[at] ^= 1;
             std::fs::write(&path, &tampered).unwrap();
             assert!(PackageCatalogue::open(&path).is_err(), "{at}");
         }
         assert!(PackageCatalogue::write(Family::Deb, &b"no list"[..], &path).is_err());
-        let left = std::fs::read_dir(dir.path()).unwrap().flatten().filter(|file| file.path() != path);
-        assert_eq!(left.count(), 0);
+        let remaining = std::fs::read_dir(dir.path()).unwrap().flatten().filter(|file| file.path() != path);
+        assert_eq!(remaining.count(), 0);
     }
 }

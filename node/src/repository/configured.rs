@@ -26,10 +26,10 @@ const CLIENT_MIRROR_LISTS_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub struct KnownRepositories {
     /// The repositories from the `[repos]` section of the configuration, by name.
-    named: BTreeMap<String, Arc<KnownRepository>>,
+    configured: BTreeMap<String, Arc<KnownRepository>>,
     /// The repositories that are not configured, but whose mirror list a client has named. The map key is the URL
     /// prefix under which the repository's files are cached.
-    listed: RwLock<BTreeMap<String, Arc<KnownRepository>>>,
+    client_supplied: RwLock<BTreeMap<String, Arc<KnownRepository>>>,
 }
 
 /// A repository with its mirrors.
@@ -126,8 +126,8 @@ impl KnownRepository {
     }
 
     /// Records why the mirror list could not be fetched. The previous mirrors stay in use.
-    pub fn record_mirror_list_error(&self, why: Fault) {
-        self.update_mirror_state(|mirrors| mirrors.error = Some(why));
+    pub fn record_mirror_list_error(&self, fault: Fault) {
+        self.update_mirror_state(|mirrors| mirrors.error = Some(fault));
     }
 
     /// Returns when a client last used this repository.
@@ -135,28 +135,28 @@ impl KnownRepository {
         Timestamp(self.used_at.load(Ordering::Relaxed))
     }
 
-    /// Returns the cache key and the mirror URLs for a path in this repository. `rest` starts with a slash.
+    /// Returns the cache key and the mirror URLs for a path in this repository. `path` starts with a slash.
     ///
     /// # Errors
     /// Fails if no mirror is known or the path is malformed.
-    pub fn resolve_path(&self, rest: &str) -> Result<ResolvedUrl, Fault> {
+    pub fn resolve_path(&self, path: &str) -> Result<ResolvedUrl, Fault> {
         let mirrors = self.read_mirror_state(MirrorListState::clone);
         if mirrors.bases.is_empty() {
             let list = match (&self.name, &self.mirror_list_url) {
                 (Some(name), _) => format!("[repos.{name}]"),
                 (None, list) => list.as_ref().map(ToString::to_string).unwrap_or_default(),
             };
-            let why = mirrors.error.map_or_else(|| "not fetched yet".to_owned(), |fault| fault.to_string());
-            return Err(Fault::new(Cause::NoMirrors { list: list.into(), detail: why.into() }));
+            let reason = mirrors.error.map_or_else(|| "not fetched yet".to_owned(), |fault| fault.to_string());
+            return Err(Fault::new(Cause::NoMirrors { list: list.into(), detail: reason.into() }));
         }
-        let sources: Result<Vec<_>, _> = mirrors.bases.iter().map(|base| join_url(base, rest)).collect();
-        let named = sources
-            .and_then(|sources| Ok(ResolvedUrl { key: cache_key_url(&join_url(&self.base_url, rest)?), sources }));
-        named.map_err(Fault::from)
+        let sources: Result<Vec<_>, _> = mirrors.bases.iter().map(|base| join_url(base, path)).collect();
+        let resolved = sources
+            .and_then(|sources| Ok(ResolvedUrl { key: cache_key_url(&join_url(&self.base_url, path)?), sources }));
+        resolved.map_err(Fault::from)
     }
 
-    fn read_mirror_state<T>(&self, look: impl FnOnce(&MirrorListState) -> T) -> T {
-        look(&self.mirrors.read())
+    fn read_mirror_state<T>(&self, read: impl FnOnce(&MirrorListState) -> T) -> T {
+        read(&self.mirrors.read())
     }
 
     fn update_mirror_state(&self, change: impl FnOnce(&mut MirrorListState)) {
@@ -165,36 +165,36 @@ impl KnownRepository {
 
     /// Returns the path of `url` relative to this repository or one of its mirrors, including the leading slash.
     fn relative_path<'u>(&self, url: &'u Url) -> Option<&'u str> {
-        let below = |base: &Url| {
+        let path_under = |base: &Url| {
             url.as_str().strip_prefix(base.as_str().trim_end_matches('/')).filter(|rest| rest.starts_with('/'))
         };
-        below(&self.base_url).or_else(|| self.read_mirror_state(|mirrors| mirrors.bases.iter().find_map(below)))
+        path_under(&self.base_url).or_else(|| self.read_mirror_state(|mirrors| mirrors.bases.iter().find_map(path_under)))
     }
 }
 
 impl KnownRepositories {
     pub fn new(repos: &BTreeMap<String, Repo>) -> Result<Self, Fault> {
-        let mut named = BTreeMap::new();
+        let mut configured = BTreeMap::new();
         for (name, repo) in repos {
             let repository = KnownRepository::from_config(name, repo);
             let repository = repository.map_err(|e| Fault::bad_request(format!("[repos.{name}]: {e}")))?;
-            named.insert(name.clone(), Arc::new(repository));
+            configured.insert(name.clone(), Arc::new(repository));
         }
-        Ok(Self { named, listed: RwLock::default() })
+        Ok(Self { configured, client_supplied: RwLock::default() })
     }
 
     pub fn configured_repository_names(&self) -> impl Iterator<Item = &str> {
-        self.named.keys().map(String::as_str)
+        self.configured.keys().map(String::as_str)
     }
 
     pub fn has_configured_repository(&self, name: &str) -> bool {
-        self.named.contains_key(name)
+        self.configured.contains_key(name)
     }
 
     /// Returns all repositories that use a mirror list.
     pub fn repositories_with_mirror_lists(&self) -> Vec<Arc<KnownRepository>> {
-        let named = self.named.values().filter(|repo| repo.mirror_list_url.is_some()).cloned();
-        named.chain(self.lock_client_mirror_lists().values().cloned()).collect()
+        let configured = self.configured.values().filter(|repo| repo.mirror_list_url.is_some()).cloned();
+        configured.chain(self.lock_client_mirror_lists().values().cloned()).collect()
     }
 
     /// Returns the repository for the mirror list at `list`, registering it if necessary, and marks it as used.
@@ -202,24 +202,24 @@ impl KnownRepositories {
     /// # Errors
     /// Fails if the repository's cache keys would collide with those of another mirror list.
     pub fn find_or_register_mirror_list(&self, list: &Url, now: Timestamp) -> Result<Arc<KnownRepository>, Fault> {
-        if let Some(repo) = self.named.values().find(|repo| repo.mirror_list_url.as_ref() == Some(list)) {
+        if let Some(repo) = self.configured.values().find(|repo| repo.mirror_list_url.as_ref() == Some(list)) {
             return Ok(repo.clone());
         }
         let base_url = cache_key_prefix_for_mirror_list(list)?;
         let name = base_url.as_str().trim_end_matches('/').to_owned();
         let existing = self.lock_client_mirror_lists().get(&name).cloned();
         let repo = existing.unwrap_or_else(|| {
-            let mut listed = self.listed.write();
-            if listed.len() >= CLIENT_MIRROR_LISTS_MAX && !listed.contains_key(&name) {
+            let mut client_supplied = self.client_supplied.write();
+            if client_supplied.len() >= CLIENT_MIRROR_LISTS_MAX && !client_supplied.contains_key(&name) {
                 // Prefer to evict a repository whose mirror list was never fetched successfully.
-                let worth = |repo: &KnownRepository| {
+                let eviction_rank = |repo: &KnownRepository| {
                     (repo.read_mirror_state(|mirrors| !mirrors.bases.is_empty()), repo.last_used_at())
                 };
-                let least = listed.iter().min_by_key(|(_, repo)| worth(repo)).map(|(name, _)| name.clone());
-                least.and_then(|name| listed.remove(&name));
+                let victim = client_supplied.iter().min_by_key(|(_, repo)| eviction_rank(repo)).map(|(name, _)| name.clone());
+                victim.and_then(|name| client_supplied.remove(&name));
             }
             let new = || Arc::new(KnownRepository::new(base_url, Some(list.clone()), MirrorListState::default()));
-            listed.entry(name).or_insert_with(new).clone()
+            client_supplied.entry(name).or_insert_with(new).clone()
         });
         if repo.mirror_list_url.as_ref() != Some(list) {
             return Err(Fault::bad_request(
@@ -235,36 +235,36 @@ impl KnownRepositories {
     /// metalink. `url` must be the file's cache key, not its URL on a mirror.
     pub fn find_by_repomd_url(&self, url: &Url) -> Option<Arc<KnownRepository>> {
         let base = url.as_str().strip_suffix(metalink::REPOMD_PATH)?;
-        let is_it = |repo: &&Arc<KnownRepository>| {
+        let has_base = |repo: &&Arc<KnownRepository>| {
             repo.mirror_list_url.is_some() && repo.base_url.as_str().trim_end_matches('/') == base
         };
-        self.named.values().find(is_it).cloned().or_else(|| self.lock_client_mirror_lists().get(base).cloned())
+        self.configured.values().find(has_base).cloned().or_else(|| self.lock_client_mirror_lists().get(base).cloned())
     }
 
     /// Returns the base URLs of a configured repository's current mirrors, in order of preference.
     pub fn mirrors(&self, name: &str) -> Vec<Url> {
-        self.named.get(name).map(|repo| repo.mirrors()).unwrap_or_default()
+        self.configured.get(name).map(|repo| repo.mirrors()).unwrap_or_default()
     }
 
-    /// Resolves the request path `/NAME/rest` for a configured repository. `rest` starts with a slash.
-    pub fn resolve_path(&self, name: &str, rest: &str) -> Result<ResolvedUrl, Fault> {
+    /// Resolves the request path `/NAME/PATH` for a configured repository. `path` starts with a slash.
+    pub fn resolve_path(&self, name: &str, path: &str) -> Result<ResolvedUrl, Fault> {
         let repo = self
-            .named
+            .configured
             .get(name)
             .ok_or_else(|| Fault::bad_request(format!("unknown repository: {name} is not configured under [repos]")))?;
-        repo.resolve_path(rest)
+        repo.resolve_path(path)
     }
 
     /// Returns the keyring of the configured repository that contains `url`, if it has one.
     pub fn keyring_for_url(&self, url: &Url) -> Option<&Path> {
-        self.named.values().find(|repo| repo.relative_path(url).is_some())?.keyring.as_deref()
+        self.configured.values().find(|repo| repo.relative_path(url).is_some())?.keyring.as_deref()
     }
 
     /// Returns the name of the configured repository that contains `url`.
     pub fn configured_name_for_url(&self, url: &Url) -> Option<&str> {
         let base = format!("{}/", url.as_str().trim_end_matches('/'));
         let url = Url::parse(&base).ok()?;
-        self.named.iter().find(|(_, repo)| repo.relative_path(&url).is_some()).map(|(name, _)| name.as_str())
+        self.configured.iter().find(|(_, repo)| repo.relative_path(&url).is_some()).map(|(name, _)| name.as_str())
     }
 
     /// Returns the cache key for any URL, and the upstream URLs from which its content can be fetched. All mirrors of a
@@ -277,7 +277,7 @@ impl KnownRepositories {
         if let Some(request) = DigestRequest::from_cache_url(url.as_str()) {
             return ResolvedUrl { key: url.clone(), sources: vec![request.url] };
         }
-        let configured = || self.named.values().find_map(|repo| repo.resolve_path(repo.relative_path(url)?).ok());
+        let configured = || self.configured.values().find_map(|repo| repo.resolve_path(repo.relative_path(url)?).ok());
         let listed = || {
             let (listed, text) = (self.lock_client_mirror_lists(), url.as_str());
             let mut dirs = text.rmatch_indices('/').filter(|_| !listed.is_empty());
@@ -289,7 +289,7 @@ impl KnownRepositories {
     }
 
     fn lock_client_mirror_lists(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<KnownRepository>>> {
-        self.listed.read()
+        self.client_supplied.read()
     }
 }
 
@@ -299,8 +299,8 @@ fn cache_key_prefix_for_mirror_list(list: &Url) -> Result<Url, crate::content::B
     Url::parse(list.as_str().replacen('?', "/", 1).trim_end_matches('/'))
 }
 
-fn join_url(base: &Url, rest: &str) -> Result<Url, crate::content::BadUrl> {
-    base.with_path_and_query(&format!("{}{rest}", base.path().trim_end_matches('/')))
+fn join_url(base: &Url, path: &str) -> Result<Url, crate::content::BadUrl> {
+    base.with_path_and_query(&format!("{}{path}", base.path().trim_end_matches('/')))
 }
 
 #[cfg(test)]
@@ -318,10 +318,10 @@ mod tests {
             keyring: None,
         };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
-        let named = repos.resolve_path("fedora", "/a/b?c").unwrap();
-        assert_eq!(named.key.as_str(), "https://mirror1.example.org/pub/fedora/a/b?c");
-        assert_eq!(named.sources[1].as_str(), "http://mirror2.example.org/fedora/a/b?c");
-        assert_eq!(repos.resolve(&Url::parse("http://mirror2.example.org/fedora/a/b?c").unwrap()), named);
+        let resolved = repos.resolve_path("fedora", "/a/b?c").unwrap();
+        assert_eq!(resolved.key.as_str(), "https://mirror1.example.org/pub/fedora/a/b?c");
+        assert_eq!(resolved.sources[1].as_str(), "http://mirror2.example.org/fedora/a/b?c");
+        assert_eq!(repos.resolve(&Url::parse("http://mirror2.example.org/fedora/a/b?c").unwrap()), resolved);
         let other = Url::parse("http://mirror2.example.org/fedora2/a").unwrap();
         assert_eq!(repos.resolve(&other), ResolvedUrl { key: other.clone(), sources: vec![other] });
         assert!(repos.resolve_path("debian", "/").is_err());
@@ -342,9 +342,9 @@ mod tests {
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
         let fedora = repos.repositories_with_mirror_lists().pop().unwrap();
         assert_eq!((fedora.name(), fedora.mirror_list_url()), (Some("fedora"), Some(&url(&metalink))));
-        let label = |why: Fault| (why.cause_label(), why.to_string());
-        let (none, text) = label(repos.resolve_path("fedora", "/a").unwrap_err());
-        assert_eq!((none, text.ends_with("[repos.fedora]: not fetched yet")), ("no-mirrors", true), "{text}");
+        let label = |fault: Fault| (fault.cause_label(), fault.to_string());
+        let (cause_label, text) = label(repos.resolve_path("fedora", "/a").unwrap_err());
+        assert_eq!((cause_label, text.ends_with("[repos.fedora]: not fetched yet")), ("no-mirrors", true), "{text}");
         fedora.record_mirror_list_error(Fault::internal("it rained"));
         assert!(label(repos.resolve_path("fedora", "/a").unwrap_err()).1.ends_with("it rained"));
 
@@ -375,13 +375,13 @@ mod tests {
         let repo = repos.find_or_register_mirror_list(&lab, Timestamp(1)).unwrap();
         assert!(repo.resolve_path("/a").unwrap_err().to_string().contains(lab.as_str()));
         repo.set_mirror_list(mirror_list(&[&mirror]));
-        let named = repo.resolve_path("/repodata/repomd.xml").unwrap();
-        assert_eq!(named.sources, [url("http://one.example.org/lab/repodata/repomd.xml")]);
-        assert_eq!(repos.resolve(&named.key), named, "a cache key resolves to the same repository");
-        assert!(Arc::ptr_eq(&repos.find_by_repomd_url(&named.key).unwrap(), &repo));
-        assert!(repos.find_by_repomd_url(&named.sources[0]).is_none());
-        let asked = url("http://one.example.org/lab/a");
-        assert_eq!(repos.resolve(&asked), ResolvedUrl { key: asked.clone(), sources: vec![asked] });
+        let resolved = repo.resolve_path("/repodata/repomd.xml").unwrap();
+        assert_eq!(resolved.sources, [url("http://one.example.org/lab/repodata/repomd.xml")]);
+        assert_eq!(repos.resolve(&resolved.key), resolved, "a cache key resolves to the same repository");
+        assert!(Arc::ptr_eq(&repos.find_by_repomd_url(&resolved.key).unwrap(), &repo));
+        assert!(repos.find_by_repomd_url(&resolved.sources[0]).is_none());
+        let direct_url = url("http://one.example.org/lab/a");
+        assert_eq!(repos.resolve(&direct_url), ResolvedUrl { key: direct_url.clone(), sources: vec![direct_url] });
         assert!(
             repos
                 .find_or_register_mirror_list(&url("https://lists.example.org/metalink/repo=lab"), Timestamp(2))
@@ -393,16 +393,16 @@ mod tests {
     fn too_many_mirror_lists_evict_the_least_recently_used() {
         let repos = KnownRepositories::default();
         let at = |n: usize| url(&format!("https://lists.example.org/{n}"));
-        let follow = |n: usize| repos.find_or_register_mirror_list(&at(n), Timestamp(n as u64)).unwrap();
+        let register = |n: usize| repos.find_or_register_mirror_list(&at(n), Timestamp(n as u64)).unwrap();
         let existing =
             |n: usize| repos.repositories_with_mirror_lists().iter().any(|repo| repo.mirror_list_url() == Some(&at(n)));
         for n in 0..CLIENT_MIRROR_LISTS_MAX {
             // The mirror list of repository number 100 never yields any mirrors.
-            follow(n).set_mirror_list(if n == 100 { mirror_list(&[]) } else { mirror_list(&[&at(n)]) });
+            register(n).set_mirror_list(if n == 100 { mirror_list(&[]) } else { mirror_list(&[&at(n)]) });
         }
-        follow(CLIENT_MIRROR_LISTS_MAX).set_mirror_list(mirror_list(&[&at(0)]));
+        register(CLIENT_MIRROR_LISTS_MAX).set_mirror_list(mirror_list(&[&at(0)]));
         assert!(existing(0) && !existing(100));
-        follow(CLIENT_MIRROR_LISTS_MAX + 1);
+        register(CLIENT_MIRROR_LISTS_MAX + 1);
         assert!(!existing(0) && existing(1));
         assert_eq!(repos.repositories_with_mirror_lists().len(), CLIENT_MIRROR_LISTS_MAX);
     }

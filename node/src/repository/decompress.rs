@@ -19,10 +19,10 @@ const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 /// supported for all formats except zchunk.
 ///
 /// # Errors
-/// Reading fails if the input is corrupt or the output exceeds `most` bytes.
-pub(super) fn decompress<'r>(input: impl Read + 'r, most: u64) -> io::Result<impl Read + 'r> {
+/// Reading fails if the input is corrupt or the output exceeds `max_bytes` bytes.
+pub(super) fn decompress<'r>(input: impl Read + 'r, max_bytes: u64) -> io::Result<impl Read + 'r> {
     let mut input = BufReader::with_capacity(256 * 1024, input);
-    let expanded: Box<dyn Read + 'r> = match input.fill_buf()? {
+    let decompressed: Box<dyn Read + 'r> = match input.fill_buf()? {
         [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(input)),
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] => Box::new(MultiBzDecoder::new(input)),
         [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
@@ -38,7 +38,7 @@ pub(super) fn decompress<'r>(input: impl Read + 'r, most: u64) -> io::Result<imp
         start if start.starts_with(zchunk::MAGIC) => Box::new(ZchunkReader::new(input)?),
         _ => Box::new(input),
     };
-    Ok(SizeLimitedReader { inner: expanded, remaining: most })
+    Ok(SizeLimitedReader { inner: decompressed, remaining: max_bytes })
 }
 
 /// A reader that fails when its limit is exceeded. `Take` would silently report the end of the file instead.
@@ -85,9 +85,9 @@ mod tests {
         encoder.finish().unwrap()
     }
 
-    fn decompress_all(bytes: &[u8], most: u64) -> io::Result<Vec<u8>> {
+    fn decompress_all(bytes: &[u8], max_bytes: u64) -> io::Result<Vec<u8>> {
         let mut out = Vec::new();
-        decompress(bytes, most)?.read_to_end(&mut out)?;
+        decompress(bytes, max_bytes)?.read_to_end(&mut out)?;
         Ok(out)
     }
 
@@ -95,10 +95,10 @@ mod tests {
     fn compression_is_detected_from_magic_bytes() {
         let text = compressible_sample_text();
         let zstd = zstd::encode_all(&text[..], 3).unwrap();
-        for packed in [text.clone(), gzip(&text), bzip2(&text), xz(&text), zstd] {
-            assert_eq!(decompress_all(&packed, text.len() as u64).unwrap(), text);
-            assert!(decompress_all(&packed, text.len() as u64 - 1).is_err(), "the size limit is exceeded");
-            let twice = [&packed[..], &packed].concat();
+        for compressed in [text.clone(), gzip(&text), bzip2(&text), xz(&text), zstd] {
+            assert_eq!(decompress_all(&compressed, text.len() as u64).unwrap(), text);
+            assert!(decompress_all(&compressed, text.len() as u64 - 1).is_err(), "the size limit is exceeded");
+            let twice = [&compressed[..], &compressed].concat();
             assert_eq!(decompress_all(&twice, 1 << 30).unwrap().len(), 2 * text.len());
         }
         let zck = zchunk::tests::build_zchunk_file(0, true, &[b"", &text[..100], &text[100..]]);
@@ -110,8 +110,8 @@ mod tests {
     #[test]
     fn truncated_input_is_an_error() {
         let text = compressible_sample_text();
-        for packed in [gzip(&text), bzip2(&text), xz(&text), zstd::encode_all(&text[..], 3).unwrap()] {
-            assert!(decompress_all(&packed[..packed.len() / 2], 1 << 30).is_err());
+        for compressed in [gzip(&text), bzip2(&text), xz(&text), zstd::encode_all(&text[..], 3).unwrap()] {
+            assert!(decompress_all(&compressed[..compressed.len() / 2], 1 << 30).is_err());
         }
     }
 }

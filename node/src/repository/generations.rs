@@ -62,12 +62,12 @@ pub struct MetadataGenerations {
     in_progress: RwLock<ActiveParses>,
     /// This lock is held while a new version of top-level metadata, such as `InRelease`, is added and saved to disk, so
     /// that one thread cannot delete files that another has just written.
-    writing: Mutex<()>,
-    epoch: AtomicU64,
+    write_lock: Mutex<()>,
+    checksum_changes: AtomicU64,
     pages: IndexPageDigests,
     /// Signals that a metadata file has been parsed, which wakes the requests that are waiting for checksums from that
     /// file.
-    read: watch::Sender<()>,
+    parse_finished: watch::Sender<()>,
 }
 
 /// A file that top-level metadata such as `InRelease` lists, with its expected checksum. The file may already be in the
@@ -106,13 +106,13 @@ impl MetadataGenerations {
 
     /// Returns a receiver that is notified whenever a metadata file has been parsed.
     pub fn subscribe_to_parsed_metadata(&self) -> watch::Receiver<()> {
-        self.read.subscribe()
+        self.parse_finished.subscribe()
     }
 
     /// Returns a counter that increases whenever the checksum that repository metadata lists for any file may have
     /// changed. Callers compare it to detect that a checksum they looked up earlier may be outdated.
     pub fn checksum_change_count(&self) -> u64 {
-        self.epoch.load(Ordering::Acquire)
+        self.checksum_changes.load(Ordering::Acquire)
     }
 
     /// Returns the expected checksum for `url`, preferably from the version of the repository metadata that the client
@@ -127,33 +127,33 @@ impl MetadataGenerations {
         url: &Url,
         served_top_level: impl Fn(&Url) -> Option<ContentId>,
     ) -> Option<ExpectedChecksum> {
-        let of_client = || {
+        let checksum_for_client = || {
             self.checksum_if_metadata_agrees(url, |top_level_url, top_level| {
                 top_level.generation_with_hash(served_top_level(top_level_url))
             })
         };
-        if let Some(checksum) = of_client() {
+        if let Some(checksum) = checksum_for_client() {
             return Some(checksum);
         }
-        let learnt = match self.wait_limit_for_parsing(url) {
+        let after_parsing = match self.wait_limit_for_parsing(url) {
             Some(_) => {
                 self.wait_for_parsing(url).await;
-                of_client()
+                checksum_for_client()
             }
             None => None,
         };
-        learnt.or_else(|| self.current_checksum(url)).or_else(|| self.checksum_from_python_index_page(url))
+        after_parsing.or_else(|| self.current_checksum(url)).or_else(|| self.checksum_from_python_index_page(url))
     }
 
     /// Returns whether the last few versions of the repository metadata, which the node retains, list different
     /// checksums for `url`. If so, the correct content depends on which metadata version the client has.
     pub fn has_conflicting_checksums(&self, url: &Url) -> bool {
-        let all = |_: &Url, top_level: &TopLevelMetadata, rest: &str| {
+        let collect_checksums = |_: &Url, top_level: &TopLevelMetadata, path: &str| {
             let checksums =
-                top_level.generations.iter().flat_map(|generation| generation.checksums_for_path(top_level, rest));
+                top_level.generations.iter().flat_map(|generation| generation.checksums_for_path(top_level, path));
             Some(checksums.collect()).filter(|checksums: &Vec<_>| !checksums.is_empty())
         };
-        self.find_all_in_repositories(url, all).is_some_and(|checksums| !checksums_agree(&checksums.concat()))
+        self.find_all_in_repositories(url, collect_checksums).is_some_and(|checksums| !checksums_agree(&checksums.concat()))
     }
 
     /// Returns the disk space used by parsed package indexes and saved top-level metadata, in bytes.
@@ -167,10 +167,11 @@ impl MetadataGenerations {
     }
 
     /// Returns the URL of the top-level metadata whose current version provides a checksum for `url`.
+    #[deprecated = "RENAME top_level_url_for_file"]
     pub fn url_of_metadata_listing_file(&self, url: &Url) -> Option<Url> {
-        self.find_in_repositories(url, |top_level_url, top_level, rest| {
-            let is_named = !top_level.generations.first()?.checksums_for_path(top_level, rest).is_empty();
-            is_named.then(|| top_level_url.clone())
+        self.find_in_repositories(url, |top_level_url, top_level, path| {
+            let is_listed = !top_level.generations.first()?.checksums_for_path(top_level, path).is_empty();
+            is_listed.then(|| top_level_url.clone())
         })
     }
 
@@ -197,11 +198,11 @@ impl MetadataGenerations {
             |path: &str| next.files.get(path).filter(|listed| current.listing.files.get(path) != Some(listed));
         let package_indexes: BTreeSet<&Digest> = next.package_index_digests().collect();
         let parts = top_level.generations.iter().flat_map(|old| {
-            let counts =
+            let is_relevant =
                 |listed: &&ExpectedChecksum| old.object == current.object || package_indexes.contains(&listed.digest);
             let parts = old.listing.files.iter().filter_map(|(path, checksum)| {
-                let other = next.path_of_replacement_file(&old.listing, path)?;
-                Some((listed(path, checksum)?, listed(other, changed(other).filter(counts)?)?))
+                let replacement_path = next.path_of_replacement_file(&old.listing, path)?;
+                Some((listed(path, checksum)?, listed(replacement_path, changed(replacement_path).filter(is_relevant)?)?))
             });
             parts.collect::<Vec<_>>()
         });
@@ -211,24 +212,24 @@ impl MetadataGenerations {
     /// Returns whether the current metadata of any repository, or an older version that the node still retains, lists
     /// `url`.
     pub fn is_listed_in_retained_metadata(&self, url: &Url) -> bool {
-        let named = self.find_in_repositories(url, |_, top_level, rest| {
-            top_level.generations.iter().find(|generation| generation.lists_file(top_level, rest)).map(|_| ())
+        let found = self.find_in_repositories(url, |_, top_level, path| {
+            top_level.generations.iter().find(|generation| generation.lists_file(top_level, path)).map(|_| ())
         });
-        named.is_some()
+        found.is_some()
     }
 
     /// Returns the URLs at which other mirrors offer the package at `url`. A mirror qualifies if its current metadata
     /// lists the same package index that lists this package.
     pub fn urls_on_other_mirrors(&self, url: &Url) -> Vec<Url> {
-        let package_index = self.find_in_repositories(url, |_, top_level, rest| {
-            let (package_index, _) = top_level.generations.first()?.package_at_path(rest)?;
-            Some((package_index.to_owned(), rest.to_owned()))
+        let package_index = self.find_in_repositories(url, |_, top_level, relative_path| {
+            let (package_index, _) = top_level.generations.first()?.package_at_path(relative_path)?;
+            Some((package_index.to_owned(), relative_path.to_owned()))
         });
-        let Some((package_index, rest)) = package_index else { return Vec::new() };
+        let Some((package_index, relative_path)) = package_index else { return Vec::new() };
         // Reuse the client's percent-encoding of the path for the other mirrors.
-        let below = rest.trim_start_matches(PARENT_DIR);
-        let Some(path) = percent_encoded_suffix(url, below) else { return Vec::new() };
-        let path = format!("{}{path}", &rest[..rest.len() - below.len()]);
+        let remainder = relative_path.trim_start_matches(PARENT_DIR);
+        let Some(path) = percent_encoded_suffix(url, remainder) else { return Vec::new() };
+        let path = format!("{}{path}", &relative_path[..relative_path.len() - remainder.len()]);
         let state = self.read_state();
         let others = state
             .base_urls_with_package_index(&package_index)
@@ -252,10 +253,10 @@ impl MetadataGenerations {
         let generations = state.all_top_level_metadata().filter_map(|(_, top_level_url, top_level)| {
             top_level.generation_with_hash(served_top_level(top_level_url))
         });
-        let named = |generation: &MetadataGeneration| {
+        let find_checksum = |generation: &MetadataGeneration| {
             paths.iter().rev().find_map(|path| generation.package_at_path(path)?.1.checksum())
         };
-        generations.filter_map(named).collect()
+        generations.filter_map(find_checksum).collect()
     }
 
     /// Returns the status of every known repository, together with the base URL of its packages.
@@ -267,8 +268,8 @@ impl MetadataGenerations {
                 url: url.to_string(),
                 made: current.listing.published,
                 since: current.since,
-                packages: current.read.values().map(|package_index| package_index.len() as u64).sum(),
-                lists: current.read.len() as u64,
+                packages: current.parsed_indexes.values().map(|package_index| package_index.len() as u64).sum(),
+                lists: current.parsed_indexes.len() as u64,
                 earlier: top_level.generations.len() as u64 - 1,
             };
             Some((Url::parse(base).ok()?, top_level))
@@ -289,57 +290,57 @@ impl MetadataGenerations {
     /// version arrives.
     pub fn remove_top_level_metadata(&self, url: &Url) {
         self.write_state().remove_top_level_metadata(url);
-        self.epoch.fetch_add(1, Ordering::Release);
+        self.checksum_changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns the expected checksum for `url` from the metadata versions that `pick` selects. Returns `None` if they
-    /// list different checksums.
+    /// Returns the expected checksum for `url` from the metadata versions that `select_generation` selects. Returns
+    /// `None` if they list different checksums.
     fn checksum_if_metadata_agrees(
         &self,
         url: &Url,
-        pick: impl for<'r> Fn(&Url, &'r TopLevelMetadata) -> Option<&'r MetadataGeneration>,
+        select_generation: impl for<'r> Fn(&Url, &'r TopLevelMetadata) -> Option<&'r MetadataGeneration>,
     ) -> Option<ExpectedChecksum> {
-        let checksums = self.find_all_in_repositories(url, |top_level_url, top_level, rest| {
-            Some(pick(top_level_url, top_level)?.checksums_for_path(top_level, rest))
+        let checksums = self.find_all_in_repositories(url, |top_level_url, top_level, path| {
+            Some(select_generation(top_level_url, top_level)?.checksums_for_path(top_level, path))
                 .filter(|checksums| !checksums.is_empty())
         });
         checksums.map(|checksums| checksums.concat()).filter(|checksums| checksums_agree(checksums))?.into_iter().next()
     }
 
-    /// Calls `look` on the top-level metadata of the repositories that may contain `url` and returns the first result.
+    /// Calls `visit` on the top-level metadata of the repositories that may contain `url` and returns the first result.
     /// Longer base URLs come first, and within one base URL the newest metadata comes first.
     fn find_in_repositories<T>(
         &self,
         url: &Url,
-        look: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>,
+        visit: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>,
     ) -> Option<T> {
-        self.find_all_in_repositories(url, look)?.into_iter().next()
+        self.find_all_in_repositories(url, visit)?.into_iter().next()
     }
 
-    /// Calls `look` on the top-level metadata of the repositories that may contain `url`, longest base URL first.
+    /// Calls `visit` on the top-level metadata of the repositories that may contain `url`, longest base URL first.
     /// Returns all results for the first base URL that has any, starting with the newest metadata. The vector is never
     /// empty.
     fn find_all_in_repositories<T>(
         &self,
         url: &Url,
-        look: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>,
+        visit: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>,
     ) -> Option<Vec<T>> {
         let state = self.read_state();
         if state.is_empty() || url.as_str().contains('?') {
             return None;
         }
-        let below = state.repositories_containing(url).map(|(base, top_levels)| (base, "", top_levels));
-        below.chain(state.repositories_listing_url_above_base(url)).find_map(|(dir, from_base, top_levels)| {
-            let rest = format!("{from_base}{}", normalise_path(&percent_decode(&url.as_str()[dir.len()..])?));
+        let under_base = state.repositories_containing(url).map(|(base, top_levels)| (base, "", top_levels));
+        under_base.chain(state.repositories_listing_url_above_base(url)).find_map(|(dir, from_base, top_levels)| {
+            let path = format!("{from_base}{}", normalise_path(&percent_decode(&url.as_str()[dir.len()..])?));
             let mut top_levels: Vec<_> = top_levels.iter().collect();
             top_levels.sort_by_key(|(_, top_level)| {
                 std::cmp::Reverse(top_level.generations.first().and_then(|g| g.listing.published))
             });
-            let responses = top_levels.into_iter().filter_map(|(url, top_level)| {
-                look(url, top_level, &rest)
-                    .or_else(|| top_level.alternative_package_paths(&rest).find_map(|rest| look(url, top_level, &rest)))
+            let results = top_levels.into_iter().filter_map(|(url, top_level)| {
+                visit(url, top_level, &path)
+                    .or_else(|| top_level.alternative_package_paths(&path).find_map(|path| visit(url, top_level, &path)))
             });
-            Some(responses.collect()).filter(|responses: &Vec<T>| !responses.is_empty())
+            Some(results.collect()).filter(|results: &Vec<T>| !results.is_empty())
         })
     }
 
@@ -355,11 +356,11 @@ impl MetadataGenerations {
 /// Returns whether all checksums could describe the same file. If two checksums use different algorithms, only their
 /// sizes are compared.
 fn checksums_agree(checksums: &[ExpectedChecksum]) -> bool {
-    let fits = |a: &ExpectedChecksum, b: &ExpectedChecksum| match a.digest.algorithm() == b.digest.algorithm() {
+    let agree = |a: &ExpectedChecksum, b: &ExpectedChecksum| match a.digest.algorithm() == b.digest.algorithm() {
         true => a.digest == b.digest,
         false => a.size == b.size,
     };
-    checksums.iter().all(|checksum| fits(checksum, &checksums[0]))
+    checksums.iter().all(|checksum| agree(checksum, &checksums[0]))
 }
 
 #[cfg(test)]

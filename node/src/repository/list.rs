@@ -16,21 +16,21 @@ const DECOMPRESSED_INDEX_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 /// Maximum number of packages in one index.
 const PACKAGES_PER_INDEX_MAX: u64 = 4_000_000;
 
-/// Parses a compressed or uncompressed package index and calls `each` for every package in order. Packages without a
-/// digest are skipped, except in the indexes of Alpine and Arch Linux.
+/// Parses a compressed or uncompressed package index and calls `on_package` for every package in order. Packages
+/// without a digest are skipped, except in the indexes of Alpine and Arch Linux.
 ///
 /// # Errors
-/// Fails if the index is malformed or corrupt, or if `each` fails.
+/// Fails if the index is malformed or corrupt, or if `on_package` fails.
 pub fn read_package_index(
-    family: &dyn MetadataFormat,
+    metadata_format: &dyn MetadataFormat,
     input: impl Read,
-    mut each: impl FnMut(Package) -> io::Result<()>,
+    mut on_package: impl FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, DECOMPRESSED_INDEX_BYTES_MAX)?);
-    let mut left = PACKAGES_PER_INDEX_MAX;
-    family.read_packages(&mut input, &mut |package: Package| {
-        left = left.checked_sub(1).ok_or_else(|| invalid_data_error("the package index lists too many packages"))?;
-        each(package)
+    let mut remaining = PACKAGES_PER_INDEX_MAX;
+    metadata_format.read_packages(&mut input, &mut |package: Package| {
+        remaining = remaining.checked_sub(1).ok_or_else(|| invalid_data_error("the package index lists too many packages"))?;
+        on_package(package)
     })
 }
 

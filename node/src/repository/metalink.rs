@@ -66,7 +66,7 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
     let text = std::str::from_utf8(document).map_err(|_| BadMirrorList::Encoding)?;
     let text = text.trim_start_matches('\u{feff}').trim_start();
     let is_xml = text.starts_with('<');
-    let named: Vec<Url> = match is_xml {
+    let candidates: Vec<Url> = match is_xml {
         true => {
             let mut found = parse_ranked_mirror_urls(text)?;
             // The sort is stable, so mirrors of equal rank keep their order in the document.
@@ -79,7 +79,7 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
         false => text.lines().filter_map(|line| parse_mirror_base_url(line.trim())).collect(),
     };
     let mut mirrors = Vec::new();
-    for mirror in named {
+    for mirror in candidates {
         if mirrors.len() < MIRRORS_PER_LIST_MAX && !mirrors.contains(&mirror) {
             mirrors.push(mirror);
         }
@@ -95,32 +95,32 @@ pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
 fn parse_repomd_versions(text: &str) -> Option<RepomdVersions> {
     let mut reader = Reader::from_str(text);
     let mut repomd = RepomdVersions::default();
-    let (mut inside, mut older) = (false, false);
+    let (mut is_in_repomd, mut is_in_alternate) = (false, false);
     // Holds the name, `type` attribute and text of the element that is being read.
-    let mut open: Option<(String, Option<String>, String)> = None;
+    let mut open_element: Option<(String, Option<String>, String)> = None;
     loop {
         let event = reader.read_event().ok()?;
         match &event {
             Event::Start(tag) if tag.local_name().as_ref() == "file" => {
-                inside = attribute_value(tag, "name").ok()?.as_deref() == Some(REPOMD_NAME);
+                is_in_repomd = attribute_value(tag, "name").ok()?.as_deref() == Some(REPOMD_NAME);
             }
-            Event::Start(tag) if inside && tag.local_name().as_ref() == "alternate" => {
-                older = true;
+            Event::Start(tag) if is_in_repomd && tag.local_name().as_ref() == "alternate" => {
+                is_in_alternate = true;
                 repomd.older.push(RepomdVersion::default());
             }
-            Event::Start(tag) if inside => {
-                open = Some((tag.local_name().as_ref().to_owned(), attribute_value(tag, "type").ok()?, String::new()));
+            Event::Start(tag) if is_in_repomd => {
+                open_element = Some((tag.local_name().as_ref().to_owned(), attribute_value(tag, "type").ok()?, String::new()));
             }
             Event::Text(part) => {
-                if let Some((.., text)) = &mut open {
+                if let Some((.., text)) = &mut open_element {
                     text.push_str(part);
                 }
             }
-            Event::End(tag) if tag.local_name().as_ref() == "alternate" => older = false,
-            Event::End(tag) if tag.local_name().as_ref() == "file" && inside => break,
+            Event::End(tag) if tag.local_name().as_ref() == "alternate" => is_in_alternate = false,
+            Event::End(tag) if tag.local_name().as_ref() == "file" && is_in_repomd => break,
             Event::End(_) => {
-                let version = if older { repomd.older.last_mut()? } else { &mut repomd.current };
-                if let Some((name, kind, text)) = open.take() {
+                let version = if is_in_alternate { repomd.older.last_mut()? } else { &mut repomd.current };
+                if let Some((name, kind, text)) = open_element.take() {
                     version.set_field_from_element(&name, kind.as_deref(), text.trim());
                 }
             }
@@ -151,12 +151,12 @@ impl RepomdVersion {
 
     fn preferred_digest(&self) -> Option<Digest> {
         use Algorithm::*;
-        let of = |algorithm: Algorithm| {
+        let digest_with = |algorithm: Algorithm| {
             let (_, hex) = self.hashes.iter().find(|(kind, _)| kind == algorithm.name())?;
             Digest::from_hex(algorithm, hex)
         };
         // Prefer SHA-256, which repository metadata also uses, so that a file is cached under a single digest.
-        [Sha256, Sha512, Sha384, Sha1, Md5].into_iter().find_map(of)
+        [Sha256, Sha512, Sha384, Sha1, Md5].into_iter().find_map(digest_with)
     }
 
     fn set_field_from_element(&mut self, element: &str, kind: Option<&str>, text: &str) {
@@ -191,12 +191,12 @@ impl RepomdVersion {
 fn parse_ranked_mirror_urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
     let mut reader = Reader::from_str(text);
     let mut found = Vec::new();
-    let mut open: Option<(u32, String)> = None;
+    let mut open_element: Option<(u32, String)> = None;
     loop {
         let event = reader.read_event()?;
-        match (&event, &mut open) {
+        match (&event, &mut open_element) {
             (Event::Start(tag), _) if tag.local_name().as_ref() == "url" => {
-                open = Some((mirror_rank(tag)?, String::new()))
+                open_element = Some((mirror_rank(tag)?, String::new()))
             }
             (Event::Text(part), Some((_, url))) => url.push_str(part),
             (Event::CData(part), Some((_, url))) => url.push_str(part),
@@ -205,7 +205,7 @@ fn parse_ranked_mirror_urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml:
                 // Only `&amp;` matters, because a URL cannot contain the other characters that XML escapes.
                 url.extend((&**name == "amp").then_some('&'));
             }
-            (Event::End(tag), Some(_)) if tag.local_name().as_ref() == "url" => found.extend(open.take()),
+            (Event::End(tag), Some(_)) if tag.local_name().as_ref() == "url" => found.extend(open_element.take()),
             (Event::Eof, _) => return Ok(found),
             _ => {}
         }
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn document_without_usable_mirror_is_rejected() {
-        for (urls, why) in [
+        for (urls, expected) in [
             ("", "the mirror list contains no HTTP or HTTPS repository mirror"),
             ("<url>http://example.org/other.iso</url>", "the mirror list contains no HTTP or HTTPS repository mirror"),
             (
@@ -332,7 +332,7 @@ mod tests {
             ("<url", "not valid XML"),
         ] {
             let error = mirrors_from_url_elements(urls).unwrap_err();
-            assert!(error.starts_with(why), "{urls}: {error}");
+            assert!(error.starts_with(expected), "{urls}: {error}");
         }
         assert!(matches!(parse_mirror_list(b"<url>\xff"), Err(BadMirrorList::Encoding)));
         for document in

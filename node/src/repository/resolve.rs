@@ -33,9 +33,9 @@ pub struct Package<'p> {
 }
 
 impl Package<'_> {
-    fn satisfies_requirement(&self, family: &dyn MetadataFormat, relation: &Requirement<'_>) -> bool {
+    fn satisfies_requirement(&self, metadata_format: &dyn MetadataFormat, relation: &Requirement<'_>) -> bool {
         let own = ProvidedName { name: self.name, version: Some(self.version) };
-        relation.is_satisfied_by(family, self.provides.iter().cloned().chain([own]))
+        relation.is_satisfied_by(metadata_format, self.provides.iter().cloned().chain([own]))
     }
 }
 
@@ -66,60 +66,60 @@ pub struct MissingDependency {
     pub needed_by: Option<String>,
 }
 
-/// Resolves `wanted` and its dependencies. Each entry is a package name, a provided name, or a pattern with `*` and
+/// Resolves `requested` and its dependencies. Each entry is a package name, a provided name, or a pattern with `*` and
 /// `?`.
 ///
 /// Packages for the architecture `arch` are preferred. `arch` defaults to the most common architecture among the
 /// packages.
 pub fn resolve_dependencies(
     packages: &impl PackageSet,
-    family: &dyn MetadataFormat,
+    metadata_format: &dyn MetadataFormat,
     arch: Option<&str>,
-    wanted: &[&str],
+    requested: &[&str],
 ) -> DependencyResolution {
-    let index = PackagesByProvidedName::build(packages, family);
+    let index = PackagesByProvidedName::build(packages, metadata_format);
     let arch = arch.unwrap_or(&index.common_arch);
     let mut resolver = DependencyResolver {
         packages,
-        family,
+        metadata_format,
         index: &index,
         arch,
-        looks: EXAMINED_CANDIDATES_MAX,
-        chosen: HashSet::new(),
-        out: DependencyResolution::default(),
+        remaining_candidates: EXAMINED_CANDIDATES_MAX,
+        selected: HashSet::new(),
+        resolution: DependencyResolution::default(),
     };
-    let mut open: VecDeque<(usize, &str)> = VecDeque::new();
-    for name in resolver.expand_name_patterns(wanted) {
+    let mut queue: VecDeque<(usize, &str)> = VecDeque::new();
+    for name in resolver.expand_name_patterns(requested) {
         if resolver.has_reached_work_limit() {
-            resolver.out.is_truncated = true;
-            return resolver.out;
+            resolver.resolution.is_truncated = true;
+            return resolver.resolution;
         }
         let relation = Requirement { name: &name, bounds: Vec::new() };
         match resolver.best_package_for(&relation, arch) {
-            Some(found) => open.extend(resolver.select_package(found, arch)),
+            Some(found) => queue.extend(resolver.select_package(found, arch)),
             None => resolver.record_missing_dependency(name.clone(), None),
         }
     }
     // Many packages share dependencies, so resolve each dependency only once per architecture.
     let mut seen: HashSet<(Dependency<'_>, &str)> = HashSet::new();
-    while let Some((index, arch)) = open.pop_front() {
+    while let Some((index, arch)) = queue.pop_front() {
         let Some(package) = packages.package(index) else { continue };
-        for need in package.needs {
+        for dependency in package.needs {
             if resolver.has_reached_work_limit() {
-                resolver.out.is_truncated = true;
-                return resolver.out;
+                resolver.resolution.is_truncated = true;
+                return resolver.resolution;
             }
-            if !seen.insert((need.clone(), arch)) || resolver.is_satisfied_by_selection(&need) {
+            if !seen.insert((dependency.clone(), arch)) || resolver.is_satisfied_by_selection(&dependency) {
                 continue;
             }
-            match need.any_of.iter().find_map(|relation| resolver.best_package_for(relation, arch)) {
-                Some(found) => open.extend(resolver.select_package(found, arch)),
-                None if need.is_optional => {}
-                None => resolver.record_missing_dependency(need.to_string(), Some(package.name.to_owned())),
+            match dependency.any_of.iter().find_map(|relation| resolver.best_package_for(relation, arch)) {
+                Some(found) => queue.extend(resolver.select_package(found, arch)),
+                None if dependency.is_optional => {}
+                None => resolver.record_missing_dependency(dependency.to_string(), Some(package.name.to_owned())),
             }
         }
     }
-    resolver.out
+    resolver.resolution
 }
 
 /// Maps each package name and each provided name, such as a virtual package, to the packages that have or provide that
@@ -131,15 +131,15 @@ struct PackagesByProvidedName {
 }
 
 impl PackagesByProvidedName {
-    fn build(packages: &impl PackageSet, family: &dyn MetadataFormat) -> Self {
+    fn build(packages: &impl PackageSet, metadata_format: &dyn MetadataFormat) -> Self {
         let mut names = Vec::new();
         let mut arches: BTreeMap<String, usize> = BTreeMap::new();
         for (index, package) in (0..packages.count()).filter_map(|index| Some((index, packages.package(index)?))) {
             let Ok(index) = u32::try_from(index) else { break };
-            if family.is_source(package.arch) {
+            if metadata_format.is_source(package.arch) {
                 continue;
             }
-            if !family.is_arch_independent(package.arch) {
+            if !metadata_format.is_arch_independent(package.arch) {
                 match arches.get_mut(package.arch) {
                     Some(count) => *count += 1,
                     None => drop(arches.insert(package.arch.to_owned(), 1)),
@@ -156,9 +156,9 @@ impl PackagesByProvidedName {
 
     /// Returns, in order, the packages that may have or provide `name`. Hash collisions can cause false positives.
     fn packages_providing(&self, name: &str) -> impl Iterator<Item = usize> {
-        let wanted = name_hash(name);
-        let from = self.names.partition_point(|(hash, _)| *hash < wanted);
-        self.names[from..].iter().take_while(move |(hash, _)| *hash == wanted).map(|(_, index)| *index as usize)
+        let target_hash = name_hash(name);
+        let from = self.names.partition_point(|(hash, _)| *hash < target_hash);
+        self.names[from..].iter().take_while(move |(hash, _)| *hash == target_hash).map(|(_, index)| *index as usize)
     }
 }
 
@@ -170,54 +170,54 @@ fn name_hash(name: &str) -> u32 {
 
 struct DependencyResolver<'r, P> {
     packages: &'r P,
-    family: &'r dyn MetadataFormat,
+    metadata_format: &'r dyn MetadataFormat,
     index: &'r PackagesByProvidedName,
     arch: &'r str,
     /// How many more candidate packages may be examined.
-    looks: usize,
-    chosen: HashSet<usize>,
-    out: DependencyResolution,
+    remaining_candidates: usize,
+    selected: HashSet<usize>,
+    resolution: DependencyResolution,
 }
 
 impl<'r, P: PackageSet> DependencyResolver<'r, P> {
-    /// Expands the patterns in `wanted` to package names and removes duplicates.
-    fn expand_name_patterns(&mut self, wanted: &[&str]) -> Vec<String> {
+    /// Expands the wildcards in `patterns` to package names and removes duplicates.
+    fn expand_name_patterns(&mut self, patterns: &[&str]) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let mut names = Vec::new();
-        for wanted in wanted {
-            if !wanted.contains(['*', '?']) {
-                names.extend(seen.insert((*wanted).to_owned()).then(|| (*wanted).to_owned()));
+        for pattern in patterns {
+            if !pattern.contains(['*', '?']) {
+                names.extend(seen.insert((*pattern).to_owned()).then(|| (*pattern).to_owned()));
                 continue;
             }
             let all = (0..self.packages.count()).filter_map(|index| self.packages.package(index));
-            let fitting = all.filter(|package| {
-                !self.family.is_source(package.arch) && matches_wildcard_pattern(wanted, package.name)
+            let matching = all.filter(|package| {
+                !self.metadata_format.is_source(package.arch) && matches_wildcard_pattern(pattern, package.name)
             });
-            let fitting: BTreeSet<String> = fitting.map(|package| package.name.to_owned()).collect();
-            if fitting.is_empty() {
-                self.record_missing_dependency((*wanted).to_owned(), None);
+            let matching: BTreeSet<String> = matching.map(|package| package.name.to_owned()).collect();
+            if matching.is_empty() {
+                self.record_missing_dependency((*pattern).to_owned(), None);
             }
-            names.extend(fitting.into_iter().filter(|name| seen.insert(name.clone())));
+            names.extend(matching.into_iter().filter(|name| seen.insert(name.clone())));
         }
         names
     }
 
     fn has_reached_work_limit(&self) -> bool {
-        self.looks == 0 || self.out.packages.len() >= SELECTED_PACKAGES_MAX
+        self.remaining_candidates == 0 || self.resolution.packages.len() >= SELECTED_PACKAGES_MAX
     }
 
     fn load_package(&mut self, index: usize) -> Option<Package<'r>> {
-        self.looks = self.looks.checked_sub(1)?;
+        self.remaining_candidates = self.remaining_candidates.checked_sub(1)?;
         self.packages.package(index)
     }
 
-    /// Returns whether an already selected package satisfies `need`.
-    fn is_satisfied_by_selection(&mut self, need: &Dependency<'_>) -> bool {
-        let (index, family) = (self.index, self.family);
-        need.any_of.iter().any(|relation| {
+    /// Returns whether an already selected package satisfies `dependency`.
+    fn is_satisfied_by_selection(&mut self, dependency: &Dependency<'_>) -> bool {
+        let (index, metadata_format) = (self.index, self.metadata_format);
+        dependency.any_of.iter().any(|relation| {
             index.packages_providing(relation.name).any(|index| {
-                self.chosen.contains(&index)
-                    && self.load_package(index).is_some_and(|package| package.satisfies_requirement(family, relation))
+                self.selected.contains(&index)
+                    && self.load_package(index).is_some_and(|package| package.satisfies_requirement(metadata_format, relation))
             })
         })
     }
@@ -227,7 +227,7 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
         let mut best: Option<(usize, Package<'r>)> = None;
         for index in self.index.packages_providing(relation.name) {
             let Some(package) =
-                self.load_package(index).filter(|package| package.satisfies_requirement(self.family, relation))
+                self.load_package(index).filter(|package| package.satisfies_requirement(self.metadata_format, relation))
             else {
                 continue;
             };
@@ -238,21 +238,21 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
         best.map(|(index, _)| index)
     }
 
-    /// Returns whether `package` is a better candidate than `than`. The criteria, in order, are: it runs on `arch`; it
-    /// has the requested name itself; its name is shorter, or else first alphabetically (arbitrary tie-breakers); its
-    /// version is newer; it is architecture-specific. On a tie, `than` is kept.
-    fn is_better_candidate(&self, package: &Package<'_>, than: &Package<'_>, name: &str, arch: &str) -> bool {
-        let runs = |package: &Package<'_>| match package.arch {
-            own if own == arch || self.family.is_arch_independent(own) => 0,
+    /// Returns whether `package` is a better candidate than `current_best`. The criteria, in order, are: it runs on
+    /// `arch`; it has the requested name itself; its name is shorter, or else first alphabetically (arbitrary
+    /// tie-breakers); its version is newer; it is architecture-specific. On a tie, `current_best` is kept.
+    fn is_better_candidate(&self, package: &Package<'_>, current_best: &Package<'_>, name: &str, arch: &str) -> bool {
+        let arch_rank = |package: &Package<'_>| match package.arch {
+            own if own == arch || self.metadata_format.is_arch_independent(own) => 0,
             own if own == self.arch => 1,
             _ => 2,
         };
-        let key = |package: &Package<'_>| (runs(package), package.name != name, package.name.len());
-        let newer = || self.family.compare_versions(than.version, package.version);
-        let order = key(package).cmp(&key(than)).then_with(|| package.name.cmp(than.name)).then_with(newer);
+        let key = |package: &Package<'_>| (arch_rank(package), package.name != name, package.name.len());
+        let newer = || self.metadata_format.compare_versions(current_best.version, package.version);
+        let order = key(package).cmp(&key(current_best)).then_with(|| package.name.cmp(current_best.name)).then_with(newer);
         order
             .then_with(|| {
-                self.family.is_arch_independent(package.arch).cmp(&self.family.is_arch_independent(than.arch))
+                self.metadata_format.is_arch_independent(package.arch).cmp(&self.metadata_format.is_arch_independent(current_best.arch))
             })
             .is_lt()
     }
@@ -260,18 +260,18 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
     /// Adds a package to the result, and returns its position with the architecture to use for its dependencies.
     /// Returns `None` if the package was already selected.
     fn select_package(&mut self, index: usize, arch: &'r str) -> Option<(usize, &'r str)> {
-        if !self.chosen.insert(index) {
+        if !self.selected.insert(index) {
             return None;
         }
-        self.out.packages.push(index);
+        self.resolution.packages.push(index);
         let own = self.packages.package(index)?.arch;
-        Some((index, if self.family.is_arch_independent(own) { arch } else { own }))
+        Some((index, if self.metadata_format.is_arch_independent(own) { arch } else { own }))
     }
 
     fn record_missing_dependency(&mut self, dependency: String, needed_by: Option<String>) {
-        match self.out.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX {
-            true => self.out.missing.push(MissingDependency { dependency, needed_by }),
-            false => self.out.is_truncated = true,
+        match self.resolution.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX {
+            true => self.resolution.missing.push(MissingDependency { dependency, needed_by }),
+            false => self.resolution.is_truncated = true,
         }
     }
 }

@@ -20,9 +20,9 @@ pub enum TopLevelMetadataKind {
     /// A package repository of the given family.
     Packages(Family),
     /// An installation tree, described by `.treeinfo`.
-    Tree,
+    InstallationTree,
     /// Files in the same directory, described by `SHA256SUMS` or a similar checksum file.
-    Digests,
+    ChecksumFile,
 }
 
 impl TopLevelMetadataKind {
@@ -37,7 +37,7 @@ impl TopLevelMetadataKind {
     pub fn family(self) -> Option<Family> {
         match self {
             Self::Packages(family) => Some(family),
-            Self::Tree | Self::Digests => None,
+            Self::InstallationTree | Self::ChecksumFile => None,
         }
     }
 
@@ -66,23 +66,23 @@ pub fn locate_top_level_metadata(url: &Url) -> Option<TopLevelMetadataLocation> 
         return None;
     }
     let (dir, name) = text.rsplit_once('/')?;
-    let of = |family: &Family| {
+    let match_family = |family: &Family| {
         Some((
             TopLevelMetadataKind::Packages(*family),
             family.metadata_format()?.dirs_covered_by_metadata_file(dir, name)?,
         ))
     };
-    let (kind, below) = Family::ALL.iter().find_map(of).or_else(|| match name {
-        ".treeinfo" | "treeinfo" => Some((TopLevelMetadataKind::Tree, RepositoryDirs::from_single_dir(dir))),
-        _ => is_checksum_file(url).then(|| (TopLevelMetadataKind::Digests, RepositoryDirs::from_single_dir(dir))),
+    let (kind, dirs) = Family::ALL.iter().find_map(match_family).or_else(|| match name {
+        ".treeinfo" | "treeinfo" => Some((TopLevelMetadataKind::InstallationTree, RepositoryDirs::from_single_dir(dir))),
+        _ => is_checksum_file(url).then(|| (TopLevelMetadataKind::ChecksumFile, RepositoryDirs::from_single_dir(dir))),
     })?;
-    Some(TopLevelMetadataLocation { kind, dir: format!("{}/", below.files), base: format!("{}/", below.packages) })
+    Some(TopLevelMetadataLocation { kind, dir: format!("{}/", dirs.files), base: format!("{}/", dirs.packages) })
 }
 
 /// Returns whether `url` is top-level metadata that refers to separate package indexes, rather than being the index
 /// itself.
 pub fn has_separate_package_indexes(url: &Url) -> bool {
-    locate_top_level_metadata(url).and_then(|place| place.kind.metadata_format()?.top_level_metadata_parser()).is_some()
+    locate_top_level_metadata(url).and_then(|location| location.kind.metadata_format()?.top_level_metadata_parser()).is_some()
 }
 
 /// For an optional file such as `InRelease` or `Release.gpg`, returns the top-level metadata that clients use when the
@@ -117,17 +117,17 @@ pub fn parse_top_level_metadata(kind: TopLevelMetadataKind, bytes: &[u8]) -> io:
     match kind {
         TopLevelMetadataKind::Packages(family) => {
             match family.metadata_format().and_then(|metadata| metadata.top_level_metadata_parser()) {
-                Some(read) => read(bytes),
+                Some(parse) => parse(bytes),
                 None => Ok(MetadataListing {
                     own_digest: Digest::new(Algorithm::Sha256, &Sha256::digest(bytes)),
                     ..MetadataListing::default()
                 }),
             }
         }
-        TopLevelMetadataKind::Tree => {
+        TopLevelMetadataKind::InstallationTree => {
             Ok(MetadataListing { files: parse_treeinfo(checksum_file_as_text(bytes)?)?, ..MetadataListing::default() })
         }
-        TopLevelMetadataKind::Digests => Ok(MetadataListing {
+        TopLevelMetadataKind::ChecksumFile => Ok(MetadataListing {
             files: parse_checksum_file(checksum_file_as_text(strip_inline_signature(bytes)?)?)?,
             ..MetadataListing::default()
         }),
@@ -151,13 +151,13 @@ mod tests {
 
     #[test]
     fn metadata_url_determines_the_repository_location() {
-        let of = |url: &str| {
-            locate_top_level_metadata(&Url::parse(url).unwrap()).map(|place| (place.kind, place.dir, place.base))
+        let locate = |url: &str| {
+            locate_top_level_metadata(&Url::parse(url).unwrap()).map(|location| (location.kind, location.dir, location.base))
         };
         let rpm = "http://example.org/f/x86_64/".to_owned();
-        assert_eq!(of("http://example.org/f/x86_64/repodata/repomd.xml"), Some((RPM_METADATA_KIND, rpm.clone(), rpm)));
+        assert_eq!(locate("http://example.org/f/x86_64/repodata/repomd.xml"), Some((RPM_METADATA_KIND, rpm.clone(), rpm)));
         assert_eq!(
-            of("http://example.org/debian/dists/bookworm/updates/InRelease"),
+            locate("http://example.org/debian/dists/bookworm/updates/InRelease"),
             Some((
                 DEB_METADATA_KIND,
                 "http://example.org/debian/dists/bookworm/updates/".into(),
@@ -165,17 +165,17 @@ mod tests {
             ))
         );
         let flat = "http://example.org/flat/".to_owned();
-        assert_eq!(of("http://example.org/flat/Release"), Some((DEB_METADATA_KIND, flat.clone(), flat)));
-        let beside = "http://example.org/core/os/x86_64/".to_owned();
-        let of_database = of("http://example.org/core/os/x86_64/core.db");
-        assert_eq!(of_database, Some((TopLevelMetadataKind::Packages(Family::Arch), beside.clone(), beside.clone())));
-        let is_alone = |url: &str| !has_separate_package_indexes(&Url::parse(url).unwrap());
-        assert!(is_alone("http://example.org/core.db") && !is_alone("http://example.org/flat/Release"));
-        let of_index = of("http://example.org/core/os/x86_64/APKINDEX.tar.gz");
-        assert_eq!(of_index, Some((TopLevelMetadataKind::Packages(Family::Alpine), beside.clone(), beside)));
-        for (list, kind) in [(".treeinfo", TopLevelMetadataKind::Tree), ("SHA256SUMS", TopLevelMetadataKind::Digests)] {
-            let url = format!("http://example.org/core/os/x86_64/{list}");
-            assert!(is_alone(&url) && of(&url).is_some_and(|(found, ..)| found == kind), "{list}");
+        assert_eq!(locate("http://example.org/flat/Release"), Some((DEB_METADATA_KIND, flat.clone(), flat)));
+        let dir = "http://example.org/core/os/x86_64/".to_owned();
+        let database_location = locate("http://example.org/core/os/x86_64/core.db");
+        assert_eq!(database_location, Some((TopLevelMetadataKind::Packages(Family::Arch), dir.clone(), dir.clone())));
+        let is_self_contained = |url: &str| !has_separate_package_indexes(&Url::parse(url).unwrap());
+        assert!(is_self_contained("http://example.org/core.db") && !is_self_contained("http://example.org/flat/Release"));
+        let index_location = locate("http://example.org/core/os/x86_64/APKINDEX.tar.gz");
+        assert_eq!(index_location, Some((TopLevelMetadataKind::Packages(Family::Alpine), dir.clone(), dir)));
+        for (name, kind) in [(".treeinfo", TopLevelMetadataKind::InstallationTree), ("SHA256SUMS", TopLevelMetadataKind::ChecksumFile)] {
+            let url = format!("http://example.org/core/os/x86_64/{name}");
+            assert!(is_self_contained(&url) && locate(&url).is_some_and(|(found, ..)| found == kind), "{name}");
         }
         for other in [
             "http://example.org/.db",
@@ -187,17 +187,17 @@ mod tests {
             "http://example.org/a/SHA256SUMS.gpg",
             "http://example.org/",
         ] {
-            assert_eq!(of(other), None, "{other}");
+            assert_eq!(locate(other), None, "{other}");
         }
     }
 
     #[test]
     fn missing_inrelease_or_signature_falls_back_to_release() {
-        let of =
+        let fallback =
             |name: &str| fallback_metadata_url(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
         let release = Url::parse("http://example.org/d/dists/s/Release").unwrap();
-        assert_eq!((of("InRelease"), of("Release.gpg")), (Some(release.clone()), Some(release)));
-        assert_eq!((of("Release"), of("repomd.xml.asc"), of("core.db.sig")), (None, None, None));
+        assert_eq!((fallback("InRelease"), fallback("Release.gpg")), (Some(release.clone()), Some(release)));
+        assert_eq!((fallback("Release"), fallback("repomd.xml.asc"), fallback("core.db.sig")), (None, None, None));
     }
 
     #[test]
@@ -226,8 +226,8 @@ mod tests {
             (listing.files[&primary].digest.hex(), listing.files[&primary].size),
             (SAMPLE_SHA256_HEX.to_owned(), Some(45))
         );
-        for wrong in [&text[..text.len() - 9], "<html></html>", "", "<repomd>"] {
-            assert!(parse_top_level_metadata(RPM_METADATA_KIND, wrong.as_bytes()).is_err(), "{wrong:.40}");
+        for invalid in [&text[..text.len() - 9], "<html></html>", "", "<repomd>"] {
+            assert!(parse_top_level_metadata(RPM_METADATA_KIND, invalid.as_bytes()).is_err(), "{invalid:.40}");
         }
     }
 
@@ -273,8 +273,8 @@ mod tests {
             "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\n{text}-----BEGIN PGP SIGNATURE-----\n\nabc\n-----END PGP SIGNATURE-----\n"
         );
         assert_eq!(parse_top_level_metadata(DEB_METADATA_KIND, signed.as_bytes()).unwrap(), listing);
-        for wrong in [&signed[..signed.len() - 80], "Origin: x\n", "", "<html>", "SHA256:\n xx 1 a\n"] {
-            assert!(parse_top_level_metadata(DEB_METADATA_KIND, wrong.as_bytes()).is_err(), "{wrong:.40}");
+        for invalid in [&signed[..signed.len() - 80], "Origin: x\n", "", "<html>", "SHA256:\n xx 1 a\n"] {
+            assert!(parse_top_level_metadata(DEB_METADATA_KIND, invalid.as_bytes()).is_err(), "{invalid:.40}");
         }
     }
 
@@ -288,8 +288,8 @@ mod tests {
         let listing = parse_top_level_metadata(DEB_METADATA_KIND, text.as_bytes()).unwrap();
         assert_eq!(listing.files.keys().collect::<Vec<_>>(), ["Packages.bz2"]);
         assert_eq!(listing.package_indexes, ["Packages.bz2"]);
-        let by = Digest::from_hex(Algorithm::Sha512, &sha512).unwrap();
-        assert_eq!(listing.same[&by], listing.files["Packages.bz2"].digest);
+        let sha512_digest = Digest::from_hex(Algorithm::Sha512, &sha512).unwrap();
+        assert_eq!(listing.digest_aliases[&sha512_digest], listing.files["Packages.bz2"].digest);
     }
 
     /// Generates text from random fragments of real top-level metadata.
@@ -338,13 +338,13 @@ mod tests {
 
         #[test]
         fn arbitrary_metadata_yields_safe_paths_or_error(text in arbitrary_metadata_text(), bytes in any::<Vec<u8>>()) {
-            for kind in Family::ALL.iter().map(|family| TopLevelMetadataKind::Packages(*family)).chain([TopLevelMetadataKind::Tree, TopLevelMetadataKind::Digests]) {
+            for kind in Family::ALL.iter().map(|family| TopLevelMetadataKind::Packages(*family)).chain([TopLevelMetadataKind::InstallationTree, TopLevelMetadataKind::ChecksumFile]) {
                 for bytes in [text.as_bytes(), &bytes] {
                     let Ok(listing) = parse_top_level_metadata(kind, bytes) else { continue };
                     prop_assert!(listing.files.len() <= LISTED_FILES_MAX);
                     for path in listing.files.keys() {
-                        let leads_out = path.split('/').any(|part| matches!(part, "" | "." | ".."));
-                        prop_assert!(!leads_out, "{path}");
+                        let is_unsafe = path.split('/').any(|part| matches!(part, "" | "." | ".."));
+                        prop_assert!(!is_unsafe, "{path}");
                     }
                     // Every package index must also appear among the files with digests.
                     prop_assert!(listing.package_indexes.iter().all(|path| listing.files.contains_key(path)));

@@ -48,8 +48,8 @@ impl MetadataSignature {
         let name = top_level.as_str().rsplit('/').next()?;
         match locate_top_level_metadata(top_level)?.kind.metadata_format()?.signature_location(name) {
             SignatureLocation::Inline => Some(Self::Inline),
-            SignatureLocation::Detached(ending) => Url::parse(&format!("{top_level}{ending}")).ok().map(Self::Detached),
-            SignatureLocation::ByClients => None,
+            SignatureLocation::Detached(suffix) => Url::parse(&format!("{top_level}{suffix}")).ok().map(Self::Detached),
+            SignatureLocation::VerifiedByClient => None,
         }
     }
 
@@ -79,11 +79,11 @@ pub fn verify_metadata_signature(keyring: &Path, top_level: &[u8], signature: Op
 /// Checks that `text` was signed with a key in `keyrings`. The signature is always passed to the verification program
 /// as a detached file, because all versions of `gpgv` and `sqv` support that.
 fn run_verifier(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String> {
-    let memory = |bytes: &[u8]| {
+    let memory_file = |bytes: &[u8]| {
         create_memory_file(bytes).map_err(|error| format!("cannot allocate memory for the signature check: {error}"))
     };
-    let keyrings = keyrings.iter().map(|keys| memory(keys)).collect::<Result<Vec<_>, _>>()?;
-    let (text, signature) = (memory(text)?, memory(signature)?);
+    let keyrings = keyrings.iter().map(|keys| memory_file(keys)).collect::<Result<Vec<_>, _>>()?;
+    let (text, signature) = (memory_file(text)?, memory_file(signature)?);
     let path = |file: &OwnedFd| format!("/proc/self/fd/{}", file.as_raw_fd());
     for (program, options) in VERIFIER_PROGRAMS {
         let mut command = Command::new(program);
@@ -91,9 +91,9 @@ fn run_verifier(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(),
         match process::run_with_timeout(command.args([path(&signature), path(&text)]), VERIFIER_TIMEOUT) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(format!("{program}: {error}")),
-            Ok(ended) if ended.status.success() => return Ok(()),
-            Ok(ended) => {
-                let output = String::from_utf8_lossy(&ended.stderr).into_owned();
+            Ok(finished) if finished.status.success() => return Ok(()),
+            Ok(finished) => {
+                let output = String::from_utf8_lossy(&finished.stderr).into_owned();
                 if has_good_signature(&output) {
                     return Ok(());
                 }
@@ -127,7 +127,7 @@ pub fn check_verification_works(keyring: &Path) -> Result<(), String> {
     let sample = decode_armoured_keys(SELF_TEST_KEY).map_err(|error| error.to_string())?;
     let (text, signature) = split_cleartext_message(SELF_TEST_MESSAGE)?;
     run_verifier(&[&keys, &sample], &text, signature)
-        .map_err(|why| format!("signatures cannot be checked with {}: {why}", keyring.display()))
+        .map_err(|reason| format!("signatures cannot be checked with {}: {reason}", keyring.display()))
 }
 
 /// Splits a cleartext-signed message (RFC 9580, section 7) into its text and signature. Any other content is an error.
@@ -135,13 +135,13 @@ fn split_cleartext_message(top_level: &[u8]) -> Result<(Vec<u8>, &[u8]), String>
     const BEGIN_MESSAGE_LINE: &[u8] = b"-----BEGIN PGP SIGNED MESSAGE-----\n";
     const BEGIN_SIGNATURE_LINE: &[u8] = b"\n-----BEGIN PGP SIGNATURE-----";
     const END_SIGNATURE_LINE: &[u8] = b"-----END PGP SIGNATURE-----";
-    let places = |what: &'static [u8]| {
-        top_level.windows(what.len()).enumerate().filter(move |(_, window)| *window == what).map(|(at, _)| at)
+    let offsets_of = |needle: &'static [u8]| {
+        top_level.windows(needle.len()).enumerate().filter(move |(_, window)| *window == needle).map(|(at, _)| at)
     };
-    let is_whole =
+    let is_complete =
         top_level.starts_with(BEGIN_MESSAGE_LINE) && top_level.trim_ascii_end().ends_with(END_SIGNATURE_LINE);
-    let is_one = places(BEGIN_MESSAGE_LINE).count() == 1 && places(END_SIGNATURE_LINE).count() == 1;
-    let at = places(BEGIN_SIGNATURE_LINE).next().filter(|at| is_whole && is_one && *at >= BEGIN_MESSAGE_LINE.len());
+    let is_single_message = offsets_of(BEGIN_MESSAGE_LINE).count() == 1 && offsets_of(END_SIGNATURE_LINE).count() == 1;
+    let at = offsets_of(BEGIN_SIGNATURE_LINE).next().filter(|at| is_complete && is_single_message && *at >= BEGIN_MESSAGE_LINE.len());
     let at = at.ok_or("the metadata file must contain exactly one PGP-signed message and nothing else")?;
     // The OpenPGP armour headers before the first empty line are not signed, so `Hash` is the only permitted header.
     let mut lines = top_level[BEGIN_MESSAGE_LINE.len()..at].split(|byte| *byte == b'\n');
@@ -207,17 +207,17 @@ mod tests {
             MetadataSignature::for_metadata_url(&url_with_path("dists/s/InRelease")),
             Some(MetadataSignature::Inline)
         );
-        for (top_level, beside) in [
+        for (top_level, signature_path) in [
             ("dists/s/Release", "dists/s/Release.gpg"),
             ("repodata/repomd.xml", "repodata/repomd.xml.asc"),
             ("core/os/core.db", "core/os/core.db.sig"),
         ] {
             assert_eq!(
                 MetadataSignature::for_metadata_url(&url_with_path(top_level)),
-                Some(MetadataSignature::Detached(url_with_path(beside)))
+                Some(MetadataSignature::Detached(url_with_path(signature_path)))
             );
             assert_eq!(
-                MetadataSignature::metadata_url_for_signature(&url_with_path(beside)),
+                MetadataSignature::metadata_url_for_signature(&url_with_path(signature_path)),
                 Some(url_with_path(top_level))
             );
         }
@@ -249,11 +249,11 @@ mod tests {
 
     #[test]
     fn one_good_signature_is_enough() {
-        let said =
+        let gpgv_output =
             |words: &[&str]| words.iter().map(|word| format!("{GPG_STATUS_PREFIX}{word} 0123 x\n")).collect::<String>();
-        assert!(has_good_signature(&said(&["GOODSIG", "VALIDSIG", "NO_PUBKEY"])));
+        assert!(has_good_signature(&gpgv_output(&["GOODSIG", "VALIDSIG", "NO_PUBKEY"])));
         for words in [&["NO_PUBKEY"][..], &["EXPKEYSIG", "VALIDSIG"], &["GOODSIG", "BADSIG"], &[]] {
-            assert!(!has_good_signature(&said(words)), "{words:?}");
+            assert!(!has_good_signature(&gpgv_output(words)), "{words:?}");
         }
         assert!(!has_good_signature("gpgv: GOODSIG"));
     }

@@ -35,7 +35,7 @@ pub(super) struct ZchunkReader<R> {
     compressed: Vec<u8>,
     decompressed: Vec<u8>,
     /// The number of bytes of `decompressed` that have already been returned.
-    at: usize,
+    position: usize,
 }
 
 impl<R: Read> ZchunkReader<R> {
@@ -46,25 +46,25 @@ impl<R: Read> ZchunkReader<R> {
     pub(super) fn new(mut input: R) -> io::Result<Self> {
         let mut magic = [0; MAGIC.len()];
         input.read_exact(&mut magic)?;
-        let sum = checksum_length(read_varint(&mut input)?)?;
+        let checksum_bytes = checksum_length(read_varint(&mut input)?)?;
         let length = read_varint(&mut input)?;
         if magic != MAGIC || length > HEADER_BYTES_MAX {
             return Err(invalid_zchunk_error("the header is invalid"));
         }
-        skip_bytes(&mut input, sum)?;
+        skip_bytes(&mut input, checksum_bytes)?;
         let mut header = Vec::new();
         input.by_ref().take(length).read_to_end(&mut header)?;
         if header.len() as u64 != length {
             return Err(invalid_zchunk_error("the header is truncated"));
         }
-        let (is_compressed, chunks) = parse_chunk_index(&mut &header[..], sum)?;
+        let (is_compressed, chunks) = parse_chunk_index(&mut &header[..], checksum_bytes)?;
         let mut file = Self {
             input,
             decompressor: None,
             chunks: chunks.into_iter(),
             compressed: Vec::new(),
             decompressed: Vec::new(),
-            at: 0,
+            position: 0,
         };
         // The first chunk, which may be empty, is the compression dictionary for the remaining chunks.
         let dictionary =
@@ -82,7 +82,7 @@ impl<R: Read> ZchunkReader<R> {
 
     fn decompress_chunk(&mut self, chunk: &ChunkSizes) -> io::Result<()> {
         self.compressed.clear();
-        self.at = 0;
+        self.position = 0;
         self.input.by_ref().take(chunk.compressed as u64).read_to_end(&mut self.compressed)?;
         if self.compressed.len() != chunk.compressed {
             return Err(invalid_zchunk_error("a chunk is truncated"));
@@ -101,19 +101,19 @@ impl<R: Read> ZchunkReader<R> {
 
 impl<R: Read> Read for ZchunkReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.decompressed.len() {
+        while self.position == self.decompressed.len() {
             let Some(chunk) = self.chunks.next() else { return Ok(0) };
             self.decompress_chunk(&chunk)?;
         }
-        let read = (&self.decompressed[self.at..]).read(buf)?;
-        self.at += read;
+        let read = (&self.decompressed[self.position..]).read(buf)?;
+        self.position += read;
         Ok(read)
     }
 }
 
 /// Parses the zchunk header. Returns whether the chunks are compressed, and their sizes.
-fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<ChunkSizes>)> {
-    skip_bytes(header, sum)?;
+fn parse_chunk_index(header: &mut &[u8], checksum_bytes: u64) -> io::Result<(bool, Vec<ChunkSizes>)> {
+    skip_bytes(header, checksum_bytes)?;
     let flags = read_varint(header)?;
     if flags & !(OPTIONAL_ELEMENTS_FLAG | UNCOMPRESSED_CHECKSUMS_FLAG) != 0 {
         return Err(invalid_zchunk_error("the header has unknown flags"));
@@ -132,12 +132,12 @@ fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chun
     }
     let length = usize::try_from(read_varint(header)?).ok().filter(|length| *length <= header.len());
     let mut index = &header[..length.ok_or_else(|| invalid_zchunk_error("the header is truncated"))?];
-    let sums =
+    let chunk_checksum_bytes =
         checksum_length(read_varint(&mut index)?)? * if flags & UNCOMPRESSED_CHECKSUMS_FLAG == 0 { 1 } else { 2 };
     let _count = read_varint(&mut index)?;
     let mut chunks = Vec::new();
     while !index.is_empty() {
-        skip_bytes(&mut index, sums)?;
+        skip_bytes(&mut index, chunk_checksum_bytes)?;
         let mut length = || {
             usize::try_from(read_varint(&mut index)?)
                 .ok()
@@ -207,7 +207,7 @@ pub(super) mod tests {
         let mut compressor = zstd::bulk::Compressor::new(3).unwrap();
         let (mut index, mut data) = ([encode_varint(3), encode_varint(pieces.len())].concat(), Vec::new());
         for (i, piece) in pieces.iter().enumerate() {
-            let packed = match (piece.is_empty(), is_compressed) {
+            let compressed = match (piece.is_empty(), is_compressed) {
                 (true, _) => Vec::new(),
                 (false, true) => compressor.compress(piece).unwrap(),
                 (false, false) => piece.to_vec(),
@@ -216,8 +216,8 @@ pub(super) mod tests {
                 compressor = zstd::bulk::Compressor::with_dictionary(3, piece).unwrap();
             }
             index.extend(vec![7; if flags & UNCOMPRESSED_CHECKSUMS_FLAG == 0 { 16 } else { 32 }]);
-            index.extend([encode_varint(packed.len()), encode_varint(piece.len())].concat());
-            data.extend(packed);
+            index.extend([encode_varint(compressed.len()), encode_varint(piece.len())].concat());
+            data.extend(compressed);
         }
         let elements = [encode_varint(1), encode_varint(0), encode_varint(3), b"abc".to_vec()].concat();
         let elements = if flags & OPTIONAL_ELEMENTS_FLAG == 0 { Vec::new() } else { elements };
@@ -236,9 +236,9 @@ pub(super) mod tests {
     }
 
     fn decompress_all(bytes: &[u8]) -> io::Result<Vec<u8>> {
-        let mut expanded = Vec::new();
-        ZchunkReader::new(bytes)?.read_to_end(&mut expanded)?;
-        Ok(expanded)
+        let mut decompressed = Vec::new();
+        ZchunkReader::new(bytes)?.read_to_end(&mut decompressed)?;
+        Ok(decompressed)
     }
 
     #[test]
@@ -284,13 +284,13 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn corrupted_zchunk_file_never_panics(at in any::<prop::sample::Index>(), with in any::<Vec<u8>>()) {
+        fn corrupted_zchunk_file_never_panics(at in any::<prop::sample::Index>(), replacement in any::<Vec<u8>>()) {
             let mut file = build_zchunk_file(OPTIONAL_ELEMENTS_FLAG, true, &[b"a dictionary", b"one", b"two"]);
             let from = at.index(file.len());
-            let end = (from + with.len()).min(file.len());
-            file[from..end].copy_from_slice(&with[..end - from]);
+            let end = (from + replacement.len()).min(file.len());
+            file[from..end].copy_from_slice(&replacement[..end - from]);
             let _ = decompress_all(&file);
-            let _ = decompress_all(&[MAGIC, &with].concat());
+            let _ = decompress_all(&[MAGIC, &replacement].concat());
         }
     }
 }

@@ -23,33 +23,33 @@ pub struct RequestResponseTimes {
 /// whole seconds, because otherwise a response with a one-second lifetime would never be fresh.
 ///
 /// A `Date` in the future indicates clock skew and counts as an apparent age of zero.
-pub(super) fn initial_age(headers: &HeaderMap, exchange: RequestResponseTimes) -> Duration {
-    let apparent = date_header(headers, DATE).map_or(Duration::ZERO, |date| exchange.responded_at.since(date));
-    let on_the_way = exchange.responded_at.since(exchange.requested_at);
-    let corrected = age_header(headers).saturating_add(on_the_way);
+pub(super) fn initial_age(headers: &HeaderMap, times: RequestResponseTimes) -> Duration {
+    let apparent = date_header(headers, DATE).map_or(Duration::ZERO, |date| times.responded_at.since(date));
+    let response_delay = times.responded_at.since(times.requested_at);
+    let corrected = age_header(headers).saturating_add(response_delay);
     Duration::from_secs(apparent.max(corrected).as_secs().min(DELTA_SECONDS_MAX))
 }
 
 /// Returns the current age of a cached response (RFC 9111 4.2.3). `headers` must be the headers as they were cached, in
-/// which `Age` holds the age on arrival. `confirmed_at` is when the response arrived or was last revalidated.
-pub fn current_age(headers: &HeaderMap, confirmed_at: Timestamp, now: Timestamp) -> Duration {
-    let age = age_header(headers).saturating_add(now.since(confirmed_at));
+/// which `Age` holds the age on arrival. `validated_at` is when the response arrived or was last revalidated.
+pub fn current_age(headers: &HeaderMap, validated_at: Timestamp, now: Timestamp) -> Duration {
+    let age = age_header(headers).saturating_add(now.since(validated_at));
     age.min(Duration::from_secs(DELTA_SECONDS_MAX))
 }
 
 /// Returns the freshness lifetime for a shared cache (RFC 9111 4.2.1): the explicit lifetime if there is one, and
 /// otherwise a heuristic one where that is permitted.
 pub fn freshness_lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
-    let control = Directives::from_response(headers);
-    explicit_lifetime(&control, headers).unwrap_or_else(|| heuristic_lifetime(status, &control, headers))
+    let directives = Directives::from_response(headers);
+    explicit_lifetime(&directives, headers).unwrap_or_else(|| heuristic_lifetime(status, &directives, headers))
 }
 
 /// Returns the lifetime from `s-maxage`, `max-age` or `Expires`, in that order. An invalid `Expires`, such as `0` or
 /// `-1`, means already expired (RFC 9111 5.3). The `max-age` in `CDN-Cache-Control` is used if it is shorter. It is
 /// also used if no other lifetime is given, because it is more reliable than a heuristic lifetime.
-pub(super) fn explicit_lifetime(control: &Directives, headers: &HeaderMap) -> Option<Duration> {
+pub(super) fn explicit_lifetime(directives: &Directives, headers: &HeaderMap) -> Option<Duration> {
     let explicit =
-        control.directive_duration("s-maxage").or_else(|| control.directive_duration("max-age")).or_else(|| {
+        directives.directive_duration("s-maxage").or_else(|| directives.directive_duration("max-age")).or_else(|| {
             headers.contains_key(EXPIRES).then(|| match (date_header(headers, EXPIRES), date_header(headers, DATE)) {
                 (Some(expires), Some(date)) => expires.since(date),
                 _ => Duration::ZERO,
@@ -60,8 +60,8 @@ pub(super) fn explicit_lifetime(control: &Directives, headers: &HeaderMap) -> Op
 
 /// Returns the heuristic lifetime: a tenth of the time between `Last-Modified` and `Date`, up to one day (RFC 9111
 /// 4.2.2).
-fn heuristic_lifetime(status: StatusCode, control: &Directives, headers: &HeaderMap) -> Duration {
-    if !is_heuristically_cacheable(status) && !control.has("public") {
+fn heuristic_lifetime(status: StatusCode, directives: &Directives, headers: &HeaderMap) -> Duration {
+    if !is_heuristically_cacheable(status) && !directives.has("public") {
         return Duration::ZERO;
     }
     match (date_header(headers, LAST_MODIFIED), date_header(headers, DATE)) {
@@ -101,9 +101,9 @@ mod tests {
         ] {
             assert_eq!(freshness_lifetime(StatusCode::OK, &header_map(pairs)).as_secs(), seconds, "{pairs:?}");
         }
-        let control = |pairs| Directives::from_response(&header_map(pairs));
-        assert!(control(&[("cache-control", "max-age=60"), ("cdn-cache-control", "no-store")]).has("no-store"));
-        assert!(control(&[("cache-control", "no-store"), ("cdn-cache-control", "public")]).has("no-store"));
+        let directives = |pairs| Directives::from_response(&header_map(pairs));
+        assert!(directives(&[("cache-control", "max-age=60"), ("cdn-cache-control", "no-store")]).has("no-store"));
+        assert!(directives(&[("cache-control", "no-store"), ("cdn-cache-control", "public")]).has("no-store"));
     }
 
     const NOON_HTTP_DATE: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn initial_age_accounts_for_date_age_and_delay_rfc9111_4_2_3() {
-        for (pairs, way_ms, late_s, age) in [
+        for (pairs, delay_ms, late_s, age) in [
             (&[("date", NOON_HTTP_DATE)][..], 0, 0, 0),
             // A `Date` in the past gives the response an `apparent_age`.
             (&[("date", NOON_HTTP_DATE)], 0, 10, 10),
@@ -139,19 +139,19 @@ mod tests {
             (&[("date", NOON_HTTP_DATE), ("age", "99999999999999999999")], 5000, 0, 1 << 31),
         ] {
             let responded_at = NOON_TIMESTAMP + seconds(late_s);
-            let exchange = RequestResponseTimes { requested_at: Timestamp(responded_at.0 - way_ms), responded_at };
-            assert_eq!(initial_age(&header_map(pairs), exchange), seconds(age), "{pairs:?} {way_ms} {late_s}");
+            let times = RequestResponseTimes { requested_at: Timestamp(responded_at.0 - delay_ms), responded_at };
+            assert_eq!(initial_age(&header_map(pairs), times), seconds(age), "{pairs:?} {delay_ms} {late_s}");
         }
         // A `Date` in the future gives an age of zero.
         let early = Timestamp(NOON_TIMESTAMP.0 - 3_600_000);
-        let exchange = RequestResponseTimes { requested_at: early, responded_at: early };
-        assert_eq!(initial_age(&header_map(&[("date", NOON_HTTP_DATE)]), exchange), seconds(0));
+        let times = RequestResponseTimes { requested_at: early, responded_at: early };
+        assert_eq!(initial_age(&header_map(&[("date", NOON_HTTP_DATE)]), times), seconds(0));
     }
 
     #[test]
     fn current_age_grows_with_time_and_is_capped() {
-        let age = |text, by| {
-            current_age(&header_map(&[("age", text)]), NOON_TIMESTAMP, NOON_TIMESTAMP + seconds(by)).as_secs()
+        let age = |text, elapsed| {
+            current_age(&header_map(&[("age", text)]), NOON_TIMESTAMP, NOON_TIMESTAMP + seconds(elapsed)).as_secs()
         };
         assert_eq!(age("5", 0), 5);
         assert_eq!(age("5", 60), 65);
@@ -167,7 +167,7 @@ mod tests {
         const ELEVEN_AM_HTTP_DATE: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
         const TEN_YEARS_AGO: &str = "Wed, 02 Jan 2013 12:00:00 GMT";
         let ok = StatusCode::OK;
-        for (status, pairs, life) in [
+        for (status, pairs, lifetime) in [
             (ok, &[("cache-control", "max-age=60")][..], 60),
             (ok, &[("cache-control", "s-maxage=5, max-age=60")], 5),
             (ok, &[("cache-control", "max-age=60"), ("expires", ONE_PM_HTTP_DATE), ("date", NOON_HTTP_DATE)], 60),
@@ -195,19 +195,19 @@ mod tests {
             ),
             (StatusCode::FOUND, &[("cache-control", "max-age=60")], 60),
         ] {
-            assert_eq!(freshness_lifetime(status, &header_map(pairs)), seconds(life), "{status} {pairs:?}");
+            assert_eq!(freshness_lifetime(status, &header_map(pairs)), seconds(lifetime), "{status} {pairs:?}");
         }
     }
 
     proptest::proptest! {
         #[test]
-        fn age_is_monotonic_and_capped_for_any_input(age in "[0-9,-]{0,25}", asked in proptest::num::u64::ANY, answered in proptest::num::u64::ANY, now in proptest::num::u64::ANY) {
-            let mut head = header_map(&[("date", NOON_HTTP_DATE)]);
-            head.extend(http::HeaderValue::from_str(&age).ok().map(|v| (AGE, v)));
-            let exchange = RequestResponseTimes { requested_at: Timestamp(asked), responded_at: Timestamp(answered) };
-            proptest::prop_assert!(initial_age(&head, exchange).as_secs() <= DELTA_SECONDS_MAX);
-            let early = current_age(&head, Timestamp(answered), Timestamp(now));
-            let late = current_age(&head, Timestamp(answered), Timestamp(now) + seconds(1));
+        fn age_is_monotonic_and_capped_for_any_input(age in "[0-9,-]{0,25}", requested in proptest::num::u64::ANY, responded in proptest::num::u64::ANY, now in proptest::num::u64::ANY) {
+            let mut headers = header_map(&[("date", NOON_HTTP_DATE)]);
+            headers.extend(http::HeaderValue::from_str(&age).ok().map(|v| (AGE, v)));
+            let times = RequestResponseTimes { requested_at: Timestamp(requested), responded_at: Timestamp(responded) };
+            proptest::prop_assert!(initial_age(&headers, times).as_secs() <= DELTA_SECONDS_MAX);
+            let early = current_age(&headers, Timestamp(responded), Timestamp(now));
+            let late = current_age(&headers, Timestamp(responded), Timestamp(now) + seconds(1));
             proptest::prop_assert!(early <= late && late.as_secs() <= DELTA_SECONDS_MAX);
         }
     }

@@ -31,8 +31,8 @@ impl Directives {
     /// not.
     pub fn from_response(headers: &HeaderMap) -> Self {
         let mut all = Self::from_headers(headers);
-        let forbidding = |name: &str| matches!(name, "no-cache" | "no-store" | "private");
-        all.0.extend(Self::from_cdn_cache_control(headers).0.into_iter().filter(|(name, _)| forbidding(name)));
+        let is_restriction = |name: &str| matches!(name, "no-cache" | "no-store" | "private");
+        all.0.extend(Self::from_cdn_cache_control(headers).0.into_iter().filter(|(name, _)| is_restriction(name)));
         all
     }
 
@@ -66,8 +66,8 @@ impl Directives {
 
 /// Parses a number of seconds, capped at `DELTA_SECONDS_MAX`. Returns `None` unless `text` consists only of digits.
 pub fn parse_delta_seconds(text: &str) -> Option<Duration> {
-    let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    digits.then(|| Duration::from_secs(text.parse().unwrap_or(DELTA_SECONDS_MAX).min(DELTA_SECONDS_MAX)))
+    let is_numeric = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    is_numeric.then(|| Duration::from_secs(text.parse().unwrap_or(DELTA_SECONDS_MAX).min(DELTA_SECONDS_MAX)))
 }
 
 /// Splits a comma-separated header value, ignoring commas in quoted strings (RFC 9110 5.6.1, 5.6.4). If a quote is
@@ -86,11 +86,11 @@ fn split_list(list: &str, quotes: QuoteState) -> impl Iterator<Item = &str> {
     for c in list.chars() {
         all.is_quoted(c);
     }
-    let broken = all.open;
+    let has_unclosed_quote = all.open;
     let mut quotes = quotes;
     let members = list.split(move |c| {
-        let within = quotes.is_quoted(c);
-        c == ',' && (broken || !within)
+        let is_inside_quotes = quotes.is_quoted(c);
+        c == ',' && (has_unclosed_quote || !is_inside_quotes)
     });
     members.map(|member| member.trim_matches([' ', '\t'])).filter(|member| !member.is_empty())
 }
@@ -107,14 +107,14 @@ struct QuoteState {
 impl QuoteState {
     /// Processes the next character and returns whether it is inside a quoted string.
     fn is_quoted(&mut self, c: char) -> bool {
-        let within = self.open;
+        let is_inside_quotes = self.open;
         match c {
             _ if self.escaped => self.escaped = false,
             '\\' if self.open => self.escaped = self.escapes,
             '"' => self.open = !self.open,
             _ => {}
         }
-        within
+        is_inside_quotes
     }
 }
 

@@ -41,7 +41,7 @@ pub fn evaluate_preconditions(
     if !stored_status.is_success() {
         return PreconditionResult::Full;
     }
-    let reads = method == Method::GET || method == Method::HEAD;
+    let is_get_or_head = method == Method::GET || method == Method::HEAD;
     if request.contains_key(IF_MATCH) {
         if !any_etag_matches(request, IF_MATCH, stored, etags_match_strongly) {
             return PreconditionResult::PreconditionFailed;
@@ -54,13 +54,13 @@ pub fn evaluate_preconditions(
     }
     if request.contains_key(IF_NONE_MATCH) {
         return match any_etag_matches(request, IF_NONE_MATCH, stored, etags_match_weakly) {
-            true if reads => PreconditionResult::NotModified,
+            true if is_get_or_head => PreconditionResult::NotModified,
             true => PreconditionResult::PreconditionFailed,
             false => PreconditionResult::Full,
         };
     }
     match (date_header(request, IF_MODIFIED_SINCE), date_header(stored, LAST_MODIFIED)) {
-        (Some(since), Some(modified)) if reads && modified == since => PreconditionResult::NotModified,
+        (Some(since), Some(modified)) if is_get_or_head && modified == since => PreconditionResult::NotModified,
         _ => PreconditionResult::Full,
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct NodeHeaderIdentity {
     site: String,
     /// This node's `Via` entry, in the form `1.1 NAME (imirror)`.
     pub(crate) via: HeaderValue,
-    cdn: HeaderValue,
+    cdn_loop: HeaderValue,
 }
 
 impl NodeHeaderIdentity {
@@ -36,7 +36,7 @@ impl NodeHeaderIdentity {
             HeaderValue::try_from(text)
                 .map_err(|_| Fault::internal("this node's name has characters that are not allowed in an HTTP header"))
         };
-        Ok(Self { via: value(&format!("1.1 {name} (imirror)"))?, cdn: value(&site)?, name: name.to_owned(), site })
+        Ok(Self { via: value(&format!("1.1 {name} (imirror)"))?, cdn_loop: value(&site)?, name: name.to_owned(), site })
     }
 
     /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. Requests that the node makes to fill its cache do
@@ -44,7 +44,7 @@ impl NodeHeaderIdentity {
     /// Squid responds with 403 to a request that has its own name in `Via`. `CDN-Loop` is preserved in every request.
     pub(crate) fn add_via_and_cdn_loop(&self, headers: &mut HeaderMap) {
         append_via(headers, &self.via);
-        headers.append(CDN_LOOP, self.cdn.clone());
+        headers.append(CDN_LOOP, self.cdn_loop.clone());
     }
 
     /// Returns the request's `Via` and `CDN-Loop` headers with this node added, for sending to the next proxy.
@@ -68,33 +68,33 @@ impl NodeHeaderIdentity {
     pub(crate) fn cache_status_via_peer(
         &self,
         peer: &str,
-        has_all: bool,
+        is_peer_hit: bool,
         outcome: Outcome,
         stored: bool,
     ) -> HeaderValue {
         let own = self.cache_status(outcome);
         let own = own.to_str().unwrap_or_default();
-        let theirs = if has_all { "hit" } else { "fwd=uri-miss; collapsed" };
+        let peer_status = if is_peer_hit { "hit" } else { "fwd=uri-miss; collapsed" };
         let stored = if stored { "; stored" } else { "" };
-        HeaderValue::try_from(format!("{}; {theirs}, {own}{stored}", cache_status_identifier(peer)))
+        HeaderValue::try_from(format!("{}; {peer_status}, {own}{stored}", cache_status_identifier(peer)))
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
     /// Fails if the request has already passed through this node, through another node of its site (cluster), or
-    /// through too many proxies. `is_of_site` returns whether a name belongs to another node of the site.
-    pub(crate) fn check_for_loop(&self, headers: &HeaderMap, is_of_site: impl Fn(&str) -> bool) -> Result<(), Fault> {
-        let round = |detail: String| Err(Fault::new(Cause::ForwardingLoop { detail: detail.into() }));
+    /// through too many proxies. `is_site_node` returns whether a name belongs to another node of the site.
+    pub(crate) fn check_for_loop(&self, headers: &HeaderMap, is_site_node: impl Fn(&str) -> bool) -> Result<(), Fault> {
+        let loop_error = |detail: String| Err(Fault::new(Cause::ForwardingLoop { detail: detail.into() }));
         let via = headers.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(split_list_members);
-        for (before, hop) in via.enumerate() {
-            if before >= VIA_ENTRIES_MAX {
-                return round(format!("the request has passed through {VIA_ENTRIES_MAX} proxies"));
+        for (index, hop) in via.enumerate() {
+            if index >= VIA_ENTRIES_MAX {
+                return loop_error(format!("the request has passed through {VIA_ENTRIES_MAX} proxies"));
             }
             match node_name_in_via_entry(hop) {
                 Some(name) if name == self.name => {
-                    return round(format!("the request has already passed through this node, {name}"));
+                    return loop_error(format!("the request has already passed through this node, {name}"));
                 }
-                Some(name) if is_of_site(name) => {
-                    return round(format!("the request comes from {name}, a node of this site"));
+                Some(name) if is_site_node(name) => {
+                    return loop_error(format!("the request comes from {name}, a node of this site"));
                 }
                 _ => {}
             }
@@ -103,7 +103,7 @@ impl NodeHeaderIdentity {
         let mut cdn =
             headers.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(split_list_members);
         match cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
-            true => round("the request has already passed through a node of this site".to_owned()),
+            true => loop_error("the request has already passed through a node of this site".to_owned()),
             false => Ok(()),
         }
     }
@@ -164,8 +164,8 @@ mod tests {
             (&[("cdn-loop", "imirror-b1946ac92492d234")], "a node of this site"),
             (&[("cdn-loop", "a.example.org;x=\"1,2\", imirror-b1946ac92492d234 ; n=1")], "a node of this site"),
         ] {
-            let refused = check_headers_for_loop(lines).unwrap_err();
-            assert!(refused.contains(reason), "{lines:?}: {refused}");
+            let message = check_headers_for_loop(lines).unwrap_err();
+            assert!(message.contains(reason), "{lines:?}: {message}");
         }
     }
 
@@ -202,8 +202,8 @@ mod tests {
             let mut rest = headers.clone();
             rest.remove(&hidden);
             assert!(ours.check_for_loop(&rest, |_| false).is_err(), "without {hidden}");
-            let sister = NodeHeaderIdentity::new("lab2", "b1946ac92492d234").unwrap();
-            assert!(sister.check_for_loop(&rest, |name| name == "lab1").is_err(), "a sister, without {hidden}");
+            let peer = NodeHeaderIdentity::new("lab2", "b1946ac92492d234").unwrap();
+            assert!(peer.check_for_loop(&rest, |name| name == "lab1").is_err(), "a sister, without {hidden}");
             let other_site = NodeHeaderIdentity::new("lab2", "0000000000000000").unwrap();
             assert!(other_site.check_for_loop(&rest, |_| false).is_ok(), "a stranger, without {hidden}");
         }

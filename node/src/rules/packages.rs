@@ -13,7 +13,7 @@ use super::age::age_header;
 use super::cache_control::Directives;
 use super::reuse::CacheDecision;
 use super::storing::{
-    CachedResponseHead, NotCachedReason, ensure_date_header, filter_headers, is_end_to_end, merge_updated_headers,
+    CachedResponseHead, NotCachedReason, ensure_date_header, filter_headers, is_end_to_end_header, merge_updated_headers,
     refuse_caching_if,
 };
 use super::version::add_etags;
@@ -31,18 +31,18 @@ pub struct RequestDirectives {
     pub only_if_cached: bool,
     /// Whether the client already has part of the file (`Range`) or a version of the file (conditional headers). If so,
     /// a stale cached copy could be mixed with the client's data or replace newer data.
-    pub has_some: bool,
+    pub has_local_copy: bool,
 }
 
 impl RequestDirectives {
     pub fn from_headers(headers: &HeaderMap) -> Self {
-        let control = Directives::from_headers(headers);
+        let directives = Directives::from_headers(headers);
         let pragma = !headers.contains_key(CACHE_CONTROL) && headers.get(PRAGMA).is_some_and(|v| v == "no-cache");
-        let is_old = control.directive_duration("max-age") == Some(Duration::ZERO);
+        let is_max_age_zero = directives.directive_duration("max-age") == Some(Duration::ZERO);
         Self {
-            revalidate: control.has("no-cache") || is_old || pragma,
-            only_if_cached: control.has("only-if-cached"),
-            has_some: [RANGE, IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| headers.contains_key(name)),
+            revalidate: directives.has("no-cache") || is_max_age_zero || pragma,
+            only_if_cached: directives.has("only-if-cached"),
+            has_local_copy: [RANGE, IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| headers.contains_key(name)),
         }
     }
 }
@@ -85,7 +85,7 @@ pub fn cache_decision(
         // With this policy, mutable metadata is revalidated on every request. A package is revalidated at once only if
         // the client requires that or sends a range or a condition. Otherwise, upstream's freshness lifetime applies.
         FreshnessWindow::Revalidate
-            if class == ContentClass::MutableMetadata || directives.revalidate || directives.has_some =>
+            if class == ContentClass::MutableMetadata || directives.revalidate || directives.has_local_copy =>
         {
             false
         }
@@ -98,54 +98,54 @@ pub fn cache_decision(
 
 /// Checks whether a response with repository content can be stored in a shared cache (RFC 9111 section 3).
 pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<(), NotCachedReason> {
-    let control = Directives::from_headers(headers);
+    let directives = Directives::from_headers(headers);
     refuse_caching_if(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotCachedReason::Status)?;
     // Ignore `private` for content that is addressed by digest. Some storage services mark every response as private,
     // although the node requests this content without credentials.
-    let is_public = RegistryPath::parse(url.path()).is_some_and(|content| content.digest().is_some())
+    let is_public = RegistryPath::parse(url.path()).is_some_and(|registry_path| registry_path.digest().is_some())
         || family::classify_url(url).family == Some(family::Family::ByDigest);
-    refuse_caching_if(control.has("private") && !is_public, NotCachedReason::Private)?;
-    refuse_caching_if(control.has("no-store"), NotCachedReason::NoStore)?;
+    refuse_caching_if(directives.has("private") && !is_public, NotCachedReason::Private)?;
+    refuse_caching_if(directives.has("no-store"), NotCachedReason::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
     let mut varies_by = headers.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
     refuse_caching_if(varies_by.any(|name| name.trim_ascii() == b"*"), NotCachedReason::Varies)?;
     // The node requested `identity`, so an encoded response must not be shared. The exception is servers that label an
     // already compressed file, such as `Packages.gz`, with its own compression format.
-    let is_itself = |coding: &HeaderValue| {
+    let matches_file_type = |coding: &HeaderValue| {
         let coding = String::from_utf8_lossy(coding.as_bytes()).to_ascii_lowercase();
         match coding.strip_prefix("x-").unwrap_or(&coding) {
             "identity" => true,
-            "gzip" => [".gz", ".tgz"].iter().any(|ending| url.path().ends_with(ending)),
+            "gzip" => [".gz", ".tgz"].iter().any(|suffix| url.path().ends_with(suffix)),
             "bzip2" => url.path().ends_with(".bz2"),
             "xz" => url.path().ends_with(".xz"),
             "zstd" => url.path().ends_with(".zst"),
             _ => false,
         }
     };
-    refuse_caching_if(!headers.get_all(CONTENT_ENCODING).iter().all(is_itself), NotCachedReason::Encoded)
+    refuse_caching_if(!headers.get_all(CONTENT_ENCODING).iter().all(matches_file_type), NotCachedReason::Encoded)
 }
 
 /// Returns whether the response is a web page, such as a mirror's error page or a captive portal, instead of the
 /// requested file. The decision is based on the first bytes of the body, because mirrors and captive portals both send
 /// wrong content types. A package labelled as HTML must also have the magic number of its file type.
-pub fn is_unexpected_web_page(wanted: &ExpectedContent, url: &Url, headers: &HeaderMap, first: &[u8]) -> bool {
-    let is_package = wanted.class == ContentClass::Package;
-    family::is_html(first)
-        || is_package && has_html_content_type(headers) && !family::first_bytes_match_file_type(url, first)
+pub fn is_unexpected_web_page(expected: &ExpectedContent, url: &Url, headers: &HeaderMap, first_bytes: &[u8]) -> bool {
+    let is_package = expected.class == ContentClass::Package;
+    family::is_html(first_bytes)
+        || is_package && has_html_content_type(headers) && !family::first_bytes_match_file_type(url, first_bytes)
 }
 
 /// Returns whether `Content-Type` is HTML or XHTML.
 pub fn has_html_content_type(headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
-    let kind = kind.split(|b| *b == b';').next().unwrap_or_default().trim_ascii();
-    kind.eq_ignore_ascii_case(b"text/html") || kind.eq_ignore_ascii_case(b"application/xhtml+xml")
+    let media_type = headers.get(CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+    let media_type = media_type.split(|b| *b == b';').next().unwrap_or_default().trim_ascii();
+    media_type.eq_ignore_ascii_case(b"text/html") || media_type.eq_ignore_ascii_case(b"application/xhtml+xml")
 }
 
 /// Returns the headers to cache with a repository file, without headers that are specific to one server. `Age` is kept,
 /// but is used only to shorten the freshness lifetime.
-pub fn status_and_headers_to_cache(headers: &HeaderMap, came_at: Timestamp) -> CachedResponseHead {
+pub fn status_and_headers_to_cache(headers: &HeaderMap, received_at: Timestamp) -> CachedResponseHead {
     let mut kept = headers_to_store(headers);
-    ensure_date_header(&mut kept, came_at);
+    ensure_date_header(&mut kept, received_at);
     CachedResponseHead { status: StatusCode::OK, headers: kept }
 }
 
@@ -163,14 +163,14 @@ pub fn merge_not_modified_headers(head: &CachedResponseHead, headers: &HeaderMap
 }
 
 fn headers_to_store(headers: &HeaderMap) -> HeaderMap {
-    filter_headers(headers, |name| is_end_to_end(name) && *name != CONTENT_RANGE && *name != SERVER)
+    filter_headers(headers, |name| is_end_to_end_header(name) && *name != CONTENT_RANGE && *name != SERVER)
 }
 
 /// Returns the response's explicit lifetime for a shared cache (RFC 9111 4.2.1), minus its age on arrival.
 pub fn remaining_explicit_lifetime(headers: &HeaderMap) -> Option<Duration> {
-    let control = Directives::from_headers(headers);
-    let explicit = control.directive_duration("s-maxage").or_else(|| control.directive_duration("max-age"));
-    explicit.filter(|_| !control.has("no-cache")).map(|life| life.saturating_sub(age_header(headers)))
+    let directives = Directives::from_headers(headers);
+    let explicit = directives.directive_duration("s-maxage").or_else(|| directives.directive_duration("max-age"));
+    explicit.filter(|_| !directives.has("no-cache")).map(|lifetime| lifetime.saturating_sub(age_header(headers)))
 }
 
 #[cfg(test)]
@@ -197,13 +197,13 @@ mod tests {
     fn cache_decision_follows_class_policy_and_request() {
         let none = RequestDirectives::default();
         let force_revalidate = RequestDirectives { revalidate: true, ..none };
-        let only = RequestDirectives { only_if_cached: true, ..none };
-        let has_some = RequestDirectives { has_some: true, ..none };
+        let only_if_cached = RequestDirectives { only_if_cached: true, ..none };
+        let has_local_copy = RequestDirectives { has_local_copy: true, ..none };
         let minute = FreshnessWindow::For(Duration::from_secs(60));
         let immutable = freshness_at_age(1_000_000).map(|k| FreshnessState { immutable: true, ..k });
         let for_a_year = freshness_at_age(3600)
             .map(|k| FreshnessState { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
-        let lives = freshness_at_age(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
+        let within_lifetime = freshness_at_age(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
         for (class, freshness, directives, policy, decision) in [
             (
                 ContentClass::Package,
@@ -215,7 +215,7 @@ mod tests {
             (
                 ContentClass::Package,
                 None,
-                only,
+                only_if_cached,
                 freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::NotCached,
             ),
@@ -229,35 +229,35 @@ mod tests {
             (
                 ContentClass::Package,
                 freshness_at_age(1),
-                only,
+                only_if_cached,
                 freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Serve,
             ),
             (
                 ContentClass::Package,
-                lives,
+                within_lifetime,
                 none,
                 freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Serve,
             ),
             (
                 ContentClass::Package,
-                lives,
+                within_lifetime,
                 force_revalidate,
                 freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Validate,
             ),
             (
                 ContentClass::Package,
-                lives,
-                has_some,
+                within_lifetime,
+                has_local_copy,
                 freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Validate,
             ),
             (
                 ContentClass::Package,
                 immutable,
-                has_some,
+                has_local_copy,
                 freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Serve,
             ),
@@ -270,7 +270,7 @@ mod tests {
             ),
             (
                 ContentClass::MutableMetadata,
-                lives,
+                within_lifetime,
                 none,
                 freshness_policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
                 CacheDecision::Validate,
@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(ok(&[("cache-control", "max-age=600, PRIVATE")]), Err(NotCachedReason::Private));
         assert_eq!(ok(&[("cache-control", "No-Store")]), Err(NotCachedReason::NoStore));
         assert_eq!(ok(&[("content-encoding", "gzip")]), Err(NotCachedReason::Encoded));
-        for (path, coding, is_itself) in [
+        for (path, coding, matches_file_type) in [
             ("Packages.gz", "x-gzip", true),
             ("Packages.gz", "GZIP", true),
             ("Packages.xz", "gzip", false),
@@ -350,7 +350,7 @@ mod tests {
             ("primary.xml.zst", "zstd", true),
         ] {
             let stored = check_storable(&url(path), StatusCode::OK, &header_map(&[("content-encoding", coding)]));
-            assert_eq!(stored.is_ok(), is_itself, "{path} {coding}");
+            assert_eq!(stored.is_ok(), matches_file_type, "{path} {coding}");
         }
         assert_eq!(
             check_storable(&url("a.deb"), StatusCode::NOT_FOUND, &header_map(&[])),
@@ -371,50 +371,50 @@ mod tests {
     #[test]
     fn web_page_is_detected_by_content_despite_content_type() {
         let html = ["text/html; charset=utf-8", "TEXT/HTML", "text/html ;x", "Application/XHTML+xml;q"];
-        for kind in html.into_iter().chain(["application/octet-stream", "text/html5-package"]) {
-            let fields = header_map(&[("content-type", kind)]);
-            let is_page = |path: &str, first: &[u8]| {
+        for media_type in html.into_iter().chain(["application/octet-stream", "text/html5-package"]) {
+            let headers = header_map(&[("content-type", media_type)]);
+            let is_page = |path: &str, first_bytes: &[u8]| {
                 let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
-                is_unexpected_web_page(&family::classify_url(&url).expected_content(), &url, &fields, first)
+                is_unexpected_web_page(&family::classify_url(&url).expected_content(), &url, &headers, first_bytes)
             };
             for path in ["pool/a_1_amd64.deb", "dists/stable/InRelease"] {
-                assert!(is_page(path, b"\n <!DOCTYPE html><p>Log in"), "{kind}");
-                assert!(!is_page(path, b"!<arch>\ndebian-binary"), "{kind}");
+                assert!(is_page(path, b"\n <!DOCTYPE html><p>Log in"), "{media_type}");
+                assert!(!is_page(path, b"!<arch>\ndebian-binary"), "{media_type}");
             }
-            assert!(!is_page("dists/stable/InRelease", b"Origin: Lab\n"), "{kind}");
-            assert_eq!(is_page("pool/a_1_amd64.deb", b"Access denied\n"), html.contains(&kind), "{kind}");
+            assert!(!is_page("dists/stable/InRelease", b"Origin: Lab\n"), "{media_type}");
+            assert_eq!(is_page("pool/a_1_amd64.deb", b"Access denied\n"), html.contains(&media_type), "{media_type}");
         }
     }
 
     #[test]
     fn freshness_lifetime_follows_the_response_headers() {
-        let of = |value: &'static str| {
+        let lifetime_for = |value: &'static str| {
             remaining_explicit_lifetime(&header_map(&[("cache-control", value)])).map(|d| d.as_secs())
         };
-        assert_eq!(of("max-age=600"), Some(600));
-        assert_eq!(of("max-age=600, s-maxage=5"), Some(5));
-        assert_eq!(of("max-age=99999999999999999999"), Some(1 << 31));
-        assert_eq!(of("max-age=-1"), Some(0));
-        assert_eq!(of("max-age=600, no-cache"), None);
-        assert_eq!(of("public"), None);
-        for (age, left) in [("100", 500), ("99999999999999999999", 0)] {
-            let fields = header_map(&[("cache-control", "max-age=600"), ("age", age)]);
-            assert_eq!(remaining_explicit_lifetime(&fields), Some(Duration::from_secs(left)));
+        assert_eq!(lifetime_for("max-age=600"), Some(600));
+        assert_eq!(lifetime_for("max-age=600, s-maxage=5"), Some(5));
+        assert_eq!(lifetime_for("max-age=99999999999999999999"), Some(1 << 31));
+        assert_eq!(lifetime_for("max-age=-1"), Some(0));
+        assert_eq!(lifetime_for("max-age=600, no-cache"), None);
+        assert_eq!(lifetime_for("public"), None);
+        for (age, remaining) in [("100", 500), ("99999999999999999999", 0)] {
+            let headers = header_map(&[("cache-control", "max-age=600"), ("age", age)]);
+            assert_eq!(remaining_explicit_lifetime(&headers), Some(Duration::from_secs(remaining)));
         }
     }
 
     #[test]
     fn not_modified_updates_headers_except_date_and_content_type() {
-        let came = ("date", "Mon, 02 Jan 2023 03:04:05 GMT");
+        let original_date = ("date", "Mon, 02 Jan 2023 03:04:05 GMT");
         let response = header_map(&[("etag", "\"a\""), ("content-type", "x/y"), ("set-cookie", "a=b"), ("x", "1")]);
-        let came_at = Timestamp::from_system_time(httpdate::parse_http_date(came.1).unwrap());
-        let head = status_and_headers_to_cache(&response, came_at);
+        let received_at = Timestamp::from_system_time(httpdate::parse_http_date(original_date.1).unwrap());
+        let head = status_and_headers_to_cache(&response, received_at);
         let later = ("date", "Tue, 03 Jan 2023 03:04:05 GMT");
         let new = merge_not_modified_headers(
             &head,
             &header_map(&[("x", "2"), ("content-length", "0"), ("content-type", "text/plain"), later]),
         );
-        assert_eq!(new.headers, header_map(&[("etag", "\"a\""), ("content-type", "x/y"), ("x", "2"), came]));
+        assert_eq!(new.headers, header_map(&[("etag", "\"a\""), ("content-type", "x/y"), ("x", "2"), original_date]));
         assert_eq!(
             status_and_headers_to_cache(&header_map(&[later]), Timestamp::default()).headers,
             header_map(&[later])

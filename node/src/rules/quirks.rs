@@ -17,7 +17,7 @@ const PARENT_LEVELS_TRIED_MAX: usize = 4;
 pub fn urls_in_parent_dirs(mirror: &Url, path: &str) -> impl Iterator<Item = Url> {
     let dir = mirror.path().trim_end_matches('/');
     let dirs = dir.rmatch_indices('/').map(|(at, _)| &dir[..at]).take(PARENT_LEVELS_TRIED_MAX);
-    dirs.filter_map(move |above| mirror.with_path_and_query(&format!("{above}{path}")).ok())
+    dirs.filter_map(move |parent_dir| mirror.with_path_and_query(&format!("{parent_dir}{path}")).ok())
 }
 
 /// Returns whether the cache key `key` contains `/../`, and so refers to a file above a repository's base URL (see
@@ -52,8 +52,8 @@ pub fn transfer_codings(headers: &HeaderMap) -> Vec<&[u8]> {
 
 /// Returns the method and `Range` for a probe request that transfers almost no data. Attempts alternate between HEAD
 /// and a one-byte GET, because scripts and small servers may reject HEAD, and other servers do not support ranges.
-pub fn probe_method_and_range(turn: u32) -> (Method, Option<HeaderValue>) {
-    match turn % 2 {
+pub fn probe_method_and_range(attempt: u32) -> (Method, Option<HeaderValue>) {
+    match attempt % 2 {
         0 => (Method::HEAD, None),
         _ => (Method::GET, Some(HeaderValue::from_static("bytes=0-0"))),
     }
@@ -65,15 +65,15 @@ mod tests {
 
     #[test]
     fn parent_directories_are_tried_nearest_first() {
-        let places = |mirror: &str| {
+        let candidates = |mirror: &str| {
             let mirror = Url::parse(mirror).unwrap();
             urls_in_parent_dirs(&mirror, "/pool/a.rpm").map(|url| url.path().to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(
-            places("http://example.org/yum/repos/x/"),
+            candidates("http://example.org/yum/repos/x/"),
             ["/yum/repos/pool/a.rpm", "/yum/pool/a.rpm", "/pool/a.rpm"]
         );
-        assert_eq!(places("http://example.org/x"), ["/pool/a.rpm"]);
-        assert!(places("http://example.org/").is_empty());
+        assert_eq!(candidates("http://example.org/x"), ["/pool/a.rpm"]);
+        assert!(candidates("http://example.org/").is_empty());
     }
 }

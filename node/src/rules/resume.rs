@@ -95,9 +95,9 @@ pub fn locate_response_body_in_file(
         StatusCode::RANGE_NOT_SATISFIABLE => return Err(changed()),
         other => return Err(Fault::from_http_status(host, other, headers)),
     };
-    let is_other_length = version.total.zip(total).is_some_and(|(ours, theirs)| ours != theirs);
-    let is_other = || version.definitely_differs_from(FileVersion { headers, total, digest: None }, same_source);
-    if is_other_length || version.digest.is_none() && is_other() {
+    let has_different_size = version.total.zip(total).is_some_and(|(ours, theirs)| ours != theirs);
+    let is_different_version = || version.definitely_differs_from(FileVersion { headers, total, digest: None }, same_source);
+    if has_different_size || version.digest.is_none() && is_different_version() {
         Err(changed())
     } else {
         Ok(BodyPositionInFile { at, total })
@@ -218,35 +218,35 @@ mod tests {
             ("date", "Tue, 03 Jan 2023 03:04:05 GMT"),
         ]);
         let bare = header_map(&[]);
-        let ask = |head: &HeaderMap, digest, start, end, same| {
-            let q = build_resume_request(sample_file_version(head, digest), start, end, same);
-            let text = |name: &str| q.headers.get(name).map(|v| v.to_str().unwrap().to_owned());
-            (q.from, text("range"), text("if-range"))
+        let resume_request = |headers: &HeaderMap, digest, start, end, same_source| {
+            let request = build_resume_request(sample_file_version(headers, digest), start, end, same_source);
+            let text = |name: &str| request.headers.get(name).map(|v| v.to_str().unwrap().to_owned());
+            (request.from, text("range"), text("if-range"))
         };
         let some = |s: &str| Some(s.to_owned());
-        assert_eq!(ask(&tagged, false, 500_000, None, true), (500_000, some("bytes=500000-"), some("\"a\"")));
-        assert_eq!(ask(&tagged, false, 500, Some(600), true), (500, some("bytes=500-599"), some("\"a\"")));
+        assert_eq!(resume_request(&tagged, false, 500_000, None, true), (500_000, some("bytes=500000-"), some("\"a\"")));
+        assert_eq!(resume_request(&tagged, false, 500, Some(600), true), (500, some("bytes=500-599"), some("\"a\"")));
         assert_eq!(
-            ask(&weak, false, 500_000, None, true),
+            resume_request(&weak, false, 500_000, None, true),
             (500_000, some("bytes=500000-"), some(SAMPLE_LAST_MODIFIED))
         );
         // When resuming from another mirror, the request has no `If-Range`. Instead, it starts earlier so that already
         // downloaded bytes can be compared, unless the file's digest is known.
-        assert_eq!(ask(&tagged, false, 500_000, None, false), (434_464, some("bytes=434464-"), None));
-        assert_eq!(ask(&tagged, true, 500_000, None, false), (500_000, some("bytes=500000-"), None));
+        assert_eq!(resume_request(&tagged, false, 500_000, None, false), (434_464, some("bytes=434464-"), None));
+        assert_eq!(resume_request(&tagged, true, 500_000, None, false), (500_000, some("bytes=500000-"), None));
         // Without a validator or a digest, the whole file is fetched again and compared.
-        assert_eq!(ask(&bare, false, 500_000, None, true), (0, None, None));
-        assert_eq!(ask(&bare, true, 500_000, None, true), (500_000, some("bytes=500000-"), None));
+        assert_eq!(resume_request(&bare, false, 500_000, None, true), (0, None, None));
+        assert_eq!(resume_request(&bare, true, 500_000, None, true), (500_000, some("bytes=500000-"), None));
     }
 
     #[test]
     fn last_modified_is_strong_only_if_a_minute_old() {
         let strong = |tag: &'static str, modified: &'static str, sent: Option<&'static str>| {
-            let mut head = header_map(&[("etag", tag), ("last-modified", modified)]);
-            head.extend(sent.map(|sent| (DATE, HeaderValue::from_static(sent))));
-            strong_validator(&head).map(|value| value.to_str().unwrap().to_owned())
+            let mut headers = header_map(&[("etag", tag), ("last-modified", modified)]);
+            headers.extend(sent.map(|sent| (DATE, HeaderValue::from_static(sent))));
+            strong_validator(&headers).map(|value| value.to_str().unwrap().to_owned())
         };
-        for (sent, counts) in [
+        for (sent, is_strong) in [
             (Some("Mon, 02 Jan 2023 03:04:05 GMT"), false),
             (Some("Mon, 02 Jan 2023 03:04:06 GMT"), false),
             (Some("Mon, 02 Jan 2023 03:05:04 GMT"), false),
@@ -257,7 +257,7 @@ mod tests {
         ] {
             assert_eq!(
                 strong("W/\"a\"", SAMPLE_LAST_MODIFIED, sent),
-                counts.then(|| SAMPLE_LAST_MODIFIED.to_owned()),
+                is_strong.then(|| SAMPLE_LAST_MODIFIED.to_owned()),
                 "{sent:?}"
             );
             assert_eq!(strong("\"a\"", SAMPLE_LAST_MODIFIED, sent), Some("\"a\"".to_owned()), "{sent:?}");
@@ -268,39 +268,39 @@ mod tests {
     #[test]
     fn resume_response_is_checked_against_the_known_version() {
         let ours = header_map(&[("etag", "\"a\""), ("last-modified", SAMPLE_LAST_MODIFIED)]);
-        let judge = |digest, same, status: u16, theirs: &[(&'static str, &'static str)]| {
-            let q = RangeRequest { from: 500, headers: HeaderMap::new() };
+        let locate = |digest, same_source, status: u16, theirs: &[(&'static str, &'static str)]| {
+            let request = RangeRequest { from: 500, headers: HeaderMap::new() };
             let status = StatusCode::from_u16(status).unwrap();
             let part = locate_response_body_in_file(
                 sample_file_version(&ours, digest),
-                &q,
+                &request,
                 "example.org",
                 status,
                 &header_map(theirs),
-                same,
+                same_source,
             );
             part.map(|part| part.at).map_err(|f| f.cause_label())
         };
         let range = ("content-range", "bytes 500-999999/1000000");
-        assert_eq!(judge(false, true, 206, &[range, ("etag", "\"a\"")]), Ok(500));
-        assert_eq!(judge(false, true, 206, &[range]), Ok(500));
-        assert_eq!(judge(false, true, 206, &[("content-range", "bytes 500-999/*")]), Ok(500));
-        assert_eq!(judge(false, true, 206, &[range, ("etag", "\"b\"")]), Err("changed"));
-        assert_eq!(judge(false, false, 206, &[range, ("etag", "\"b\"")]), Ok(500));
+        assert_eq!(locate(false, true, 206, &[range, ("etag", "\"a\"")]), Ok(500));
+        assert_eq!(locate(false, true, 206, &[range]), Ok(500));
+        assert_eq!(locate(false, true, 206, &[("content-range", "bytes 500-999/*")]), Ok(500));
+        assert_eq!(locate(false, true, 206, &[range, ("etag", "\"b\"")]), Err("changed"));
+        assert_eq!(locate(false, false, 206, &[range, ("etag", "\"b\"")]), Ok(500));
         assert_eq!(
-            judge(false, false, 206, &[range, ("last-modified", "Mon, 02 Jan 2023 03:04:06 GMT")]),
+            locate(false, false, 206, &[range, ("last-modified", "Mon, 02 Jan 2023 03:04:06 GMT")]),
             Err("changed")
         );
-        assert_eq!(judge(true, false, 206, &[range, ("last-modified", "Mon, 02 Jan 2023 03:04:06 GMT")]), Ok(500));
-        assert_eq!(judge(true, true, 206, &[("content-range", "bytes 500-999/1000")]), Err("changed"));
-        assert_eq!(judge(false, true, 206, &[("content-range", "bytes 499-999999/1000000")]), Err("malformed"));
-        assert_eq!(judge(false, true, 206, &[("content-range", "bytes 500-1000000/1000000")]), Err("malformed"));
-        assert_eq!(judge(false, true, 206, &[("content-range", "bytes 500-18446744073709551616/1")]), Err("malformed"));
-        assert_eq!(judge(false, true, 206, &[]), Err("malformed"));
-        assert_eq!(judge(false, true, 200, &[("content-length", "1000000")]), Ok(0));
-        assert_eq!(judge(false, true, 200, &[("content-length", "1000001")]), Err("changed"));
-        assert_eq!(judge(false, true, 200, &[("etag", "\"b\"")]), Err("changed"));
-        assert_eq!(judge(false, true, 416, &[]), Err("changed"));
-        assert_eq!(judge(false, true, 503, &[]), Err("status"));
+        assert_eq!(locate(true, false, 206, &[range, ("last-modified", "Mon, 02 Jan 2023 03:04:06 GMT")]), Ok(500));
+        assert_eq!(locate(true, true, 206, &[("content-range", "bytes 500-999/1000")]), Err("changed"));
+        assert_eq!(locate(false, true, 206, &[("content-range", "bytes 499-999999/1000000")]), Err("malformed"));
+        assert_eq!(locate(false, true, 206, &[("content-range", "bytes 500-1000000/1000000")]), Err("malformed"));
+        assert_eq!(locate(false, true, 206, &[("content-range", "bytes 500-18446744073709551616/1")]), Err("malformed"));
+        assert_eq!(locate(false, true, 206, &[]), Err("malformed"));
+        assert_eq!(locate(false, true, 200, &[("content-length", "1000000")]), Ok(0));
+        assert_eq!(locate(false, true, 200, &[("content-length", "1000001")]), Err("changed"));
+        assert_eq!(locate(false, true, 200, &[("etag", "\"b\"")]), Err("changed"));
+        assert_eq!(locate(false, true, 416, &[]), Err("changed"));
+        assert_eq!(locate(false, true, 503, &[]), Err("status"));
     }
 }

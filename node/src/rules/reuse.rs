@@ -54,78 +54,78 @@ pub fn decide_cached_response_use(
     stored: Option<StoredResponse<'_>>,
     now: Timestamp,
 ) -> CacheDecision {
-    let options = Directives::from_headers(request);
+    let request_directives = Directives::from_headers(request);
     let Some(stored) = stored else {
-        return if options.has("only-if-cached") { CacheDecision::NotCached } else { CacheDecision::Fetch };
+        return if request_directives.has("only-if-cached") { CacheDecision::NotCached } else { CacheDecision::Fetch };
     };
     let age = current_age(&stored.head.headers, stored.confirmed_at, now);
-    match revalidation_reason(request, &options, &stored, age) {
+    match revalidation_reason(request, &request_directives, &stored, age) {
         None => CacheDecision::Serve,
-        Some(RevalidationReason::Stale) if allows_stale_while_revalidate(&options, &stored, age) => {
+        Some(RevalidationReason::Stale) if allows_stale_while_revalidate(&request_directives, &stored, age) => {
             CacheDecision::ServeAndValidate
         }
-        Some(_) if options.has("only-if-cached") => CacheDecision::NotCached,
+        Some(_) if request_directives.has("only-if-cached") => CacheDecision::NotCached,
         Some(_) => CacheDecision::Validate,
     }
 }
 
 fn revalidation_reason(
     request: &HeaderMap,
-    options: &Directives,
+    request_directives: &Directives,
     stored: &StoredResponse<'_>,
     age: Duration,
 ) -> Option<RevalidationReason> {
-    let control = Directives::from_response(&stored.head.headers);
-    let life = freshness_lifetime(stored.head.status, &stored.head.headers);
+    let response_directives = Directives::from_response(&stored.head.headers);
+    let lifetime = freshness_lifetime(stored.head.status, &stored.head.headers);
     // `Pragma` applies only if the request has no `Cache-Control` (RFC 9111 5.4).
     let pragma = !request.contains_key(CACHE_CONTROL)
         && request.get(PRAGMA).is_some_and(|v| v.as_bytes().eq_ignore_ascii_case(b"no-cache"));
-    if options.has("no-cache") || pragma || control.has_without_argument("no-cache") {
+    if request_directives.has("no-cache") || pragma || response_directives.has_without_argument("no-cache") {
         return Some(RevalidationReason::Required);
     }
-    let fresh = age < life;
+    let fresh = age < lifetime;
     // A browser reload does not have to revalidate a fresh `immutable` response (RFC 8246).
-    let unchanging = fresh && control.has("immutable");
+    let is_immutable = fresh && response_directives.has("immutable");
     // `max-stale` limits how stale a response the client accepts. Without an argument, there is no limit (RFC 9111
     // 5.2.1.2).
-    let tolerance = if options.has_without_argument("max-stale") {
+    let tolerance = if request_directives.has_without_argument("max-stale") {
         Some(Duration::MAX)
     } else {
-        options.directive_duration("max-stale")
+        request_directives.directive_duration("max-stale")
     };
-    let max_stale = tolerance.filter(|_| allows_serving_stale(&control));
-    if let Some(max_age) = options.directive_duration("max-age")
+    let max_stale = tolerance.filter(|_| allows_serving_stale(&response_directives));
+    if let Some(max_age) = request_directives.directive_duration("max-age")
         && age > max_age.saturating_add(max_stale.unwrap_or_default())
-        && !unchanging
+        && !is_immutable
     {
         return Some(RevalidationReason::Required);
     }
     // `max-age=0` forces revalidation even if the response is less than a second old.
-    if options.directive_duration("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !unchanging {
+    if request_directives.directive_duration("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !is_immutable {
         return Some(RevalidationReason::Required);
     }
-    let min_fresh = options.directive_duration("min-fresh").unwrap_or_default();
-    let fresh_enough = fresh && life.saturating_sub(age) >= min_fresh;
-    let stale_by = age.saturating_sub(life);
-    let tolerated = min_fresh.is_zero() && max_stale.is_some_and(|most| stale_by <= most);
+    let min_fresh = request_directives.directive_duration("min-fresh").unwrap_or_default();
+    let fresh_enough = fresh && lifetime.saturating_sub(age) >= min_fresh;
+    let stale_by = age.saturating_sub(lifetime);
+    let tolerated = min_fresh.is_zero() && max_stale.is_some_and(|max_staleness| stale_by <= max_staleness);
     (!fresh_enough && !tolerated).then_some(RevalidationReason::Stale)
 }
 
 /// Returns whether `stale-while-revalidate` allows serving the response immediately (RFC 5861 3). A client whose
 /// request has `max-age`, `min-fresh` or a similar directive must wait for revalidation.
-fn allows_stale_while_revalidate(options: &Directives, stored: &StoredResponse<'_>, age: Duration) -> bool {
-    let control = Directives::from_response(&stored.head.headers);
+fn allows_stale_while_revalidate(request_directives: &Directives, stored: &StoredResponse<'_>, age: Duration) -> bool {
+    let response_directives = Directives::from_response(&stored.head.headers);
     let stale_by = age.saturating_sub(freshness_lifetime(stored.head.status, &stored.head.headers));
-    let undemanding = !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| options.has(name));
-    let most = control.directive_duration("stale-while-revalidate");
-    allows_serving_stale(&control) && undemanding && most.is_some_and(|most| stale_by < most)
+    let has_no_freshness_limit = !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| request_directives.has(name));
+    let max_staleness = response_directives.directive_duration("stale-while-revalidate");
+    allows_serving_stale(&response_directives) && has_no_freshness_limit && max_staleness.is_some_and(|max_staleness| stale_by < max_staleness)
 }
 
 /// Returns false if a directive forbids serving the response stale (RFC 9111 4.2.4). `s-maxage` implies
 /// `proxy-revalidate` (RFC 9111 5.2.2.10).
-fn allows_serving_stale(control: &Directives) -> bool {
-    let forbidding = ["must-revalidate", "proxy-revalidate", "s-maxage"].iter().any(|name| control.has(name));
-    !forbidding && !control.has_without_argument("no-cache")
+fn allows_serving_stale(response_directives: &Directives) -> bool {
+    let is_forbidden = ["must-revalidate", "proxy-revalidate", "s-maxage"].iter().any(|name| response_directives.has(name));
+    !is_forbidden && !response_directives.has_without_argument("no-cache")
 }
 
 /// The way in which a revalidation failed.
@@ -149,20 +149,20 @@ pub fn age_if_servable_after_error(
     failure: RevalidationFailure,
     now: Timestamp,
 ) -> Option<Duration> {
-    let control = Directives::from_response(&stored.head.headers);
-    let options = Directives::from_headers(request);
-    if !allows_serving_stale(&control) || options.has("no-cache") {
+    let response_directives = Directives::from_response(&stored.head.headers);
+    let request_directives = Directives::from_headers(request);
+    if !allows_serving_stale(&response_directives) || request_directives.has("no-cache") {
         return None;
     }
-    let granted = control.directive_duration("stale-if-error").max(options.directive_duration("stale-if-error"));
-    let most = match failure {
-        RevalidationFailure::Unreachable => granted.unwrap_or(OFFLINE_STALENESS_MAX),
-        RevalidationFailure::Status(status) if matches!(status.as_u16(), 500 | 502 | 503 | 504) => granted?,
+    let stale_if_error = response_directives.directive_duration("stale-if-error").max(request_directives.directive_duration("stale-if-error"));
+    let max_staleness = match failure {
+        RevalidationFailure::Unreachable => stale_if_error.unwrap_or(OFFLINE_STALENESS_MAX),
+        RevalidationFailure::Status(status) if matches!(status.as_u16(), 500 | 502 | 503 | 504) => stale_if_error?,
         RevalidationFailure::Status(_) => return None,
     };
     let age = current_age(&stored.head.headers, stored.confirmed_at, now);
     let stale_by = age.saturating_sub(freshness_lifetime(stored.head.status, &stored.head.headers));
-    (stale_by <= most).then_some(age)
+    (stale_by <= max_staleness).then_some(age)
 }
 
 #[cfg(test)]

@@ -30,8 +30,8 @@ pub fn shareable_request_headers(headers: &HeaderMap) -> Option<HeaderMap> {
 /// Returns whether the header carries credentials. This includes the custom headers of package registries, such as
 /// `Private-Token`, `Job-Token` and `X-JFrog-Art-Api`.
 pub fn carries_credentials(name: &HeaderName) -> bool {
-    let ends = ["-token", "-api-key", "-apikey", "-art-api"];
-    is_standard_credential_header(name) || ends.iter().any(|end| name.as_str().ends_with(end))
+    let suffixes = ["-token", "-api-key", "-apikey", "-art-api"];
+    is_standard_credential_header(name) || suffixes.iter().any(|suffix| name.as_str().ends_with(suffix))
 }
 
 /// Returns whether this is a standard credential header. Such headers are forwarded upstream, and `check_storable`
@@ -68,8 +68,8 @@ fn is_cache_poisoning_header(name: &HeaderName) -> bool {
 /// Returns whether the header is removed from an upstream request whose response several clients will share. Removing
 /// such headers is safe: many clients omit them, so servers cannot depend on them.
 fn is_dropped_from_shared_request(name: &HeaderName) -> bool {
-    let plain = [HOST, EXPECT, RANGE, REFERER, DNT, UPGRADE_INSECURE_REQUESTS, CONTENT_LENGTH].contains(name);
-    plain
+    let is_listed = [HOST, EXPECT, RANGE, REFERER, DNT, UPGRADE_INSECURE_REQUESTS, CONTENT_LENGTH].contains(name);
+    is_listed
         || CONDITIONAL_HEADERS.contains(name)
         || name.as_str().starts_with("sec-")
         || matches!(name.as_str(), "priority" | "x-forwarded-for" | "keep-alive")
@@ -78,8 +78,8 @@ fn is_dropped_from_shared_request(name: &HeaderName) -> bool {
 /// Returns whether the request is conditional or for a range other than `bytes=0-`. On a cache miss, such a request
 /// does not justify downloading the whole file.
 pub fn is_conditional_or_partial(headers: &HeaderMap) -> bool {
-    let part = headers.get(RANGE).is_some_and(|range| range != HeaderValue::from_static("bytes=0-"));
-    part || CONDITIONAL_HEADERS.iter().any(|name| headers.contains_key(name))
+    let is_partial = headers.get(RANGE).is_some_and(|range| range != HeaderValue::from_static("bytes=0-"));
+    is_partial || CONDITIONAL_HEADERS.iter().any(|name| headers.contains_key(name))
 }
 
 #[cfg(test)]
@@ -110,18 +110,18 @@ mod tests {
 
     #[test]
     fn credential_headers_are_recognised_by_name() {
-        let personal = |name: &'static str| carries_credentials(&HeaderName::from_static(name));
+        let is_credential = |name: &'static str| carries_credentials(&HeaderName::from_static(name));
         for name in ["authorization", "cookie", "private-token", "job-token", "x-jfrog-art-api", "x-api-key"] {
-            assert!(personal(name), "{name}");
+            assert!(is_credential(name), "{name}");
         }
         for name in ["user-agent", "accept", "if-range", "cache-control", "x-forwarded-for", "token-kind"] {
-            assert!(!personal(name), "{name}");
+            assert!(!is_credential(name), "{name}");
         }
     }
 
     #[test]
     fn partial_and_conditional_requests_are_detected() {
-        for (pairs, less) in [
+        for (pairs, expected) in [
             (&[][..], false),
             (&[("range", "bytes=0-")], false),
             (&[("range", "bytes=0-0")], true),
@@ -129,7 +129,7 @@ mod tests {
             (&[("range", "bytes=0-"), ("if-range", "\"a\"")], true),
             (&[("if-none-match", "\"a\"")], true),
         ] {
-            assert_eq!(is_conditional_or_partial(&header_map(pairs)), less, "{pairs:?}");
+            assert_eq!(is_conditional_or_partial(&header_map(pairs)), expected, "{pairs:?}");
         }
     }
 }

@@ -49,36 +49,36 @@ pub enum NotCachedReason {
 /// Checks whether the response to a GET request can be cached (RFC 9111 3). The caller must check that the body is
 /// complete.
 pub fn check_storable(request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Result<(), NotCachedReason> {
-    let control = Directives::from_response(headers);
-    let shared = control.has("public") || control.has("s-maxage");
+    let directives = Directives::from_response(headers);
+    let shared = directives.has("public") || directives.has("s-maxage");
     refuse_caching_if(
         !matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304),
         NotCachedReason::Status,
     )?;
     refuse_caching_if(Directives::from_headers(request).has("no-store"), NotCachedReason::RequestNoStore)?;
-    match control.has("must-understand") {
+    match directives.has("must-understand") {
         // A cache that implements `must-understand` ignores the accompanying `no-store` (RFC 9111 5.2.2.3).
         true => refuse_caching_if(!is_heuristically_cacheable(status), NotCachedReason::Status)?,
-        false => refuse_caching_if(control.has("no-store"), NotCachedReason::NoStore)?,
+        false => refuse_caching_if(directives.has("no-store"), NotCachedReason::NoStore)?,
     }
-    refuse_caching_if(control.has_without_argument("private"), NotCachedReason::Private)?;
-    let with_leave = shared || control.has("must-revalidate");
-    refuse_caching_if(request.contains_key(AUTHORIZATION) && !with_leave, NotCachedReason::Authorized)?;
+    refuse_caching_if(directives.has_without_argument("private"), NotCachedReason::Private)?;
+    let allows_authorized = shared || directives.has("must-revalidate");
+    refuse_caching_if(request.contains_key(AUTHORIZATION) && !allows_authorized, NotCachedReason::Authorized)?;
     // RFC 9111 7.3 expects servers to mark responses with cookies as private, but they often do not. Cache such
     // responses only if `public` or `s-maxage` explicitly allows sharing.
     let cookies = headers.contains_key(SET_COOKIE) || request.contains_key(COOKIE);
     refuse_caching_if(cookies && !shared, NotCachedReason::Cookie)?;
     refuse_caching_if(super::vary_header_names(headers).is_none(), NotCachedReason::Varies)?;
-    let explicit = explicit_lifetime(&control, headers);
-    let permitted = control.has("public") || explicit.is_some() || is_heuristically_cacheable(status);
+    let explicit = explicit_lifetime(&directives, headers);
+    let permitted = directives.has("public") || explicit.is_some() || is_heuristically_cacheable(status);
     refuse_caching_if(!permitted, NotCachedReason::NotPermitted)?;
-    let fresh = explicit.is_some_and(|life| !life.is_zero());
-    let validated = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
-    refuse_caching_if(!fresh && !validated, NotCachedReason::Useless)
+    let fresh = explicit.is_some_and(|lifetime| !lifetime.is_zero());
+    let has_validator = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
+    refuse_caching_if(!fresh && !has_validator, NotCachedReason::Useless)
 }
 
-pub(super) fn refuse_caching_if(refused: bool, why: NotCachedReason) -> Result<(), NotCachedReason> {
-    if refused { Err(why) } else { Ok(()) }
+pub(super) fn refuse_caching_if(refused: bool, reason: NotCachedReason) -> Result<(), NotCachedReason> {
+    if refused { Err(reason) } else { Ok(()) }
 }
 
 /// Returns whether a cached response can be served to a request that may carry credentials. If the request has
@@ -86,33 +86,33 @@ pub(super) fn refuse_caching_if(refused: bool, why: NotCachedReason) -> Result<(
 /// `Cookie`, the response must have `public` or an explicit lifetime, because heuristic freshness does not take cookies
 /// into account.
 pub fn is_response_shareable_with_request(request: &HeaderMap, headers: &HeaderMap) -> bool {
-    let (login, cookie) = (request.contains_key(AUTHORIZATION), request.contains_key(COOKIE));
-    if !login && !cookie {
+    let (has_authorization, has_cookie) = (request.contains_key(AUTHORIZATION), request.contains_key(COOKIE));
+    if !has_authorization && !has_cookie {
         return true;
     }
-    let control = Directives::from_response(headers);
-    let shared = control.has("public") || control.has("s-maxage");
-    (!login || shared || control.has("must-revalidate"))
-        && (!cookie || shared || explicit_lifetime(&control, headers).is_some())
+    let directives = Directives::from_response(headers);
+    let shared = directives.has("public") || directives.has("s-maxage");
+    (!has_authorization || shared || directives.has("must-revalidate"))
+        && (!has_cookie || shared || explicit_lifetime(&directives, headers).is_some())
 }
 
 /// Returns the headers to cache (RFC 9111 3.1). Client-specific headers are removed and a missing `Date` is added.
 /// `Age` is set to the age on arrival, so that the current age can be calculated from the arrival time alone.
-pub fn headers_for_caching(headers: &HeaderMap, exchange: RequestResponseTimes) -> HeaderMap {
-    let control = Directives::from_response(headers);
+pub fn headers_for_caching(headers: &HeaderMap, times: RequestResponseTimes) -> HeaderMap {
+    let directives = Directives::from_response(headers);
     // Drop the headers that `no-cache="…"` (RFC 9111 5.2.2.4) or `private="…"` (RFC 9111 5.2.2.7) lists.
     let qualified: Vec<_> =
-        control.headers_named_by_directive("no-cache").chain(control.headers_named_by_directive("private")).collect();
-    let mut kept = filter_headers(headers, |name| is_end_to_end(name) && !qualified.contains(name));
-    ensure_date_header(&mut kept, exchange.responded_at);
-    kept.insert(AGE, initial_age(headers, exchange).as_secs().into());
+        directives.headers_named_by_directive("no-cache").chain(directives.headers_named_by_directive("private")).collect();
+    let mut kept = filter_headers(headers, |name| is_end_to_end_header(name) && !qualified.contains(name));
+    ensure_date_header(&mut kept, times.responded_at);
+    kept.insert(AGE, initial_age(headers, times).as_secs().into());
     kept
 }
 
 /// Sets `Date` to the arrival time if the response has no valid `Date` (RFC 9110 6.6.1).
-pub fn ensure_date_header(headers: &mut HeaderMap, came_at: Timestamp) {
-    let dated = version::date_header(headers, DATE).is_some();
-    if !dated && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(came_at.to_system_time())) {
+pub fn ensure_date_header(headers: &mut HeaderMap, received_at: Timestamp) {
+    let has_date = version::date_header(headers, DATE).is_some();
+    if !has_date && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(received_at.to_system_time())) {
         headers.insert(DATE, now);
     }
 }
@@ -122,26 +122,26 @@ pub fn ensure_date_header(headers: &mut HeaderMap, came_at: Timestamp) {
 pub fn headers_after_revalidation(
     stored: &HeaderMap,
     headers: &HeaderMap,
-    exchange: RequestResponseTimes,
+    times: RequestResponseTimes,
 ) -> HeaderMap {
     let mut updated = stored.clone();
-    merge_updated_headers(&mut updated, &headers_for_caching(headers, exchange));
+    merge_updated_headers(&mut updated, &headers_for_caching(headers, times));
     updated
 }
 
-/// Replaces headers in `head` with those in `new`, except for the headers that describe the cached body, such as
+/// Replaces headers in `stored` with those in `new`, except for the headers that describe the cached body, such as
 /// `Content-Length`.
-pub fn merge_updated_headers(head: &mut HeaderMap, new: &HeaderMap) {
+pub fn merge_updated_headers(stored: &mut HeaderMap, new: &HeaderMap) {
     // A 304 must not change `Vary`, because it determined the cache key.
-    let of_the_bytes = [CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, VARY];
+    let body_headers = [CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, VARY];
     // A new `Cache-Control` must not be combined with the old `Expires`.
     if new.contains_key(CACHE_CONTROL) && !new.contains_key(EXPIRES) {
-        head.remove(EXPIRES);
+        stored.remove(EXPIRES);
     }
-    for name in new.keys().filter(|name| !of_the_bytes.contains(name)) {
-        head.remove(name);
+    for name in new.keys().filter(|name| !body_headers.contains(name)) {
+        stored.remove(name);
         for value in new.get_all(name) {
-            head.append(name, value.clone());
+            stored.append(name, value.clone());
         }
     }
 }
@@ -156,10 +156,10 @@ pub fn freshness_headers(headers: &HeaderMap) -> HeaderMap {
 /// Returns the response headers that only the client that caused the fetch receives, and that are never served from the
 /// cache (RFC 9111 5.2.2.4, 5.2.2.7).
 pub fn client_specific_headers(headers: &HeaderMap) -> HeaderMap {
-    let control = Directives::from_response(headers);
+    let directives = Directives::from_response(headers);
     let qualified: Vec<_> =
-        control.headers_named_by_directive("no-cache").chain(control.headers_named_by_directive("private")).collect();
-    filter_headers(headers, |name| *name == SET_COOKIE || is_end_to_end(name) && qualified.contains(name))
+        directives.headers_named_by_directive("no-cache").chain(directives.headers_named_by_directive("private")).collect();
+    filter_headers(headers, |name| *name == SET_COOKIE || is_end_to_end_header(name) && qualified.contains(name))
 }
 
 pub(super) fn filter_headers(headers: &HeaderMap, is_kept: impl Fn(&HeaderName) -> bool) -> HeaderMap {
@@ -168,7 +168,7 @@ pub(super) fn filter_headers(headers: &HeaderMap, is_kept: impl Fn(&HeaderName) 
 
 /// Returns whether a header describes the cached message, and is not specific to one proxy or client. Hop-by-hop
 /// headers were already removed on arrival.
-pub(super) fn is_end_to_end(name: &HeaderName) -> bool {
+pub(super) fn is_end_to_end_header(name: &HeaderName) -> bool {
     *name != CONTENT_LENGTH && *name != SET_COOKIE && name != "cache-status"
 }
 
@@ -191,11 +191,11 @@ pub fn invalidated_urls(
         return Vec::new();
     }
     let same_origin = |other: &Url| (other.scheme(), other.authority()) == (url.scheme(), url.authority());
-    let named = [LOCATION, CONTENT_LOCATION].into_iter().filter_map(|name| {
+    let referenced = [LOCATION, CONTENT_LOCATION].into_iter().filter_map(|name| {
         let reference = headers.get(name)?.to_str().ok()?;
         resolve(url, reference).filter(same_origin)
     });
-    let mut all: Vec<_> = std::iter::once(url.clone()).chain(named).collect();
+    let mut all: Vec<_> = std::iter::once(url.clone()).chain(referenced).collect();
     all.dedup();
     all
 }

@@ -23,8 +23,8 @@ pub fn vary_header_names(headers: &HeaderMap) -> Option<Vec<HeaderName>> {
             names.push(HeaderName::try_from(name).ok().filter(|_| !name.contains('*'))?);
         }
     }
-    let coded = headers.get(CONTENT_ENCODING).is_some_and(|v| !v.as_bytes().eq_ignore_ascii_case(b"identity"));
-    names.extend(coded.then_some(ACCEPT_ENCODING));
+    let is_encoded = headers.get(CONTENT_ENCODING).is_some_and(|v| !v.as_bytes().eq_ignore_ascii_case(b"identity"));
+    names.extend(is_encoded.then_some(ACCEPT_ENCODING));
     names.sort_by(|a, b| a.as_str().cmp(b.as_str()));
     names.dedup();
     (names.len() <= VARY_HEADER_NAMES_MAX).then_some(names)
@@ -118,16 +118,16 @@ impl Variants {
         names: &[HeaderName],
         generation: String,
     ) -> AddedVariant {
-        let before = existing.unwrap_or(Self { generation: String::new(), names: Vec::new(), keys: Vec::new() });
-        let mut all: Vec<_> = before.names.iter().chain(names).cloned().collect();
+        let previous = existing.unwrap_or(Self { generation: String::new(), names: Vec::new(), keys: Vec::new() });
+        let mut all: Vec<_> = previous.names.iter().chain(names).cloned().collect();
         all.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         all.dedup();
         if all.len() > VARY_HEADER_NAMES_MAX {
             all = names.to_vec();
         }
-        let (mut variants, mut superfluous) = match all == before.names {
-            true => (before, Vec::new()),
-            false => (Self { generation, names: all, keys: Vec::new() }, before.keys),
+        let (mut variants, mut superfluous) = match all == previous.names {
+            true => (previous, Vec::new()),
+            false => (Self { generation, names: all, keys: Vec::new() }, previous.keys),
         };
         let key = variants.variant_key(url, request);
         variants.keys.retain(|existing| *existing != key);
@@ -196,8 +196,8 @@ mod tests {
 
     #[test]
     fn equivalent_request_headers_select_the_same_variant_rfc9111_4_1() {
-        let varies = variants_varying_by(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
-        let key = |pairs| varies.variant_key(&sample_url(), &header_map(pairs));
+        let variants = variants_varying_by(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
+        let key = |pairs| variants.variant_key(&sample_url(), &header_map(pairs));
         for (a, b, same) in [
             (&[][..], &[][..], true),
             (&[], &[("user-agent", "x")], true),
@@ -236,26 +236,26 @@ mod tests {
         for i in 0..=VARIANTS_PER_URL_MAX {
             let request =
                 HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::try_from(format!("coding-{i}")).unwrap())]);
-            let admitted = Variants::add(list, &sample_url(), &request, &[ACCEPT_ENCODING], "1".into());
-            keys.push(admitted.key);
-            let gone: &[KeyHash] = if i == VARIANTS_PER_URL_MAX { &keys[..1] } else { &[] };
-            assert_eq!(admitted.superfluous, gone);
-            list = Some(admitted.variants);
+            let added = Variants::add(list, &sample_url(), &request, &[ACCEPT_ENCODING], "1".into());
+            keys.push(added.key);
+            let evicted: &[KeyHash] = if i == VARIANTS_PER_URL_MAX { &keys[..1] } else { &[] };
+            assert_eq!(added.superfluous, evicted);
+            list = Some(added.variants);
         }
         assert_eq!(list.unwrap().keys.len(), VARIANTS_PER_URL_MAX);
     }
 
     #[test]
     fn additional_vary_header_changes_all_keys() {
-        let before = variants_varying_by(&[ACCEPT_ENCODING]);
-        let old = before.variant_key(&sample_url(), &HeaderMap::new());
+        let previous = variants_varying_by(&[ACCEPT_ENCODING]);
+        let old = previous.variant_key(&sample_url(), &HeaderMap::new());
         let more = [http::header::ACCEPT_LANGUAGE];
-        let after = Variants::add(Some(before.clone()), &sample_url(), &HeaderMap::new(), &more, "2".into());
+        let after = Variants::add(Some(previous.clone()), &sample_url(), &HeaderMap::new(), &more, "2".into());
         assert_eq!(after.variants.names, [ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
         assert_eq!(after.superfluous, [old]);
         assert_ne!(after.key, old);
         // A response that varies by fewer headers than the earlier responses, or by none, keeps the existing cache key.
-        let less = Variants::add(Some(before), &sample_url(), &HeaderMap::new(), &[], "2".into());
+        let less = Variants::add(Some(previous), &sample_url(), &HeaderMap::new(), &[], "2".into());
         assert_eq!((less.key, less.superfluous), (old, vec![]));
         // If the `Variants` record is lost, the old variants become unreachable.
         let lost = Variants::add(None, &sample_url(), &HeaderMap::new(), &[ACCEPT_ENCODING], "3".into());

@@ -57,38 +57,38 @@ impl FileVersion<'_> {
     /// repository back. An earlier date is not treated as older if this version's date is in the future according to
     /// the other server's clock. Any other difference counts as newer.
     ///
-    /// Different tags from the same server mean different versions. If `one_server` is false, different tags prove
+    /// Different tags from the same server mean different versions. If `same_server` is false, different tags prove
     /// nothing, because each mirror generates its own. Mirrors do preserve dates. If one size is unknown, matching tags
     /// still prove that the versions are the same, but matching dates do not.
-    pub fn compare(self, theirs: FileVersion<'_>, one_server: bool) -> VersionOrder {
-        let is_other_length = self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs);
+    pub fn compare(self, theirs: FileVersion<'_>, same_server: bool) -> VersionOrder {
+        let has_different_size = self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs);
         let tag = theirs.headers.get(ETAG).filter(|_| self.headers.contains_key(ETAG));
         let same_tag =
             tag.map(|b| etags(self.headers).any(|a| a == b || etags_match_weakly(a.as_bytes(), b.as_bytes())));
-        let told_apart = one_server && same_tag == Some(false);
+        let etags_differ = same_server && same_tag == Some(false);
         let strong = tag.is_some_and(|b| etags(self.headers).any(|a| a == b) && !b.as_bytes().starts_with(b"W/"));
         match (date_header(self.headers, LAST_MODIFIED), date_header(theirs.headers, LAST_MODIFIED)) {
             _ if self.digest.is_some() && self.digest == theirs.digest => VersionOrder::Same,
-            _ if strong && !is_other_length => VersionOrder::Same,
+            _ if strong && !has_different_size => VersionOrder::Same,
             // A weak tag only guarantees equivalent meaning, so the dates must not differ either.
-            (a, b) if same_tag == Some(true) && !is_other_length && (a == b || a.is_none() || b.is_none()) => {
+            (a, b) if same_tag == Some(true) && !has_different_size && (a == b || a.is_none() || b.is_none()) => {
                 VersionOrder::Same
             }
-            (Some(a), Some(b)) if a == b && theirs.total == self.total && !told_apart => VersionOrder::Same,
+            (Some(a), Some(b)) if a == b && theirs.total == self.total && !etags_differ => VersionOrder::Same,
             (Some(a), Some(b)) if b < a && !is_modified_date_in_future(a, theirs.headers) => VersionOrder::Older,
             _ => VersionOrder::Newer,
         }
     }
 
     /// Returns whether `theirs` is definitely a different version. A missing size or validator is not a contradiction.
-    pub fn definitely_differs_from(self, theirs: FileVersion<'_>, one_server: bool) -> bool {
+    pub fn definitely_differs_from(self, theirs: FileVersion<'_>, same_server: bool) -> bool {
         let differs = |name| {
             let both = self.headers.get(&name).zip(theirs.headers.get(&name));
             both.is_some_and(|(ours, theirs)| ours != theirs)
         };
         self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs)
             || differs(LAST_MODIFIED)
-            || one_server && differs(ETAG)
+            || same_server && differs(ETAG)
     }
 }
 
@@ -177,13 +177,13 @@ mod tests {
     fn compare_versions_by_headers(
         ours: &[(&'static str, &'static str)],
         theirs: &[(&'static str, &'static str)],
-        one: bool,
+        same_server: bool,
     ) -> VersionOrder {
         let length =
             theirs.iter().find(|(name, _)| *name == "content-length").map(|(_, length)| length.parse().unwrap());
         let (ours, theirs) = (header_map(ours), header_map(theirs));
-        let of = |fields, total| FileVersion { headers: fields, total, digest: None };
-        of(&ours, Some(10)).compare(of(&theirs, length), one)
+        let version = |headers, total| FileVersion { headers, total, digest: None };
+        version(&ours, Some(10)).compare(version(&theirs, length), same_server)
     }
 
     #[test]
@@ -235,20 +235,20 @@ mod tests {
     #[test]
     fn versions_are_distinguishable_only_by_etag_without_placeholder_date() {
         let tag = ("etag", "\"a\"");
-        for (pairs, tells) in [
+        for (pairs, expected) in [
             (&[tag][..], true),
             (&[tag, ("last-modified", NOON_HTTP_DATE)], true),
             (&[("last-modified", NOON_HTTP_DATE)], false),
             (&[tag, ("last-modified", "Tue, 01 Jan 1980 00:00:00 GMT")], false),
             (&[], false),
         ] {
-            assert_eq!(has_reliable_etag(&header_map(pairs)), tells, "{pairs:?}");
+            assert_eq!(has_reliable_etag(&header_map(pairs)), expected, "{pairs:?}");
         }
     }
 
     #[test]
     fn a_304_confirms_only_the_version_it_names_rfc9111_4_3_4() {
-        for (stored, named, valid) in [
+        for (stored, not_modified, valid) in [
             (&[("etag", "\"a\"")][..], &[][..], true),
             (&[("etag", "\"a\"")], &[("etag", "\"a\"")], true),
             (&[("etag", "\"a\"")], &[("etag", "\"b\"")], false),
@@ -267,9 +267,9 @@ mod tests {
             (&[], &[], true),
         ] {
             assert_eq!(
-                not_modified_confirms_cached_response(&header_map(stored), &header_map(named)),
+                not_modified_confirms_cached_response(&header_map(stored), &header_map(not_modified)),
                 valid,
-                "{stored:?} {named:?}"
+                "{stored:?} {not_modified:?}"
             );
         }
     }

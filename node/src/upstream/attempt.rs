@@ -41,28 +41,28 @@ impl UpstreamClient {
         request: Request,
         permit: Option<ConnectionPermit>,
     ) -> Result<UpstreamResponse, Fault> {
-        let Request { method, url, mut headers, body, timeouts: timeout } = request;
+        let Request { method, url, mut headers, body, timeouts } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
         headers::prepare_request_headers(&mut headers, body.is_some());
-        let expected = ResponseValidator::for_request(&headers);
+        let validator = ResponseValidator::for_request(&headers);
         let host: Arc<str> = url.host().into();
         let parent = self.0.connector.parent_proxy_for(url.host()).filter(|_| !url.is_https());
         let route = self.parent_proxy_health_key(&url).filter(|_| parent.is_some());
         let route = route.unwrap_or_else(|| format!("{}://{}", url.scheme(), url.authority()));
         let outgoing = build_outgoing_request(&method, &url, headers, parent, body.is_some())?;
-        let query = OutgoingRequest { url: &url, host: &host, head: outgoing, timeouts: timeout };
+        let prepared = OutgoingRequest { url: &url, host: &host, head: outgoing, timeouts };
         let (response, mut connection) = match body.is_none() && method.is_idempotent() {
             // Only idempotent requests without a body reuse an idle connection. The server may just have closed the
             // connection, and the request must then be sent again.
             true => {
-                let send = || self.send_with_fallback_address(&query, self.0.pool.take(&route)).boxed();
+                let send = || self.send_with_fallback_address(&prepared, self.0.pool.take(&route)).boxed();
                 let is_forbidden =
-                    |(reply, _): &ExchangeResult| blocked::is_squid_denial(reply.status(), reply.headers());
-                self.retry_while_parent_at_connection_limit(url.host(), timeout.connect, send, is_forbidden).await?
+                    |(received, _): &ExchangeResult| blocked::is_squid_denial(received.status(), received.headers());
+                self.retry_while_parent_at_connection_limit(url.host(), timeouts.connect, send, is_forbidden).await?
             }
-            false => self.send_once(&query, None, body, &Mutex::default()).await?,
+            false => self.send_once(&prepared, None, body, &Mutex::default()).await?,
         };
         connection.permit = permit;
         if let NextHop::Direct(address) = connection.hop {
@@ -75,14 +75,14 @@ impl UpstreamClient {
             let challenges = headers.get_all(PROXY_AUTHENTICATE).iter().map(HeaderValue::as_bytes);
             return Err(parent::parent_proxy_fault(parent, parent::explain_407(parent, challenges)));
         }
-        let status = expected.check(&host, parts.status, &mut headers)?;
+        let status = validator.check(&host, parts.status, &mut headers)?;
         let is_chunked = headers.contains_key(TRANSFER_ENCODING);
         strip_hop_by_hop(&mut headers);
         let via = connection.hop.clone();
         let source = BodyHostAndPool { host, pool: self.0.pool.clone(), route };
         let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
         let limiter = self.0.limiter.clone();
-        let body = UpstreamBody::new(incoming, is_chunked, length, connection, source, limiter, timeout.stall);
+        let body = UpstreamBody::new(incoming, is_chunked, length, connection, source, limiter, timeouts.stall);
         Ok(UpstreamResponse { status, headers, body, url, via })
     }
 
@@ -95,29 +95,29 @@ impl UpstreamClient {
     ) -> Result<ExchangeResult, Fault> {
         let dialled = Mutex::default();
         let mut first = self.send_once(request, idle, None, &dialled).boxed();
-        let early = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut first).await {
+        let early_fault = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
-            Ok(answered) => return answered,
+            Ok(result) => return result,
             Err(_) => None,
         };
         // Retry on another address only if the first attempt has connected and the host has several addresses. While
         // the first attempt is still connecting, it already tries every address.
-        let to_blame =
+        let suspect_address =
             dialled.lock().filter(|_| self.0.connector.resolver.cached_addresses(request.url.host()).len() > 1);
-        let Some(address) = to_blame else {
-            return match early {
+        let Some(address) = suspect_address else {
+            return match early_fault {
                 Some(fault) => Err(fault),
                 None => first.await,
             };
         };
-        let silent = ServerHealth::Unresponsive(request.url.clone());
-        self.0.records.insert(address_health_key(request.host, address), silent, HEALTH_RECORD_TTL);
-        let other = Mutex::default();
-        let second = self.send_once(request, None, None, &other).boxed();
-        if let Some(fault) = early {
+        let health = ServerHealth::Unresponsive(request.url.clone());
+        self.0.records.insert(address_health_key(request.host, address), health, HEALTH_RECORD_TTL);
+        let second_dialled = Mutex::default();
+        let second = self.send_once(request, None, None, &second_dialled).boxed();
+        if let Some(fault) = early_fault {
             return second.await.map_err(|_| fault);
         }
-        select_ok([first, second]).await.map(|(answered, _)| answered)
+        select_ok([first, second]).await.map(|(result, _)| result)
     }
 
     /// Sends a request on the idle connection, if given, or on a new one. Stores the server's address in `dialled`.
@@ -128,20 +128,20 @@ impl UpstreamClient {
         body: Option<RequestBody>,
         dialled: &Mutex<Option<SocketAddr>>,
     ) -> Result<ExchangeResult, Fault> {
-        let OutgoingRequest { url, host, head, timeouts: timeout } = request;
+        let OutgoingRequest { url, host, head, timeouts } = request;
         if let Some(idle) = idle {
             if let NextHop::Direct(address) = idle.hop {
                 dialled.lock().replace(address);
             }
             let (received, before) = (idle.received.clone(), idle.received.total());
-            match exchange::send_request_on_connection(idle, head.clone(), None, host, timeout.head).await {
+            match exchange::send_request_on_connection(idle, head.clone(), None, host, timeouts.head).await {
                 // The server closed the idle connection just as it was reused, so send the request again on a new
                 // connection.
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.total() == before => {}
-                answered => return answered,
+                result => return result,
             }
         }
-        let mut connecting = self.0.connector.connect(url, head.headers(), timeout.connect, dialled).boxed();
+        let mut connecting = self.0.connector.connect(url, head.headers(), timeouts.connect, dialled).boxed();
         let (stream, hop) = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut connecting).await {
             Ok(connected) => connected?,
             Err(_) => {
@@ -154,7 +154,7 @@ impl UpstreamClient {
             }
         };
         let connection = exchange::http_handshake(stream, hop, host, self.0.read_max).await?;
-        exchange::send_request_on_connection(connection, head.clone(), body, host, timeout.head).await
+        exchange::send_request_on_connection(connection, head.clone(), body, host, timeouts.head).await
     }
 }
 
@@ -162,8 +162,8 @@ impl UpstreamClient {
 /// which is up to [`super::BYTES_PER_READ_MAX`] bytes.
 pub(super) fn detach_headers_from_read_buffer(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
-        if let Ok(own) = HeaderValue::from_bytes(value.as_bytes()) {
-            *value = own;
+        if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            *value = copy;
         }
     }
 }
@@ -176,7 +176,7 @@ fn build_outgoing_request(
     parent: Option<&config::ParentProxy>,
     has_body: bool,
 ) -> Result<http::Request<()>, Fault> {
-    let malformed = |what: &str| Fault::bad_request(format!("{what} cannot be sent in a request"));
+    let malformed = |part: &str| Fault::bad_request(format!("{part} cannot be sent in a request"));
     let target = if parent.is_some() { url.as_str() } else { url.path_and_query() };
     let uri: Uri = target.parse().map_err(|_| malformed("the URL"))?;
     if let Some(value) = parent.and_then(parent::proxy_authorization) {

@@ -18,7 +18,7 @@ impl UpstreamClient {
     /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
     /// page instead of a package.
     pub fn record_proxy_block_page(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
-        let name = (HealthRecordScope::Page, host_and_port(url));
+        let key = (HealthRecordScope::BlockPage, host_and_port(url));
         match fault_for_proxy_block_page(
             self.0.connector.parent_proxy_for(url.host()),
             url,
@@ -28,9 +28,9 @@ impl UpstreamClient {
         ) {
             Some(fault) => {
                 tracing::debug!(%url, %fault, "a proxy appears to have blocked a package download");
-                self.0.records.insert(name, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
+                self.0.records.insert(key, ServerHealth::Fault(fault), HEALTH_RECORD_TTL);
             }
-            None if response.status.as_u16() < 400 => self.0.records.remove(&name),
+            None if response.status.as_u16() < 400 => self.0.records.remove(&key),
             None => {}
         }
     }
@@ -50,26 +50,26 @@ fn fault_for_proxy_block_page(
     is_page: bool,
 ) -> Option<Fault> {
     let is_refusal = matches!(status, StatusCode::FORBIDDEN | StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS);
-    let is_squids = is_squid_denial(status, headers);
+    let is_denied_by_squid = is_squid_denial(status, headers);
     let (host, code) = (url.host(), status.as_u16());
-    let permit = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
+    let advice = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
     match parent {
-        Some(proxy) if is_squids => {
-            Some(parent::parent_proxy_fault(proxy, format!("its access rules deny the request ({code}): {}", permit())))
+        Some(proxy) if is_denied_by_squid => {
+            Some(parent::parent_proxy_fault(proxy, format!("its access rules deny the request ({code}): {}", advice())))
         }
         Some(proxy) if is_page || is_refusal && has_html_content_type(headers) => {
             let detail = format!(
                 "received a web page instead of a package ({code}). If the page comes from the proxy, {}",
-                permit()
+                advice()
             );
             Some(parent::parent_proxy_fault(proxy, detail))
         }
         // Without a parent proxy, only an intercepting proxy can have sent a block page, and such a proxy cannot forge
         // an HTTPS response.
-        None if (is_page || is_squids) && !url.is_https() => {
+        None if (is_page || is_denied_by_squid) && !url.is_https() => {
             let detail = format!(
                 "a web page instead of a package ({code}). If the page comes from an intercepting proxy, {}",
-                permit()
+                advice()
             );
             Some(Fault::new(Cause::Malformed { host: host.into(), detail: detail.into() }))
         }
@@ -94,12 +94,12 @@ mod tests {
         let proxy = ParentProxy { host: "squid.example.org".into(), port: 3128, credentials: None, is_tls: false };
         let url = Url::parse("http://example.org/a.rpm").unwrap();
         let html = (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
-        let squids = (HeaderName::from_static(SQUID_ERROR_HEADER), HeaderValue::from_static("ERR_ACCESS_DENIED 0"));
+        let squid_error = (HeaderName::from_static(SQUID_ERROR_HEADER), HeaderValue::from_static("ERR_ACCESS_DENIED 0"));
         for (parent, status, headers, is_page, expected) in [
             (
                 Some(&proxy),
                 403,
-                vec![html.clone(), squids.clone()],
+                vec![html.clone(), squid_error.clone()],
                 false,
                 Some("its access rules deny the request (403)"),
             ),
@@ -109,15 +109,15 @@ mod tests {
             (Some(&proxy), 200, vec![html.clone()], true, Some("comes from the proxy")),
             (Some(&proxy), 200, vec![html.clone()], false, None),
             (None, 200, vec![html.clone()], true, Some("an intercepting proxy")),
-            (None, 403, vec![html.clone(), squids], false, Some("an intercepting proxy")),
+            (None, 403, vec![html.clone(), squid_error], false, Some("an intercepting proxy")),
             (None, 403, vec![html], false, None),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let said = fault_for_proxy_block_page(parent, &url, status, &HeaderMap::from_iter(headers), is_page);
-            let said = said.map(|fault| fault.to_string());
-            assert_eq!(said.is_some(), expected.is_some(), "{status} {said:?}");
+            let message = fault_for_proxy_block_page(parent, &url, status, &HeaderMap::from_iter(headers), is_page);
+            let message = message.map(|fault| fault.to_string());
+            assert_eq!(message.is_some(), expected.is_some(), "{status} {message:?}");
             let remedy = "ask the proxy's administrator to allow this machine to download packages from example.org";
-            assert!(said.is_none_or(|said| said.contains(expected.unwrap()) && said.contains(remedy)));
+            assert!(message.is_none_or(|message| message.contains(expected.unwrap()) && message.contains(remedy)));
         }
     }
 }

@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
 use super::exchange::fault_from_hyper_error;
-use super::pool::{ConnectionPool, HttpConnection, Route};
+use super::pool::{ConnectionPool, HttpConnection, PoolKey};
 use crate::fault::{Cause, Fault};
 use crate::os::rate::RateLimiter;
 
@@ -25,12 +25,12 @@ pub struct UpstreamBody {
     remaining: Option<u64>,
     incoming: Incoming,
     length: Option<u64>,
-    has_end: bool,
+    has_framing: bool,
     /// The connection that delivers the body, or `None` once it has failed or has been returned to the pool.
     connection: Option<HttpConnection>,
     source: BodyHostAndPool,
     limiter: Arc<RateLimiter>,
-    stall: Duration,
+    stall_timeout: Duration,
     /// The timer for the stall timeout, which fails the body if upstream sends nothing. It applies only while waiting
     /// for data.
     deadline: Pin<Box<Sleep>>,
@@ -45,36 +45,36 @@ pub struct UpstreamBody {
 pub(super) struct BodyHostAndPool {
     pub(super) host: Arc<str>,
     pub(super) pool: Arc<ConnectionPool>,
-    pub(super) route: Route,
+    pub(super) route: PoolKey,
 }
 
 impl UpstreamBody {
-    /// Wraps a hyper response body. `announced` is the `Content-Length`, which is enforced here if hyper ignores it.
+    /// Wraps a hyper response body. `content_length`, from the response headers, is enforced here if hyper ignores it.
     /// hyper ignores it, and reads until the connection closes, if there is a `Transfer-Encoding` such as `identity`
     /// that names no actual coding.
     pub(super) fn new(
         incoming: Incoming,
         is_chunked: bool,
-        announced: Option<u64>,
+        content_length: Option<u64>,
         connection: HttpConnection,
         source: BodyHostAndPool,
         limiter: Arc<RateLimiter>,
-        stall: Duration,
+        stall_timeout: Duration,
     ) -> Self {
-        let counted = incoming.size_hint().exact();
-        let left = announced.filter(|_| counted.is_none() && !is_chunked);
-        let length = counted.or(left);
+        let hyper_length = incoming.size_hint().exact();
+        let remaining = content_length.filter(|_| hyper_length.is_none() && !is_chunked);
+        let length = hyper_length.or(remaining);
         let mut body = Self {
             first_chunk: None,
-            remaining: left,
+            remaining,
             length,
-            has_end: is_chunked || length.is_some(),
+            has_framing: is_chunked || length.is_some(),
             incoming,
             connection: Some(connection),
             source,
             limiter,
-            stall,
-            deadline: Box::pin(tokio::time::sleep(stall)),
+            stall_timeout,
+            deadline: Box::pin(tokio::time::sleep(stall_timeout)),
             is_waiting: false,
             fault: None,
             pause: None,
@@ -91,26 +91,26 @@ impl UpstreamBody {
     /// Returns whether the body is delimited by a length or by chunked encoding. Otherwise a truncated body cannot be
     /// distinguished from a complete one.
     pub fn has_body_framing(&self) -> bool {
-        self.has_end
+        self.has_framing
     }
 
-    /// Reads up to `most` bytes. Returns them together with an error if the body is longer or could not be read
+    /// Reads up to `max_bytes` bytes. Returns them together with an error if the body is longer or could not be read
     /// completely.
-    pub async fn read_up_to(&mut self, most: usize) -> (Bytes, Result<(), Fault>) {
-        let mut all = BytesMut::new();
-        let end = loop {
+    pub async fn read_up_to(&mut self, max_bytes: usize) -> (Bytes, Result<(), Fault>) {
+        let mut buffer = BytesMut::new();
+        let result = loop {
             match self.next_chunk().await {
-                Ok(Some(piece)) => all.extend_from_slice(&piece),
+                Ok(Some(chunk)) => buffer.extend_from_slice(&chunk),
                 Ok(None) => break Ok(()),
                 Err(fault) => break Err(fault),
             }
-            if all.len() > most {
-                all.truncate(most);
-                let detail = format!("more than {most} bytes, which is too large for this type of file");
+            if buffer.len() > max_bytes {
+                buffer.truncate(max_bytes);
+                let detail = format!("more than {max_bytes} bytes, which is too large for this type of file");
                 break Err(Fault::malformed_response(self.source.host.clone(), detail));
             }
         };
-        (all.freeze(), end)
+        (buffer.freeze(), result)
     }
 
     /// Reads the whole body into memory. The next call of `next_chunk` returns it as one chunk.
@@ -118,18 +118,18 @@ impl UpstreamBody {
     /// # Errors
     /// The same as for [`Self::next_chunk`].
     pub(super) async fn buffer_whole_body(&mut self) -> Result<(), Fault> {
-        let mut all = BytesMut::new();
-        while let Some(piece) = self.next_chunk().await? {
-            all.extend_from_slice(&piece);
+        let mut buffer = BytesMut::new();
+        while let Some(chunk) = self.next_chunk().await? {
+            buffer.extend_from_slice(&chunk);
         }
-        self.first_chunk = Some(all.freeze()).filter(|all| !all.is_empty());
+        self.first_chunk = Some(buffer.freeze()).filter(|buffer| !buffer.is_empty());
         Ok(())
     }
 
     /// Sets how long upstream may send no body data before reading fails, and restarts that timer.
-    pub fn set_stall_timeout(&mut self, stall: Duration) {
-        self.stall = stall;
-        self.deadline.as_mut().reset(Instant::now() + stall);
+    pub fn set_stall_timeout(&mut self, stall_timeout: Duration) {
+        self.stall_timeout = stall_timeout;
+        self.deadline.as_mut().reset(Instant::now() + stall_timeout);
     }
 
     /// Returns the first chunk of the body without consuming it. The chunk is empty if the body is empty.
@@ -173,9 +173,9 @@ impl UpstreamBody {
         }
         match self.poll_connection_and_body(cx) {
             Poll::Ready(Some(Ok(mut frame))) => {
-                if let (Some(left), Some(data)) = (&mut self.remaining, frame.data_mut()) {
-                    data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
-                    *left -= data.len() as u64;
+                if let (Some(remaining), Some(data)) = (&mut self.remaining, frame.data_mut()) {
+                    data.truncate(usize::try_from(*remaining).unwrap_or(usize::MAX));
+                    *remaining -= data.len() as u64;
                 }
                 let received = frame.data_ref().map_or(0, |data| data.len() as u64);
                 self.is_waiting = false;
@@ -219,10 +219,10 @@ impl UpstreamBody {
     /// Waits for data, and fails when the stall timeout expires.
     fn poll_stall_timeout<T>(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Fault>> {
         if !std::mem::replace(&mut self.is_waiting, true) {
-            self.deadline.as_mut().reset(Instant::now() + self.stall);
+            self.deadline.as_mut().reset(Instant::now() + self.stall_timeout);
         }
         ready!(self.deadline.as_mut().poll(cx));
-        let waited_ms = u64::try_from(self.stall.as_millis()).unwrap_or(u64::MAX);
+        let waited_ms = u64::try_from(self.stall_timeout.as_millis()).unwrap_or(u64::MAX);
         Poll::Ready(Err(self.abort(Cause::Stalled { host: self.source.host.clone(), waited_ms })))
     }
 

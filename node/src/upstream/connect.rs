@@ -47,20 +47,20 @@ pub(super) struct Connector {
     pub(super) tls: TlsClient,
     records: Arc<HealthRecords>,
     /// Counts the connections to the parent proxy: each connection holds a clone of this `Arc`.
-    place: Arc<()>,
+    parent_connections: Arc<()>,
     /// The host for which the parent proxy most recently accepted a request.
-    permitted: Mutex<Option<Arc<str>>>,
+    last_accepted_host: Mutex<Option<Arc<str>>>,
 }
 
 impl Connector {
     pub(super) fn new(
         config: config::Upstream,
-        own: ListenAddress,
+        listen_address: ListenAddress,
         resolver: HostResolver,
         tls: TlsClient,
         records: Arc<HealthRecords>,
     ) -> Self {
-        Self { config, listen_address: own, resolver, tls, records, place: Arc::default(), permitted: Mutex::default() }
+        Self { config, listen_address, resolver, tls, records, parent_connections: Arc::default(), last_accepted_host: Mutex::default() }
     }
 
     /// Returns the parent proxy that requests for this host use, if any.
@@ -70,19 +70,19 @@ impl Connector {
 
     /// Connects to the server of a URL. With a parent proxy, plain HTTP connects to the proxy itself, and HTTPS uses a
     /// CONNECT tunnel. The CONNECT request carries `Via` and `CDN-Loop` from `headers`, for loop detection. For a
-    /// direct connection, `reached` is set to the server's address before the TLS handshake starts.
+    /// direct connection, `dialled_address` is set to the server's address before the TLS handshake starts.
     pub(super) async fn connect(
         &self,
         url: &Url,
         headers: &HeaderMap,
         timeout: Duration,
-        reached: &Mutex<Option<SocketAddr>>,
+        dialled_address: &Mutex<Option<SocketAddr>>,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
         let deadline = ConnectDeadline::after(timeout);
-        let tunnelled = url.is_https().then_some(headers);
-        let (stream, hop) = self.open_stream(url.host(), url.port(), tunnelled, deadline).await?;
+        let tunnel_headers = url.is_https().then_some(headers);
+        let (stream, hop) = self.open_stream(url.host(), url.port(), tunnel_headers, deadline).await?;
         if let NextHop::Direct(address) = hop {
-            reached.lock().replace(address);
+            dialled_address.lock().replace(address);
         }
         if !url.is_https() {
             return Ok((stream, hop));
@@ -90,14 +90,14 @@ impl Connector {
         Ok((self.start_tls(url.host(), stream, url.host(), deadline).await?, hop))
     }
 
-    /// Connects to a host, directly or through the parent proxy. If `hops` is given, the proxy is asked for a CONNECT
-    /// tunnel, with the `Via` and `CDN-Loop` headers from `hops`. Otherwise the caller sends plain HTTP requests to the
-    /// proxy.
+    /// Connects to a host, directly or through the parent proxy. If `loop_headers` is given, the proxy is asked for a
+    /// CONNECT tunnel, with the `Via` and `CDN-Loop` headers from `loop_headers`. Otherwise the caller sends plain HTTP
+    /// requests to the proxy.
     pub(super) async fn open_stream(
         &self,
         host: &str,
         port: u16,
-        hops: Option<&HeaderMap>,
+        loop_headers: Option<&HeaderMap>,
         deadline: ConnectDeadline,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
         let Some(parent) = self.parent_proxy_for(host) else {
@@ -106,11 +106,11 @@ impl Connector {
         };
         self.check_host_allowed(host, port)?;
         let mut stream = self.dial_parent(parent, deadline).await?;
-        if let Some(hops) = hops {
-            let opening = parent::open_tunnel(parent, &mut stream, host, port, hops);
+        if let Some(loop_headers) = loop_headers {
+            let opening = parent::open_tunnel(parent, &mut stream, host, port, loop_headers);
             deadline
-                .run_or_time_out(opening, |late| {
-                    parent::parent_proxy_fault(parent, format!("no tunnel to {host} was established {late}"))
+                .run_or_time_out(opening, |elapsed| {
+                    parent::parent_proxy_fault(parent, format!("no tunnel to {host} was established {elapsed}"))
                 })
                 .await?;
         }
@@ -144,15 +144,15 @@ impl Connector {
             }
             match self.check_address_allowed(address) {
                 Ok(()) => permitted.push(address),
-                Err(why) => refusal = Some((address, why)),
+                Err(reason) => refusal = Some((address, reason)),
             }
         }
         permitted.sort_by_cached_key(|address| self.records.get(&address_health_key(host, *address)).is_some());
         match refusal {
-            Some((address, why)) if permitted.is_empty() => {
-                Err(forbidden_destination_fault(blocked_address_message(host, address, why)))
+            Some((address, reason)) if permitted.is_empty() => {
+                Err(forbidden_destination_fault(blocked_address_message(host, address, reason)))
             }
-            _ => race_connections(host, &permitted, deadline)
+            _ => dial_before_deadline(host, &permitted, deadline)
                 .await
                 .map(|(stream, address)| (UpstreamStream::plain(stream), address)),
         }
@@ -166,7 +166,7 @@ impl Connector {
         let dialled = self.dial_proxy(&parent.host, parent.port, deadline).await;
         let stream =
             dialled.map_err(|fault| parent::name_proxy_in_fault(&parent::describe_parent_proxy(parent), fault))?;
-        let stream = UpstreamStream::to_parent_proxy(stream, self.place.clone());
+        let stream = UpstreamStream::to_parent_proxy(stream, self.parent_connections.clone());
         if !parent.is_tls {
             return Ok(stream);
         }
@@ -174,19 +174,19 @@ impl Connector {
     }
 
     pub(super) fn record_host_accepted_by_parent(&self, host: &str) {
-        let mut last = self.permitted.lock();
+        let mut last = self.last_accepted_host.lock();
         if last.as_deref() != Some(host) {
             *last = Some(host.into());
         }
     }
 
     pub(super) fn last_host_accepted_by_parent(&self) -> Option<Arc<str>> {
-        self.permitted.lock().clone()
+        self.last_accepted_host.lock().clone()
     }
 
     /// Returns the number of open connections to the parent proxy.
     pub(super) fn parent_connection_count(&self) -> usize {
-        Arc::strong_count(&self.place) - 1
+        Arc::strong_count(&self.parent_connections) - 1
     }
 
     /// Connects to a proxy from the configuration. Any address is allowed, including loopback, except for this node's
@@ -203,7 +203,7 @@ impl Connector {
         if addresses.iter().any(|address| self.is_own_listen_address(*address)) {
             return Err(parent::proxy_is_this_node_fault(host, port));
         }
-        race_connections(host, &addresses, deadline).await.map(|(stream, _)| stream)
+        dial_before_deadline(host, &addresses, deadline).await.map(|(stream, _)| stream)
     }
 
     async fn resolve(&self, host: &str, deadline: ConnectDeadline) -> Result<Vec<IpAddr>, Fault> {
@@ -225,13 +225,13 @@ impl Connector {
     /// Returns whether `address` is this node's own listening address.
     fn is_own_listen_address(&self, address: SocketAddr) -> bool {
         let ip = address.ip().to_canonical();
-        let is_here = || self.listen_address.addresses.contains(&ip) || net::is_own_address(ip);
-        address.port() == self.listen_address.port && is_here()
+        let is_local_ip = || self.listen_address.addresses.contains(&ip) || net::is_own_address(ip);
+        address.port() == self.listen_address.port && is_local_ip()
     }
 
     fn check_host_allowed(&self, host: &str, port: u16) -> Result<(), Fault> {
         destination::check_host_allowed(host, port, &self.config.allow, &self.listen_address)
-            .map_err(|why| forbidden_destination_fault(format!("{host}: {why}")))
+            .map_err(|reason| forbidden_destination_fault(format!("{host}: {reason}")))
     }
 }
 
@@ -248,7 +248,7 @@ pub(super) fn address_health_key(host: &str, address: SocketAddr) -> HealthRecor
     (HealthRecordScope::Address, format!("{host} at {address}"))
 }
 
-async fn race_connections(
+async fn dial_before_deadline(
     host: &str,
     addresses: &[SocketAddr],
     deadline: ConnectDeadline,
@@ -257,17 +257,17 @@ async fn race_connections(
 }
 
 /// Explains why an address is blocked and, if possible, how to allow it.
-fn blocked_address_message(host: &str, address: SocketAddr, why: &str) -> String {
+fn blocked_address_message(host: &str, address: SocketAddr, reason: &str) -> String {
     let ip = address.ip().to_string();
     let message = if ip == host { ip } else { format!("{host} is {ip}") };
-    match why {
-        destination::OWN_ADDRESS_BLOCKED_REASON => format!("{message}: {why}"),
-        _ => format!("{message}: {why} (the administrator can allow it with `[upstream] allow = [\"{address}\"]`)"),
+    match reason {
+        destination::OWN_ADDRESS_BLOCKED_REASON => format!("{message}: {reason}"),
+        _ => format!("{message}: {reason} (the administrator can allow it with `[upstream] allow = [\"{address}\"]`)"),
     }
 }
 
-fn no_connection_fault(to: &str, detail: String) -> Fault {
-    Fault::new(Cause::NoConnection { address: to.into(), detail: detail.into() })
+fn no_connection_fault(address: &str, detail: String) -> Fault {
+    Fault::new(Cause::NoConnection { address: address.into(), detail: detail.into() })
 }
 
 fn forbidden_destination_fault(detail: String) -> Fault {
@@ -286,13 +286,13 @@ impl ConnectDeadline {
         Self { at: Instant::now() + timeout, timeout }
     }
 
-    /// Runs `work` until the deadline. On timeout, `late` builds the fault from a phrase such as "within 500 ms".
+    /// Runs `work` until the deadline. On timeout, `on_timeout` builds the fault from a phrase such as "within 500 ms".
     async fn run_or_time_out<T>(
         self,
         work: impl Future<Output = Result<T, Fault>>,
-        late: impl FnOnce(String) -> Fault,
+        on_timeout: impl FnOnce(String) -> Fault,
     ) -> Result<T, Fault> {
-        let done = timeout_at(self.at, work).await;
-        done.unwrap_or_else(|_| Err(late(format!("within {} ms", self.timeout.as_millis()))))
+        let result = timeout_at(self.at, work).await;
+        result.unwrap_or_else(|_| Err(on_timeout(format!("within {} ms", self.timeout.as_millis()))))
     }
 }

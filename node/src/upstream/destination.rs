@@ -32,15 +32,15 @@ pub fn check_address_allowed(
     address: IpAddr,
     port: u16,
     allow: &[AllowedDestination],
-    own: &ListenAddress,
+    listen_address: &ListenAddress,
 ) -> Result<(), &'static str> {
     let address = address.to_canonical();
     if port == 0 {
         return Err("port 0 is not a valid port");
     }
-    let is_own = |a: &IpAddr| own.addresses.contains(a) || a.is_loopback() || a.is_unspecified();
-    let meant = std::iter::once(address).chain(embedded_ipv4_addresses(address).into_iter().flatten());
-    if port == own.port && meant.clone().any(|a| is_own(&a)) {
+    let is_own = |a: &IpAddr| listen_address.addresses.contains(a) || a.is_loopback() || a.is_unspecified();
+    let effective_addresses = std::iter::once(address).chain(embedded_ipv4_addresses(address).into_iter().flatten());
+    if port == listen_address.port && effective_addresses.clone().any(|a| is_own(&a)) {
         return Err(OWN_ADDRESS_BLOCKED_REASON);
     }
     if allow.iter().any(|allowed| allowed.permits(address, port)) {
@@ -49,7 +49,7 @@ pub fn check_address_allowed(
     if !is_allowed_port(port) {
         return Err("ports below 1024 other than 80 and 443 are blocked");
     }
-    match meant.into_iter().any(is_blocked_address) {
+    match effective_addresses.into_iter().any(is_blocked_address) {
         true => Err("loopback, link-local, multicast and unspecified addresses are blocked"),
         false => Ok(()),
     }
@@ -61,10 +61,10 @@ pub(super) fn check_host_allowed(
     host: &str,
     port: u16,
     allow: &[AllowedDestination],
-    own: &ListenAddress,
+    listen_address: &ListenAddress,
 ) -> Result<(), &'static str> {
     match classify_host(host) {
-        HostSyntax::Address(address) => check_address_allowed(address, port, allow, own),
+        HostSyntax::Address(address) => check_address_allowed(address, port, allow, listen_address),
         HostSyntax::Invalid => Err("the host looks like an IP address but is not a valid one"),
         HostSyntax::Name if is_localhost(host) => Err("this machine's own addresses are blocked"),
         HostSyntax::Name if !is_allowed_port(port) => Err("ports below 1024 other than 80 and 443 are blocked"),
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn only_permitted_addresses_and_ports_pass() {
         let allow = [AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: Some(8000) }];
-        let own = ListenAddress { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
+        let listen_address = ListenAddress { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
         for (address, port, permitted) in [
             ("192.0.2.1", 80, true),
             ("10.0.0.1", 8080, true),
@@ -218,14 +218,14 @@ mod tests {
             ("192.168.1.5", 80, true),
             ("127.0.0.1", 3142, false),
         ] {
-            let judged = check_address_allowed(address.parse().unwrap(), port, &allow, &own);
-            assert_eq!(judged.is_ok(), permitted, "{address} {port}: {judged:?}");
+            let result = check_address_allowed(address.parse().unwrap(), port, &allow, &listen_address);
+            assert_eq!(result.is_ok(), permitted, "{address} {port}: {result:?}");
         }
     }
 
     #[test]
     fn destination_behind_parent_proxy_is_checked_without_dns() {
-        let own = ListenAddress { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
+        let listen_address = ListenAddress { port: 3142, addresses: vec!["192.168.1.5".parse().unwrap()] };
         for (host, port, permitted) in [
             ("example.org", 80, true),
             ("10.0.0.1", 8080, true),
@@ -239,13 +239,13 @@ mod tests {
             ("example.org", 25, false),
             ("999.1", 80, false),
         ] {
-            assert_eq!(check_host_allowed(host, port, &[], &own).is_ok(), permitted, "{host} {port}");
+            assert_eq!(check_host_allowed(host, port, &[], &listen_address).is_ok(), permitted, "{host} {port}");
         }
     }
 
     #[test]
     fn host_name_resolving_to_loopback_on_port_80_or_443_means_this_machine() {
-        for (host, address, is_selected) in [
+        for (host, address, expected) in [
             ("lab.example.org", "127.0.1.1:80", true),
             ("lab", "127.0.0.2:443", true),
             ("lab", "[::1]:80", true),
@@ -255,7 +255,7 @@ mod tests {
             ("127.0.1.1", "127.0.1.1:80", false),
             ("127.1", "127.0.0.1:80", false),
         ] {
-            assert_eq!(is_own_hostname_on_loopback(host, address.parse().unwrap()), is_selected, "{host} {address}");
+            assert_eq!(is_own_hostname_on_loopback(host, address.parse().unwrap()), expected, "{host} {address}");
         }
     }
 

@@ -84,14 +84,14 @@ fn most_relevant_connect_fault(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
         io::ErrorKind::NetworkUnreachable | io::ErrorKind::AddrNotAvailable => 2,
         _ => 0,
     };
-    let worst = failures.into_iter().min_by_key(|(kind, _)| rank(*kind));
-    worst.map_or_else(|| Fault::internal("the upstream host has no IP address to connect to"), |(_, fault)| fault)
+    let most_relevant = failures.into_iter().min_by_key(|(kind, _)| rank(*kind));
+    most_relevant.map_or_else(|| Fault::internal("the upstream host has no IP address to connect to"), |(_, fault)| fault)
 }
 
 fn fault_from_connect_error(address: SocketAddr, error: &io::Error) -> Fault {
     let address: Arc<str> = address.to_string().into();
-    let lacks = error.raw_os_error().map(Errno::from_raw_os_error);
-    if matches!(lacks, Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM)) {
+    let errno = error.raw_os_error().map(Errno::from_raw_os_error);
+    if matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM)) {
         let detail = format!(
             "this machine cannot open a connection to {address}: {error}. Run `imirror doctor` to check its \
              resource limits"
@@ -119,9 +119,9 @@ mod tests {
         let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (stream, _) = dial(&[server.local_addr().unwrap()]).await.unwrap();
         // The kernel can adjust the requested buffer size, so compare with a second socket that requests the same size.
-        let same = TcpSocket::new_v4().unwrap();
-        same.set_recv_buffer_size(LOOPBACK_RECEIVE_BUFFER_BYTES).unwrap();
-        assert_eq!(SockRef::from(&stream).recv_buffer_size().unwrap(), same.recv_buffer_size().unwrap() as usize);
+        let reference = TcpSocket::new_v4().unwrap();
+        reference.set_recv_buffer_size(LOOPBACK_RECEIVE_BUFFER_BYTES).unwrap();
+        assert_eq!(SockRef::from(&stream).recv_buffer_size().unwrap(), reference.recv_buffer_size().unwrap() as usize);
         assert!(stream.nodelay().unwrap());
     }
 

@@ -63,25 +63,25 @@ pub(super) async fn send_request_on_connection(
 ) -> Result<(Response<Incoming>, HttpConnection), Fault> {
     let received_before = connection.received.total();
     connection.received.begin_response();
-    let sent = Arc::new(AtomicU64::new(0));
+    let frames_sent = Arc::new(AtomicU64::new(0));
     let body = match body {
         None => Empty::new().map_err(|never| match never {}).boxed_unsync(),
         Some(body) => {
-            let sent = sent.clone();
+            let frames_sent = frames_sent.clone();
             let count = move |frame| {
-                sent.fetch_add(1, Ordering::Relaxed);
+                frames_sent.fetch_add(1, Ordering::Relaxed);
                 frame
             };
             body.map_frame(count).boxed_unsync()
         }
     };
-    let mut reply = pin!(connection.sender.send_request(request.map(|()| body)));
+    let mut pending_response = pin!(connection.sender.send_request(request.map(|()| body)));
     loop {
-        let sent_before = sent.load(Ordering::Relaxed);
-        let fault = match tokio::time::timeout(timeout, connection.await_while_driving_io(reply.as_mut())).await {
+        let frames_before = frames_sent.load(Ordering::Relaxed);
+        let fault = match tokio::time::timeout(timeout, connection.await_while_driving_io(pending_response.as_mut())).await {
             Ok(Ok(response)) => return Ok((response, connection)),
             Ok(Err(error)) => fault_from_hyper_error(host, &error),
-            Err(_) if sent.load(Ordering::Relaxed) > sent_before => continue,
+            Err(_) if frames_sent.load(Ordering::Relaxed) > frames_before => continue,
             Err(_) => {
                 let waited_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
                 Fault::new(Cause::NoResponse { host: host.clone(), waited_ms })

@@ -16,19 +16,19 @@ use crate::rules::resume::{ContentRange, parse_decimal};
 /// The properties of a request that determine which responses are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ResponseValidator {
-    range: bool,
+    has_range: bool,
     /// Whether the request's `Range` uses a unit other than bytes, in which case `Content-Range` is not validated.
-    foreign_unit: bool,
-    condition: bool,
+    has_non_byte_unit: bool,
+    is_conditional: bool,
 }
 
 impl ResponseValidator {
     pub(super) fn for_request(headers: &HeaderMap) -> Self {
         let has = |names: &[HeaderName]| names.iter().any(|name| headers.contains_key(name));
         Self {
-            range: has(&[RANGE]),
-            foreign_unit: headers.get(RANGE).is_some_and(|range| !has_byte_unit(range)),
-            condition: has(&[IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_MATCH, IF_UNMODIFIED_SINCE, IF_RANGE]),
+            has_range: has(&[RANGE]),
+            has_non_byte_unit: headers.get(RANGE).is_some_and(|range| !has_byte_unit(range)),
+            is_conditional: has(&[IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_MATCH, IF_UNMODIFIED_SINCE, IF_RANGE]),
         }
     }
 
@@ -49,21 +49,21 @@ impl ResponseValidator {
         }
         // Some servers send 206 with the complete content although no range was requested.
         let is_whole = status == StatusCode::PARTIAL_CONTENT
-            && !self.range
+            && !self.has_range
             && range.is_some_and(|range| range.covers_whole_file());
         let status = if is_whole && is_valid_206_response(headers) { StatusCode::OK } else { status };
         if is_whole {
             headers.remove(CONTENT_RANGE);
         }
-        let wrong = match status.as_u16() {
+        let violation = match status.as_u16() {
             101 => Some("101 although no upgrade was requested"),
-            206 if !self.range => Some("206 although no range was requested"),
-            206 if !self.foreign_unit && !is_valid_206_response(headers) => Some("206 with an invalid Content-Range"),
-            304 if !self.condition => Some("304 although the request was not conditional"),
+            206 if !self.has_range => Some("206 although no range was requested"),
+            206 if !self.has_non_byte_unit && !is_valid_206_response(headers) => Some("206 with an invalid Content-Range"),
+            304 if !self.is_conditional => Some("304 although the request was not conditional"),
             _ => normalise_framing(status, headers).err(),
         };
         let fault = |detail: &str| Fault::new(Cause::Malformed { host: host.clone(), detail: detail.into() });
-        wrong.map_or(Ok(status), |detail| Err(fault(detail)))
+        violation.map_or(Ok(status), |detail| Err(fault(detail)))
     }
 }
 
@@ -71,7 +71,7 @@ impl ResponseValidator {
 fn normalise_framing(status: StatusCode, headers: &mut HeaderMap) -> Result<(), &'static str> {
     if headers.contains_key(TRANSFER_ENCODING) {
         let superfluous = match quirks::transfer_codings(headers)[..] {
-            [one] if one.eq_ignore_ascii_case(b"chunked") => CONTENT_LENGTH,
+            [coding] if coding.eq_ignore_ascii_case(b"chunked") => CONTENT_LENGTH,
             [] => TRANSFER_ENCODING,
             _ => return Err("a transfer coding other than chunked, although none was offered"),
         };
@@ -108,10 +108,10 @@ fn is_valid_206_response(headers: &HeaderMap) -> bool {
         return text(CONTENT_TYPE).to_ascii_lowercase().starts_with("multipart/byteranges");
     }
     let range = ContentRange::from_headers(headers).filter(|range| range.is_valid_range());
-    let fits = |range: ContentRange| {
+    let matches_length = |range: ContentRange| {
         content_length(headers).is_ok_and(|length| length.is_none_or(|length| range.has_length(length)))
     };
-    range.is_some_and(fits)
+    range.is_some_and(matches_length)
 }
 
 fn has_byte_unit(range: &HeaderValue) -> bool {
@@ -126,10 +126,10 @@ mod tests {
         list.iter().map(|(n, v)| (n.parse::<HeaderName>().unwrap(), v.parse().unwrap())).collect()
     }
 
-    fn check_response(asked: &[(&str, &str)], status: u16, response: &[(&str, &str)]) -> Result<HeaderMap, Fault> {
+    fn check_response(request: &[(&str, &str)], status: u16, response: &[(&str, &str)]) -> Result<HeaderMap, Fault> {
         let mut response = headers(response);
         let status = StatusCode::from_u16(status).unwrap();
-        ResponseValidator::for_request(&headers(asked))
+        ResponseValidator::for_request(&headers(request))
             .check(&"example.org".into(), status, &mut response)
             .map(|_| response)
     }
@@ -141,7 +141,7 @@ mod tests {
         let conditional = [("if-none-match", "\"v\"")];
         let none: [(&str, &str); 0] = [];
         let lines = [("range", "lines=0-1")];
-        for (asked, status, response, good) in [
+        for (request, status, response, is_valid) in [
             (&none[..], 200, &none[..], true),
             (&none, 999, &none, true),
             (&none, 416, &none, true),
@@ -168,7 +168,7 @@ mod tests {
             (&none, 304, &none, false),
             (&conditional, 304, &none, true),
         ] {
-            assert_eq!(check_response(asked, status, response).is_ok(), good, "{asked:?} {status} {response:?}");
+            assert_eq!(check_response(request, status, response).is_ok(), is_valid, "{request:?} {status} {response:?}");
         }
     }
 

@@ -83,24 +83,24 @@ mod tests {
 
     #[test]
     fn content_length_without_body_is_removed() {
-        for (length, has_body, stays) in [("5", true, true), ("5", false, false), ("0", false, true)] {
+        for (length, has_body, is_kept) in [("5", true, true), ("5", false, false), ("0", false, true)] {
             let mut map = headers(&[("content-length", length)]);
             prepare_request_headers(&mut map, has_body);
-            assert_eq!(map.contains_key(CONTENT_LENGTH), stays, "{length} {has_body}");
+            assert_eq!(map.contains_key(CONTENT_LENGTH), is_kept, "{length} {has_body}");
         }
     }
 
     #[test]
     fn only_package_manager_user_agents_are_forwarded() {
-        for (agent, is_said) in [
+        for (agent, is_forwarded) in [
             ("Debian APT-HTTP/1.3 (2.6.1)", true),
             ("libdnf (Fedora Linux 43; generic; Linux.x86_64)", true),
             ("ZYpp 17.38.16 (curl 8.15.0)", true),
             ("Mozilla/5.0", false),
             ("curl/8.15.0", false),
         ] {
-            let said = package_manager_user_agent(&headers(&[("user-agent", agent), ("cookie", "c")]));
-            assert_eq!(sorted_header_names(&said), if is_said { vec!["user-agent"] } else { vec![] }, "{agent}");
+            let forwarded = package_manager_user_agent(&headers(&[("user-agent", agent), ("cookie", "c")]));
+            assert_eq!(sorted_header_names(&forwarded), if is_forwarded { vec!["user-agent"] } else { vec![] }, "{agent}");
         }
     }
 

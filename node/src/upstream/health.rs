@@ -44,7 +44,7 @@ impl UpstreamClient {
     /// Records that this URL's host sent content that does not match the repository's checksum.
     pub fn record_wrong_content_from_host(&self, url: &Url, fault: &Fault) {
         self.0.records.insert(
-            (HealthRecordScope::Content, host_and_port(url)),
+            (HealthRecordScope::WrongContent, host_and_port(url)),
             ServerHealth::Fault(fault.clone()),
             HEALTH_RECORD_TTL,
         );
@@ -52,7 +52,7 @@ impl UpstreamClient {
 
     /// Returns whether this URL's host has recently sent content with a wrong checksum.
     pub fn has_host_sent_wrong_content(&self, url: &Url) -> bool {
-        self.0.records.get(&(HealthRecordScope::Content, host_and_port(url))).is_some()
+        self.0.records.get(&(HealthRecordScope::WrongContent, host_and_port(url))).is_some()
     }
 
     /// Returns whether this URL's host is reachable. Sends a HEAD request unless the host has recently responded or
@@ -65,7 +65,7 @@ impl UpstreamClient {
         let records = &self.0.records;
         if records
             .get(&(HealthRecordScope::Host, host_and_port(url)))
-            .is_some_and(|record| matches!(record.reason, ServerHealth::Responding))
+            .is_some_and(|record| matches!(record.health, ServerHealth::Responding))
         {
             return true;
         }
@@ -78,8 +78,8 @@ impl UpstreamClient {
             timeouts: Timeouts::PACKAGE_MANAGER_DEFAULTS,
         };
         let upstreams = self.clone();
-        let asking = tasks::spawn("reach", async move { upstreams.send(request).await.is_ok() });
-        match tokio::time::timeout(REACHABILITY_TIMEOUT, asking).await {
+        let probe = tasks::spawn("reach", async move { upstreams.send(request).await.is_ok() });
+        match tokio::time::timeout(REACHABILITY_TIMEOUT, probe).await {
             Ok(reached) => reached.unwrap_or(true),
             Err(_) => !self.health_record_keys_for(url).any(|host| records.was_last_seen_down(&host)),
         }
@@ -88,12 +88,12 @@ impl UpstreamClient {
     /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the
     /// reason.
     pub fn failing_hosts(&self) -> Vec<(String, Fault)> {
-        self.0.records.list_unexpired_faults(|scope| scope != HealthRecordScope::Content)
+        self.0.records.list_unexpired_faults(|scope| scope != HealthRecordScope::WrongContent)
     }
 
     /// Lists the hosts that are tried last because their content did not match a checksum or a signature.
     pub fn hosts_that_sent_wrong_content(&self) -> Vec<(String, Fault)> {
-        self.0.records.list_unexpired_faults(|scope| scope == HealthRecordScope::Content)
+        self.0.records.list_unexpired_faults(|scope| scope == HealthRecordScope::WrongContent)
     }
 
     /// Probes an unreachable host with exponential backoff until it responds or its health record expires. The probe is
@@ -120,7 +120,7 @@ impl UpstreamClient {
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
                 let request =
                     Request { method, url, headers, body: None, timeouts: Timeouts::PACKAGE_MANAGER_DEFAULTS };
-                let _turn = CONCURRENT_PROBE_PERMITS.acquire().await;
+                let _permit = CONCURRENT_PROBE_PERMITS.acquire().await;
                 if let Err(fault) = self.send_and_record_health(request, None, true).await {
                     tracing::debug!(host = host.1, %fault, "the upstream host is still unreachable");
                 }
@@ -134,15 +134,15 @@ impl UpstreamClient {
         for host in self.health_record_keys_for(url) {
             records.insert(host, ServerHealth::Responding, HEALTH_RECORD_TTL);
         }
-        let name = (HealthRecordScope::Url, url.to_string());
+        let key = (HealthRecordScope::Url, url.to_string());
         match parse_retry_after(&response.headers, self.0.clock.now(), HONOURED_RETRY_AFTER_MAX)
             .filter(|_| is_overload_status(response.status))
         {
             Some(wait) => {
                 let fault = Fault::from_http_status(url.host(), response.status, &response.headers);
-                records.insert(name, ServerHealth::Fault(fault), wait);
+                records.insert(key, ServerHealth::Fault(fault), wait);
             }
-            None => records.remove(&name),
+            None => records.remove(&key),
         }
     }
 
@@ -188,18 +188,18 @@ pub(super) fn host_and_port(url: &Url) -> String {
     parent::format_host_and_port(url.host(), url.port())
 }
 
-/// Parses `Retry-After` (RFC 9110 section 10.2.3), capped at `longest`. A date is interpreted relative to the
+/// Parses `Retry-After` (RFC 9110 section 10.2.3), capped at `max_wait`. A date is interpreted relative to the
 /// response's `Date` header, so that clock skew does not matter.
-pub(super) fn parse_retry_after(headers: &HeaderMap, now: Timestamp, longest: Duration) -> Option<Duration> {
+pub(super) fn parse_retry_after(headers: &HeaderMap, now: Timestamp, max_wait: Duration) -> Option<Duration> {
     let value = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match value.parse::<u64>() {
         Ok(seconds) => Duration::from_secs(seconds),
-        Err(_) if !value.is_empty() && value.bytes().all(|b| b.is_ascii_digit()) => longest,
+        Err(_) if !value.is_empty() && value.bytes().all(|b| b.is_ascii_digit()) => max_wait,
         Err(_) => {
             parse_date(value)?.since(headers.get(DATE).and_then(|now| parse_date(now.to_str().ok()?)).unwrap_or(now))
         }
     };
-    Some(wait.min(longest)).filter(|wait| !wait.is_zero())
+    Some(wait.min(max_wait)).filter(|wait| !wait.is_zero())
 }
 
 fn parse_date(text: &str) -> Option<Timestamp> {

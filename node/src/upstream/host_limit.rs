@@ -71,22 +71,22 @@ impl PerHostConnectionLimiter {
         time_limit: Duration,
     ) -> Result<ConnectionPermit, Fault> {
         let limits = self.permits_for(&host);
-        let in_turn = async {
+        let regular_permits = async {
             let package = match purpose {
                 RequestPurpose::Package => acquire_permit(&limits.packages).await,
                 RequestPurpose::Metadata => None,
             };
             [acquire_permit(&limits.regular).await, package]
         };
-        let after_long = async {
+        let permits_after_wait = async {
             sleep(WAIT_BEFORE_EXTRA_CONNECTION).await;
             tokio::select! {
-                usual = acquire_permit(&limits.regular) => [usual, None],
+                regular = acquire_permit(&limits.regular) => [regular, None],
                 extra = acquire_permit(&limits.extra) => [extra, None],
             }
         };
         let either = async {
-            tokio::select! { permits = in_turn => permits, permits = after_long => permits }
+            tokio::select! { permits = regular_permits => permits, permits = permits_after_wait => permits }
         };
         match timeout(time_limit, either).await {
             Ok(permits) => Ok(ConnectionPermit { _permits: permits, _limits: limits }),
@@ -111,13 +111,13 @@ impl PerHostConnectionLimiter {
 
 impl Default for HostPermits {
     fn default() -> Self {
-        let [usual, packages, extra] = [
+        let [regular, packages, extra] = [
             CONNECTIONS_PER_HOST_SOFT_MAX,
             PACKAGE_CONNECTIONS_PER_HOST_MAX,
             CONNECTIONS_PER_HOST_MAX - CONNECTIONS_PER_HOST_SOFT_MAX,
         ]
         .map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { regular: usual, packages, extra }
+        Self { regular, packages, extra }
     }
 }
 
@@ -139,13 +139,13 @@ mod tests {
         limit: &Arc<PerHostConnectionLimiter>,
         purpose: RequestPurpose,
     ) -> (Vec<ConnectionPermit>, BoxFuture<'static, Result<ConnectionPermit, Fault>>) {
-        let mut places = Vec::new();
+        let mut permits = Vec::new();
         loop {
             let limit = limit.clone();
-            let mut entering = async move { limit.acquire("a:80".into(), purpose, PERMIT_TIMEOUT).await }.boxed();
-            match entering.as_mut().now_or_never() {
-                Some(place) => places.push(place.ok().unwrap()),
-                None => return (places, entering),
+            let mut acquiring = async move { limit.acquire("a:80".into(), purpose, PERMIT_TIMEOUT).await }.boxed();
+            match acquiring.as_mut().now_or_never() {
+                Some(permit) => permits.push(permit.ok().unwrap()),
+                None => return (permits, acquiring),
             }
         }
     }
@@ -192,11 +192,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancelled_waiter_does_not_leak_permit() {
         let limit = Arc::new(PerHostConnectionLimiter::default());
-        let (mut packages, gone) = take_all_free_permits(&limit, RequestPurpose::Package);
-        let (_, mut stays) = take_all_free_permits(&limit, RequestPurpose::Package);
-        // The freed permit goes to the waiting request `gone`, which is dropped before it can use the permit.
+        let (mut packages, cancelled) = take_all_free_permits(&limit, RequestPurpose::Package);
+        let (_, mut waiting) = take_all_free_permits(&limit, RequestPurpose::Package);
+        // The freed permit goes to the waiting request `cancelled`, which is dropped before it can use the permit.
         packages.pop();
-        drop(gone);
-        assert!(stays.as_mut().now_or_never().is_some());
+        drop(cancelled);
+        assert!(waiting.as_mut().now_or_never().is_some());
     }
 }

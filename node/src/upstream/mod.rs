@@ -138,20 +138,20 @@ struct UpstreamClientInner {
 }
 
 impl UpstreamClient {
-    pub fn new(config: &config::Upstream, own: ListenAddress, clock: Clock) -> Self {
-        Self::from_parts(config, own, HostResolver::new(clock.clone()), TlsClient::default(), clock)
+    pub fn new(config: &config::Upstream, listen_address: ListenAddress, clock: Clock) -> Self {
+        Self::from_parts(config, listen_address, HostResolver::new(clock.clone()), TlsClient::default(), clock)
     }
 
     fn from_parts(
         config: &config::Upstream,
-        own: ListenAddress,
+        listen_address: ListenAddress,
         resolver: HostResolver,
         tls: TlsClient,
         clock: Clock,
     ) -> Self {
         let records = Arc::new(HealthRecords::new(clock.clone()));
         Self(Arc::new(UpstreamClientInner {
-            connector: Connector::new(config.clone(), own, resolver, tls, records.clone()),
+            connector: Connector::new(config.clone(), listen_address, resolver, tls, records.clone()),
             pool: Arc::new(ConnectionPool::new(clock.clone())),
             host_limit: PerHostConnectionLimiter::default(),
             records,
@@ -206,24 +206,24 @@ impl UpstreamClient {
     }
 
     /// Sends one request and records whether the host is up or down. A response timeout, a 429 or a 503 is recorded
-    /// only if `is_own` is set, which means that the node makes the request itself instead of forwarding it for a
-    /// client.
+    /// only if `is_own_request` is set, which means that the node makes the request itself instead of forwarding it for
+    /// a client.
     async fn send_and_record_health(
         &self,
         request: Request,
         permit: Option<ConnectionPermit>,
-        is_own: bool,
+        is_own_request: bool,
     ) -> Result<UpstreamResponse, Fault> {
         let (url, headers) = (request.url.clone(), request.headers.clone());
-        let sent = self.send_and_validate_response(request, permit).await;
-        match &sent {
-            Ok(response) if is_own || !is_overload_status(response.status) => self.record_host_response(&url, response),
-            Err(fault) if is_own || !matches!(fault.cause, Cause::NoResponse { .. }) => {
+        let result = self.send_and_validate_response(request, permit).await;
+        match &result {
+            Ok(response) if is_own_request || !is_overload_status(response.status) => self.record_host_response(&url, response),
+            Err(fault) if is_own_request || !matches!(fault.cause, Cause::NoResponse { .. }) => {
                 self.record_host_failure(&url, headers, fault);
             }
             _ => {}
         }
-        sent
+        result
     }
 
     /// Sends a GET or HEAD request and follows redirects. Each redirect target must be a destination that the node is
@@ -235,21 +235,21 @@ impl UpstreamClient {
         self.fetch_with_redirect_policy(request, false).await
     }
 
-    /// Like [`Self::fetch`]. Set `by_digest` if the content will be verified against a digest: redirects from HTTPS to
-    /// plain HTTP are then followed too. Otherwise such a redirect is passed to the client.
+    /// Like [`Self::fetch`]. Set `is_verified_by_digest` if the content will be verified against a digest: redirects
+    /// from HTTPS to plain HTTP are then followed too. Otherwise such a redirect is passed to the client.
     ///
     /// # Errors
     /// The same as for [`Self::fetch`].
     pub async fn fetch_with_redirect_policy(
         &self,
         mut request: Request,
-        by_digest: bool,
+        is_verified_by_digest: bool,
     ) -> Result<UpstreamResponse, Fault> {
-        let target = if by_digest { redirect::parse_location } else { redirect::safe_redirect_target };
+        let target = if is_verified_by_digest { redirect::parse_location } else { redirect::safe_redirect_target };
         if self.0.records.fault_if_host_down(&(HealthRecordScope::Host, host_and_port(&request.url))).is_some() {
             request.timeouts.connect = request.timeouts.connect.min(DOWN_HOST_CONNECT_TIMEOUT);
         }
-        let mut seen = vec![request.url.clone()];
+        let mut visited = vec![request.url.clone()];
         let mut redirect = None;
         loop {
             let response = match (self.send_with_registry_token(request.clone_without_body()).await, redirect.take()) {
@@ -258,7 +258,7 @@ impl UpstreamClient {
                 // client, which may be allowed to reach the target or may trust its certificate.
                 (Err(fault), Some(redirect)) if is_blocked_destination_or_tls_failure(&fault) => return Ok(redirect),
                 // The client did not choose the redirect's target, so attribute the error to upstream.
-                (Err(fault), _) if seen.len() > 1 => {
+                (Err(fault), _) if visited.len() > 1 => {
                     return Err(Fault { error_source: ErrorSource::Upstream, ..fault });
                 }
                 (Err(fault), _) => return Err(fault),
@@ -269,14 +269,14 @@ impl UpstreamClient {
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
                 return Ok(response);
             };
-            if seen.contains(&target) || seen.len() > redirect::REDIRECTS_MAX {
+            if visited.contains(&target) || visited.len() > redirect::REDIRECTS_MAX {
                 return Err(Fault::new(Cause::RedirectLoop { host }));
             }
             if !is_same_origin(&request.url, &target) {
                 headers::remove_client_identifying_headers(&mut request.headers);
             }
             redirect = redirect::buffer_redirect_body(response).await;
-            seen.push(target.clone());
+            visited.push(target.clone());
             request.url = target;
         }
     }
@@ -292,7 +292,7 @@ impl UpstreamClient {
     }
 
     /// Opens a stream for a client's CONNECT request, directly or through the parent proxy. The parent proxy receives
-    /// the `Via` and `CDN-Loop` headers from `hops`, for loop detection.
+    /// the `Via` and `CDN-Loop` headers from `loop_headers`, for loop detection.
     ///
     /// # Errors
     /// Fails if no connection is established within `timeout`.
@@ -300,11 +300,11 @@ impl UpstreamClient {
         &self,
         host: &str,
         port: u16,
-        hops: &HeaderMap,
+        loop_headers: &HeaderMap,
         timeout: Duration,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
-        let reach = || self.0.connector.open_stream(host, port, Some(hops), ConnectDeadline::after(timeout)).boxed();
-        self.retry_while_parent_at_connection_limit(host, timeout, reach, |_| false).await
+        let open = || self.0.connector.open_stream(host, port, Some(loop_headers), ConnectDeadline::after(timeout)).boxed();
+        self.retry_while_parent_at_connection_limit(host, timeout, open, |_| false).await
     }
 }
 

@@ -76,11 +76,11 @@ impl UpstreamClient {
     ) -> Result<(), Fault> {
         let mut stream = self.0.connector.dial_parent(parent, ConnectDeadline::after(time_limit)).await?;
         let mut head = vec![0; PROXY_RESPONSE_HEADER_BYTES_MAX];
-        let asking = async {
+        let exchange = async {
             stream.write_all(build_probe_request(parent, server).as_bytes()).await?;
             stream.read(&mut head).await
         };
-        let read = match timeout(time_limit, asking).await {
+        let read = match timeout(time_limit, exchange).await {
             Ok(read) => read.unwrap_or(0),
             Err(_) => {
                 return Err(parent_proxy_fault(
@@ -121,7 +121,7 @@ fn build_probe_request(parent: &ParentProxy, server: &str) -> String {
 /// Interprets the parent proxy's response to the probe request, and fails with the reason if the proxy rejects this
 /// node.
 fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> {
-    let why = match parse_status_code(head) {
+    let reason = match parse_status_code(head) {
         Some(403) => {
             let detail = "its access rules deny this machine or allow only some servers (403). In squid.conf, the line that \
              allows this machine must come before `http_access deny all`";
@@ -132,7 +132,7 @@ fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> 
         None if head.is_empty() => "the proxy closed the connection without a response".into(),
         None => "the service on that port is not an HTTP proxy".into(),
     };
-    Err(parent_proxy_fault(parent, why))
+    Err(parent_proxy_fault(parent, reason))
 }
 
 /// Requests a tunnel on a new connection to the parent proxy. The caller must apply a timeout. `Via` and `CDN-Loop` are
@@ -152,17 +152,17 @@ where
 {
     let target = format_host_and_port(host, port);
     let credentials = proxy_authorization_line(parent);
-    let hops: String = ["Via", "CDN-Loop"].into_iter().map(|name| format_header_lines(headers, name)).collect();
-    let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{hops}{credentials}\r\n");
-    let broken = |error: std::io::Error| match error.kind() {
+    let loop_headers: String = ["Via", "CDN-Loop"].into_iter().map(|name| format_header_lines(headers, name)).collect();
+    let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{loop_headers}{credentials}\r\n");
+    let io_fault = |error: std::io::Error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
             let detail = "the proxy closed the connection without a response".into();
             Fault::new(Cause::Truncated { host: describe_parent_proxy(parent).into(), detail })
         }
         _ => parent_proxy_fault(parent, format!("CONNECT {target}: {error}")),
     };
-    stream.write_all(request.as_bytes()).await.map_err(broken)?;
-    let head = read_response_headers(stream).await.map_err(broken)?;
+    stream.write_all(request.as_bytes()).await.map_err(io_fault)?;
+    let head = read_response_headers(stream).await.map_err(io_fault)?;
     match parse_status_code(&head) {
         Some(200..=299) => Ok(()),
         Some(407) => Err(parent_proxy_fault(
@@ -171,10 +171,10 @@ where
         )),
         Some(508) => Err(parent_proxy_fault(parent, format!("CONNECT {target}: proxy loop detected (508)"))),
         Some(403) => {
-            let permit = "ask the proxy's administrator to allow this request from this machine";
+            let advice = "ask the proxy's administrator to allow this request from this machine";
             Err(proxy_access_denied_fault(
                 parent,
-                format!("CONNECT {target}: its access rules deny the request (403): {permit}"),
+                format!("CONNECT {target}: its access rules deny the request (403): {advice}"),
             ))
         }
         Some(status) => Err(parent_proxy_fault(parent, format!("CONNECT {target} failed with status {status}"))),
@@ -186,9 +186,9 @@ where
 pub(super) fn explain_407<'a>(parent: &ParentProxy, challenges: impl IntoIterator<Item = &'a [u8]>) -> String {
     let schemes = challenges.into_iter().flat_map(|challenge| challenge.split(|byte| *byte == b' ').next());
     let schemes: Vec<String> = schemes.map(|scheme| String::from_utf8_lossy(scheme).into_owned()).collect();
-    let takes_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.eq_ignore_ascii_case("basic"));
+    let supports_basic = schemes.is_empty() || schemes.iter().any(|scheme| scheme.eq_ignore_ascii_case("basic"));
     match &parent.credentials {
-        _ if !takes_basic => format!(
+        _ if !supports_basic => format!(
             "the proxy requires {} authentication (407), but nodes support only Basic. Configure the proxy to \
              accept this machine without authentication",
             schemes.join(" or ")
@@ -262,8 +262,8 @@ pub(super) fn bypasses_parent(no_proxy: &[String], host: &str) -> bool {
     no_proxy.iter().map(|entry| entry.trim().to_ascii_lowercase()).any(|entry| {
         let name = entry.trim_start_matches('*').trim_start_matches('.');
         let in_net = || matches!((entry.parse::<ipnet::IpNet>(), host.parse::<IpAddr>()), (Ok(net), Ok(ip)) if net.contains(&ip));
-        let below = || host.strip_suffix(name).is_some_and(|front| front.is_empty() || front.ends_with('.'));
-        entry == "*" || !name.is_empty() && below() || in_net()
+        let is_in_domain = || host.strip_suffix(name).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'));
+        entry == "*" || !name.is_empty() && is_in_domain() || in_net()
     })
 }
 
@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn status_407_distinguishes_missing_wrong_and_unsupported_credentials() {
         let (none, some) = (parent_proxy_with_credentials(None), parent_proxy_with_credentials(Some("u:p")));
-        let said = |parent, challenges: &str| {
+        let message_for = |parent, challenges: &str| {
             let head = format!("HTTP/1.1 407 Who\r\n{challenges}\r\n");
             check_probe_response(parent, head.as_bytes()).unwrap_err().to_string()
         };
@@ -309,37 +309,37 @@ mod tests {
             "proxy-authenticate: Basic realm=\"a b\"\r\n",
             "Proxy-Authenticate: Negotiate\r\nProxy-Authenticate: NTLM\r\n",
         );
-        assert!(said(&none, basic).contains("`USER:PASSWORD@`"));
-        assert!(said(&some, basic).contains("rejected the user"));
-        assert!(said(&some, &[others, basic].concat()).contains("rejected the user"));
-        assert!(said(&some, others).contains("Negotiate or NTLM authentication (407), but nodes support only Basic"));
+        assert!(message_for(&none, basic).contains("`USER:PASSWORD@`"));
+        assert!(message_for(&some, basic).contains("rejected the user"));
+        assert!(message_for(&some, &[others, basic].concat()).contains("rejected the user"));
+        assert!(message_for(&some, others).contains("Negotiate or NTLM authentication (407), but nodes support only Basic"));
         assert_eq!(check_probe_response(&none, b"HTTP/1.1 504 Gateway Timeout\r\n\r\n"), Ok(()));
         assert!(build_probe_request(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
     }
 
     async fn tunnel_with_response(response: &'static [u8]) -> (Result<(), Fault>, Vec<u8>) {
-        let (mut near, mut far) = tokio::io::duplex(32 * 1024);
+        let (mut client_end, mut proxy_end) = tokio::io::duplex(32 * 1024);
         let parent = parent_proxy_with_credentials(Some("u:p"));
-        far.write_all(response).await.unwrap();
-        let mut hops = HeaderMap::new();
+        proxy_end.write_all(response).await.unwrap();
+        let mut loop_headers = HeaderMap::new();
         for (name, value) in [("via", "1.1 a"), ("cdn-loop", "b"), ("cookie", "secret"), ("via", "1.1 c")] {
-            hops.append(name, value.parse().unwrap());
+            loop_headers.append(name, value.parse().unwrap());
         }
-        let outcome = open_tunnel(&parent, &mut near, "2001:db8::1", 443, &hops).await;
-        near.shutdown().await.unwrap();
-        let mut asked = Vec::new();
-        far.read_to_end(&mut asked).await.unwrap();
-        (outcome, asked)
+        let outcome = open_tunnel(&parent, &mut client_end, "2001:db8::1", 443, &loop_headers).await;
+        client_end.shutdown().await.unwrap();
+        let mut request = Vec::new();
+        proxy_end.read_to_end(&mut request).await.unwrap();
+        (outcome, request)
     }
 
     #[tokio::test]
     async fn connect_request_is_well_formed_and_refusals_are_explained() {
-        let (outcome, asked) = tunnel_with_response(b"HTTP/1.1 200 Connection established\r\nX: y\r\n\r\n").await;
+        let (outcome, request) = tunnel_with_response(b"HTTP/1.1 200 Connection established\r\nX: y\r\n\r\n").await;
         assert_eq!(outcome, Ok(()));
         let expected = "CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\nVia: 1.1 a\r\nVia: 1.1 c\r\nCDN-Loop: b\r\n\
              Proxy-Authorization: Basic dTpw\r\n\r\n";
-        assert_eq!(String::from_utf8(asked).unwrap(), expected);
-        for (response, word) in [
+        assert_eq!(String::from_utf8(request).unwrap(), expected);
+        for (response, expected_text) in [
             (&b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n"[..], "rejected the user"),
             (b"HTTP/1.1 403 Forbidden\r\n\r\n", "rules"),
             (b"HTTP/1.0 503 No\r\n\r\n", "503"),
@@ -348,7 +348,7 @@ mod tests {
             (b"SSH-2.0-x\r\n\r\n", "not valid HTTP"),
         ] {
             let fault = tunnel_with_response(response).await.0.unwrap_err();
-            assert!(fault.to_string().contains(word), "{fault}");
+            assert!(fault.to_string().contains(expected_text), "{fault}");
             assert_eq!(fault.cause_label(), "parent-proxy");
         }
         static UNTERMINATED_HEADERS: [u8; PROXY_RESPONSE_HEADER_BYTES_MAX + 1] =

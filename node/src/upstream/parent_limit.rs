@@ -33,36 +33,36 @@ impl UpstreamClient {
         is_forbidden: impl Fn(&T) -> bool,
     ) -> Result<T, Fault> {
         let deadline = Instant::now() + timeout;
-        let mut forbidden = 0;
+        let mut denials = 0;
         loop {
-            let answered = attempt().await;
-            let Some(parent) = self.0.connector.parent_proxy_for(host) else { return answered };
-            let is_closed = match &answered {
+            let result = attempt().await;
+            let Some(parent) = self.0.connector.parent_proxy_for(host) else { return result };
+            let is_closed = match &result {
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) => true,
                 Err(Fault { cause: Cause::Parent { .. }, retry: RetryPolicy::SameSource, .. }) => false,
                 Ok(response) if is_forbidden(response) => false,
                 Ok(_) => {
                     self.0.connector.record_host_accepted_by_parent(host);
-                    return answered;
+                    return result;
                 }
-                Err(_) => return answered,
+                Err(_) => return result,
             };
-            let has_others = self.0.connector.parent_connection_count() > usize::from(answered.is_ok());
-            if !has_others || forbidden == RETRIES_AFTER_ACCESS_DENIED_MAX || Instant::now() >= deadline {
-                return answered;
+            let has_other_connections = self.0.connector.parent_connection_count() > usize::from(result.is_ok());
+            if !has_other_connections || denials == RETRIES_AFTER_ACCESS_DENIED_MAX || Instant::now() >= deadline {
+                return result;
             }
             // Close this connection and the idle ones, because they count towards the parent proxy's connection limit.
-            drop(answered);
+            drop(result);
             self.0.pool.clear();
-            let is_crowded = is_closed || {
-                let known = self.0.connector.last_host_accepted_by_parent();
-                let server = format_host_and_port(known.as_deref().unwrap_or(host), 80);
+            let is_at_limit = is_closed || {
+                let accepted_host = self.0.connector.last_host_accepted_by_parent();
+                let server = format_host_and_port(accepted_host.as_deref().unwrap_or(host), 80);
                 let probed = self.probe_parent_with_destination(parent, &server, PARENT_PROBE_TIMEOUT).await;
                 probed.is_err_and(|fault| fault.retry == RetryPolicy::SameSource)
             };
-            match is_crowded {
+            match is_at_limit {
                 true => sleep(PROXY_LIMIT_RETRY_INTERVAL).await,
-                false => forbidden += 1,
+                false => denials += 1,
             }
         }
     }

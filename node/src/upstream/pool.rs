@@ -23,7 +23,7 @@ const IDLE_CONNECTIONS_PER_SERVER_MAX: usize = CONNECTIONS_PER_HOST_MAX;
 
 /// Identifies the requests that can share a connection: those with the same scheme, host and port, or the same parent
 /// proxy.
-pub(super) type Route = String;
+pub(super) type PoolKey = String;
 
 /// One HTTP/1.1 connection.
 pub(super) struct HttpConnection {
@@ -84,7 +84,7 @@ pub(super) struct ConnectionPool {
 }
 
 struct IdleConnection {
-    route: Route,
+    route: PoolKey,
     connection: HttpConnection,
     since: Timestamp,
 }
@@ -95,11 +95,11 @@ impl ConnectionPool {
     }
 
     /// Takes the most recently used open connection to the server or parent proxy that `route` identifies.
-    pub(super) fn take(&self, route: &Route) -> Option<HttpConnection> {
+    pub(super) fn take(&self, route: &PoolKey) -> Option<HttpConnection> {
         self.close_expired();
-        let mut all = self.idle.lock();
-        while let Some(last) = all.iter().rposition(|idle| idle.route == *route) {
-            let mut connection = all.remove(last).connection;
+        let mut connections = self.idle.lock();
+        while let Some(last) = connections.iter().rposition(|idle| idle.route == *route) {
+            let mut connection = connections.remove(last).connection;
             if connection.is_reusable() {
                 return Some(connection);
             }
@@ -109,7 +109,7 @@ impl ConnectionPool {
 
     /// Returns a connection to the pool after its response has been fully read, if the connection is reusable and the
     /// pool is not full.
-    pub(super) fn put(&self, route: &Route, mut connection: HttpConnection) {
+    pub(super) fn put(&self, route: &PoolKey, mut connection: HttpConnection) {
         // Release the per-host permit only after the connection is in the pool, so that the request that gets the
         // permit can reuse the connection.
         let _permit = connection.permit.take();
@@ -117,11 +117,11 @@ impl ConnectionPool {
             return;
         }
         self.close_expired();
-        let mut all = self.idle.lock();
-        if all.len() < IDLE_CONNECTIONS_MAX
-            && all.iter().filter(|idle| idle.route == *route).count() < IDLE_CONNECTIONS_PER_SERVER_MAX
+        let mut connections = self.idle.lock();
+        if connections.len() < IDLE_CONNECTIONS_MAX
+            && connections.iter().filter(|idle| idle.route == *route).count() < IDLE_CONNECTIONS_PER_SERVER_MAX
         {
-            all.push(IdleConnection { route: route.clone(), connection, since: self.clock.now() });
+            connections.push(IdleConnection { route: route.clone(), connection, since: self.clock.now() });
         }
     }
 

@@ -34,9 +34,9 @@ pub(super) enum HealthRecordScope {
     Registry,
     /// A server whose content did not match the repository metadata. Other servers are tried first. The server is not
     /// considered down, and is still used for files that no other server has.
-    Content,
+    WrongContent,
     /// A server for which a proxy returned its own block page instead of a package.
-    Page,
+    BlockPage,
 }
 
 #[derive(Debug, Clone)]
@@ -51,9 +51,9 @@ pub(super) enum ServerHealth {
 
 #[derive(Debug, Clone)]
 pub(super) struct HealthRecord {
-    pub(super) reason: ServerHealth,
+    pub(super) health: ServerHealth,
     pub(super) since: Timestamp,
-    pub(super) until: Timestamp,
+    pub(super) expires_at: Timestamp,
 }
 
 /// The table of health records. Expired records are ignored, except by [`HealthRecords::was_last_seen_down`].
@@ -67,24 +67,24 @@ impl HealthRecords {
         Self { table: Mutex::default(), clock }
     }
 
-    pub(super) fn get(&self, name: &HealthRecordKey) -> Option<HealthRecord> {
-        self.table.lock().get(name).filter(|record| self.clock.now() < record.until).cloned()
+    pub(super) fn get(&self, key: &HealthRecordKey) -> Option<HealthRecord> {
+        self.table.lock().get(key).filter(|record| self.clock.now() < record.expires_at).cloned()
     }
 
-    /// Returns the fault in the health record for `name`, unless that record has expired.
-    pub(super) fn unexpired_fault(&self, name: &HealthRecordKey) -> Option<Fault> {
-        match self.get(name)?.reason {
+    /// Returns the fault in the health record for `key`, unless that record has expired.
+    pub(super) fn unexpired_fault(&self, key: &HealthRecordKey) -> Option<Fault> {
+        match self.get(key)?.health {
             ServerHealth::Fault(fault) => Some(fault),
             _ => None,
         }
     }
 
-    pub(super) fn insert(&self, name: HealthRecordKey, reason: ServerHealth, time: Duration) {
-        insert_with_eviction(&mut self.table.lock(), name, reason, self.clock.now(), time);
+    pub(super) fn insert(&self, key: HealthRecordKey, health: ServerHealth, ttl: Duration) {
+        insert_with_eviction(&mut self.table.lock(), key, health, self.clock.now(), ttl);
     }
 
-    pub(super) fn remove(&self, name: &HealthRecordKey) {
-        self.table.lock().remove(name);
+    pub(super) fn remove(&self, key: &HealthRecordKey) {
+        self.table.lock().remove(key);
     }
 
     /// Returns the recorded error if the host is down. Each call extends the lifetime of that record. A background task
@@ -93,8 +93,8 @@ impl HealthRecords {
     pub(super) fn fault_if_host_down(&self, host: &HealthRecordKey) -> Option<Fault> {
         let now = self.clock.now();
         match self.table.lock().get_mut(host)? {
-            HealthRecord { reason: ServerHealth::Fault(fault), until, .. } if now < *until => {
-                *until = now + HEALTH_RECORD_TTL;
+            HealthRecord { health: ServerHealth::Fault(fault), expires_at, .. } if now < *expires_at => {
+                *expires_at = now + HEALTH_RECORD_TTL;
                 Some(fault.clone())
             }
             _ => None,
@@ -103,12 +103,12 @@ impl HealthRecords {
 
     /// Returns whether the host has been down continuously since `since`.
     pub(super) fn is_down_since(&self, host: &HealthRecordKey, since: Timestamp) -> bool {
-        self.get(host).is_some_and(|record| record.since == since && matches!(record.reason, ServerHealth::Fault(_)))
+        self.get(host).is_some_and(|record| record.since == since && matches!(record.health, ServerHealth::Fault(_)))
     }
 
     /// Returns whether the host's last health record is a failure, even if that record has expired.
     pub(super) fn was_last_seen_down(&self, host: &HealthRecordKey) -> bool {
-        matches!(self.table.lock().get(host), Some(HealthRecord { reason: ServerHealth::Fault(_), .. }))
+        matches!(self.table.lock().get(host), Some(HealthRecord { health: ServerHealth::Fault(_), .. }))
     }
 
     /// Records that a request for `url` failed. Returns the current time if this failure marks the host as down. A
@@ -116,32 +116,32 @@ impl HealthRecords {
     /// between.
     pub(super) fn record_failure(&self, host: &HealthRecordKey, fault: &Fault, url: &Url) -> Option<Timestamp> {
         let now = self.clock.now();
-        let is_silent = matches!(fault.cause, Cause::NoResponse { .. });
+        let is_timeout = matches!(fault.cause, Cause::NoResponse { .. });
         let mut table = self.table.lock();
-        let known = table.get_mut(host).filter(|record| now < record.until).map(|record| &mut record.reason);
-        let (reason, since) = match known {
+        let known = table.get_mut(host).filter(|record| now < record.expires_at).map(|record| &mut record.health);
+        let (health, since) = match known {
             Some(ServerHealth::Fault(known)) => {
                 *known = fault.clone();
                 return None;
             }
-            Some(ServerHealth::Unresponsive(other)) if is_silent && other == url => return None,
-            Some(ServerHealth::Responding) | None if is_silent => (ServerHealth::Unresponsive(url.clone()), None),
+            Some(ServerHealth::Unresponsive(other)) if is_timeout && other == url => return None,
+            Some(ServerHealth::Responding) | None if is_timeout => (ServerHealth::Unresponsive(url.clone()), None),
             _ => (ServerHealth::Fault(fault.clone()), Some(now)),
         };
-        insert_with_eviction(&mut table, host.clone(), reason, now, HEALTH_RECORD_TTL);
+        insert_with_eviction(&mut table, host.clone(), health, now, HEALTH_RECORD_TTL);
         since
     }
 
     /// Lists the faults in the unexpired health records whose scope satisfies `is_wanted`, sorted by host or URL.
     pub(super) fn list_unexpired_faults(&self, is_wanted: impl Fn(HealthRecordScope) -> bool) -> Vec<(String, Fault)> {
         let now = self.clock.now();
-        let line = |(name, record): (&HealthRecordKey, &HealthRecord)| match &record.reason {
-            ServerHealth::Fault(fault) if now < record.until && is_wanted(name.0) => {
-                Some((name.1.clone(), fault.clone()))
+        let to_entry = |(key, record): (&HealthRecordKey, &HealthRecord)| match &record.health {
+            ServerHealth::Fault(fault) if now < record.expires_at && is_wanted(key.0) => {
+                Some((key.1.clone(), fault.clone()))
             }
             _ => None,
         };
-        let mut faults: Vec<_> = self.table.lock().iter().filter_map(line).collect();
+        let mut faults: Vec<_> = self.table.lock().iter().filter_map(to_entry).collect();
         faults.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         faults
     }
@@ -149,16 +149,16 @@ impl HealthRecords {
 
 fn insert_with_eviction(
     table: &mut HashMap<HealthRecordKey, HealthRecord>,
-    name: HealthRecordKey,
-    reason: ServerHealth,
+    key: HealthRecordKey,
+    health: ServerHealth,
     now: Timestamp,
-    time: Duration,
+    ttl: Duration,
 ) {
-    if table.len() >= HEALTH_RECORDS_MAX && !table.contains_key(&name) {
-        let first = table.iter().min_by_key(|(_, record)| record.until).map(|(name, _)| name.clone());
-        first.and_then(|name| table.remove(&name));
+    if table.len() >= HEALTH_RECORDS_MAX && !table.contains_key(&key) {
+        let next_to_expire = table.iter().min_by_key(|(_, record)| record.expires_at).map(|(key, _)| key.clone());
+        next_to_expire.and_then(|key| table.remove(&key));
     }
-    table.insert(name, HealthRecord { reason, since: now, until: now + time });
+    table.insert(key, HealthRecord { health, since: now, expires_at: now + ttl });
 }
 
 #[cfg(test)]
@@ -188,33 +188,33 @@ mod tests {
         let (records, clock) = empty_records_and_clock();
         for name in ["a:80", "b:80"] {
             records.insert(
-                (HealthRecordScope::Content, name.into()),
+                (HealthRecordScope::WrongContent, name.into()),
                 ServerHealth::Fault(connection_refused_fault()),
                 HEALTH_RECORD_TTL,
             );
         }
-        records.remove(&(HealthRecordScope::Content, "b:80".into()));
+        records.remove(&(HealthRecordScope::WrongContent, "b:80".into()));
         assert!(records.fault_if_host_down(&host_key("a:80")).is_none());
         clock.advance(HEALTH_RECORD_TTL - Duration::from_secs(1));
         assert_eq!(records.list_unexpired_faults(|_| true), [("a:80".to_owned(), connection_refused_fault())]);
         clock.advance(Duration::from_secs(1));
         assert!(
             records.list_unexpired_faults(|_| true).is_empty()
-                && records.get(&(HealthRecordScope::Content, "a:80".into())).is_none()
+                && records.get(&(HealthRecordScope::WrongContent, "a:80".into())).is_none()
         );
     }
 
     #[test]
     fn timeouts_on_one_path_do_not_mark_host_down() {
         let (records, a) = (empty_records_and_clock().0, host_key("a:80"));
-        let silent = Fault::new(Cause::NoResponse { host: "a".into(), waited_ms: 30_000 });
-        let is_down = |path: &str| records.record_failure(&a, &silent, &url(path)).is_some();
+        let timeout_fault = Fault::new(Cause::NoResponse { host: "a".into(), waited_ms: 30_000 });
+        let is_down = |path: &str| records.record_failure(&a, &timeout_fault, &url(path)).is_some();
         assert!(!is_down("/x") && !is_down("/x"), "timeouts for one URL do not mark the host as down");
         assert!(records.fault_if_host_down(&a).is_none() && records.list_unexpired_faults(|_| true).is_empty());
         records.insert(a.clone(), ServerHealth::Responding, HEALTH_RECORD_TTL);
         assert!(!is_down("/y"), "the host has responded in the meantime");
         assert!(is_down("/x"));
-        assert_eq!(records.fault_if_host_down(&a), Some(silent.clone()));
+        assert_eq!(records.fault_if_host_down(&a), Some(timeout_fault.clone()));
     }
 
     #[test]

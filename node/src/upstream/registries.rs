@@ -103,13 +103,13 @@ impl UpstreamClient {
     /// Sends a request that the node makes itself, and adds an anonymous bearer token if a container registry requires
     /// one. If the result is still a 401, the content requires an account.
     pub(super) async fn send_with_registry_token(&self, mut request: Request) -> Result<UpstreamResponse, Fault> {
-        let Some(content) =
+        let Some(registry_path) =
             RegistryPath::parse(request.url.path()).filter(|_| !request.headers.contains_key(AUTHORIZATION))
         else {
             return self.send_within_connection_limit(request).await;
         };
-        let scope = TokenScope { registry: host_and_port(&request.url), repository: content.repository.to_owned() };
-        if content.kind == ResourceKind::Manifest && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
+        let scope = TokenScope { registry: host_and_port(&request.url), repository: registry_path.repository.to_owned() };
+        if registry_path.kind == ResourceKind::Manifest && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
             request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_ACCEPT_HEADER));
         }
         let tokens = &self.0.tokens;
@@ -146,23 +146,23 @@ impl UpstreamClient {
         token: Option<&RegistryToken>,
     ) -> Result<UpstreamResponse, Fault> {
         let url = request.url.clone();
-        let is_counted = RegistryPath::parse(url.path()).is_some_and(|content| content.kind == ResourceKind::Manifest);
-        if let Some(fault) = self.0.records.unexpired_fault(&rate_limit_health_key(&url)).filter(|_| is_counted) {
+        let is_manifest = RegistryPath::parse(url.path()).is_some_and(|registry_path| registry_path.kind == ResourceKind::Manifest);
+        if let Some(fault) = self.0.records.unexpired_fault(&rate_limit_health_key(&url)).filter(|_| is_manifest) {
             return Err(fault);
         }
         request.headers.extend(token.map(|token| (AUTHORIZATION, token.bearer.clone())));
-        let named_time = |response: &UpstreamResponse| {
+        let retry_after = |response: &UpstreamResponse| {
             parse_retry_after(&response.headers, self.0.clock.now(), REGISTRY_RETRY_AFTER_MAX)
         };
         let is_limited = |response: &UpstreamResponse| response.status == StatusCode::TOO_MANY_REQUESTS;
         let mut response = self.send_within_connection_limit(request.clone_without_body()).await?;
-        if is_limited(&response) && named_time(&response).is_none_or(|time| time <= RATE_LIMIT_RETRY_DELAY) {
+        if is_limited(&response) && retry_after(&response).is_none_or(|delay| delay <= RATE_LIMIT_RETRY_DELAY) {
             // Drop the 429 response, so that its connection is not held while waiting to retry.
             drop(response);
             tokio::time::sleep(RATE_LIMIT_RETRY_DELAY).await;
             response = self.send_within_connection_limit(request).await?;
         }
-        if !is_counted {
+        if !is_manifest {
             return Ok(response);
         }
         if !is_limited(&response) {
@@ -173,10 +173,10 @@ impl UpstreamClient {
         // once.
         let backoff =
             || self.remaining_rate_limit_pause(&url).is_zero().then(|| self.0.tokens.next_backoff(host_and_port(&url)));
-        if let Some(time) = named_time(&response).or_else(backoff) {
-            let (registry, seconds) = (url.host(), time.as_secs());
+        if let Some(delay) = retry_after(&response).or_else(backoff) {
+            let (registry, seconds) = (url.host(), delay.as_secs());
             tracing::warn!(registry, seconds, "the registry is rate-limiting this site's image requests");
-            self.pause_manifest_requests(&url, time);
+            self.pause_manifest_requests(&url, delay);
         }
         Ok(response)
     }
@@ -184,16 +184,16 @@ impl UpstreamClient {
     /// Returns how much longer manifest requests to this URL's registry are paused.
     pub fn remaining_rate_limit_pause(&self, url: &Url) -> Duration {
         let record = self.0.records.get(&rate_limit_health_key(url));
-        record.map_or(Duration::ZERO, |record| record.until.since(self.0.clock.now()))
+        record.map_or(Duration::ZERO, |record| record.expires_at.since(self.0.clock.now()))
     }
 
-    /// Pauses manifest requests to this URL's registry for `time`.
-    pub fn pause_manifest_requests(&self, url: &Url, time: Duration) {
+    /// Pauses manifest requests to this URL's registry for `duration`.
+    pub fn pause_manifest_requests(&self, url: &Url, duration: Duration) {
         let fault = Fault::from_http_status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new());
         self.0.records.insert(
             rate_limit_health_key(url),
             ServerHealth::Fault(fault),
-            time.min(REGISTRY_RETRY_AFTER_MAX),
+            duration.min(REGISTRY_RETRY_AFTER_MAX),
         );
     }
 
@@ -203,14 +203,14 @@ impl UpstreamClient {
         &self,
         scope: &TokenScope,
         server: &TokenServer,
-        timeout: Timeouts,
+        timeouts: Timeouts,
     ) -> Result<Option<Arc<RegistryToken>>, Fault> {
         let (tokens, now) = (&self.0.tokens.tokens, self.0.clock.now());
         tokens.remove_if(scope, |token| token.expires <= now);
-        let ask = async {
+        let fetch_token = async {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
             let url = server.token_url_for_repository(&scope.repository);
-            let request = Request { method: Method::GET, url, headers, body: None, timeouts: timeout };
+            let request = Request { method: Method::GET, url, headers, body: None, timeouts };
             let response = self.fetch_boxed(request).await.map_err(Some)?;
             match response.status.as_u16() {
                 200 => read_token_response(response, now).await.map(Arc::new).map_err(Some),
@@ -218,7 +218,7 @@ impl UpstreamClient {
                 _ => Err(Some(Fault::from_http_status(response.url.host(), response.status, &response.headers))),
             }
         };
-        let token = tokio::time::timeout(TOKEN_TIMEOUT, tokens.get_or_insert_async(scope, ask)).await;
+        let token = tokio::time::timeout(TOKEN_TIMEOUT, tokens.get_or_insert_async(scope, fetch_token)).await;
         match token.map_err(|_| Fault::new(Cause::TooSlow { host: server.realm.host().into() }))? {
             Ok(token) => Ok(Some(token)),
             Err(None) => Ok(None),
@@ -242,8 +242,8 @@ fn rate_limit_health_key(url: &Url) -> HealthRecordKey {
 }
 
 async fn read_token_response(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {
-    let (text, end) = response.body.read_up_to(TOKEN_RESPONSE_BYTES_MAX).await;
-    end?;
+    let (text, read_result) = response.body.read_up_to(TOKEN_RESPONSE_BYTES_MAX).await;
+    read_result?;
     let BearerToken { bearer, lifetime } = BearerToken::parse(&text)
         .ok_or_else(|| Fault::malformed_response(response.url.host(), "a token response without a token"))?;
     Ok(RegistryToken { bearer, expires: now + lifetime })

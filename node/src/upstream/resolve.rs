@@ -44,7 +44,7 @@ pub(super) struct HostResolver {
 #[derive(Debug, Clone)]
 struct ResolvedHost {
     addresses: Vec<IpAddr>,
-    at: Timestamp,
+    resolved_at: Timestamp,
 }
 
 impl HostResolver {
@@ -107,12 +107,12 @@ impl HostResolver {
             return Err(name_not_found_fault(host, "the host name has no address"));
         }
         addresses.truncate(ADDRESSES_PER_HOST_MAX);
-        self.cache.insert(host.into(), ResolvedHost { addresses: addresses.clone(), at: self.clock.now() });
+        self.cache.insert(host.into(), ResolvedHost { addresses: addresses.clone(), resolved_at: self.clock.now() });
         Ok(addresses)
     }
 
     fn is_cached_result_fresh(&self, cached: &ResolvedHost) -> bool {
-        self.clock.now().since(cached.at) < DNS_CACHE_TTL
+        self.clock.now().since(cached.resolved_at) < DNS_CACHE_TTL
     }
 }
 

@@ -19,27 +19,27 @@ const FIRST_RESPONSE_READ_BYTES: usize = 16 * 1024;
 /// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ReceivedBytesCounter {
-    all: Arc<AtomicU64>,
-    /// The byte count (`all`) up to which reads are kept small, so that the start of the current response reaches the
+    total: Arc<AtomicU64>,
+    /// The byte count (`total`) up to which reads are kept small, so that the start of the current response reaches the
     /// client quickly. See `FIRST_RESPONSE_READ_BYTES`.
-    first_until: Arc<AtomicU64>,
+    small_reads_until: Arc<AtomicU64>,
 }
 
 impl ReceivedBytesCounter {
     pub(super) fn total(&self) -> u64 {
-        self.all.load(Ordering::Relaxed)
+        self.total.load(Ordering::Relaxed)
     }
 
     /// Marks the start of a new response. Its first `FIRST_RESPONSE_READ_BYTES` are then read in a small read, so that
     /// they reach the client quickly.
     pub(super) fn begin_response(&self) {
-        self.first_until.store(self.total() + FIRST_RESPONSE_READ_BYTES as u64, Ordering::Relaxed);
+        self.small_reads_until.store(self.total() + FIRST_RESPONSE_READ_BYTES as u64, Ordering::Relaxed);
     }
 
     /// Returns how many of the first `FIRST_RESPONSE_READ_BYTES` of the current response have not been read yet.
     fn remaining_first_read_bytes(&self) -> usize {
-        let first = self.first_until.load(Ordering::Relaxed).saturating_sub(self.total());
-        usize::try_from(first).unwrap_or(FIRST_RESPONSE_READ_BYTES)
+        let remaining = self.small_reads_until.load(Ordering::Relaxed).saturating_sub(self.total());
+        usize::try_from(remaining).unwrap_or(FIRST_RESPONSE_READ_BYTES)
     }
 }
 
@@ -49,7 +49,7 @@ pub struct UpstreamStream {
     transport: Box<dyn Transport>,
     received: ReceivedBytesCounter,
     /// Counts this stream as a connection to the parent proxy while the stream is open. See `parent_limit.rs`.
-    _place: Option<Arc<()>>,
+    _parent_connection_token: Option<Arc<()>>,
 }
 
 trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
@@ -58,15 +58,15 @@ impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Transport for T {}
 
 impl UpstreamStream {
     pub(super) fn plain(stream: TcpStream) -> Self {
-        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _place: None }
+        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _parent_connection_token: None }
     }
 
-    pub(super) fn to_parent_proxy(stream: TcpStream, place: Arc<()>) -> Self {
-        Self { _place: Some(place), ..Self::plain(stream) }
+    pub(super) fn to_parent_proxy(stream: TcpStream, token: Arc<()>) -> Self {
+        Self { _parent_connection_token: Some(token), ..Self::plain(stream) }
     }
 
     pub(super) fn tls(stream: TlsStream<Self>) -> Self {
-        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _place: None }
+        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _parent_connection_token: None }
     }
 
     pub(super) fn received_bytes_counter(&self) -> ReceivedBytesCounter {
@@ -78,16 +78,16 @@ impl AsyncRead for UpstreamStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         match self.received.remaining_first_read_bytes() {
-            first @ 1..=FIRST_RESPONSE_READ_BYTES if first < buf.remaining() => {
-                let mut space = [0; FIRST_RESPONSE_READ_BYTES];
-                let mut piece = ReadBuf::new(&mut space[..first]);
-                ready!(Pin::new(&mut self.transport).poll_read(cx, &mut piece))?;
-                buf.put_slice(piece.filled());
+            remaining @ 1..=FIRST_RESPONSE_READ_BYTES if remaining < buf.remaining() => {
+                let mut buffer = [0; FIRST_RESPONSE_READ_BYTES];
+                let mut small_read = ReadBuf::new(&mut buffer[..remaining]);
+                ready!(Pin::new(&mut self.transport).poll_read(cx, &mut small_read))?;
+                buf.put_slice(small_read.filled());
             }
             _ => ready!(Pin::new(&mut self.transport).poll_read(cx, buf))?,
         }
         let read = buf.filled().len() - before;
-        self.received.all.fetch_add(read as u64, Ordering::Relaxed);
+        self.received.total.fetch_add(read as u64, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }

@@ -98,7 +98,7 @@ fn explain_tls_error(error: &io::Error, reason: Option<&Error>) -> String {
     };
     match reason {
         // Unwrap the reason, which would otherwise print as `Other(OtherError(CaUsedAsEndEntity))`.
-        Some(Error::InvalidCertificate(Other(why))) => format!("invalid peer certificate: {why}; {advice}"),
+        Some(Error::InvalidCertificate(Other(cause))) => format!("invalid peer certificate: {cause}; {advice}"),
         _ => format!("{error}; {advice}"),
     }
 }
@@ -106,9 +106,9 @@ fn explain_tls_error(error: &io::Error, reason: Option<&Error>) -> String {
 fn config_from_system_trust_store() -> Result<Arc<ClientConfig>, String> {
     let found = rustls_native_certs::load_native_certs();
     tls_client_config(found.certs).map_err(|e| e.to_string())?.ok_or_else(|| {
-        let why = found.errors.first().map(|e| format!(" ({e})")).unwrap_or_default();
+        let cause = found.errors.first().map(|e| format!(" ({e})")).unwrap_or_default();
         format!(
-            "this machine has no trusted CA certificates{why}: install the package ca-certificates or set SSL_CERT_FILE"
+            "this machine has no trusted CA certificates{cause}: install the package ca-certificates or set SSL_CERT_FILE"
         )
     })
 }

@@ -14,16 +14,16 @@ use crate::family::tar;
 /// commands.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 
-pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    let mut is_index = false;
+pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+    let mut has_index = false;
     tar::for_each_file(input, |path, content| {
         if path != "APKINDEX" {
             return Ok(());
         }
-        is_index = true;
-        parse_apkindex_text(content, each)
+        has_index = true;
+        parse_apkindex_text(content, on_package)
     })?;
-    if is_index { Ok(()) } else { Err(invalid_data_error("not a valid APKINDEX file")) }
+    if has_index { Ok(()) } else { Err(invalid_data_error("not a valid APKINDEX file")) }
 }
 
 /// The fields of a package that have been parsed so far.
@@ -36,15 +36,15 @@ struct PartialPackage {
     relations: UnparsedRelations,
 }
 
-fn parse_apkindex_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    let (mut line, mut number) = (Vec::new(), 0u64);
+fn parse_apkindex_text(content: &mut dyn BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+    let (mut line, mut line_number) = (Vec::new(), 0u64);
     let mut package = PartialPackage::default();
     loop {
         line.clear();
         let read = (&mut *content).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
-        number += 1;
+        line_number += 1;
         if read == LINE_BYTES_MAX {
-            return Err(invalid_data_error(format!("line {number} of APKINDEX is too long")));
+            return Err(invalid_data_error(format!("line {line_number} of APKINDEX is too long")));
         }
         // Replace invalid UTF-8 instead of failing, because package descriptions can be in any encoding.
         let text = String::from_utf8_lossy(line.trim_ascii_end());
@@ -52,15 +52,15 @@ fn parse_apkindex_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) 
             ("", _) => {
                 if let Some(package) = std::mem::take(&mut package)
                     .finish()
-                    .map_err(|e| invalid_data_error(format!("line {number}: {e}")))?
+                    .map_err(|e| invalid_data_error(format!("line {line_number}: {e}")))?
                 {
-                    each(package)?;
+                    on_package(package)?;
                 }
             }
             (_, Some((key, value))) => {
-                package.set_field(key, value).map_err(|e| invalid_data_error(format!("line {number}: {e}")))?
+                package.set_field(key, value).map_err(|e| invalid_data_error(format!("line {line_number}: {e}")))?
             }
-            _ => return Err(invalid_data_error(format!("line {number} of APKINDEX is not a valid field"))),
+            _ => return Err(invalid_data_error(format!("line {line_number} of APKINDEX is not a valid field"))),
         }
         if read == 0 {
             return Ok(());
@@ -70,7 +70,7 @@ fn parse_apkindex_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) 
 
 impl PartialPackage {
     fn set_field(&mut self, key: &str, value: &str) -> io::Result<()> {
-        let set = |place: &mut String| check_value_length(value).map(|value| value.clone_into(place));
+        let set = |field: &mut String| check_value_length(value).map(|value| value.clone_into(field));
         match key {
             "P" => set(&mut self.name)?,
             "V" => set(&mut self.version)?,

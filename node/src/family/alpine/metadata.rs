@@ -28,7 +28,7 @@ impl MetadataFormat for AlpineRules {
     }
 
     fn signature_location(&self, _: &str) -> SignatureLocation {
-        SignatureLocation::ByClients
+        SignatureLocation::VerifiedByClient
     }
 
     fn fallback_metadata_name(&self, _: &str) -> Option<&'static str> {
@@ -38,9 +38,9 @@ impl MetadataFormat for AlpineRules {
     fn read_packages(
         &self,
         package_index: &mut dyn BufRead,
-        each: &mut dyn FnMut(Package) -> io::Result<()>,
+        on_package: &mut dyn FnMut(Package) -> io::Result<()>,
     ) -> io::Result<()> {
-        apkindex::read_packages(package_index, each)
+        apkindex::read_packages(package_index, on_package)
     }
 
     fn compare_versions(&self, a: &str, b: &str) -> Ordering {
@@ -54,8 +54,8 @@ impl MetadataFormat for AlpineRules {
     /// Parses space-separated dependencies such as `a>=1 so:libc.musl-x86_64.so.1 !b`. Conflicts, marked `!`, are
     /// skipped.
     fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
-        let wanted = text.split_ascii_whitespace().filter(|word| !word.starts_with('!'));
-        wanted.filter_map(parse_unspaced_relation).map(Dependency::from).collect()
+        let dependencies = text.split_ascii_whitespace().filter(|word| !word.starts_with('!'));
+        dependencies.filter_map(parse_unspaced_relation).map(Dependency::from).collect()
     }
 
     fn parse_provides<'t>(&self, text: &'t str) -> Vec<Requirement<'t>> {

@@ -25,8 +25,8 @@ const PACKAGE_MANAGERS: [PackageManagerInfo; 1] = [PackageManagerInfo {
 }];
 
 impl FamilyRules for AlpineRules {
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        match place.name.as_ref() {
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
+        match url_path.name.as_ref() {
             "APKINDEX.tar.gz" | "Packages.adb" | "packages.adb" => Some((ContentClass::MutableMetadata, None)),
             name => stem_before_suffix(name, ".apk").map(|_| (ContentClass::Package, None)),
         }
@@ -53,13 +53,13 @@ impl FamilyRules for AlpineRules {
 impl DistributionRules for AlpineRules {
     /// Recognises netboot files such as `releases/x86_64/netboot-3.20.3/vmlinuz-lts`, and the `modloop-*` kernel module
     /// images.
-    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
+    fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile> {
         let is_tree =
-            |three: &[&str]| three[0] == "releases" && is_architecture_name(three[1]) && is_netboot_dir_name(three[2]);
-        let is_netboot = place.dirs().collect::<Vec<_>>().windows(3).any(is_tree);
+            |window: &[&str]| window[0] == "releases" && is_architecture_name(window[1]) && is_netboot_dir_name(window[2]);
+        let is_netboot = url_path.dirs().collect::<Vec<_>>().windows(3).any(is_tree);
         let is_modules =
-            place.name.strip_prefix("modloop-").is_some_and(|flavor| is_alphanumeric_or_any_of(flavor, "-"));
-        (is_netboot || is_modules).then_some(InstallerFile { list: None })
+            url_path.name.strip_prefix("modloop-").is_some_and(|flavor| is_alphanumeric_or_any_of(flavor, "-"));
+        (is_netboot || is_modules).then_some(InstallerFile { checksum_file: None })
     }
 
     fn query_parameter_ignored_in_cache_key(&self, _: &UrlPath<'_>) -> Option<&'static str> {

@@ -99,9 +99,9 @@ fn next_token<'v>(text: &mut &'v [u8], stage: ParseStage) -> Option<(VersionToke
         Some(letter @ b'a'..=b'z') if after_digits => (VersionToken::Letter(letter), ParseStage::Letter),
         Some(b'_') if (ParseStage::Digits..=ParseStage::SuffixNumber).contains(&stage) => {
             let suffix = take_prefix_while(&mut rest, u8::is_ascii_lowercase);
-            let at = |known: &[&[u8]]| known.iter().position(|known| *known == suffix);
-            let token = at(&PRE_RELEASE_SUFFIXES).map(VersionToken::PreRelease);
-            (token.or_else(|| at(&POST_RELEASE_SUFFIXES).map(VersionToken::PostRelease))?, ParseStage::Suffix)
+            let position_in = |known: &[&[u8]]| known.iter().position(|known| *known == suffix);
+            let token = position_in(&PRE_RELEASE_SUFFIXES).map(VersionToken::PreRelease);
+            (token.or_else(|| position_in(&POST_RELEASE_SUFFIXES).map(VersionToken::PostRelease))?, ParseStage::Suffix)
         }
         Some(b'~') if (ParseStage::Digits..ParseStage::Commit).contains(&stage) => {
             match take_prefix_while(&mut rest, u8::is_ascii_hexdigit) {
@@ -170,9 +170,9 @@ mod tests {
 
     #[test]
     fn tilde_bound_matches_versions_with_that_prefix() {
-        let begins = |version, prefix| satisfies_constraint(Some(version), BeginsWith, prefix);
-        assert!(begins("1.2.3-r0", "1.2") && begins("1.2-r1", "1.2-r1") && begins("3.12.1_p1", "3"));
-        assert!(!begins("1.20", "1.2") && !begins("1.2", "1.2.0") && !begins("1.2-r11", "1.2-r1"));
+        let matches_prefix = |version, prefix| satisfies_constraint(Some(version), BeginsWith, prefix);
+        assert!(matches_prefix("1.2.3-r0", "1.2") && matches_prefix("1.2-r1", "1.2-r1") && matches_prefix("3.12.1_p1", "3"));
+        assert!(!matches_prefix("1.20", "1.2") && !matches_prefix("1.2", "1.2.0") && !matches_prefix("1.2-r11", "1.2-r1"));
         assert!(satisfies_constraint(Some("1.2-r3"), Greater, "1.2"));
     }
 }

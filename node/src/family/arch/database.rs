@@ -12,7 +12,7 @@ use crate::family::tar;
 /// Maximum size of one package's `desc` file, in bytes.
 const DESC_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let mut bytes = Vec::new();
     tar::for_each_file(input, |path, content| {
         if !path.ends_with("/desc") {
@@ -27,7 +27,7 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
         match parse_desc_file(&String::from_utf8_lossy(&bytes))
             .map_err(|e| invalid_data_error(format!("{path:?}: {e}")))?
         {
-            Some(package) => each(package),
+            Some(package) => on_package(package),
             None => Ok(()),
         }
     })
@@ -79,9 +79,9 @@ mod tests {
         Ok(packages)
     }
 
-    fn sample_desc_file(more: &str) -> String {
+    fn sample_desc_file(extra_fields: &str) -> String {
         format!(
-            "%FILENAME%\na-1:1.0-1-x86_64.pkg.tar.zst\n\n%NAME%\na\n\n%BASE%\na\n\n%VERSION%\n1:1.0-1\n\n%CSIZE%\n7\n\n%ARCH%\nx86_64\n\n{more}"
+            "%FILENAME%\na-1:1.0-1-x86_64.pkg.tar.zst\n\n%NAME%\na\n\n%BASE%\na\n\n%VERSION%\n1:1.0-1\n\n%CSIZE%\n7\n\n%ARCH%\nx86_64\n\n{extra_fields}"
         )
     }
 
@@ -115,17 +115,17 @@ mod tests {
 
     #[test]
     fn malformed_index_is_rejected() {
-        let right = sample_desc_file("");
-        let odd = [("%CSIZE%\n7\n", ""), ("\n7\n", "\n-7\n"), ("a-1:1.0-1-x86_64", "../a")];
-        for (part, instead) in odd {
-            let files = [("a-1/desc", &*right.replace(part, instead)), ("b-1/desc", &*right)];
+        let valid = sample_desc_file("");
+        let corruptions = [("%CSIZE%\n7\n", ""), ("\n7\n", "\n-7\n"), ("a-1:1.0-1-x86_64", "../a")];
+        for (part, replacement) in corruptions {
+            let files = [("a-1/desc", &*valid.replace(part, replacement)), ("b-1/desc", &*valid)];
             assert_eq!(parse_packages(&files).unwrap().len(), 1, "{part:?}");
         }
-        for wrong in [
-            right.replace("%NAME%\na", &format!("%NAME%\n{}", "a".repeat(5000))),
-            format!("{right}{}", " ".repeat(1024 * 1024)),
+        for invalid in [
+            valid.replace("%NAME%\na", &format!("%NAME%\n{}", "a".repeat(5000))),
+            format!("{valid}{}", " ".repeat(1024 * 1024)),
         ] {
-            assert!(parse_packages(&[("a-1/desc", &wrong)]).is_err(), "{wrong:.80}");
+            assert!(parse_packages(&[("a-1/desc", &invalid)]).is_err(), "{invalid:.80}");
         }
         assert!(read_packages(&b"<html></html>"[..], &mut |_| Ok(())).is_err());
     }

@@ -37,9 +37,9 @@ impl MetadataFormat for ArchRules {
     fn read_packages(
         &self,
         package_index: &mut dyn BufRead,
-        each: &mut dyn FnMut(Package) -> io::Result<()>,
+        on_package: &mut dyn FnMut(Package) -> io::Result<()>,
     ) -> io::Result<()> {
-        database::read_packages(package_index, each)
+        database::read_packages(package_index, on_package)
     }
 
     fn compare_versions(&self, a: &str, b: &str) -> Ordering {

@@ -25,12 +25,12 @@ const PACKAGE_MANAGERS: [PackageManagerInfo; 1] = [PackageManagerInfo {
 }];
 
 impl FamilyRules for ArchRules {
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        let name = place.name.strip_suffix(".sig").unwrap_or(&place.name);
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
+        let name = url_path.name.strip_suffix(".sig").unwrap_or(&url_path.name);
         // These are the compression suffixes that makepkg can produce (makepkg.conf(5), PKGEXT and DBEXT).
         let stem = ["", ".gz", ".bz2", ".xz", ".zst", ".lrz", ".lzo", ".Z", ".lz4", ".lz"]
             .iter()
-            .find_map(|kind| stem_before_suffix(name, kind)?.strip_suffix(".tar"));
+            .find_map(|suffix| stem_before_suffix(name, suffix)?.strip_suffix(".tar"));
         if stem.and_then(|stem| stem_before_suffix(stem, ".pkg")).is_some() {
             return Some((ContentClass::Package, None));
         }
@@ -59,14 +59,14 @@ impl FamilyRules for ArchRules {
 impl DistributionRules for ArchRules {
     /// Recognises the files of an installation medium built by `archiso`, which mirrors offer as individual files as
     /// well as in the ISO image.
-    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
-        let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
-        let is_root = || name.starts_with("airootfs.");
+    fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile> {
+        let (name, dirs) = (url_path.name.as_ref(), url_path.dirs().collect::<Vec<_>>());
+        let is_rootfs = || name.starts_with("airootfs.");
         match &*dirs {
-            [.., "arch", "boot"] => stem_before_suffix(name, "-ucode.img").map(|_| InstallerFile { list: None }),
-            [.., "arch", "boot", arch] if is_architecture_name(arch) => Some(InstallerFile { list: None }),
-            [.., "arch", arch] if is_architecture_name(arch) && is_root() => {
-                Some(InstallerFile { list: Some(("airootfs.sha512", 0)) })
+            [.., "arch", "boot"] => stem_before_suffix(name, "-ucode.img").map(|_| InstallerFile { checksum_file: None }),
+            [.., "arch", "boot", arch] if is_architecture_name(arch) => Some(InstallerFile { checksum_file: None }),
+            [.., "arch", arch] if is_architecture_name(arch) && is_rootfs() => {
+                Some(InstallerFile { checksum_file: Some(("airootfs.sha512", 0)) })
             }
             _ => None,
         }

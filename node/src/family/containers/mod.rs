@@ -11,16 +11,16 @@ pub(super) struct ContainersRules;
 impl FamilyRules for ContainersRules {
     /// Classifies the container registry paths that contain a digest. Manifests requested by tag are not cached by URL,
     /// because a tag can change: the `registries` module translates the tag into a digest on each request.
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        place.dirs().next().filter(|first| *first == "v2" && place.query_parameters().next().is_none())?;
-        let path = place.path();
-        let content = RegistryPath::parse(&path)?;
-        let class = match content.kind {
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
+        url_path.dirs().next().filter(|first| *first == "v2" && url_path.query_parameters().next().is_none())?;
+        let path = url_path.path();
+        let registry_path = RegistryPath::parse(&path)?;
+        let class = match registry_path.kind {
             ResourceKind::Manifest => ContentClass::ImmutableMetadata,
             ResourceKind::Blob => ContentClass::Package,
             ResourceKind::List => return None,
         };
-        Some((class, Some(content.digest()?)))
+        Some((class, Some(registry_path.digest()?)))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
@@ -54,9 +54,9 @@ mod tests {
             let classified = classify_url(&url);
             (classified.class, classified.family, classified.digest.map(|digest| digest.to_string()))
         };
-        let named = |class| (class, Some(Family::Containers), Some(format!("sha256:{sha}")));
-        assert_eq!(classified("/v2/a/manifests/sha256:SHA"), named(ContentClass::ImmutableMetadata));
-        assert_eq!(classified("/v2/library/a-b/c__d/blobs/sha256:SHA"), named(ContentClass::Package));
+        let expected = |class| (class, Some(Family::Containers), Some(format!("sha256:{sha}")));
+        assert_eq!(classified("/v2/a/manifests/sha256:SHA"), expected(ContentClass::ImmutableMetadata));
+        assert_eq!(classified("/v2/library/a-b/c__d/blobs/sha256:SHA"), expected(ContentClass::Package));
         for other in [
             "/v2/",
             "/v2/a/manifests/latest",

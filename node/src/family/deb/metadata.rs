@@ -17,13 +17,13 @@ impl MetadataFormat for DebRules {
     /// Returns the repository's directories if `name` is a top-level `Release` or `InRelease`. Package paths are
     /// relative to the parent of `dists`, or in a flat repository to the directory of `Release`.
     fn dirs_covered_by_metadata_file<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
-        let packages = dir.rfind("/dists/").map(|at| &dir[..at]);
+        let packages_dir = dir.rfind("/dists/").map(|at| &dir[..at]);
         // `dists/SUITE/main/binary-amd64/Release` is not top-level metadata. It only describes the package index in the
         // same directory.
-        let is_part =
-            packages.is_some() && dir.rsplit('/').next().is_some_and(|it| it.starts_with("binary-") || it == "source");
-        (matches!(name, "InRelease" | "Release") && !is_part)
-            .then_some(RepositoryDirs { files: dir, packages: packages.unwrap_or(dir) })
+        let is_component_release =
+            packages_dir.is_some() && dir.rsplit('/').next().is_some_and(|it| it.starts_with("binary-") || it == "source");
+        (matches!(name, "InRelease" | "Release") && !is_component_release)
+            .then_some(RepositoryDirs { files: dir, packages: packages_dir.unwrap_or(dir) })
     }
 
     /// Returns `true`, because package paths in a flat repository can start above the directory of the package index.
@@ -50,9 +50,9 @@ impl MetadataFormat for DebRules {
     fn read_packages(
         &self,
         package_index: &mut dyn BufRead,
-        each: &mut dyn FnMut(Package) -> io::Result<()>,
+        on_package: &mut dyn FnMut(Package) -> io::Result<()>,
     ) -> io::Result<()> {
-        packages::read_packages(package_index, each)
+        packages::read_packages(package_index, on_package)
     }
 
     fn compare_versions(&self, a: &str, b: &str) -> Ordering {
@@ -118,8 +118,8 @@ impl MetadataFormat for DebRules {
 
     fn is_index_used_by_arch(&self, machine: &str, path: &str) -> bool {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let is_anothers = dir.rsplit_once("/binary-").is_some_and(|(_, of)| of != machine && of != "all");
-        !is_anothers && !name.starts_with("Sources") && !dir.contains("/debian-installer/")
+        let is_for_other_arch = dir.rsplit_once("/binary-").is_some_and(|(_, index_arch)| index_arch != machine && index_arch != "all");
+        !is_for_other_arch && !name.starts_with("Sources") && !dir.contains("/debian-installer/")
     }
 
     /// Returns the suite name up to the first hyphen, such as `bookworm` for `dists/bookworm-updates`.

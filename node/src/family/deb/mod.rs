@@ -31,16 +31,16 @@ const PACKAGE_MANAGERS: [PackageManagerInfo; 1] = [PackageManagerInfo {
 }];
 
 impl FamilyRules for DebRules {
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        if place.grandparent == "by-hash" {
-            return parse_by_hash_digest(&place.parent, &place.name)
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
+        if url_path.grandparent == "by-hash" {
+            return parse_by_hash_digest(&url_path.parent, &url_path.name)
                 .map(|digest| (ContentClass::ImmutableMetadata, Some(digest)));
         }
-        let package = BINARY_PACKAGE_EXTENSIONS.iter().any(|ending| stem_before_suffix(&place.name, ending).is_some());
-        if package || is_source_package_file(place) {
+        let is_package = BINARY_PACKAGE_EXTENSIONS.iter().any(|suffix| stem_before_suffix(&url_path.name, suffix).is_some());
+        if is_package || is_source_package_file(url_path) {
             return Some((ContentClass::Package, None));
         }
-        is_repository_metadata(place).then_some((ContentClass::MutableMetadata, None))
+        is_repository_metadata(url_path).then_some((ContentClass::MutableMetadata, None))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
@@ -63,30 +63,30 @@ impl FamilyRules for DebRules {
 
 impl DistributionRules for DebRules {
     /// Recognises Debian installer images and netboot trees, and the boot files of Ubuntu and of live systems.
-    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
-        let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
-        let is_root = || stem_before_suffix(name, ".squashfs").is_some();
+    fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile> {
+        let (name, dirs) = (url_path.name.as_ref(), url_path.dirs().collect::<Vec<_>>());
+        let is_rootfs = || stem_before_suffix(name, ".squashfs").is_some();
         let is_kernel = || ["vmlinuz", "initrd"].iter().any(|kind| name.starts_with(kind));
         // Match paths such as `installer-amd64/current/images/…`.
-        let of_installer = |three: &[&str]| {
-            let arch = three[0].strip_prefix("installer-");
-            arch.is_some_and(is_architecture_name) && matches!(three[2], "images" | "legacy-images")
+        let is_installer_tree = |window: &[&str]| {
+            let arch = window[0].strip_prefix("installer-");
+            arch.is_some_and(is_architecture_name) && matches!(window[2], "images" | "legacy-images")
         };
-        if let Some(at) = dirs.windows(3).position(of_installer) {
-            return Some(InstallerFile { list: Some(("SHA256SUMS", dirs.len() - at - 3)) });
+        if let Some(at) = dirs.windows(3).position(is_installer_tree) {
+            return Some(InstallerFile { checksum_file: Some(("SHA256SUMS", dirs.len() - at - 3)) });
         }
-        let found = match &*dirs {
+        let is_boot_file = match &*dirs {
             [.., "casper"] => {
-                is_kernel() || is_root() || matches!(name, "hwe-vmlinuz" | "hwe-initrd" | "install-sources.yaml")
+                is_kernel() || is_rootfs() || matches!(name, "hwe-vmlinuz" | "hwe-initrd" | "install-sources.yaml")
             }
-            [.., "live"] => is_kernel() || is_root(),
+            [.., "live"] => is_kernel() || is_rootfs(),
             [.., "install.amd" | "install.a64"] => is_kernel(),
             // Match paths such as `netboot/amd64/linux` and `netboot/debian-installer/amd64/pxelinux.cfg/default`.
             _ => dirs.windows(2).any(|pair| {
                 matches!(pair[0], "netboot" | "debian-installer" | "ubuntu-installer") && is_architecture_name(pair[1])
             }),
         };
-        found.then_some(InstallerFile { list: None })
+        is_boot_file.then_some(InstallerFile { checksum_file: None })
     }
 
     fn query_parameter_ignored_in_cache_key(&self, _: &UrlPath<'_>) -> Option<&'static str> {
@@ -123,7 +123,7 @@ impl DistributionRules for DebRules {
 
 /// Strips the package extension from a file name. Returns `None` if the file is not a binary package.
 fn strip_package_extension(file: &str) -> Option<&str> {
-    BINARY_PACKAGE_EXTENSIONS.iter().find_map(|ending| file.strip_suffix(ending))
+    BINARY_PACKAGE_EXTENSIONS.iter().find_map(|suffix| file.strip_suffix(suffix))
 }
 
 fn parse_by_hash_digest(algorithm: &str, name: &str) -> Option<Digest> {
@@ -140,8 +140,8 @@ fn parse_by_hash_digest(algorithm: &str, name: &str) -> Option<Digest> {
 /// Recognises the files of a source package, named `NAME_VERSION…` (deb-src-control(5), dpkg-source(1)): the `.dsc`,
 /// the original tarballs and their signatures, and Debian's changes. The tarball of a native package is named like many
 /// unrelated tarballs, so it matches only under a `pool` directory.
-fn is_source_package_file(place: &UrlPath<'_>) -> bool {
-    let name = place.name.strip_suffix(".asc").unwrap_or(&place.name);
+fn is_source_package_file(url_path: &UrlPath<'_>) -> bool {
+    let name = url_path.name.strip_suffix(".asc").unwrap_or(&url_path.name);
     let Some((_, rest)) = name.split_once('_').filter(|(package, _)| is_alphanumeric_or_any_of(package, "+-.")) else {
         return false;
     };
@@ -160,7 +160,7 @@ fn is_source_package_file(place: &UrlPath<'_>) -> bool {
             is_debian_version(version)
                 && component.strip_prefix('-').is_some_and(|component| is_alphanumeric_or_any_of(component, "-"))
         }
-        None => is_debian_version(stem) && place.dirs().any(|dir| dir == "pool"),
+        None => is_debian_version(stem) && url_path.dirs().any(|dir| dir == "pool"),
     }
 }
 
@@ -171,22 +171,22 @@ fn is_debian_version(text: &str) -> bool {
 
 /// Recognises repository metadata. `Release` files and package indexes match in any directory, because flat
 /// repositories have no fixed layout. Other metadata files match only in their standard directories.
-fn is_repository_metadata(place: &UrlPath<'_>) -> bool {
-    let name = place.name.as_ref();
+fn is_repository_metadata(url_path: &UrlPath<'_>) -> bool {
+    let name = url_path.name.as_ref();
     if matches!(name, "InRelease" | "Release" | "Release.gpg") {
         return true;
     }
-    if let Some(index) = place.parent.strip_suffix(".diff") {
+    if let Some(index) = url_path.parent.strip_suffix(".diff") {
         return is_pdiff_file(name)
             && (is_package_index(index) || is_contents_index(index) || is_translation_index(index));
     }
     let stem = strip_compression_suffix(name);
     is_package_index(stem)
-        || match place.parent.as_ref() {
+        || match url_path.parent.as_ref() {
             "i18n" => name == "Index" || is_translation_index(stem),
             "dep11" => is_appstream_file(stem),
             "cnf" => stem.strip_prefix("Commands-").is_some_and(|arch| is_alphanumeric_or_any_of(arch, "-")),
-            _ => is_contents_index(stem) && place.dirs().any(|dir| dir == "dists"),
+            _ => is_contents_index(stem) && url_path.dirs().any(|dir| dir == "dists"),
         }
 }
 
@@ -210,16 +210,16 @@ fn is_translation_index(stem: &str) -> bool {
 
 /// Recognises AppStream files such as `Components-amd64.yml`, `icons-64x64@2.tar` and `CID-Index-amd64.json`.
 fn is_appstream_file(stem: &str) -> bool {
-    let named = |first: &str, last: &str| {
-        stem.strip_prefix(first)
-            .and_then(|rest| stem_before_suffix(rest, last))
-            .is_some_and(|message| is_alphanumeric_or_any_of(message, "-@"))
+    let has_affixes = |prefix: &str, suffix: &str| {
+        stem.strip_prefix(prefix)
+            .and_then(|rest| stem_before_suffix(rest, suffix))
+            .is_some_and(|middle| is_alphanumeric_or_any_of(middle, "-@"))
     };
-    named("Components-", ".yml") || named("icons-", ".tar") || named("CID-Index-", ".json")
+    has_affixes("Components-", ".yml") || has_affixes("icons-", ".tar") || has_affixes("CID-Index-", ".json")
 }
 
 /// Recognises pdiff files such as `Index`, `2024-01-31-2013.12.gz` and `T-2024-01-31-2013.12-F-2024-01-25-0205.10.gz`.
 fn is_pdiff_file(name: &str) -> bool {
-    let dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_alphanumeric_or_any_of(stem, "-.");
-    name == "Index" || stem_before_suffix(name, ".gz").is_some_and(dated)
+    let is_dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_alphanumeric_or_any_of(stem, "-.");
+    name == "Index" || stem_before_suffix(name, ".gz").is_some_and(is_dated)
 }

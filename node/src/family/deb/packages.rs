@@ -48,10 +48,10 @@ const PARSED_FIELD_NAMES: [&str; 18] = [
     "files",
 ];
 
-pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     for_each_paragraph(input, &PARSED_FIELD_NAMES, |fields| match (fields.get("filename"), fields.get("directory")) {
-        (Some(path), _) => read_binary_package(fields, path, each),
-        (None, Some(dir)) => read_source_package(fields, dir, each),
+        (Some(path), _) => read_binary_package(fields, path, on_package),
+        (None, Some(dir)) => read_source_package(fields, dir, on_package),
         (None, None) => Ok(()),
     })
 }
@@ -59,7 +59,7 @@ pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -
 fn read_binary_package(
     fields: &ParagraphFields<'_>,
     path: &str,
-    each: &mut dyn FnMut(Package) -> io::Result<()>,
+    on_package: &mut dyn FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
     let digest =
         PACKAGE_DIGEST_FIELDS.iter().find_map(|(name, algorithm)| Digest::from_hex(*algorithm, fields.get(name)?));
@@ -70,7 +70,7 @@ fn read_binary_package(
     let Some(size) = fields.get("size").and_then(|size| size.parse().ok()) else { return Ok(()) };
     let value = |name| fields.get(name).unwrap_or_default();
     let needs = ["pre-depends", "depends"].map(value);
-    each(Package {
+    on_package(Package {
         path,
         name: check_value_length(value("package"))?.to_owned(),
         version: check_value_length(value("version"))?.to_owned(),
@@ -88,7 +88,7 @@ fn read_binary_package(
 fn read_source_package(
     fields: &ParagraphFields<'_>,
     dir: &str,
-    each: &mut dyn FnMut(Package) -> io::Result<()>,
+    on_package: &mut dyn FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
     let listed = SOURCE_FILE_FIELDS.iter().find_map(|(name, algorithm)| Some((fields.get(name)?, algorithm)));
     let Some((files, algorithm)) = listed else { return Ok(()) };
@@ -104,7 +104,7 @@ fn read_source_package(
             )));
         };
         let Ok(path) = normalise_safe_path(check_value_length(&format!("{dir}/{name}"))?) else { continue };
-        each(Package {
+        on_package(Package {
             path,
             name: check_value_length(fields.get("package").unwrap_or_default())?.to_owned(),
             version: check_value_length(fields.get("version").unwrap_or_default())?.to_owned(),
@@ -126,36 +126,36 @@ pub(super) struct ParagraphFields<'w> {
 impl ParagraphFields<'_> {
     /// Returns the value of a field, with any continuation lines joined by line feeds.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.names.iter().position(|each| *each == name).and_then(|index| self.values[index].as_deref())
+        self.names.iter().position(|candidate| *candidate == name).and_then(|index| self.values[index].as_deref())
     }
 }
 
-/// Calls `each` for every paragraph of a deb822 file, keeping only the fields in `wanted`.
+/// Calls `on_paragraph` for every paragraph of a deb822 file, keeping only the fields in `field_names`.
 ///
 /// # Errors
 /// Fails if a line is neither a field nor a continuation, if a kept value is not UTF-8, or if a field exceeds
 /// `DEB822_FIELD_BYTES_MAX`.
 pub(super) fn for_each_paragraph(
     mut input: impl BufRead,
-    wanted: &[&'static str],
-    mut each: impl FnMut(&ParagraphFields<'_>) -> io::Result<()>,
+    field_names: &[&'static str],
+    mut on_paragraph: impl FnMut(&ParagraphFields<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut fields = ParagraphFields { names: wanted, values: vec![None; wanted.len()] };
-    let (mut line, mut number) = (Vec::new(), 0u64);
+    let mut fields = ParagraphFields { names: field_names, values: vec![None; field_names.len()] };
+    let (mut line, mut line_number) = (Vec::new(), 0u64);
     let mut current: Option<usize> = None;
-    let mut is_inside = false;
+    let mut is_in_paragraph = false;
     loop {
         line.clear();
         let read = input.by_ref().take(DEB822_FIELD_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
-        number += 1;
+        line_number += 1;
         if read == DEB822_FIELD_BYTES_MAX {
-            return Err(invalid_data_error(format!("line {number} of the metadata file is too long")));
+            return Err(invalid_data_error(format!("line {line_number} of the metadata file is too long")));
         }
         let text = line.trim_ascii_end();
-        if text.is_empty() && is_inside {
-            each(&fields)?;
+        if text.is_empty() && is_in_paragraph {
+            on_paragraph(&fields)?;
             fields.values.fill(None);
-            (current, is_inside) = (None, false);
+            (current, is_in_paragraph) = (None, false);
         }
         if read == 0 {
             return Ok(());
@@ -164,36 +164,36 @@ pub(super) fn for_each_paragraph(
             [] | [b'#', ..] => {}
             [b' ' | b'\t', rest @ ..] => {
                 let Some(value) = current.and_then(|index| fields.values[index].as_mut()) else {
-                    if is_inside {
+                    if is_in_paragraph {
                         continue;
                     }
                     return Err(invalid_data_error(format!(
-                        "line {number} of the metadata file is a continuation line without a preceding field"
+                        "line {line_number} of the metadata file is a continuation line without a preceding field"
                     )));
                 };
                 if value.len() + rest.len() >= DEB822_FIELD_BYTES_MAX {
                     return Err(invalid_data_error(format!(
-                        "the field at line {number} of the metadata file is too long"
+                        "the field at line {line_number} of the metadata file is too long"
                     )));
                 }
                 value.push('\n');
                 value.push_str(
                     std::str::from_utf8(rest)
-                        .map_err(|_| invalid_data_error(format!("line {number} of the metadata file is not UTF-8")))?,
+                        .map_err(|_| invalid_data_error(format!("line {line_number} of the metadata file is not UTF-8")))?,
                 );
             }
             _ => {
                 let colon =
                     text.iter().position(|b| *b == b':').filter(|colon| (1..INDEX_VALUE_BYTES_MAX).contains(colon));
                 let colon = colon.ok_or_else(|| {
-                    invalid_data_error(format!("line {number} of the metadata file is not of the form `Field: value`"))
+                    invalid_data_error(format!("line {line_number} of the metadata file is not of the form `Field: value`"))
                 })?;
                 let (name, value) = (&text[..colon], text[colon + 1..].trim_ascii());
-                is_inside = true;
-                current = wanted.iter().position(|wanted| name.eq_ignore_ascii_case(wanted.as_bytes()));
+                is_in_paragraph = true;
+                current = field_names.iter().position(|candidate| name.eq_ignore_ascii_case(candidate.as_bytes()));
                 if let Some(index) = current {
                     let value = std::str::from_utf8(value)
-                        .map_err(|_| invalid_data_error(format!("line {number} of the metadata file is not UTF-8")))?;
+                        .map_err(|_| invalid_data_error(format!("line {line_number} of the metadata file is not UTF-8")))?;
                     fields.values[index] = Some(value.to_owned());
                 }
             }
@@ -258,13 +258,13 @@ mod tests {
 
     #[test]
     fn invalid_entry_is_skipped_and_other_packages_are_kept() {
-        let without = format!(
+        let invalid_sizes = format!(
             "Filename: x.deb\nSHA256: {SAMPLE_SHA256_HEX}\n\nFilename: y.deb\nSize: -1\nSHA256: {SAMPLE_SHA256_HEX}\n\n"
         );
         let paths = ["../../etc/passwd", "./a.deb", "pool//b.deb", "c/./d.deb", "a/../../e.deb", "./"];
         let text: String =
             paths.iter().map(|path| format!("Filename: {path}\nSize: 1\nSHA256: {SAMPLE_SHA256_HEX}\n\n")).collect();
-        let packages = parse_packages(&(without + &text)).unwrap();
+        let packages = parse_packages(&(invalid_sizes + &text)).unwrap();
         let paths: Vec<_> = packages.iter().map(|package| &*package.path).collect();
         assert_eq!(paths, ["a.deb", "pool/b.deb", "c/d.deb"]);
     }

@@ -3,9 +3,9 @@
 use crate::family::relation::{Dependency, Requirement, VersionOperator};
 
 pub(super) fn parse_dependencies(text: &str) -> Vec<Dependency<'_>> {
-    let need = |text| -> Vec<Requirement<'_>> { str::split(text, '|').filter_map(parse_relation).collect() };
-    let needs = text.split(',').map(|text| Dependency { any_of: need(text), is_optional: false });
-    needs.filter(|need| !need.any_of.is_empty()).collect()
+    let parse_alternatives = |text| -> Vec<Requirement<'_>> { str::split(text, '|').filter_map(parse_relation).collect() };
+    let dependencies = text.split(',').map(|text| Dependency { any_of: parse_alternatives(text), is_optional: false });
+    dependencies.filter(|dependency| !dependency.any_of.is_empty()).collect()
 }
 
 pub(super) fn parse_provides(text: &str) -> Vec<Requirement<'_>> {
@@ -26,7 +26,7 @@ fn parse_relation(text: &str) -> Option<Requirement<'_>> {
         let comparison = match &bound[..at] {
             "<" => VersionOperator::AtMost,
             ">" => VersionOperator::AtLeast,
-            sign => VersionOperator::parse(sign)?,
+            operator => VersionOperator::parse(operator)?,
         };
         Some((comparison, bound[at..].trim()))
     });

@@ -15,21 +15,21 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
         ("md5sum", Algorithm::Md5),
     ];
     let mut listing = MetadataListing::default();
-    let mut seen = 0;
+    let mut paragraph_count = 0;
     for_each_paragraph(
         strip_inline_signature(bytes)?,
         &["date", "acquire-by-hash", "sha256", "sha512", "sha1", "md5sum"],
         |fields| {
-            seen += 1;
+            paragraph_count += 1;
             listing.published = listing.published.or_else(|| parse_date(fields.get("date")?));
             listing.by_hash |= fields.get("acquire-by-hash").is_some_and(|value| value.eq_ignore_ascii_case("yes"));
-            let Some((files, by)) = DIGEST_FIELDS.iter().find_map(|(name, by)| Some((fields.get(name)?, *by))) else {
+            let Some((files, algorithm)) = DIGEST_FIELDS.iter().find_map(|(name, algorithm)| Some((fields.get(name)?, *algorithm))) else {
                 return Ok(());
             };
             for line in files.lines().filter(|line| !line.trim().is_empty()) {
                 let mut words = line.split_ascii_whitespace();
                 let checksum = words.next().zip(words.next()).and_then(|(digest, size)| {
-                    Some(ExpectedChecksum { digest: Digest::from_hex(by, digest)?, size: Some(size.parse().ok()?) })
+                    Some(ExpectedChecksum { digest: Digest::from_hex(algorithm, digest)?, size: Some(size.parse().ok()?) })
                 });
                 let (Some(checksum), Some(path)) = (checksum, words.next()) else {
                     return Err(invalid_data_error(format!(
@@ -43,27 +43,27 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
                 if path.ends_with("SUMS") || matches!(&*path, "Release" | "InRelease" | "Release.gpg") {
                     continue;
                 }
-                let is_list = is_package_index(&path);
-                listing.add_file(path, checksum, is_list)?;
+                let is_index = is_package_index(&path);
+                listing.add_file(path, checksum, is_index)?;
             }
             // Clients can request a package index by any of its digests, so also record the digests that `Release`
             // lists for the index under the other hash algorithms.
-            for (name, by) in DIGEST_FIELDS.iter().filter(|(_, other)| *other != by) {
+            for (name, algorithm) in DIGEST_FIELDS.iter().filter(|(_, other)| *other != algorithm) {
                 for line in fields.get(name).unwrap_or_default().lines() {
                     let words: Vec<&str> = line.split_ascii_whitespace().collect();
                     if let [digest, _, path] = words[..]
                         && is_package_index(path)
-                        && let Some(digest) = Digest::from_hex(*by, digest)
+                        && let Some(digest) = Digest::from_hex(*algorithm, digest)
                         && let Some(checksum) = listing.files.get(&normalise_path(path))
                     {
-                        listing.same.insert(digest, checksum.digest.clone());
+                        listing.digest_aliases.insert(digest, checksum.digest.clone());
                     }
                 }
             }
             Ok(())
         },
     )?;
-    match (seen, listing.files.is_empty()) {
+    match (paragraph_count, listing.files.is_empty()) {
         (1, false) => Ok(listing),
         _ => Err(invalid_data_error("not a valid Release file")),
     }
@@ -72,7 +72,7 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
 /// Returns whether `path`, relative to the directory of `Release`, is a package index.
 fn is_package_index(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or_default();
-    let stem = [".gz", ".xz", ".zst", ".bz2"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
+    let stem = [".gz", ".xz", ".zst", ".bz2"].iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name);
     matches!(stem, "Packages" | "Sources")
 }
 
@@ -80,8 +80,8 @@ fn is_package_index(path: &str) -> bool {
 /// numbers with spaces or use a numeric time zone.
 fn parse_date(text: &str) -> Option<u64> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
-    let [name, day, month, year, time, "UTC" | "GMT" | "Z" | "+0000" | "-0000"] = words[..] else { return None };
-    let at = httpdate::parse_http_date(&format!("{name} {day:0>2} {month} {year} {time:0>8} GMT")).ok()?;
+    let [weekday, day, month, year, time, "UTC" | "GMT" | "Z" | "+0000" | "-0000"] = words[..] else { return None };
+    let at = httpdate::parse_http_date(&format!("{weekday} {day:0>2} {month} {year} {time:0>8} GMT")).ok()?;
     Some(at.duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())
 }
 

@@ -26,9 +26,9 @@ fn compare_version_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
         text.iter().map(rank).chain([(1, 0)])
     }
     while !(a.is_empty() && b.is_empty()) {
-        let is_word = |b: &u8| !b.is_ascii_digit();
-        let order = character_sort_keys(take_prefix_while(&mut a, is_word))
-            .cmp(character_sort_keys(take_prefix_while(&mut b, is_word)));
+        let is_non_digit = |b: &u8| !b.is_ascii_digit();
+        let order = character_sort_keys(take_prefix_while(&mut a, is_non_digit))
+            .cmp(character_sort_keys(take_prefix_while(&mut b, is_non_digit)));
         let order = order.then_with(|| {
             VersionNumber::from_digits(take_prefix_while(&mut a, u8::is_ascii_digit))
                 .cmp(&VersionNumber::from_digits(take_prefix_while(&mut b, u8::is_ascii_digit)))

@@ -19,12 +19,12 @@ type FileDigests = BTreeMap<String, ExpectedChecksum>;
 pub(crate) fn parse_treeinfo(text: &str) -> io::Result<FileDigests> {
     let (mut files, mut section) = (FileDigests::new(), None);
     for line in non_comment_lines(text) {
-        if let Some(head) = line.strip_prefix('[') {
-            section = Some(head.strip_suffix(']').ok_or_else(|| invalid_line_error(line))?);
+        if let Some(header) = line.strip_prefix('[') {
+            section = Some(header.strip_suffix(']').ok_or_else(|| invalid_line_error(line))?);
         } else if section == Some("checksums") {
             let value = line.split_once('=').and_then(|(path, value)| {
-                let (by, hex) = value.trim().split_once(':')?;
-                Some((path.trim(), Digest::from_hex(parse_digest_algorithm(by)?, hex)?))
+                let (algorithm, hex) = value.trim().split_once(':')?;
+                Some((path.trim(), Digest::from_hex(parse_digest_algorithm(algorithm)?, hex)?))
             });
             let (path, digest) = value.ok_or_else(|| invalid_line_error(line))?;
             add_file_digest(&mut files, path, digest)?;
@@ -59,18 +59,18 @@ fn parse_gnu_line(line: &str) -> Option<(Digest, &str)> {
 
 /// Parses a line in BSD format: `SHA256 (NAME) = DIGEST`.
 fn parse_bsd_line(line: &str) -> Option<(Digest, &str)> {
-    let (by, rest) = line.split_once(" (")?;
+    let (algorithm, rest) = line.split_once(" (")?;
     let (name, hex) = rest.rsplit_once(") = ")?;
-    Some((Digest::from_hex(parse_digest_algorithm(&by.to_ascii_lowercase())?, hex)?, name))
+    Some((Digest::from_hex(parse_digest_algorithm(&algorithm.to_ascii_lowercase())?, hex)?, name))
 }
 
 fn add_file_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::Result<()> {
     let path = normalise_safe_path(path)?;
-    let named = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify_url(&url));
-    let is_anothers = named.is_ok_and(|named| named.class.is_repository_content() && !named.is_installer);
+    let classification = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify_url(&url));
+    let is_package_or_metadata = classification.is_ok_and(|classification| classification.class.is_repository_content() && !classification.is_installer);
     // A file can be listed with several digests. Keep the first digest whose algorithm is stronger than MD5 and SHA-1.
-    let is_known = files.get(&path).is_some_and(|known| known.digest.content_cache_key().is_some());
-    if !is_anothers && !is_known {
+    let has_strong_digest = files.get(&path).is_some_and(|known| known.digest.content_cache_key().is_some());
+    if !is_package_or_metadata && !has_strong_digest {
         files.insert(path, ExpectedChecksum { digest, size: None });
     }
     Ok(())
@@ -118,7 +118,7 @@ mod tests {
             ),
             (String::new(), vec![]),
         ] {
-            let expected = expected.into_iter().map(|(path, by)| (path.to_owned(), by)).collect();
+            let expected = expected.into_iter().map(|(path, algorithm)| (path.to_owned(), algorithm)).collect();
             assert_eq!(paths_with_algorithms(parse_checksum_file(&text)), Some(expected), "{text}");
         }
     }

@@ -182,20 +182,20 @@ const INSTALLER_LOOKALIKE_PATHS: &[&str] = &[
 
 #[test]
 fn installer_files_are_recognised_with_their_checksum_file() {
-    for (path, family, list) in INSTALLER_PATHS {
+    for (path, family, checksum_path) in INSTALLER_PATHS {
         let got = classify_url(&url_with_path(path));
         assert_eq!(
             (got.class, got.family, got.is_installer, got.digest),
             (ContentClass::Package, *family, true, None),
             "{path}"
         );
-        assert_eq!(checksum_file_url(&url_with_path(path)), list.map(url_with_path), "{path}");
+        assert_eq!(checksum_file_url(&url_with_path(path)), checksum_path.map(url_with_path), "{path}");
     }
 }
 
 #[test]
 fn checksum_files_and_signatures_are_mutable_metadata() {
-    for (path, is_list) in CHECKSUM_FILE_PATHS
+    for (path, expected) in CHECKSUM_FILE_PATHS
         .iter()
         .map(|path| (path, true))
         .chain(SIGNATURE_AND_TREE_METADATA_PATHS.iter().map(|path| (path, false)))
@@ -204,7 +204,7 @@ fn checksum_files_and_signatures_are_mutable_metadata() {
         assert_eq!((got.class, got.is_installer), (ContentClass::MutableMetadata, false), "{path}");
         assert_eq!(
             (is_checksum_file(&url_with_path(path)), checksum_file_url(&url_with_path(path))),
-            (is_list, None),
+            (expected, None),
             "{path}"
         );
     }

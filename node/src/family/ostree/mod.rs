@@ -13,19 +13,19 @@ use crate::content::Algorithm;
 pub(super) struct OstreeRules;
 
 impl FamilyRules for OstreeRules {
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        if place.query_parameters().next().is_some() {
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
+        if url_path.query_parameters().next().is_some() {
             return None;
         }
-        if let Some(digest) = ostree_object_digest(&[&place.grandparent, &place.parent], &place.name) {
+        if let Some(digest) = ostree_object_digest(&[&url_path.grandparent, &url_path.parent], &url_path.name) {
             let is_file = digest.algorithm() == Algorithm::OstreeFile;
             return Some((if is_file { ContentClass::Package } else { ContentClass::ImmutableMetadata }, Some(digest)));
         }
         // Check the file name before the directories, because this code runs for every URL and the name check is
         // cheaper.
-        let is_part =
-            is_delta_part_number(&place.name) && is_ostree_delta_part(&place.dirs().collect::<Vec<_>>(), &place.name);
-        is_part.then_some((ContentClass::Package, None))
+        let is_delta_part =
+            is_delta_part_number(&url_path.name) && is_ostree_delta_part(&url_path.dirs().collect::<Vec<_>>(), &url_path.name);
+        is_delta_part.then_some((ContentClass::Package, None))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
@@ -67,12 +67,12 @@ mod tests {
             assert_eq!(classified.family, classified.class.is_repository_content().then_some(Family::Ostree), "{path}");
             (classified.class, classified.digest.map(|digest| digest.to_string()))
         };
-        let named = |algorithm: &str| Some(format!("{algorithm}:ef{rest}"));
-        assert_eq!(classified("objects/ef/REST.filez"), (ContentClass::Package, named("ostree-file")));
+        let expected_digest = |algorithm: &str| Some(format!("{algorithm}:ef{rest}"));
+        assert_eq!(classified("objects/ef/REST.filez"), (ContentClass::Package, expected_digest("ostree-file")));
         for kind in ["commit", "dirtree", "dirmeta"] {
             assert_eq!(
                 classified(&format!("objects/ef/REST.{kind}")),
-                (ContentClass::ImmutableMetadata, named("sha256"))
+                (ContentClass::ImmutableMetadata, expected_digest("sha256"))
             );
         }
         assert_eq!(classified("deltas/Ab/c_d-eF/12"), (ContentClass::Package, None));

@@ -17,16 +17,16 @@ const DISTRIBUTION_FILE_EXTENSIONS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".ta
 const WHEEL_METADATA_SUFFIX: &str = ".metadata";
 
 impl FamilyRules for PythonRules {
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        let name = &*place.name;
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
+        let name = &*url_path.name;
         let (file, is_metadata) =
             stem_before_suffix(name, WHEEL_METADATA_SUFFIX).map_or((name, false), |file| (file, true));
-        let is_distributed =
-            DISTRIBUTION_FILE_EXTENSIONS.iter().any(|ending| stem_before_suffix(file, ending).is_some());
-        if !is_distributed || place.query_parameters().next().is_some() {
+        let is_distribution_file =
+            DISTRIBUTION_FILE_EXTENSIONS.iter().any(|suffix| stem_before_suffix(file, suffix).is_some());
+        if !is_distribution_file || url_path.query_parameters().next().is_some() {
             return None;
         }
-        match (digest_in_pypi_path(&place.dirs().collect::<Vec<_>>()), is_metadata) {
+        match (digest_in_pypi_path(&url_path.dirs().collect::<Vec<_>>()), is_metadata) {
             (Some(digest), false) => Some((ContentClass::Package, Some(digest))),
             (Some(_), true) => Some((ContentClass::ImmutableMetadata, None)),
             (None, _) if !is_wheel(file) => None,
@@ -61,7 +61,7 @@ pub(super) fn project_name(path: &str) -> Option<&str> {
         ["", project, "simple", ..] => Some(project),
         [file, ..] if is_wheel(file) => file.split('-').next(),
         [file, _, _, _, "packages"] => {
-            let stem = DISTRIBUTION_FILE_EXTENSIONS.iter().find_map(|ending| stem_before_suffix(file, ending))?;
+            let stem = DISTRIBUTION_FILE_EXTENSIONS.iter().find_map(|suffix| stem_before_suffix(file, suffix))?;
             Some(stem.rsplit_once('-')?.0)
         }
         _ => None,
@@ -90,12 +90,12 @@ mod tests {
             (classified.class, classified.family == Some(Family::Python), digest)
         };
         let digest = Some(format!("blake2b-256:45c6{rest}"));
-        let place = "packages/45/c6/REST";
+        let digest_dir = "packages/45/c6/REST";
         for file in ["a-1.0-py3-none-any.whl", "a-1.0.tar.gz", "a-1.0.zip"] {
-            assert_eq!(classified(&format!("{place}/{file}")), (ContentClass::Package, true, digest.clone()), "{file}");
+            assert_eq!(classified(&format!("{digest_dir}/{file}")), (ContentClass::Package, true, digest.clone()), "{file}");
         }
         let metadata = "a-1.0-py3-none-any.whl.metadata";
-        assert_eq!(classified(&format!("{place}/{metadata}")), (ContentClass::ImmutableMetadata, true, None));
+        assert_eq!(classified(&format!("{digest_dir}/{metadata}")), (ContentClass::ImmutableMetadata, true, None));
         assert_eq!(classified(&format!("whl/{metadata}")), (ContentClass::MutableMetadata, true, None));
         let wheel = "whl/cpu/torch-2.9.0%2Bcpu-1-cp312-cp312-manylinux_2_28_x86_64.whl";
         assert_eq!(classified(wheel), (ContentClass::Package, true, None));
@@ -106,8 +106,8 @@ mod tests {
             "a-1.0-py3-none-any.whl?x",
             "packages/45c6/REST/a-1.0.tar.gz",
             "packages/45/c6/REST0/a-1.0.tar.gz",
-            &format!("{place}/a-1.0.tar.gz.asc"),
-            &format!("{place}/"),
+            &format!("{digest_dir}/a-1.0.tar.gz.asc"),
+            &format!("{digest_dir}/"),
         ] {
             assert_eq!(classified(other), (ContentClass::Other, false, None), "{other}");
         }

@@ -37,9 +37,9 @@ impl MetadataFormat for RpmRules {
     fn read_packages(
         &self,
         package_index: &mut dyn BufRead,
-        each: &mut dyn FnMut(Package) -> io::Result<()>,
+        on_package: &mut dyn FnMut(Package) -> io::Result<()>,
     ) -> io::Result<()> {
-        primary::read_packages(package_index, each)
+        primary::read_packages(package_index, on_package)
     }
 
     fn compare_versions(&self, a: &str, b: &str) -> Ordering {
@@ -118,8 +118,8 @@ impl MetadataFormat for RpmRules {
     fn guess_current_releases(&self, dir: &str, now: Timestamp) -> Vec<String> {
         const RELEASES_IN_USE: u64 = 5;
         const HALF_A_YEAR: u64 = 365 * 24 * 3600 / 2;
-        let (known, since) = (42, 1_744_675_200);
-        let newest = known + now.unix_seconds().saturating_sub(since) / HALF_A_YEAR;
+        let (reference_release, reference_time) = (42, 1_744_675_200);
+        let newest = reference_release + now.unix_seconds().saturating_sub(reference_time) / HALF_A_YEAR;
         match dir.ends_with("releases/") || dir.ends_with("updates/") {
             true => (0..RELEASES_IN_USE).map(|age| (newest - age).to_string()).collect(),
             false => Vec::new(),

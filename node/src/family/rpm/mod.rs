@@ -41,17 +41,17 @@ const PACKAGE_MANAGERS: [PackageManagerInfo; 2] = [
 ];
 
 impl FamilyRules for RpmRules {
-    fn classify(&self, place: &UrlPath<'_>) -> PathClassification {
-        if place.name.is_empty() {
-            return classify_mirror_list(place);
+    fn classify(&self, url_path: &UrlPath<'_>) -> PathClassification {
+        if url_path.name.is_empty() {
+            return classify_mirror_list(url_path);
         }
-        if stem_before_suffix(&place.name, ".rpm").or(stem_before_suffix(&place.name, ".drpm")).is_some() {
+        if stem_before_suffix(&url_path.name, ".rpm").or(stem_before_suffix(&url_path.name, ".drpm")).is_some() {
             return Some((ContentClass::Package, None));
         }
-        if place.parent == "repodata" {
-            return Some(classify_repodata(&place.name));
+        if url_path.parent == "repodata" {
+            return Some(classify_repodata(&url_path.name));
         }
-        classify_metadata_outside_repodata(place).or_else(|| classify_mirror_list(place))
+        classify_metadata_outside_repodata(url_path).or_else(|| classify_mirror_list(url_path))
     }
 
     /// Returns `false`, because the checksum at the start of a file name in `repodata` does not always match the file's
@@ -83,8 +83,8 @@ impl FamilyRules for RpmRules {
 
 impl DistributionRules for RpmRules {
     /// Recognises files in installation trees described by `.treeinfo`, and in SUSE's trees, which use `CHECKSUMS`.
-    fn recognise_installer_file(&self, place: &UrlPath<'_>) -> Option<InstallerFile> {
-        let (name, dirs) = (place.name.as_ref(), place.dirs().collect::<Vec<_>>());
+    fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile> {
+        let (name, dirs) = (url_path.name.as_ref(), url_path.dirs().collect::<Vec<_>>());
         let is_kernel = || matches!(name, "vmlinuz" | "initrd.img" | "upgrade.img");
         let depth = match &*dirs {
             [.., "images", "pxeboot"] if is_kernel() => 2,
@@ -95,16 +95,16 @@ impl DistributionRules for RpmRules {
             [.., "EFI", "BOOT", "fonts"] => 3,
             _ => {
                 let boot = dirs.windows(2).rposition(|pair| pair[0] == "boot" && is_architecture_name(pair[1]))?;
-                return Some(InstallerFile { list: Some(("CHECKSUMS", dirs.len() - boot)) });
+                return Some(InstallerFile { checksum_file: Some(("CHECKSUMS", dirs.len() - boot)) });
             }
         };
-        Some(InstallerFile { list: Some((".treeinfo", depth)) })
+        Some(InstallerFile { checksum_file: Some((".treeinfo", depth)) })
     }
 
     /// Returns `countme` for a mirror list URL. Once a week, dnf adds `countme=N` to a mirror list request so that the
     /// server can count machines.
-    fn query_parameter_ignored_in_cache_key(&self, place: &UrlPath<'_>) -> Option<&'static str> {
-        classify_mirror_list(place).map(|_| "countme")
+    fn query_parameter_ignored_in_cache_key(&self, url_path: &UrlPath<'_>) -> Option<&'static str> {
+        classify_mirror_list(url_path).map(|_| "countme")
     }
 
     /// Extracts the name and architecture from `NAME-VERSION-RELEASE.ARCH.rpm`.
@@ -141,31 +141,31 @@ fn classify_repodata(name: &str) -> (ContentClass, Option<Digest>) {
 }
 
 /// Recognises the metadata outside `repodata` that zypper and installers request.
-fn classify_metadata_outside_repodata(place: &UrlPath<'_>) -> PathClassification {
-    let name = place.name.as_ref();
+fn classify_metadata_outside_repodata(url_path: &UrlPath<'_>) -> PathClassification {
+    let name = url_path.name.as_ref();
     let signed = name.strip_suffix(".asc").or_else(|| name.strip_suffix(".key")).unwrap_or(name);
-    let media = place.parent.strip_prefix("media.").is_some_and(|number| number.parse::<u8>().is_ok());
-    let found = match signed {
+    let is_in_media_dir = url_path.parent.strip_prefix("media.").is_some_and(|number| number.parse::<u8>().is_ok());
+    let is_metadata = match signed {
         ".treeinfo" | "treeinfo" => true,
-        "media" | "products" | "build" | "info.txt" | "directory.yast" => media,
+        "media" | "products" | "build" | "info.txt" | "directory.yast" => is_in_media_dir,
         // `content` is a common name, so it matches only in the directories that SUSE repositories use.
-        "content" => matches!(&*place.parent, "suse" | "oss" | "non-oss"),
-        _ => place.parent == "descr" && place.grandparent == "setup",
+        "content" => matches!(&*url_path.parent, "suse" | "oss" | "non-oss"),
+        _ => url_path.parent == "descr" && url_path.grandparent == "setup",
     };
-    found.then_some((ContentClass::MutableMetadata, None))
+    is_metadata.then_some((ContentClass::MutableMetadata, None))
 }
 
 /// Recognises the mirror lists that dnf requests: `/metalink?repo=…`, `/mirrorlist/RELEASE/REPO` and
 /// `/?release=…&arch=…&repo=…`.
-fn classify_mirror_list(place: &UrlPath<'_>) -> PathClassification {
-    let by_query = match place.name.as_ref() {
-        "metalink" | "mirrorlist" | "metalink.xml" => place.has_query_parameter("repo"),
-        "" => place.dirs().next().is_none() && ["release", "arch", "repo"].iter().all(|p| place.has_query_parameter(p)),
+fn classify_mirror_list(url_path: &UrlPath<'_>) -> PathClassification {
+    let by_query = match url_path.name.as_ref() {
+        "metalink" | "mirrorlist" | "metalink.xml" => url_path.has_query_parameter("repo"),
+        "" => url_path.dirs().next().is_none() && ["release", "arch", "repo"].iter().all(|p| url_path.has_query_parameter(p)),
         _ => false,
     };
-    let release = place.dirs().skip_while(|dir| *dir != "mirrorlist").nth(1);
+    let release = url_path.dirs().skip_while(|dir| *dir != "mirrorlist").nth(1);
     let by_path = release.is_some_and(|release| release.starts_with(|c: char| c.is_ascii_digit()));
-    (by_query || by_path && is_alphanumeric_or_any_of(&place.name, "-_"))
+    (by_query || by_path && is_alphanumeric_or_any_of(&url_path.name, "-_"))
         .then_some((ContentClass::MutableMetadata, None))
 }
 

@@ -33,7 +33,7 @@ struct PartialPackage {
     size: Option<u64>,
     path: Option<String>,
     /// Whether `xml:base` places the package outside the repository.
-    is_elsewhere: bool,
+    is_external: bool,
     relations: UnparsedRelations,
     section: RelationSection,
 }
@@ -58,64 +58,64 @@ enum TextElement {
     File,
 }
 
-pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let mut reader = Reader::from_reader(XmlEventSizeLimiter { input, remaining: XML_EVENT_BYTES_MAX });
     let mut buffer = Vec::new();
     let mut depth = 0;
     let mut package: Option<PartialPackage> = None;
-    let mut text = None;
+    let mut text_element = None;
     let mut value = String::new();
     let mut is_primary = false;
     loop {
         buffer.clear();
         reader.get_mut().remaining = XML_EVENT_BYTES_MAX;
-        let at = reader.buffer_position();
+        let offset = reader.buffer_position();
         let event =
-            reader.read_event_into(&mut buffer).map_err(|e| invalid_data_error(format!("at byte {at}: {e}")))?;
+            reader.read_event_into(&mut buffer).map_err(|e| invalid_data_error(format!("at byte {offset}: {e}")))?;
         let is_empty = matches!(event, Event::Empty(_));
         match event {
             Event::Start(element) | Event::Empty(element) => {
                 depth += usize::from(!is_empty);
                 if depth > XML_DEPTH_MAX {
                     return Err(invalid_data_error(format!(
-                        "the elements at byte {at} of primary.xml are nested too deeply"
+                        "the elements at byte {offset} of primary.xml are nested too deeply"
                     )));
                 }
-                text = None;
+                text_element = None;
                 match (element.local_name().as_ref(), &mut package) {
                     ("metadata", None) => is_primary = true,
                     ("package", None) if is_primary && !is_empty => package = Some(PartialPackage::default()),
                     (name, Some(package)) => {
-                        text = package.start_element(name, &element)?.filter(|_| !is_empty);
+                        text_element = package.start_element(name, &element)?.filter(|_| !is_empty);
                         value.clear();
                     }
                     _ => {}
                 }
             }
-            Event::Text(part) if text.is_some() => {
+            Event::Text(part) if text_element.is_some() => {
                 value.push_str(&part);
                 check_value_length(&value)?;
             }
-            Event::GeneralRef(name) if text.is_some() => {
-                value.push_str(&resolve_entity(&name).map_err(|e| invalid_data_error(format!("at byte {at}: {e}")))?);
+            Event::GeneralRef(name) if text_element.is_some() => {
+                value.push_str(&resolve_entity(&name).map_err(|e| invalid_data_error(format!("at byte {offset}: {e}")))?);
                 check_value_length(&value)?;
             }
-            Event::CData(part) if text.is_some() => {
+            Event::CData(part) if text_element.is_some() => {
                 value.push_str(&part);
                 check_value_length(&value)?;
             }
             Event::End(element) => {
                 depth = depth.checked_sub(1).ok_or_else(|| {
-                    invalid_data_error(format!("the closing tag at byte {at} of primary.xml has no opening tag"))
+                    invalid_data_error(format!("the closing tag at byte {offset} of primary.xml has no opening tag"))
                 })?;
-                if let (Some(package), Some(text)) = (&mut package, text.take()) {
-                    package.end_element(text, value.trim());
+                if let (Some(package), Some(text_element)) = (&mut package, text_element.take()) {
+                    package.end_element(text_element, value.trim());
                 }
                 if element.local_name().as_ref() == "package"
-                    && let Some(done) = package.take()
-                    && let Some(done) = done.finish().map_err(|e| invalid_data_error(format!("at byte {at}: {e}")))?
+                    && let Some(finished) = package.take()
+                    && let Some(finished) = finished.finish().map_err(|e| invalid_data_error(format!("at byte {offset}: {e}")))?
                 {
-                    each(done)?;
+                    on_package(finished)?;
                 }
             }
             Event::Eof if depth > 0 => {
@@ -178,7 +178,7 @@ impl PartialPackage {
             }
             "size" => self.size = attribute("package")?.and_then(|size| size.parse().ok()),
             "location" => {
-                self.is_elsewhere = attribute("xml:base")?.is_some_and(|base| !base.is_empty());
+                self.is_external = attribute("xml:base")?.is_some_and(|base| !base.is_empty());
                 self.path = attribute("href")?;
             }
             "provides" => self.section = RelationSection::Provides,
@@ -189,10 +189,10 @@ impl PartialPackage {
             }
             "entry" => {
                 let mut line = attribute("name")?.unwrap_or_default();
-                if let Some(sign) = attribute("flags")?.and_then(|flags| comparison_operator(&flags)) {
+                if let Some(operator) = attribute("flags")?.and_then(|flags| comparison_operator(&flags)) {
                     let part = |name| Ok::<_, io::Error>(attribute(name)?.unwrap_or_default());
                     line = format!(
-                        "{line} {sign} {}",
+                        "{line} {operator} {}",
                         format_epoch_version_release(&part("epoch")?, &part("ver")?, &part("rel")?)
                     );
                 }
@@ -206,15 +206,15 @@ impl PartialPackage {
         Ok(None)
     }
 
-    fn end_element(&mut self, text: TextElement, value: &str) {
+    fn end_element(&mut self, text_element: TextElement, value: &str) {
         // Keep the first `name` and `arch`, which describe the package itself. Elements inside the later `format`
         // element can have the same tag names.
-        let set = |place: &mut String| {
-            if place.is_empty() {
-                value.clone_into(place);
+        let set = |field: &mut String| {
+            if field.is_empty() {
+                value.clone_into(field);
             }
         };
-        match text {
+        match text_element {
             TextElement::Name => set(&mut self.name),
             TextElement::Arch => set(&mut self.arch),
             TextElement::Checksum(Some(algorithm)) if self.digest.is_none() => {
@@ -242,7 +242,7 @@ impl PartialPackage {
     /// Returns the finished package, or `None` if it is outside the repository or lacks a supported digest, a size or a
     /// valid path.
     fn finish(self) -> io::Result<Option<Package>> {
-        let (Some(path), Some(digest), false) = (self.path, self.digest, self.is_elsewhere) else { return Ok(None) };
+        let (Some(path), Some(digest), false) = (self.path, self.digest, self.is_external) else { return Ok(None) };
         // Old repositories omit the package size. Such packages are skipped.
         let Some(size) = self.size else { return Ok(None) };
         // Skip a package with an invalid path instead of rejecting the whole package index.
@@ -290,11 +290,11 @@ mod tests {
         Ok(packages)
     }
 
-    fn primary_xml_with_package(inside: &str) -> String {
+    fn primary_xml_with_package(content: &str) -> String {
         format!(
             r#"<?xml version="1.0" encoding="UTF-8"?>
 <metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="1">
-<package type="rpm">{inside}</package></metadata>"#
+<package type="rpm">{content}</package></metadata>"#
         )
     }
 
@@ -324,13 +324,13 @@ mod tests {
     #[test]
     fn external_or_unverifiable_package_is_skipped() {
         let checksum = format!(r#"<checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum>"#);
-        for inside in [
+        for content in [
             format!(r#"{checksum}<size package="1"/><location xml:base="http://example.org/" href="a.rpm"/>"#),
             format!(r#"{checksum}<location href="a.rpm"/>"#),
             r#"<checksum type="sha256">00</checksum><size package="1"/><location href="a.rpm"/>"#.to_owned(),
             r#"<checksum type="crc">00</checksum><size package="1"/><location href="a.rpm"/>"#.to_owned(),
         ] {
-            assert_eq!(parse_packages(&primary_xml_with_package(&inside)).unwrap(), [], "{inside}");
+            assert_eq!(parse_packages(&primary_xml_with_package(&content)).unwrap(), [], "{content}");
         }
     }
 
@@ -355,23 +355,23 @@ mod tests {
 
     #[test]
     fn malformed_index_is_rejected() {
-        let right = primary_xml_with_package(&format!(
+        let valid = primary_xml_with_package(&format!(
             r#"<checksum type="sha256">{SAMPLE_SHA256_HEX}</checksum><size package="1"/><location href="a.rpm"/>"#
         ));
-        assert_eq!(parse_packages(&right).unwrap().len(), 1);
-        assert_eq!(parse_packages(&right.replace("a.rpm", "..//../pool/a.rpm")).unwrap()[0].path, "../../pool/a.rpm");
-        for nowhere in ["b/../a.rpm", &format!("{}a.rpm", "../".repeat(17))] {
-            assert_eq!(parse_packages(&right.replace("a.rpm", nowhere)).unwrap(), [], "{nowhere}");
+        assert_eq!(parse_packages(&valid).unwrap().len(), 1);
+        assert_eq!(parse_packages(&valid.replace("a.rpm", "..//../pool/a.rpm")).unwrap()[0].path, "../../pool/a.rpm");
+        for invalid_path in ["b/../a.rpm", &format!("{}a.rpm", "../".repeat(17))] {
+            assert_eq!(parse_packages(&valid.replace("a.rpm", invalid_path)).unwrap(), [], "{invalid_path}");
         }
-        for wrong in [
-            right.replace("</metadata>", ""),
-            right.replace("</package>", "</wrong>"),
-            right.replace("href=", "href"),
+        for invalid in [
+            valid.replace("</metadata>", ""),
+            valid.replace("</package>", "</wrong>"),
+            valid.replace("href=", "href"),
             "<x>".repeat(100),
             "<html><body>not found</body></html>".into(),
             String::new(),
         ] {
-            assert!(parse_packages(&wrong).is_err(), "{wrong:.80}");
+            assert!(parse_packages(&invalid).is_err(), "{invalid:.80}");
         }
     }
 }

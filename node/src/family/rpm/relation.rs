@@ -21,8 +21,8 @@ fn parse_relation(text: &str) -> Option<Requirement<'_>> {
     let text = text.trim();
     let mut words = text.rsplitn(3, ' ');
     let bound = match (words.next(), words.next(), words.next()) {
-        (Some(version), Some(sign), Some(name)) => {
-            VersionOperator::parse(sign).map(|sign| (name.trim(), (sign, version)))
+        (Some(version), Some(operator), Some(name)) => {
+            VersionOperator::parse(operator).map(|operator| (name.trim(), (operator, version)))
         }
         _ => None,
     };
@@ -43,26 +43,26 @@ fn parse_dependency(line: &str) -> Vec<Dependency<'_>> {
 /// Parses a rich dependency from after its opening parenthesis to its closing one. Returns dependencies that must all
 /// be satisfied.
 fn parse_rich_dependency<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> {
-    let mut needs = parse_operand(text, depth)?;
+    let mut dependencies = parse_operand(text, depth)?;
     loop {
         if let Some(rest) = text.trim_start().strip_prefix(')') {
             *text = rest;
-            return Some(needs);
+            return Some(dependencies);
         }
         let operator = next_word(text);
         let right = parse_operand(text, depth)?;
         match operator {
-            "and" => needs.extend(right),
-            "or" => needs = apply_or_operator(&needs, &right),
-            "with" => apply_with_operator(&mut needs, &right),
+            "and" => dependencies.extend(right),
+            "or" => dependencies = apply_or_operator(&dependencies, &right),
+            "with" => apply_with_operator(&mut dependencies, &right),
             // A conditional dependency depends on what the machine has installed, so treat it as optional.
-            "if" | "unless" => needs.iter_mut().for_each(|need| need.is_optional = true),
-            "else" => needs.extend(right.into_iter().map(|need| Dependency { is_optional: true, ..need })),
+            "if" | "unless" => dependencies.iter_mut().for_each(|dependency| dependency.is_optional = true),
+            "else" => dependencies.extend(right.into_iter().map(|dependency| Dependency { is_optional: true, ..dependency })),
             "without" => {}
             _ => return None,
         }
-        if needs.len() > RICH_DEPENDENCY_TERMS_MAX
-            || needs.iter().any(|need| need.any_of.len() > RICH_DEPENDENCY_TERMS_MAX)
+        if dependencies.len() > RICH_DEPENDENCY_TERMS_MAX
+            || dependencies.iter().any(|dependency| dependency.any_of.len() > RICH_DEPENDENCY_TERMS_MAX)
         {
             return None;
         }
@@ -88,15 +88,15 @@ fn parse_operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<
 /// Consumes the next word, which ends at whitespace or at an unmatched closing parenthesis.
 fn next_word<'t>(text: &mut &'t str) -> &'t str {
     let start = text.trim_start();
-    let mut open = 0usize;
+    let mut open_parentheses = 0usize;
     let end = start.find(|c: char| match c {
         '(' => {
-            open += 1;
+            open_parentheses += 1;
             false
         }
-        ')' if open == 0 => true,
+        ')' if open_parentheses == 0 => true,
         ')' => {
-            open -= 1;
+            open_parentheses -= 1;
             false
         }
         c => c.is_whitespace(),
@@ -109,11 +109,11 @@ fn next_word<'t>(text: &mut &'t str) -> &'t str {
 /// Returns dependencies equivalent to "all of `left`, or all of `right`".
 fn apply_or_operator<'t>(left: &[Dependency<'t>], right: &[Dependency<'t>]) -> Vec<Dependency<'t>> {
     let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (a, b))).take(RICH_DEPENDENCY_TERMS_MAX + 1);
-    let both = |(a, b): (&Dependency<'t>, &Dependency<'t>)| Dependency {
+    let combine = |(a, b): (&Dependency<'t>, &Dependency<'t>)| Dependency {
         any_of: a.any_of.iter().chain(&b.any_of).cloned().collect(),
         is_optional: a.is_optional || b.is_optional,
     };
-    pairs.map(both).collect()
+    pairs.map(combine).collect()
 }
 
 /// Applies RPM's `with` operator, which requires one package to satisfy both operands. If the operands have the same

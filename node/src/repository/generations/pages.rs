@@ -42,7 +42,7 @@ impl MetadataGenerations {
             if self.pages.by_url.peek(&key).as_ref() != Some(&digest) {
                 self.pages.by_url.insert(key, digest);
                 // The file may already be cached without having been verified, so the fast path must not serve it.
-                self.epoch.fetch_add(1, Ordering::Release);
+                self.checksum_changes.fetch_add(1, Ordering::Release);
             }
         }
     }

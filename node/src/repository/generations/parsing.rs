@@ -79,13 +79,13 @@ impl MetadataGenerations {
         digest: Option<&Digest>,
     ) -> Option<MetadataParseJob> {
         let (base, kind) = match root::locate_top_level_metadata(url) {
-            Some(place) => {
+            Some(location) => {
                 let state = self.read_state();
                 let current = state.top_level_metadata(url).and_then(|top_level| top_level.generations.first());
                 if current.is_some_and(|current| current.object == object && current.are_parsed_indexes_intact()) {
                     return None;
                 }
-                (place.base, MetadataKind::TopLevel(url.clone(), object))
+                (location.base, MetadataKind::TopLevel(url.clone(), object))
             }
             None => {
                 let (base, (name, family)) = self.recognise_package_index(url, digest)?;
@@ -118,11 +118,11 @@ impl MetadataGenerations {
     /// returns the repository's base URL.
     fn find_index_by_digest(&self, url: &Url, digest: &Digest) -> Option<(String, (Arc<str>, Family))> {
         let state = self.read_state();
-        state.repositories_containing(url).find_map(|(place, top_levels)| {
+        state.repositories_containing(url).find_map(|(prefix, top_levels)| {
             let package_index = top_levels
                 .values()
                 .find_map(|top_level| top_level.generations.first()?.package_index_with_digest(digest))?;
-            Some((state.resolve_mirror_to_base_url(place).to_owned(), package_index))
+            Some((state.resolve_mirror_to_base_url(prefix).to_owned(), package_index))
         })
     }
 
@@ -132,7 +132,7 @@ impl MetadataGenerations {
         let (mirror, base) = self.read_state().detect_mirror(url, digest)?;
         tracing::info!(%mirror, %base, "detected a new mirror: it serves the same package index as a known repository");
         self.write_state().add_mirror(mirror, base);
-        self.epoch.fetch_add(1, Ordering::Release);
+        self.checksum_changes.fetch_add(1, Ordering::Release);
         let mirrors = self.read_state().detected_mirrors().clone();
         if let Some(dir) = &self.dir {
             dir.save_detected_mirrors(&mirrors);
@@ -148,9 +148,9 @@ impl MetadataGenerations {
         object: ContentId,
     ) -> Option<MetadataParseJob> {
         let is_lost = {
-            let (state, place) = (self.read_state(), root::locate_top_level_metadata(top_level)?);
+            let (state, location) = (self.read_state(), root::locate_top_level_metadata(top_level)?);
             let current = state.top_level_metadata(top_level).and_then(|top_level| top_level.generations.first());
-            !self.in_progress.read().by_base.contains_key(&place.base)
+            !self.in_progress.read().by_base.contains_key(&location.base)
                 && !state.is_metadata_unparsable(&object)
                 && current.is_none_or(|current| current.object == object && !current.are_parsed_indexes_intact())
         };
@@ -159,9 +159,9 @@ impl MetadataGenerations {
 
     /// Waits until no metadata is being parsed for the repository that contains `url`, or until the timeout expires.
     pub(super) async fn wait_for_parsing(&self, url: &Url) {
-        let (mut read, since) = (self.read.subscribe(), Instant::now());
+        let (mut parse_finished, started_at) = (self.parse_finished.subscribe(), Instant::now());
         while let Some(timeout) = self.wait_limit_for_parsing(url)
-            && let Ok(Ok(())) = tokio::time::timeout_at(since + timeout, read.changed()).await
+            && let Ok(Ok(())) = tokio::time::timeout_at(started_at + timeout, parse_finished.changed()).await
         {}
     }
 
@@ -176,18 +176,18 @@ impl MetadataGenerations {
         {
             return None;
         }
-        let of_url = directory_prefixes(url)
-            .filter_map(|place| in_progress.by_base.get(state.resolve_mirror_to_base_url(place)));
-        of_url
+        let parse_counts = directory_prefixes(url)
+            .filter_map(|prefix| in_progress.by_base.get(state.resolve_mirror_to_base_url(prefix)));
+        parse_counts
             .map(|(top_levels, _)| if *top_levels > 0 { TOP_LEVEL_PARSE_WAIT_MAX } else { INDEX_PARSE_WAIT_MAX })
             .max()
             .or_else(|| {
                 let top_levels = state.repositories_containing(url).flat_map(|(_, top_levels)| top_levels.values());
                 let mut current = top_levels.filter_map(|top_level| top_level.generations.first());
-                let is_parsed = |generation: &MetadataGeneration| {
+                let is_being_parsed = |generation: &MetadataGeneration| {
                     in_progress.indexes.iter().any(|name| generation.package_indexes.contains(name))
                 };
-                current.any(is_parsed).then_some(INDEX_PARSE_WAIT_MAX)
+                current.any(is_being_parsed).then_some(INDEX_PARSE_WAIT_MAX)
             })
     }
 
@@ -201,17 +201,17 @@ impl MetadataGenerations {
         bytes: &[u8],
         since: Timestamp,
     ) -> io::Result<Vec<ListedFile>> {
-        let place = root::locate_top_level_metadata(url).ok_or(io::ErrorKind::InvalidInput)?;
-        let listing = root::parse_top_level_metadata(place.kind, bytes)?;
+        let location = root::locate_top_level_metadata(url).ok_or(io::ErrorKind::InvalidInput)?;
+        let listing = root::parse_top_level_metadata(location.kind, bytes)?;
         let listed = listing.package_indexes.iter().filter_map(|path| {
-            let url = Url::parse(&format!("{}{path}", place.dir)).ok()?;
+            let url = Url::parse(&format!("{}{path}", location.dir)).ok()?;
             Some(ListedFile { url, checksum: listing.files.get(path)?.clone() })
         });
         let listed = listed.collect();
-        let own = listing.own_digest.as_ref().map(index_name_from_digest);
+        let own_index_name = listing.own_digest.as_ref().map(index_name_from_digest);
         let mut generation = MetadataGeneration {
             object,
-            family: place.kind.family(),
+            family: location.kind.family(),
             since,
             bytes: bytes.len() as u64,
             package_indexes: listing
@@ -219,14 +219,14 @@ impl MetadataGenerations {
                 .map(|digest| index_name_from_digest(digest).into())
                 .collect(),
             listing,
-            read: BTreeMap::new(),
-            has_lost: false,
+            parsed_indexes: BTreeMap::new(),
+            has_unreadable_index: false,
         };
         // Open only the package indexes that no known metadata lists yet. The parsed form of any other index is either
         // already open or does not exist.
         let unknown: Vec<Arc<str>> = {
             let state = self.read_state();
-            let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_parsed_index(name);
+            let is_own = |name: &str| own_index_name.as_deref() == Some(name) && !state.has_parsed_index(name);
             generation
                 .package_indexes
                 .iter()
@@ -238,17 +238,17 @@ impl MetadataGenerations {
         for name in unknown {
             match dir.map(|dir| dir.open_catalogue(&name)) {
                 Some(Ok(package_index)) => opened.push((name, package_index)),
-                Some(Err(error)) => generation.has_lost |= error.kind() != io::ErrorKind::NotFound,
+                Some(Err(error)) => generation.has_unreadable_index |= error.kind() != io::ErrorKind::NotFound,
                 None => {}
             }
         }
         let mut state = self.write_state();
-        state.add_generation(url, place, generation);
+        state.add_generation(url, location, generation);
         for (name, catalogue) in opened {
             state.attach_parsed_index(&name, &catalogue);
         }
         drop(state);
-        self.epoch.fetch_add(1, Ordering::Release);
+        self.checksum_changes.fetch_add(1, Ordering::Release);
         Ok(listed)
     }
 
@@ -256,9 +256,9 @@ impl MetadataGenerations {
     /// pacman's `core.db`. This runs before the metadata is added, so that a malformed file is rejected. Returns the
     /// catalogue's temporary and final paths.
     fn build_catalogue_from_top_level(&self, url: &Url, bytes: &[u8]) -> io::Result<Option<(PathBuf, PathBuf)>> {
-        let place = root::locate_top_level_metadata(url).ok_or(io::ErrorKind::InvalidInput)?;
-        let own = root::parse_top_level_metadata(place.kind, bytes)?.own_digest;
-        let (Some(digest), Some(family), Some(dir)) = (own, place.kind.family(), &self.dir) else {
+        let location = root::locate_top_level_metadata(url).ok_or(io::ErrorKind::InvalidInput)?;
+        let own_digest = root::parse_top_level_metadata(location.kind, bytes)?.own_digest;
+        let (Some(digest), Some(family), Some(dir)) = (own_digest, location.kind.family(), &self.dir) else {
             return Ok(None);
         };
         let path = dir.catalogue_path(&index_name_from_digest(&digest));
@@ -272,8 +272,8 @@ impl MetadataGenerations {
             let state = self.read_state();
             let generations =
                 state.top_level_metadata(url).map(|top_level| &top_level.generations).into_iter().flatten();
-            let read = generations.flat_map(|generation| &generation.read);
-            read.filter(|(_, list)| list.is_damaged()).map(|(name, _)| name.clone()).collect()
+            let parsed_indexes = generations.flat_map(|generation| &generation.parsed_indexes);
+            parsed_indexes.filter(|(_, catalogue)| catalogue.is_damaged()).map(|(name, _)| name.clone()).collect()
         };
         for name in &damaged {
             tracing::warn!(list = %name, "a package index is damaged in its parsed form; parsing the cached index again");
@@ -283,7 +283,7 @@ impl MetadataGenerations {
     }
 
     fn delete_unused_metadata_files(&self) {
-        let unneeded = std::mem::take(&mut self.write_state().unneeded);
+        let unneeded = std::mem::take(&mut self.write_state().unneeded_files);
         if let Some(dir) = &self.dir {
             dir.delete_files(&unneeded);
         }
@@ -294,8 +294,8 @@ impl MetadataGenerations {
     fn save_retained_versions(&self, dir: &MetadataDir, url: &Url) {
         let (changed, count) = {
             let mut state = self.write_state();
-            let has_forgotten = std::mem::take(&mut state.has_forgotten);
-            (state.retained_versions_record(url).filter(|_| !has_forgotten), state.top_level_metadata_count())
+            let needs_rewrite = std::mem::take(&mut state.needs_full_rewrite);
+            (state.retained_versions_record(url).filter(|_| !needs_rewrite), state.top_level_metadata_count())
         };
         dir.save_retained_versions(changed, count, || self.read_state().retained_versions_records());
         self.delete_unused_metadata_files();
@@ -329,14 +329,14 @@ impl MetadataParseJob {
         let generations = &self.generations;
         let bytes = root::read_top_level_metadata(content)?;
         // Parsing a package index takes seconds, so do it before taking the lock that other repositories need.
-        let own = generations.build_catalogue_from_top_level(url, &bytes);
-        let _one_at_a_time = generations.writing.lock();
+        let own_catalogue = generations.build_catalogue_from_top_level(url, &bytes);
+        let _write_guard = generations.write_lock.lock();
         generations.drop_damaged_catalogues(url);
         // If the new version of the metadata cannot be parsed, also drop the previous versions, whose checksums are now
         // outdated.
-        let own = own.and_then(|own| own.map_or(Ok(()), |(new, path)| fs::rename(new, path)));
+        let own_catalogue = own_catalogue.and_then(|paths| paths.map_or(Ok(()), |(temporary_path, path)| fs::rename(temporary_path, path)));
         let listed =
-            own.and_then(|()| generations.add_metadata_version(generations.dir.as_ref(), url, *object, &bytes, now));
+            own_catalogue.and_then(|()| generations.add_metadata_version(generations.dir.as_ref(), url, *object, &bytes, now));
         let listed = listed.inspect_err(|_| {
             generations.remove_top_level_metadata(url);
             generations.write_state().mark_metadata_unparsable(*object);
@@ -357,7 +357,7 @@ impl MetadataParseJob {
             // All metadata versions that listed this package index were dropped while the index was being parsed.
             dir.delete_files(&[super::storage::catalogue_file_name(name)]);
         }
-        generations.epoch.fetch_add(1, Ordering::Release);
+        generations.checksum_changes.fetch_add(1, Ordering::Release);
         Ok(())
     }
 }
@@ -375,6 +375,6 @@ impl Drop for MetadataParseJob {
             in_progress.indexes.swap_remove(position);
         }
         drop(in_progress);
-        self.generations.read.send_replace(());
+        self.generations.parse_finished.send_replace(());
     }
 }

@@ -29,8 +29,8 @@ pub(super) fn percent_decode(path: &str) -> Option<String> {
 
 /// Returns the suffix of `url`, still percent-encoded, that decodes to `path`.
 pub(super) fn percent_encoded_suffix<'u>(url: &'u Url, path: &str) -> Option<&'u str> {
-    let endings = directory_prefixes(url).map(|prefix| &url.as_str()[prefix.len()..]);
-    endings.into_iter().find(|ending| percent_decode(ending).as_deref() == Some(path))
+    let suffixes = directory_prefixes(url).map(|prefix| &url.as_str()[prefix.len()..]);
+    suffixes.into_iter().find(|suffix| percent_decode(suffix).as_deref() == Some(path))
 }
 
 /// Joins a repository's base URL with a path from a package index, resolving any leading `../`.

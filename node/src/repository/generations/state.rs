@@ -56,12 +56,12 @@ pub(super) struct GenerationsState {
     /// The total size of the parsed package indexes and saved top-level metadata on disk, in bytes.
     bytes: u64,
     /// Hashes of top-level metadata files that failed to parse, so that parsing is not retried.
-    unreadable: BTreeSet<ContentId>,
+    unparsable: BTreeSet<ContentId>,
     /// The names of saved metadata files that are no longer in use, and that the caller should delete.
-    pub(super) unneeded: Vec<String>,
+    pub(super) unneeded_files: Vec<String>,
     /// Whether a repository's top-level metadata has been removed since the list of repositories was last written to
     /// disk in full. If so, the next save must rewrite that list instead of appending to it.
-    pub(super) has_forgotten: bool,
+    pub(super) needs_full_rewrite: bool,
 }
 
 /// A package index, such as `Packages.xz`, that is listed in the current or an older retained version of some
@@ -72,7 +72,7 @@ struct PackageIndex {
     catalogue: Option<Arc<PackageCatalogue>>,
     /// The URLs of the top-level metadata that lists this package index. A URL appears once for each of its retained
     /// versions that lists the index.
-    named_by: Vec<Url>,
+    listed_by: Vec<Url>,
 }
 
 #[derive(Debug)]
@@ -101,9 +101,9 @@ pub(super) struct MetadataGeneration {
     /// The names of all package indexes that this version of the metadata lists. A distribution can have a thousand.
     pub(super) package_indexes: BTreeSet<Arc<str>>,
     /// The package indexes that have been parsed. Package lookups search only these indexes.
-    pub(super) read: BTreeMap<Arc<str>, Arc<PackageCatalogue>>,
+    pub(super) parsed_indexes: BTreeMap<Arc<str>, Arc<PackageCatalogue>>,
     /// Whether one of the parsed package indexes existed on disk but could not be opened.
-    pub(super) has_lost: bool,
+    pub(super) has_unreadable_index: bool,
 }
 
 impl GenerationsState {
@@ -136,18 +136,18 @@ impl GenerationsState {
         url: &'s Url,
     ) -> impl Iterator<Item = (&'s str, &'s str, &'s BTreeMap<Url, TopLevelMetadata>)> {
         let dirs = directory_prefixes(url).filter_map(|dir| Some((dir, self.parent_dirs.get(dir)?)));
-        dirs.flat_map(move |(dir, places)| {
-            places.iter().filter_map(move |(place, path)| {
-                Some((dir, &**path, self.bases.get(self.resolve_mirror_to_base_url(place))?))
+        dirs.flat_map(move |(dir, bases_and_mirrors)| {
+            bases_and_mirrors.iter().filter_map(move |(base_or_mirror, path)| {
+                Some((dir, &**path, self.bases.get(self.resolve_mirror_to_base_url(base_or_mirror))?))
             })
         })
     }
 
-    /// Returns the repository's base URL if `place` is a known mirror of it, and otherwise `place` itself.
-    pub(super) fn resolve_mirror_to_base_url<'s>(&'s self, place: &'s str) -> &'s str {
-        match self.mirrors.get(place) {
-            Some(base) if !self.bases.contains_key(place) => base,
-            _ => place,
+    /// Returns the repository's base URL if `base_or_mirror` is a known mirror of it, and otherwise the argument.
+    pub(super) fn resolve_mirror_to_base_url<'s>(&'s self, base_or_mirror: &'s str) -> &'s str {
+        match self.mirrors.get(base_or_mirror) {
+            Some(base) if !self.bases.contains_key(base_or_mirror) => base,
+            _ => base_or_mirror,
         }
     }
 
@@ -171,14 +171,14 @@ impl GenerationsState {
     pub(super) fn add_generation(
         &mut self,
         url: &Url,
-        at: TopLevelMetadataLocation,
+        location: TopLevelMetadataLocation,
         mut generation: MetadataGeneration,
     ) {
         for name in &generation.package_indexes {
             let package_index = self.package_indexes.entry(name.clone()).or_default();
-            package_index.named_by.push(url.clone());
+            package_index.listed_by.push(url.clone());
             if let Some(catalogue) = &package_index.catalogue {
-                generation.read.insert(name.clone(), catalogue.clone());
+                generation.parsed_indexes.insert(name.clone(), catalogue.clone());
             }
         }
         let object = self.objects.entry(generation.object).or_insert((0, generation.bytes));
@@ -186,24 +186,24 @@ impl GenerationsState {
         if object.0 == 1 {
             self.bytes += generation.bytes;
             let file = saved_metadata_file_name(&generation.object);
-            self.unneeded.retain(|unneeded| *unneeded != file);
+            self.unneeded_files.retain(|unneeded| *unneeded != file);
         }
-        let top_levels = self.bases.entry(at.base.clone()).or_default();
+        let top_levels = self.bases.entry(location.base.clone()).or_default();
         let top_level = top_levels.entry(url.clone()).or_insert_with(|| {
             self.count += 1;
             TopLevelMetadata {
-                relative_path: percent_decode(&at.dir[at.base.len()..]).unwrap_or_default(),
-                dir: at.dir,
+                relative_path: percent_decode(&location.dir[location.base.len()..]).unwrap_or_default(),
+                dir: location.dir,
                 generations: Vec::new(),
                 requested_at: generation.since.0.into(),
             }
         });
-        let same = top_level.generations.iter().position(|old| old.object == generation.object);
-        let mut gone: Vec<MetadataGeneration> = same.map(|at| top_level.generations.remove(at)).into_iter().collect();
+        let existing = top_level.generations.iter().position(|old| old.object == generation.object);
+        let mut discarded: Vec<MetadataGeneration> = existing.map(|at| top_level.generations.remove(at)).into_iter().collect();
         top_level.generations.insert(0, generation);
-        gone.extend(top_level.generations.drain(RETAINED_GENERATIONS_MAX.min(top_level.generations.len())..));
-        gone.iter().for_each(|generation| self.release_generation_files(url, generation));
-        self.record_dirs_above_base(&at.base, &at.base);
+        discarded.extend(top_level.generations.drain(RETAINED_GENERATIONS_MAX.min(top_level.generations.len())..));
+        discarded.iter().for_each(|generation| self.release_generation_files(url, generation));
+        self.record_dirs_above_base(&location.base, &location.base);
         if self.count > TRACKED_REPOSITORIES_MAX {
             self.evict_least_used_repositories();
         }
@@ -211,17 +211,17 @@ impl GenerationsState {
 
     /// Removes the top-level metadata at `url` with all its retained versions.
     pub(super) fn remove_top_level_metadata(&mut self, url: &Url) {
-        let Some(base) = locate_top_level_metadata(url).map(|place| place.base) else { return };
+        let Some(base) = locate_top_level_metadata(url).map(|location| location.base) else { return };
         let Some(top_level) = self.bases.get_mut(&base).and_then(|top_levels| top_levels.remove(url)) else { return };
         self.count -= 1;
-        self.has_forgotten = true;
+        self.needs_full_rewrite = true;
         if self.bases.get(&base).is_some_and(BTreeMap::is_empty) {
             self.bases.remove(&base);
-            self.mirrors.retain(|_, of| *of != base);
+            self.mirrors.retain(|_, mirrored_base| *mirrored_base != base);
             let (bases, mirrors) = (&self.bases, &self.mirrors);
-            self.parent_dirs.retain(|_, places| {
-                places.retain(|place, _| bases.contains_key(place) || mirrors.contains_key(place));
-                !places.is_empty()
+            self.parent_dirs.retain(|_, bases_and_mirrors| {
+                bases_and_mirrors.retain(|base_or_mirror, _| bases.contains_key(base_or_mirror) || mirrors.contains_key(base_or_mirror));
+                !bases_and_mirrors.is_empty()
             });
         }
         top_level.generations.iter().for_each(|generation| self.release_generation_files(url, generation));
@@ -232,20 +232,20 @@ impl GenerationsState {
     fn release_generation_files(&mut self, url: &Url, generation: &MetadataGeneration) {
         for name in &generation.package_indexes {
             let Some(package_index) = self.package_indexes.get_mut(name) else { continue };
-            if let Some(at) = package_index.named_by.iter().position(|by| by == url) {
-                package_index.named_by.swap_remove(at);
+            if let Some(at) = package_index.listed_by.iter().position(|listing_url| listing_url == url) {
+                package_index.listed_by.swap_remove(at);
             }
-            if package_index.named_by.is_empty() {
+            if package_index.listed_by.is_empty() {
                 self.detach_parsed_index(name);
                 self.package_indexes.remove(name);
             }
         }
-        if let Some((users, bytes)) = self.objects.get_mut(&generation.object) {
-            *users -= 1;
-            if *users == 0 {
+        if let Some((references, bytes)) = self.objects.get_mut(&generation.object) {
+            *references -= 1;
+            if *references == 0 {
                 self.bytes -= *bytes;
                 self.objects.remove(&generation.object);
-                self.unneeded.push(saved_metadata_file_name(&generation.object));
+                self.unneeded_files.push(saved_metadata_file_name(&generation.object));
             }
         }
     }
@@ -279,39 +279,39 @@ impl GenerationsState {
     /// version lists the index any more.
     pub(super) fn attach_parsed_index(&mut self, name: &Arc<str>, catalogue: &Arc<PackageCatalogue>) -> bool {
         let Some(package_index) = self.package_indexes.get_mut(name) else { return false };
-        let before = package_index.catalogue.replace(catalogue.clone());
-        self.bytes = self.bytes + catalogue.size_bytes() - before.map_or(0, |before| before.size_bytes());
+        let previous = package_index.catalogue.replace(catalogue.clone());
+        self.bytes = self.bytes + catalogue.size_bytes() - previous.map_or(0, |previous| previous.size_bytes());
         let file = catalogue_file_name(name);
-        self.unneeded.retain(|unneeded| *unneeded != file);
-        let top_levels: BTreeSet<Url> = package_index.named_by.iter().cloned().collect();
+        self.unneeded_files.retain(|unneeded| *unneeded != file);
+        let top_levels: BTreeSet<Url> = package_index.listed_by.iter().cloned().collect();
         let bases: BTreeSet<String> =
             top_levels.iter().filter_map(|url| Some(locate_top_level_metadata(url)?.base)).collect();
         for url in top_levels {
             let generations =
                 self.top_level_metadata_mut(&url).map(|top_level| &mut top_level.generations).into_iter().flatten();
             for generation in generations.filter(|generation| generation.package_indexes.contains(name)) {
-                generation.read.insert(name.clone(), catalogue.clone());
+                generation.parsed_indexes.insert(name.clone(), catalogue.clone());
             }
         }
         for base in bases {
-            let mirrors = self.mirrors.iter().filter(|(_, of)| **of == base).map(|(mirror, _)| mirror.clone());
-            let places: Vec<String> = mirrors.chain([base.clone()]).collect();
-            places.iter().for_each(|place| self.record_dirs_above_base(place, &base));
+            let mirrors = self.mirrors.iter().filter(|(_, mirrored_base)| **mirrored_base == base).map(|(mirror, _)| mirror.clone());
+            let bases_and_mirrors: Vec<String> = mirrors.chain([base.clone()]).collect();
+            bases_and_mirrors.iter().for_each(|base_or_mirror| self.record_dirs_above_base(base_or_mirror, &base));
         }
         true
     }
 
     /// Records the package directories that the repository at `base` refers to with paths that start with `../`. The
-    /// paths are resolved against `place`, which is `base` or one of its mirrors.
-    fn record_dirs_above_base(&mut self, place: &str, base: &str) {
+    /// paths are resolved against `base_or_mirror`, which is `base` or one of its mirrors.
+    fn record_dirs_above_base(&mut self, base_or_mirror: &str, base: &str) {
         let top_levels = self.bases.get(base).into_iter().flat_map(BTreeMap::values);
         let package_indexes =
-            top_levels.filter_map(|top_level| top_level.generations.first()).flat_map(|current| current.read.values());
+            top_levels.filter_map(|top_level| top_level.generations.first()).flat_map(|current| current.parsed_indexes.values());
         for path in package_indexes.flat_map(|package_index| package_index.package_dirs_above_base()) {
             self.parent_dirs
-                .entry(join_base_url_and_path(place, path))
+                .entry(join_base_url_and_path(base_or_mirror, path))
                 .or_default()
-                .insert(place.to_owned(), path.clone());
+                .insert(base_or_mirror.to_owned(), path.clone());
         }
     }
 
@@ -321,7 +321,7 @@ impl GenerationsState {
             self.package_indexes.get_mut(name).and_then(|package_index| package_index.catalogue.take())
         {
             self.bytes -= catalogue.size_bytes();
-            self.unneeded.push(catalogue_file_name(name));
+            self.unneeded_files.push(catalogue_file_name(name));
         }
     }
 
@@ -330,13 +330,13 @@ impl GenerationsState {
         let is_current = |top_level: &TopLevelMetadata| {
             top_level.generations.first().is_some_and(|current| current.package_indexes.contains(package_index))
         };
-        let named_by =
-            self.package_indexes.get(package_index).map(|package_index| &*package_index.named_by).unwrap_or_default();
-        let places = named_by.iter().filter_map(locate_top_level_metadata);
-        let bases = places.filter_map(|place| self.bases.get_key_value(&place.base));
+        let listed_by =
+            self.package_indexes.get(package_index).map(|package_index| &*package_index.listed_by).unwrap_or_default();
+        let locations = listed_by.iter().filter_map(locate_top_level_metadata);
+        let bases = locations.filter_map(|location| self.bases.get_key_value(&location.base));
         let bases = bases.filter(|(_, top_levels)| top_levels.values().any(is_current)).map(|(base, _)| base.as_str());
         let mut found: BTreeSet<&str> = bases.collect();
-        let mirrors = self.mirrors.iter().filter(|(_, of)| found.contains(of.as_str()));
+        let mirrors = self.mirrors.iter().filter(|(_, mirrored_base)| found.contains(mirrored_base.as_str()));
         let mirrors: Vec<&str> = mirrors.map(|(mirror, _)| mirror.as_str()).collect();
         found.extend(mirrors);
         found
@@ -346,12 +346,12 @@ impl GenerationsState {
     /// under the same relative path. Returns the base URLs of the mirror and of that repository.
     pub(super) fn detect_mirror(&self, url: &Url, digest: &Digest) -> Option<(String, String)> {
         let package_index = self.package_indexes.get(&*index_name_from_digest(digest))?;
-        package_index.named_by.iter().find_map(|top_level_url| {
+        package_index.listed_by.iter().find_map(|top_level_url| {
             let (base, top_levels) = self.bases.get_key_value(&locate_top_level_metadata(top_level_url)?.base)?;
             let top_level = top_levels.get(top_level_url)?;
-            let below = &top_level.dir[base.len()..];
+            let relative_dir = &top_level.dir[base.len()..];
             let paths = top_level.generations.first()?.listing.paths_with_digest(digest);
-            let mirrors = paths.filter_map(|path| url.as_str().strip_suffix(path.as_str())?.strip_suffix(below));
+            let mirrors = paths.filter_map(|path| url.as_str().strip_suffix(path.as_str())?.strip_suffix(relative_dir));
             let is_new = |mirror: &&str| {
                 mirror.ends_with('/') && Url::parse(mirror).is_ok() && !self.bases.contains_key(*mirror)
             };
@@ -377,14 +377,14 @@ impl GenerationsState {
     }
 
     pub(super) fn mark_metadata_unparsable(&mut self, top_level: ContentId) {
-        if self.unreadable.len() >= TRACKED_REPOSITORIES_MAX {
-            self.unreadable.clear();
+        if self.unparsable.len() >= TRACKED_REPOSITORIES_MAX {
+            self.unparsable.clear();
         }
-        self.unreadable.insert(top_level);
+        self.unparsable.insert(top_level);
     }
 
     pub(super) fn is_metadata_unparsable(&self, top_level: &ContentId) -> bool {
-        self.unreadable.contains(top_level)
+        self.unparsable.contains(top_level)
     }
 
     /// Returns the record that is saved on disk to list the retained versions of the top-level metadata at `url`.
@@ -422,21 +422,21 @@ impl TopLevelMetadata {
         self.generations.iter().find(|generation| generation.object == object)
     }
 
-    /// Returns other spellings of the path `rest` that a package index may use. With `deb URL binary/`, a flat
-    /// repository lists the file `a.deb` in that directory as `binary/a.deb`. If `rest` starts with `../`, the index
+    /// Returns other spellings of `path` that a package index may use. With `deb URL binary/`, a flat
+    /// repository lists the file `a.deb` in that directory as `binary/a.deb`. If `path` starts with `../`, the index
     /// may use more `../` components than the request does, so longer prefixes are tried too.
-    pub(super) fn alternative_package_paths<'r>(&'r self, rest: &'r str) -> impl Iterator<Item = String> + 'r {
+    pub(super) fn alternative_package_paths<'r>(&'r self, path: &'r str) -> impl Iterator<Item = String> + 'r {
         const PARENT_LEVELS_TRIED_MAX: usize = 3;
         let family = self.generations.first().and_then(|current| current.family?.metadata_format());
-        let is_above =
+        let allows_parent_paths =
             self.relative_path.is_empty() && family.is_some_and(|family| family.allows_package_paths_from_parent_dir());
         let dir = self.dir.trim_end_matches('/');
-        let host = dir.find("://").map_or(0, |at| at + 3);
-        let starts = dir[host..].rmatch_indices('/').map(move |(at, _)| &dir[host + at + 1..]);
+        let host_start = dir.find("://").map_or(0, |at| at + 3);
+        let starts = dir[host_start..].rmatch_indices('/').map(move |(at, _)| &dir[host_start + at + 1..]);
         let from_above =
-            starts.take(if is_above { PARENT_LEVELS_TRIED_MAX } else { 0 }).map(move |start| format!("{start}/{rest}"));
-        let further_up = 1..=if rest.starts_with(PARENT_DIR) { PARENT_LEVELS_TRIED_MAX } else { 0 };
-        from_above.chain(further_up.map(move |dirs| format!("{}{rest}", PARENT_DIR.repeat(dirs))))
+            starts.take(if allows_parent_paths { PARENT_LEVELS_TRIED_MAX } else { 0 }).map(move |start| format!("{start}/{path}"));
+        let further_up = 1..=if path.starts_with(PARENT_DIR) { PARENT_LEVELS_TRIED_MAX } else { 0 };
+        from_above.chain(further_up.map(move |dirs| format!("{}{path}", PARENT_DIR.repeat(dirs))))
     }
 }
 
@@ -449,46 +449,46 @@ impl MetadataGeneration {
 
     /// Returns whether everything that was parsed for this metadata version is still available and undamaged.
     pub(super) fn are_parsed_indexes_intact(&self) -> bool {
-        let is_lost = self.has_lost || self.read.values().any(|package_index| package_index.is_damaged());
-        !is_lost && self.index_name_if_top_level_is_index().is_none_or(|own| self.read.contains_key(&*own))
+        let is_lost = self.has_unreadable_index || self.parsed_indexes.values().any(|package_index| package_index.is_damaged());
+        !is_lost && self.index_name_if_top_level_is_index().is_none_or(|own| self.parsed_indexes.contains_key(&*own))
     }
 
     /// Returns the name and family of the package index with this digest.
     pub(super) fn package_index_with_digest(&self, digest: &Digest) -> Option<(Arc<str>, Family)> {
-        let name = index_name_from_digest(self.listing.same.get(digest).unwrap_or(digest));
+        let name = index_name_from_digest(self.listing.digest_aliases.get(digest).unwrap_or(digest));
         self.package_indexes.get(&*name).cloned().zip(self.family)
     }
 
-    pub(super) fn checksum_for_path(&self, top_level: &TopLevelMetadata, rest: &str) -> Option<ExpectedChecksum> {
-        Some(self.checksums_for_path(top_level, rest))
+    pub(super) fn checksum_for_path(&self, top_level: &TopLevelMetadata, path: &str) -> Option<ExpectedChecksum> {
+        Some(self.checksums_for_path(top_level, path))
             .filter(|checksums| checksums_agree(checksums))?
             .into_iter()
             .next()
     }
 
-    /// Returns the expected checksums for the path `rest` under the base URL: if the top-level metadata lists the path,
+    /// Returns the expected checksums for `path` under the base URL: if the top-level metadata lists the path,
     /// its checksum is the only result. Otherwise, each package index that lists the path contributes a checksum.
-    pub(super) fn checksums_for_path(&self, top_level: &TopLevelMetadata, rest: &str) -> Vec<ExpectedChecksum> {
-        match rest.strip_prefix(&*top_level.relative_path).and_then(|file| self.listing.files.get(file)) {
+    pub(super) fn checksums_for_path(&self, top_level: &TopLevelMetadata, path: &str) -> Vec<ExpectedChecksum> {
+        match path.strip_prefix(&*top_level.relative_path).and_then(|file| self.listing.files.get(file)) {
             Some(checksum) => vec![checksum.clone()],
-            None => self.packages_at_path(rest).filter_map(|(_, package)| package.checksum()).collect(),
+            None => self.packages_at_path(path).filter_map(|(_, package)| package.checksum()).collect(),
         }
     }
 
-    /// Returns whether this metadata version lists the path `rest`. Packages that are listed without a digest count
+    /// Returns whether this metadata version lists `path`. Packages that are listed without a digest count
     /// too.
-    pub(super) fn lists_file(&self, top_level: &TopLevelMetadata, rest: &str) -> bool {
-        !self.checksums_for_path(top_level, rest).is_empty() || self.package_at_path(rest).is_some()
+    pub(super) fn lists_file(&self, top_level: &TopLevelMetadata, path: &str) -> bool {
+        !self.checksums_for_path(top_level, path).is_empty() || self.package_at_path(path).is_some()
     }
 
-    /// Returns the package at the path `rest` under the base URL, with the name of the index that lists it.
-    pub(super) fn package_at_path(&self, rest: &str) -> Option<(&str, Package)> {
-        self.packages_at_path(rest).next()
+    /// Returns the package at `path` under the base URL, with the name of the index that lists it.
+    pub(super) fn package_at_path(&self, path: &str) -> Option<(&str, Package)> {
+        self.packages_at_path(path).next()
     }
 
-    /// Returns the package at the path `rest` from every parsed index that lists it, with the name of that index.
-    fn packages_at_path(&self, rest: &str) -> impl Iterator<Item = (&str, Package)> {
-        self.read.iter().filter_map(move |(name, catalogue)| Some((&**name, catalogue.find_package_by_path(rest)?)))
+    /// Returns the package at `path` from every parsed index that lists it, with the name of that index.
+    fn packages_at_path(&self, path: &str) -> impl Iterator<Item = (&str, Package)> {
+        self.parsed_indexes.iter().filter_map(move |(name, catalogue)| Some((&**name, catalogue.find_package_by_path(path)?)))
     }
 }
 

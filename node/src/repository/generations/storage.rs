@@ -37,7 +37,7 @@ pub(super) struct MetadataDir {
     path: PathBuf,
     /// The number of records appended to the change log (`roots.log`) since the full list of repositories was last
     /// written.
-    logged: AtomicUsize,
+    logged_records: AtomicUsize,
 }
 
 impl MetadataDir {
@@ -57,7 +57,7 @@ impl MetadataDir {
         // If a URL has several records, the last one wins.
         let latest: BTreeMap<String, RetainedVersionsRecord> =
             records.into_iter().map(|record| (record.url.clone(), record)).collect();
-        let dir = Self { path: path.to_owned(), logged: AtomicUsize::default() };
+        let dir = Self { path: path.to_owned(), logged_records: AtomicUsize::default() };
         Ok((dir, latest.into_values().collect()))
     }
 
@@ -68,11 +68,11 @@ impl MetadataDir {
         &self,
         changed: Option<RetainedVersionsRecord>,
         count: usize,
-        all: impl FnOnce() -> Vec<RetainedVersionsRecord>,
+        all_records: impl FnOnce() -> Vec<RetainedVersionsRecord>,
     ) {
-        let written = match changed.filter(|_| self.logged.load(Ordering::Relaxed) < count / 4 + 16) {
+        let written = match changed.filter(|_| self.logged_records.load(Ordering::Relaxed) < count / 4 + 16) {
             Some(record) => self.append_record_to_log(&record),
-            None => self.rewrite_all_records("roots", &all()),
+            None => self.rewrite_all_records("roots", &all_records()),
         };
         if let Err(error) = written {
             tracing::warn!(%error, "cannot save the list of known repositories; after a restart, their metadata will be parsed again");
@@ -81,21 +81,21 @@ impl MetadataDir {
 
     fn append_record_to_log(&self, record: &RetainedVersionsRecord) -> io::Result<()> {
         let bytes = postcard::to_allocvec(record).map_err(io::Error::other)?;
-        self.logged.fetch_add(1, Ordering::Relaxed);
+        self.logged_records.fetch_add(1, Ordering::Relaxed);
         fs::File::options().create(true).append(true).open(self.path.join("roots.log"))?.write_all(&bytes)
     }
 
     fn rewrite_all_records(&self, name: &str, records: &[RetainedVersionsRecord]) -> io::Result<()> {
         self.replace_file(name, &postcard::to_allocvec(records).map_err(io::Error::other)?)?;
-        self.logged.store(0, Ordering::Relaxed);
+        self.logged_records.store(0, Ordering::Relaxed);
         self.delete_files(&["roots.log".to_owned()]);
         Ok(())
     }
 
     fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let new = self.path.join(format!("{name}.new"));
-        fs::write(&new, bytes)?;
-        fs::rename(new, self.path.join(name))
+        let temporary_path = self.path.join(format!("{name}.new"));
+        fs::write(&temporary_path, bytes)?;
+        fs::rename(temporary_path, self.path.join(name))
     }
 
     /// Loads the saved mirrors as pairs of a mirror URL and the base URL of its repository.
@@ -148,8 +148,8 @@ impl MetadataDir {
     pub(super) fn delete_unneeded_and_temporary_files(&self, needed: &BTreeSet<String>) -> io::Result<()> {
         for file in fs::read_dir(&self.path)?.flatten() {
             let name = file.file_name().to_string_lossy().into_owned();
-            let is_kept = [".root", ".list"].iter().any(|ending| name.ends_with(ending));
-            if name.ends_with(".new") || is_kept && !needed.contains(&name) {
+            let is_metadata_file = [".root", ".list"].iter().any(|suffix| name.ends_with(suffix));
+            if name.ends_with(".new") || is_metadata_file && !needed.contains(&name) {
                 let _ = fs::remove_file(file.path());
             }
         }

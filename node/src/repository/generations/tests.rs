@@ -35,18 +35,18 @@ fn build_release_file(day: u8, packages: &str) -> String {
 /// Simulates the download and parsing of a `Release` file and its `Packages` index.
 fn parse_release_and_index(generations: &Arc<MetadataGenerations>, top_level: &str, release: &str, packages: &str) {
     let object = *blake3::hash(release.as_bytes()).as_bytes();
-    let reading = generations.parse_job_for_cached_metadata(&parse_url(top_level), object, None).unwrap();
-    let listed = reading.run(release.as_bytes(), Timestamp(1)).unwrap();
+    let job = generations.parse_job_for_cached_metadata(&parse_url(top_level), object, None).unwrap();
+    let listed = job.run(release.as_bytes(), Timestamp(1)).unwrap();
     let package_index = listed[0].url.clone();
-    if let Some(reading) =
+    if let Some(job) =
         generations.parse_job_for_cached_metadata(&package_index, [0; 32], Some(&sha256(packages.as_bytes())))
     {
-        reading.run(packages.as_bytes(), Timestamp(1)).unwrap();
+        job.run(packages.as_bytes(), Timestamp(1)).unwrap();
     }
 }
 
-fn size_listed_in_metadata(generations: &MetadataGenerations, at: &str) -> Option<u64> {
-    futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(at), |_| None))
+fn size_listed_in_metadata(generations: &MetadataGenerations, url: &str) -> Option<u64> {
+    futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(url), |_| None))
         .unwrap()
         .and_then(|checksum| checksum.size)
 }
@@ -58,11 +58,11 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     let (first, second) = (build_packages_index(&[("a+b", 1), ("old", 2)]), build_packages_index(&[("a+b", 3)]));
-    let (old, at) = ("http://a.example.org/d/pool/old_1.deb", "http://a.example.org/d/pool/a%2Bb_1.deb");
-    assert_eq!(size_listed_in_metadata(&generations, at), None);
+    let (old, url) = ("http://a.example.org/d/pool/old_1.deb", "http://a.example.org/d/pool/a%2Bb_1.deb");
+    assert_eq!(size_listed_in_metadata(&generations, url), None);
     parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &first), &first);
     assert_eq!(
-        (size_listed_in_metadata(&generations, at), size_listed_in_metadata(&generations, old)),
+        (size_listed_in_metadata(&generations, url), size_listed_in_metadata(&generations, old)),
         (Some(1), Some(2))
     );
     assert_eq!(size_listed_in_metadata(&generations, "http://a.example.org/d/pool/a+b_1.deb?x"), None);
@@ -73,17 +73,17 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     // The new `InRelease` has arrived but its package index has not, so packages have no expected checksum yet.
     let (epoch, next) = (generations.checksum_change_count(), build_release_file(2, &second));
     let object = *blake3::hash(next.as_bytes()).as_bytes();
-    let reading = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
+    let job = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
     assert!(
-        generations.wait_limit_for_parsing(&parse_url(at)).is_some()
+        generations.wait_limit_for_parsing(&parse_url(url)).is_some()
             && generations.wait_limit_for_parsing(&parse_url("http://b.example.org/d/x")).is_none()
     );
-    reading.run(next.as_bytes(), Timestamp(2)).unwrap();
+    job.run(next.as_bytes(), Timestamp(2)).unwrap();
     assert!(
-        generations.wait_limit_for_parsing(&parse_url(at)).is_none() && generations.checksum_change_count() > epoch
+        generations.wait_limit_for_parsing(&parse_url(url)).is_none() && generations.checksum_change_count() > epoch
     );
     assert_eq!(
-        (size_listed_in_metadata(&generations, at), size_listed_in_metadata(&generations, package_index)),
+        (size_listed_in_metadata(&generations, url), size_listed_in_metadata(&generations, package_index)),
         (None, Some(second.len() as u64))
     );
     assert!(
@@ -92,16 +92,16 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     );
     parse_release_and_index(&generations, "http://a.example.org/d/dists/s/Release", &next, &second);
     assert_eq!(
-        (size_listed_in_metadata(&generations, at), size_listed_in_metadata(&generations, old)),
+        (size_listed_in_metadata(&generations, url), size_listed_in_metadata(&generations, old)),
         (Some(3), None)
     );
     let served_top_level = *blake3::hash(build_release_file(1, &first).as_bytes()).as_bytes();
     let list_url = parse_url(package_index);
-    let of_client = generations
+    let client_checksum = generations
         .expected_checksum(&list_url, |top_level| (*top_level == parse_url(RELEASE_URL)).then_some(served_top_level));
-    let of_client = futures_util::FutureExt::now_or_never(of_client).unwrap();
+    let client_checksum = futures_util::FutureExt::now_or_never(client_checksum).unwrap();
     assert_eq!(
-        of_client.and_then(|checksum| checksum.size),
+        client_checksum.and_then(|checksum| checksum.size),
         Some(first.len() as u64),
         "a client of the first generation still gets its index"
     );
@@ -110,7 +110,7 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
             && !generations.is_listed_in_retained_metadata(&parse_url("http://a.example.org/d/pool/x.deb"))
     );
     assert!(
-        generations.has_conflicting_checksums(&parse_url(at))
+        generations.has_conflicting_checksums(&parse_url(url))
             && !generations.has_conflicting_checksums(&parse_url(old))
     );
 
@@ -119,12 +119,12 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     let index: u64 = ["roots", "roots.log"].iter().map(|name| fs::metadata(dir.path().join(name)).unwrap().len()).sum();
     assert_eq!(generations.disk_usage_bytes() + index, on_disk);
     let status = generations.repository_statuses();
-    let again = MetadataGenerations::open(dir.path()).unwrap();
+    let reopened = MetadataGenerations::open(dir.path()).unwrap();
     assert_eq!(
-        (size_listed_in_metadata(&again, at), again.is_listed_in_retained_metadata(&parse_url(old))),
+        (size_listed_in_metadata(&reopened, url), reopened.is_listed_in_retained_metadata(&parse_url(old))),
         (Some(3), true)
     );
-    assert_eq!(again.repository_statuses(), status);
+    assert_eq!(reopened.repository_statuses(), status);
     assert_eq!((status.len(), status[0].1.packages, status[0].1.earlier), (2, 1, 1));
 }
 
@@ -134,7 +134,7 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
     let package_index = build_packages_index(&[("a", 7)]);
     let text = build_release_file(1, &package_index);
     let (top_level, object) = (parse_url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes());
-    let at = "http://a.example.org/d/pool/a_1.deb";
+    let url = "http://a.example.org/d/pool/a_1.deb";
     parse_release_and_index(
         &Arc::new(MetadataGenerations::open(dir.path()).unwrap()),
         RELEASE_URL,
@@ -153,24 +153,24 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
             fs::write(&path, bytes).unwrap();
         }
         let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
-        assert_eq!(size_listed_in_metadata(&generations, at), None, "{damaged}");
+        assert_eq!(size_listed_in_metadata(&generations, url), None, "{damaged}");
         if damaged == ".list" {
             assert!(
                 generations.reparse_job_if_parsed_form_lost(&top_level, [9; 32]).is_none(),
                 "a different version is current"
             );
         }
-        let reading = generations.reparse_job_if_parsed_form_lost(&top_level, object).unwrap();
+        let job = generations.reparse_job_if_parsed_form_lost(&top_level, object).unwrap();
         assert!(
             generations.reparse_job_if_parsed_form_lost(&top_level, object).is_none(),
             "a parse is already running"
         );
-        let listed = reading.run(text.as_bytes(), Timestamp(2)).unwrap();
+        let listed = job.run(text.as_bytes(), Timestamp(2)).unwrap();
         let digest = Some(&listed[0].checksum.digest);
-        if let Some(reading) = generations.parse_job_for_cached_metadata(&listed[0].url, [0; 32], digest) {
-            reading.run(package_index.as_bytes(), Timestamp(2)).unwrap();
+        if let Some(job) = generations.parse_job_for_cached_metadata(&listed[0].url, [0; 32], digest) {
+            job.run(package_index.as_bytes(), Timestamp(2)).unwrap();
         }
-        assert_eq!(size_listed_in_metadata(&generations, at), Some(7), "{damaged}");
+        assert_eq!(size_listed_in_metadata(&generations, url), Some(7), "{damaged}");
         assert!(
             generations.reparse_job_if_parsed_form_lost(&top_level, object).is_none(),
             "the metadata has been repaired"
@@ -180,23 +180,23 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
     // node must attempt only one rebuild.
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     fs::File::options().write(true).open(&files(".list")[0]).unwrap().set_len(0).unwrap();
-    assert_eq!(size_listed_in_metadata(&generations, at), None);
+    assert_eq!(size_listed_in_metadata(&generations, url), None);
     generations
         .reparse_job_if_parsed_form_lost(&top_level, object)
         .unwrap()
         .run(text.as_bytes(), Timestamp(3))
         .unwrap();
     assert!(generations.reparse_job_if_parsed_form_lost(&top_level, object).is_none() && files(".list").is_empty());
-    let none = parse_url("http://b.example.org/x.db");
+    let invalid_url = parse_url("http://b.example.org/x.db");
     assert!(
         generations
-            .reparse_job_if_parsed_form_lost(&none, [1; 32])
+            .reparse_job_if_parsed_form_lost(&invalid_url, [1; 32])
             .unwrap()
             .run(&b"something else"[..], Timestamp(1))
             .is_err()
     );
     assert!(
-        generations.reparse_job_if_parsed_form_lost(&none, [1; 32]).is_none(),
+        generations.reparse_job_if_parsed_form_lost(&invalid_url, [1; 32]).is_none(),
         "an invalid file is not parsed again"
     );
 }
@@ -209,7 +209,7 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
         format!("%FILENAME%\na-1.pkg.tar.zst\n\n%NAME%\na\n\n%CSIZE%\n{size}\n\n%SHA256SUM%\n{size:064x}\n")
     };
     let index = "P:b\nV:1\nS:1\n".to_owned();
-    let (database, at) =
+    let (database, url) =
         (parse_url("http://a.example.org/core/os/core.db"), "http://a.example.org/core/os/a-1.pkg.tar.zst");
     let (apkindex, apk) =
         (parse_url("http://a.example.org/v3/main/APKINDEX.tar.gz"), parse_url("http://a.example.org/v3/main/b-1.apk"));
@@ -218,17 +218,17 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
         [(&database, "a-1/desc", desc(7)), (&apkindex, "APKINDEX", index), (&database, "a-1/desc", desc(8))]
     {
         let archive = build_tar_archive(&[(name, &text)]);
-        let reading = generations.parse_job_for_cached_metadata(top_level, object(&archive), None).unwrap();
-        assert_eq!(reading.run(&archive[..], Timestamp(1)).unwrap(), []);
+        let job = generations.parse_job_for_cached_metadata(top_level, object(&archive), None).unwrap();
+        assert_eq!(job.run(&archive[..], Timestamp(1)).unwrap(), []);
         assert!(
             generations.parse_job_for_cached_metadata(top_level, object(&archive), None).is_none(),
             "this version was already parsed"
         );
     }
-    let again = MetadataGenerations::open(dir.path()).unwrap();
-    for generations in [&*generations, &again] {
+    let reopened = MetadataGenerations::open(dir.path()).unwrap();
+    for generations in [&*generations, &reopened] {
         assert_eq!(
-            (size_listed_in_metadata(generations, at), size_listed_in_metadata(generations, database.as_str())),
+            (size_listed_in_metadata(generations, url), size_listed_in_metadata(generations, database.as_str())),
             (Some(8), None)
         );
         assert_eq!(
@@ -236,9 +236,9 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
             (None, true)
         );
     }
-    let reading =
+    let job =
         generations.parse_job_for_cached_metadata(&parse_url("http://b.example.org/x.db"), [1; 32], None).unwrap();
-    assert!(reading.run(&b"something else"[..], Timestamp(1)).is_err());
+    assert!(job.run(&b"something else"[..], Timestamp(1)).is_err());
     assert_eq!(generations.repository_statuses().len(), 2);
 }
 
@@ -260,8 +260,8 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
         &build_release_file(3, &other),
         &other,
     );
-    let at = parse_url("http://a.example.org/d/pool/p%2Bp_1.deb");
-    assert_eq!(generations.urls_on_other_mirrors(&at), [parse_url("https://b.example.org/x/y/pool/p%2Bp_1.deb")]);
+    let url = parse_url("http://a.example.org/d/pool/p%2Bp_1.deb");
+    assert_eq!(generations.urls_on_other_mirrors(&url), [parse_url("https://b.example.org/x/y/pool/p%2Bp_1.deb")]);
     assert_eq!(generations.urls_on_other_mirrors(&parse_url("http://a.example.org/d/pool/none.deb")), []);
     let package_indexes =
         fs::read_dir(dir.path()).unwrap().flatten().filter(|f| f.path().extension().is_some_and(|e| e == "list"));
@@ -272,8 +272,8 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
 fn malformed_metadata_provides_no_checksums() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
-    let reading = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), [1; 32], None).unwrap();
-    assert!(reading.run(&b"<html>"[..], Timestamp(1)).is_err());
+    let job = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), [1; 32], None).unwrap();
+    assert!(job.run(&b"<html>"[..], Timestamp(1)).is_err());
     let package_index = build_packages_index(&[("a", 1)]);
     parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &package_index), &package_index);
     let next = build_release_file(2, "torn");
@@ -283,8 +283,8 @@ fn malformed_metadata_provides_no_checksums() {
         .unwrap()
         .run(next.as_bytes(), Timestamp(1))
         .unwrap();
-    let reading = generations.parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(b"torn"))).unwrap();
-    assert!(reading.run(&b"torn"[..], Timestamp(1)).is_err());
+    let job = generations.parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(b"torn"))).unwrap();
+    assert!(job.run(&b"torn"[..], Timestamp(1)).is_err());
     assert_eq!(size_listed_in_metadata(&generations, "http://a.example.org/d/pool/a_1.deb"), None);
     assert!(generations.wait_limit_for_parsing(&parse_url("http://a.example.org/d/pool/a_1.deb")).is_none());
 }
@@ -299,11 +299,11 @@ async fn top_level_metadata_requests_do_not_wait_for_parsing() {
         .parse_job_for_cached_metadata(&parse_url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes(), None)
         .unwrap();
     let listed = top_level.run(text.as_bytes(), Timestamp(1)).unwrap();
-    let _reading = generations
+    let _job = generations
         .parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes())))
         .unwrap();
     let dists = "http://a.example.org/d/dists/s";
-    let now = |at: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(at), |_| None));
+    let now = |url: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(url), |_| None));
     for name in ["InRelease", "Release", "Release.gpg"] {
         assert_eq!(now(&format!("{dists}/{name}")), Some(None), "{name}");
     }
@@ -316,19 +316,19 @@ fn parsing_an_index_does_not_block_other_repositories() {
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     let index = build_tar_archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
     let top_level = parse_url("http://a.example.org/v3/main/APKINDEX.tar.gz");
-    let reading =
+    let job =
         generations.parse_job_for_cached_metadata(&top_level, *blake3::hash(&index).as_bytes(), None).unwrap();
     // Hold the write lock as if another repository were being added. The slow parsing must proceed without that lock.
-    let other = generations.writing.lock();
+    let other = generations.write_lock.lock();
     std::thread::scope(|scope| {
-        let read = scope.spawn(|| reading.run(&index[..], Timestamp(1)));
+        let parse = scope.spawn(|| job.run(&index[..], Timestamp(1)));
         let is_done = (0..10_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
             fs::read_dir(dir.path()).unwrap().any(|file| file.unwrap().metadata().unwrap().len() > 48)
         });
         drop(other);
         assert!(is_done);
-        read.join().unwrap().unwrap();
+        parse.join().unwrap().unwrap();
     });
     assert!(generations.is_listed_in_retained_metadata(&parse_url("http://a.example.org/v3/main/b-1.apk")));
 }
@@ -345,14 +345,14 @@ async fn requests_wait_briefly_for_index_being_parsed() {
         .parse_job_for_cached_metadata(&parse_url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes(), None)
         .unwrap();
     let listed = top_level.run(text.as_bytes(), Timestamp(1)).unwrap();
-    let reading = generations
+    let job = generations
         .parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes())))
         .unwrap();
-    let at = parse_url("http://a.example.org/d/pool/a_1.deb");
-    assert_eq!(generations.expected_checksum(&at, |_| None).await, None, "waiting for the parse times out");
-    let waiting = generations.expected_checksum(&at, |_| None);
-    let read = async { reading.run(package_index.as_bytes(), Timestamp(1)).unwrap() };
-    let (checksum, _) = futures_util::future::join(waiting, read).await;
+    let url = parse_url("http://a.example.org/d/pool/a_1.deb");
+    assert_eq!(generations.expected_checksum(&url, |_| None).await, None, "waiting for the parse times out");
+    let waiting = generations.expected_checksum(&url, |_| None);
+    let parse = async { job.run(package_index.as_bytes(), Timestamp(1)).unwrap() };
+    let (checksum, _) = futures_util::future::join(waiting, parse).await;
     assert_eq!(checksum.unwrap().size, Some(7));
 }
 
@@ -362,9 +362,9 @@ async fn requests_wait_for_an_index_that_came_from_another_mirror() {
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     let index = build_packages_index(&[("a", 7)]);
     let text = build_release_file(1, &index);
-    let [listed, _] = [RELEASE_URL, "http://b.example.org/d/dists/s/InRelease"].map(|at| {
+    let [listed, _] = [RELEASE_URL, "http://b.example.org/d/dists/s/InRelease"].map(|url| {
         let job = generations
-            .parse_job_for_cached_metadata(&parse_url(at), *blake3::hash(text.as_bytes()).as_bytes(), None)
+            .parse_job_for_cached_metadata(&parse_url(url), *blake3::hash(text.as_bytes()).as_bytes(), None)
             .unwrap();
         job.run(text.as_bytes(), Timestamp(1)).unwrap()
     });
@@ -385,14 +385,14 @@ async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &first), &first);
     let text = build_release_file(2, &second);
     let object = *blake3::hash(text.as_bytes()).as_bytes();
-    let reading = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
+    let job = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), object, None).unwrap();
     let package_index = parse_url("http://a.example.org/d/dists/s/main/binary-amd64/Packages");
-    let of_client = generations.expected_checksum(&package_index, |_| Some(object));
-    let read = async {
+    let client_checksum = generations.expected_checksum(&package_index, |_| Some(object));
+    let parse = async {
         tokio::time::sleep(2 * INDEX_PARSE_WAIT_MAX).await;
-        reading.run(text.as_bytes(), Timestamp(2)).unwrap()
+        job.run(text.as_bytes(), Timestamp(2)).unwrap()
     };
-    let (checksum, _) = futures_util::future::join(of_client, read).await;
+    let (checksum, _) = futures_util::future::join(client_checksum, parse).await;
     assert_eq!(checksum.unwrap().size, Some(second.len() as u64), "a client of the second generation gets its index");
 }
 
@@ -402,50 +402,50 @@ fn mirror_is_recognised_by_its_package_index() {
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     let package_index = build_packages_index(&[("a", 7)]);
     parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &package_index), &package_index);
-    let (digest, at) = (sha256(package_index.as_bytes()), "http://b.example.org/x/pool/a_1.deb");
-    let arrived =
+    let (digest, url) = (sha256(package_index.as_bytes()), "http://b.example.org/x/pool/a_1.deb");
+    let needs_parsing =
         |from: &str| generations.parse_job_for_cached_metadata(&parse_url(from), [0; 32], Some(&digest)).is_some();
     // An index at a different path than the one in `InRelease` does not identify a mirror.
-    assert!(!arrived("http://b.example.org/x/Packages") && size_listed_in_metadata(&generations, at).is_none());
-    assert!(!arrived("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "the index was already parsed");
+    assert!(!needs_parsing("http://b.example.org/x/Packages") && size_listed_in_metadata(&generations, url).is_none());
+    assert!(!needs_parsing("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "the index was already parsed");
     assert_eq!(
-        (size_listed_in_metadata(&generations, at), generations.url_of_metadata_listing_file(&parse_url(at))),
+        (size_listed_in_metadata(&generations, url), generations.url_of_metadata_listing_file(&parse_url(url))),
         (Some(7), Some(parse_url(RELEASE_URL)))
     );
     let first = parse_url("http://a.example.org/d/pool/a_1.deb");
     assert_eq!(
-        (generations.urls_on_other_mirrors(&first), generations.urls_on_other_mirrors(&parse_url(at))),
-        (vec![parse_url(at)], vec![first])
+        (generations.urls_on_other_mirrors(&first), generations.urls_on_other_mirrors(&parse_url(url))),
+        (vec![parse_url(url)], vec![first])
     );
     assert_eq!(
-        size_listed_in_metadata(&MetadataGenerations::open(dir.path()).unwrap(), at),
+        size_listed_in_metadata(&MetadataGenerations::open(dir.path()).unwrap(), url),
         Some(7),
         "the mirror is still known after a restart"
     );
     generations.remove_top_level_metadata(&parse_url(RELEASE_URL));
-    assert_eq!(size_listed_in_metadata(&generations, at), None);
+    assert_eq!(size_listed_in_metadata(&generations, url), None);
 }
 
 #[test]
 fn too_many_repositories_evict_the_least_used_and_their_files() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
-    let at = |n: usize| parse_url(&format!("http://example.org/{n}/InRelease"));
+    let url = |n: usize| parse_url(&format!("http://example.org/{n}/InRelease"));
     let text = |n: usize| format!("Suite: {n}\nSHA256:\n {n:064x} 5 Packages\n");
     for n in 0..=TRACKED_REPOSITORIES_MAX {
         let bytes = text(n);
         let object = *blake3::hash(bytes.as_bytes()).as_bytes();
         generations
-            .parse_job_for_cached_metadata(&at(n), object, None)
+            .parse_job_for_cached_metadata(&url(n), object, None)
             .unwrap()
             .run(bytes.as_bytes(), Timestamp(n as u64))
             .unwrap();
         // Keep the first repository in use so that it is not evicted.
-        generations.record_metadata_request(&at(0), Timestamp(n as u64));
+        generations.record_metadata_request(&url(0), Timestamp(n as u64));
     }
     let known = |generations: &MetadataGenerations| {
         [0, 1, TRACKED_REPOSITORIES_MAX / 2, TRACKED_REPOSITORIES_MAX]
-            .map(|n| generations.has_top_level_metadata(&at(n)))
+            .map(|n| generations.has_top_level_metadata(&url(n)))
     };
     assert_eq!(known(&generations), [true, false, true, true]);
     let top_levels = fs::read_dir(dir.path())

@@ -48,8 +48,8 @@ impl MetadataGenerations {
     /// Returns the information about `url` from the newest version of repository metadata that lists it.
     pub fn metadata_about_file(&self, url: &Url) -> Option<FileInMetadata> {
         self.find_in_repositories(url, |top_level_url, top_level, rest| {
-            let mut naming = top_level.generations.iter().enumerate().filter(|(_, it)| it.lists_file(top_level, rest));
-            let (age, generation) = naming.next()?;
+            let mut listing_generations = top_level.generations.iter().enumerate().filter(|(_, it)| it.lists_file(top_level, rest));
+            let (age, generation) = listing_generations.next()?;
             Some(FileInMetadata {
                 top_level: top_level_url.clone(),
                 is_current: age == 0,
@@ -64,16 +64,16 @@ impl MetadataGenerations {
         let state = self.read_state();
         let views = state.all_top_level_metadata().filter_map(|(base, url, top_level)| {
             let current = top_level.generations.first()?;
-            let earlier = top_level.generations[1..].iter().rfind(|generation| !generation.read.is_empty());
+            let earlier = top_level.generations[1..].iter().rfind(|generation| !generation.parsed_indexes.is_empty());
             Some(RepositoryView {
                 url: url.clone(),
                 base: base.to_owned(),
                 requested_at: Timestamp(top_level.requested_at.load(Ordering::Relaxed)),
-                catalogues: current.read.values().cloned().collect(),
-                earlier: earlier.map(|generation| generation.read.values().cloned().collect()).unwrap_or_default(),
+                catalogues: current.parsed_indexes.values().cloned().collect(),
+                earlier: earlier.map(|generation| generation.parsed_indexes.values().cloned().collect()).unwrap_or_default(),
                 missing: top_level.updated_indexes_not_yet_parsed(current),
                 images: match root::locate_top_level_metadata(url) {
-                    Some(place) if place.kind == TopLevelMetadataKind::Tree => {
+                    Some(location) if location.kind == TopLevelMetadataKind::InstallationTree => {
                         top_level.listed_files(current.listing.files.keys())
                     }
                     _ => Vec::new(),
@@ -88,7 +88,7 @@ impl MetadataGenerations {
     pub fn indexes_if_none_parsed(&self, top_level: &Url) -> Vec<ListedFile> {
         let state = self.read_state();
         let Some(top_level) = state.top_level_metadata(top_level) else { return Vec::new() };
-        let current = top_level.generations.first().filter(|current| current.read.is_empty());
+        let current = top_level.generations.first().filter(|current| current.parsed_indexes.is_empty());
         current.map(|current| top_level.listed_files(current.listing.package_indexes.iter())).unwrap_or_default()
     }
 
@@ -108,19 +108,19 @@ impl MetadataGenerations {
     /// for its architecture. Metadata that this node has never seen may still list the package. That is harmless: no
     /// client of this node uses such metadata, so no client will request the package.
     pub fn is_package_superseded(&self, url: &Url) -> bool {
-        let Some(called) = package_name_with_arch(url).filter(|_| !self.is_listed_in_retained_metadata(url)) else {
+        let Some(name_with_arch) = package_name_with_arch(url).filter(|_| !self.is_listed_in_retained_metadata(url)) else {
             return false;
         };
-        let arch = called.rsplit_once(':').map_or("", |(_, arch)| arch);
-        let is_for = |top_level: &TopLevelMetadata| {
+        let arch = name_with_arch.rsplit_once(':').map_or("", |(_, arch)| arch);
+        let serves_arch = |top_level: &TopLevelMetadata| {
             let current = top_level.generations.first()?;
             current
-                .read
+                .parsed_indexes
                 .values()
                 .any(|package_index| package_index.package_counts_by_arch().contains_key(arch))
                 .then_some(())
         };
-        self.find_in_repositories(url, |_, top_level, _| is_for(top_level)).is_some()
+        self.find_in_repositories(url, |_, top_level, _| serves_arch(top_level)).is_some()
     }
 }
 
@@ -136,20 +136,20 @@ impl TopLevelMetadata {
     }
 
     fn updated_indexes_not_yet_parsed(&self, current: &MetadataGeneration) -> Vec<ListedFile> {
-        let mut lacking: BTreeMap<&str, ListedFile> = BTreeMap::new();
+        let mut missing: BTreeMap<&str, ListedFile> = BTreeMap::new();
         for earlier in &self.generations[1..] {
             for (path, checksum) in &earlier.listing.files {
-                if !earlier.read.contains_key(&*index_name_from_digest(&checksum.digest)) {
+                if !earlier.parsed_indexes.contains_key(&*index_name_from_digest(&checksum.digest)) {
                     continue;
                 }
                 let Some(next) = current.listing.path_of_replacement_file(&earlier.listing, path) else { continue };
                 let Some(checksum) = current.listing.files.get(next) else { continue };
-                let is_read = current.read.contains_key(&*index_name_from_digest(&checksum.digest));
-                if let (false, Ok(url)) = (is_read, Url::parse(&format!("{}{next}", self.dir))) {
-                    lacking.insert(next, ListedFile { url, checksum: checksum.clone() });
+                let is_parsed = current.parsed_indexes.contains_key(&*index_name_from_digest(&checksum.digest));
+                if let (false, Ok(url)) = (is_parsed, Url::parse(&format!("{}{next}", self.dir))) {
+                    missing.insert(next, ListedFile { url, checksum: checksum.clone() });
                 }
             }
         }
-        lacking.into_values().collect()
+        missing.into_values().collect()
     }
 }

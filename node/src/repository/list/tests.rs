@@ -22,8 +22,8 @@ enum IndexFormat {
 const INDEX_FORMATS: [IndexFormat; 5] =
     [IndexFormat::Primary, IndexFormat::Packages, IndexFormat::Sources, IndexFormat::Database, IndexFormat::Apkindex];
 
-fn parse_packages(form: IndexFormat, bytes: &[u8]) -> io::Result<Vec<Package>> {
-    let family = match form {
+fn parse_packages(index_format: IndexFormat, bytes: &[u8]) -> io::Result<Vec<Package>> {
+    let family = match index_format {
         IndexFormat::Primary => Family::Rpm,
         IndexFormat::Packages | IndexFormat::Sources => Family::Deb,
         IndexFormat::Database => Family::Arch,
@@ -38,8 +38,8 @@ fn parse_packages(form: IndexFormat, bytes: &[u8]) -> io::Result<Vec<Package>> {
 }
 
 /// Returns a realistic package index that includes the awkward cases of its format.
-fn valid_index(form: IndexFormat) -> Vec<u8> {
-    let text = match form {
+fn valid_index(index_format: IndexFormat) -> Vec<u8> {
+    let text = match index_format {
         IndexFormat::Primary => {
             return format!(
                 r#"<?xml version="1.0" encoding="UTF-8"?>
@@ -92,8 +92,8 @@ fn assert_safe_package_fields(packages: &[Package]) -> Result<(), TestCaseError>
 
 #[test]
 fn realistic_indexes_are_parsed() {
-    let names = |form| {
-        parse_packages(form, &valid_index(form)).unwrap().into_iter().map(|package| package.path).collect::<Vec<_>>()
+    let names = |index_format| {
+        parse_packages(index_format, &valid_index(index_format)).unwrap().into_iter().map(|package| package.path).collect::<Vec<_>>()
     };
     assert_eq!(names(IndexFormat::Primary), ["Packages/a/a.rpm"]);
     assert_eq!(names(IndexFormat::Packages), ["pool/a.deb"]);
@@ -115,14 +115,14 @@ impl IndexCorruption {
     fn apply(&self, bytes: &mut Vec<u8>) {
         let at = |index: &prop::sample::Index| index.index(bytes.len() + 1);
         match self {
-            Self::Cut(place) => bytes.truncate(at(place)),
-            Self::Set(place, with) => {
-                let from = at(place);
-                let end = (from + with.len()).min(bytes.len());
-                bytes[from..end].copy_from_slice(&with[..end - from]);
+            Self::Cut(position) => bytes.truncate(at(position)),
+            Self::Set(position, replacement) => {
+                let from = at(position);
+                let end = (from + replacement.len()).min(bytes.len());
+                bytes[from..end].copy_from_slice(&replacement[..end - from]);
             }
-            Self::Insert(place, text) => {
-                let from = at(place);
+            Self::Insert(position, text) => {
+                let from = at(position);
                 drop(bytes.splice(from..from, text.bytes()));
             }
             Self::Repeat(a, b, times) => {
@@ -135,11 +135,11 @@ impl IndexCorruption {
 }
 
 fn arbitrary_index_corruption() -> impl Strategy<Value = IndexCorruption> {
-    let shapes = "(<|>|&|&amp;|&#0;|&x;|]]>|<!--|-->|<!\\[CDATA\\[|<package>|</package>|xml:base=\"x\"|\r|\n|\n\n| |:|%|%NAME%|\\.\\./|/|~|\\^|é|\u{0}|-1|99999999999999999999){1,3}";
+    let fragments = "(<|>|&|&amp;|&#0;|&x;|]]>|<!--|-->|<!\\[CDATA\\[|<package>|</package>|xml:base=\"x\"|\r|\n|\n\n| |:|%|%NAME%|\\.\\./|/|~|\\^|é|\u{0}|-1|99999999999999999999){1,3}";
     prop_oneof![
         any::<prop::sample::Index>().prop_map(IndexCorruption::Cut),
-        (any::<prop::sample::Index>(), any::<Vec<u8>>()).prop_map(|(at, with)| IndexCorruption::Set(at, with)),
-        (any::<prop::sample::Index>(), shapes).prop_map(|(at, text)| IndexCorruption::Insert(at, text)),
+        (any::<prop::sample::Index>(), any::<Vec<u8>>()).prop_map(|(at, replacement)| IndexCorruption::Set(at, replacement)),
+        (any::<prop::sample::Index>(), fragments).prop_map(|(at, text)| IndexCorruption::Insert(at, text)),
         (any::<prop::sample::Index>(), any::<prop::sample::Index>(), 1usize..4)
             .prop_map(|(a, b, n)| IndexCorruption::Repeat(a, b, n)),
     ]
@@ -149,18 +149,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn corrupt_index_yields_valid_packages_or_error(form in prop::sample::select(&INDEX_FORMATS[..]), how in prop::collection::vec(arbitrary_index_corruption(), 1..4)) {
-        let mut bytes = valid_index(form);
-        how.iter().for_each(|damage| damage.apply(&mut bytes));
-        if let Ok(packages) = parse_packages(form, &bytes) {
+    fn corrupt_index_yields_valid_packages_or_error(index_format in prop::sample::select(&INDEX_FORMATS[..]), corruptions in prop::collection::vec(arbitrary_index_corruption(), 1..4)) {
+        let mut bytes = valid_index(index_format);
+        corruptions.iter().for_each(|corruption| corruption.apply(&mut bytes));
+        if let Ok(packages) = parse_packages(index_format, &bytes) {
             assert_safe_package_fields(&packages)?;
         }
     }
 
     #[test]
-    fn arbitrary_bytes_yield_valid_packages_or_error(form in prop::sample::select(&INDEX_FORMATS[..]), bytes in any::<Vec<u8>>(), text in any::<String>()) {
+    fn arbitrary_bytes_yield_valid_packages_or_error(index_format in prop::sample::select(&INDEX_FORMATS[..]), bytes in any::<Vec<u8>>(), text in any::<String>()) {
         for bytes in [&bytes, text.as_bytes()] {
-            if let Ok(packages) = parse_packages(form, bytes) {
+            if let Ok(packages) = parse_packages(index_format, bytes) {
                 assert_safe_package_fields(&packages)?;
             }
         }

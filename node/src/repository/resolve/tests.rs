@@ -18,7 +18,7 @@ impl PackageSet for InlinePackageIndex<'_> {
     }
 
     fn package(&self, index: usize) -> Option<Package<'_>> {
-        let (id, provides, wants) = self.1.get(index)?;
+        let (id, provides, dependencies) = self.1.get(index)?;
         let mut words = id.split(' ');
         let (name, version, arch) = (words.next()?, words.next()?, words.next().unwrap_or("noarch"));
         Some(Package {
@@ -26,19 +26,19 @@ impl PackageSet for InlinePackageIndex<'_> {
             version,
             arch,
             provides: parse_provides(self.0, provides),
-            needs: parse_dependencies(self.0, wants),
+            needs: parse_dependencies(self.0, dependencies),
         })
     }
 }
 
 impl InlinePackageIndex<'_> {
-    /// Resolves `wanted` and formats the selected packages, followed by a dash and any missing dependencies.
-    fn resolve_to_text(&self, wanted: &[&str]) -> String {
-        let resolution = resolve_dependencies(self, self.0, None, wanted);
+    /// Resolves `requested` and formats the selected packages, followed by a dash and any missing dependencies.
+    fn resolve_to_text(&self, requested: &[&str]) -> String {
+        let resolution = resolve_dependencies(self, self.0, None, requested);
         assert!(!resolution.is_truncated);
         let ids = resolution.packages.iter().map(|index| self.1[*index].0.to_owned());
         let missing = resolution.missing.iter().map(|missing| match &missing.needed_by {
-            Some(by) => format!("{} for {by}", missing.dependency),
+            Some(dependent) => format!("{} for {dependent}", missing.dependency),
             None => missing.dependency.clone(),
         });
         let all: Vec<String> = ids.chain(["-".to_owned()]).chain(missing).collect();
@@ -131,8 +131,8 @@ fn deb_dependencies_are_resolved() {
          libgcc-s1 12.2-14 amd64, libcrypt1 1:4.4.33-2 amd64, cdebconf 0.270 amd64, gcc-12-base 12.2-14 all, \
          - gone < 3 | gone-too for cdebconf"
     );
-    let chosen = "postfix 3.7-1 amd64, mutt 2.2-1+deb12u1 amd64, libc6";
-    assert!(list.resolve_to_text(&["postfix", "mutt"]).starts_with(chosen), "an already chosen provider is reused");
+    let selected = "postfix 3.7-1 amd64, mutt 2.2-1+deb12u1 amd64, libc6";
+    assert!(list.resolve_to_text(&["postfix", "mutt"]).starts_with(selected), "an already chosen provider is reused");
     assert_eq!(list.resolve_to_text(&["old"]), "old 1 amd64, - libc6 < 2 for old");
 }
 
@@ -223,9 +223,9 @@ fn worst_case_index_stops_at_resolver_limits() {
     let many =
         resolve_dependencies(&list(SELECTED_PACKAGES_MAX as u32 + 9), metadata_format_of(Family::Deb), None, &["*"]);
     assert_eq!((many.packages.len(), many.is_truncated), (SELECTED_PACKAGES_MAX, true));
-    let dear = resolve_dependencies(&list(5_000), metadata_format_of(Family::Deb), None, &["*"]);
+    let expensive = resolve_dependencies(&list(5_000), metadata_format_of(Family::Deb), None, &["*"]);
     assert_eq!(
-        (dear.packages.len(), dear.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX, dear.is_truncated),
+        (expensive.packages.len(), expensive.missing.len() < REPORTED_MISSING_DEPENDENCIES_MAX, expensive.is_truncated),
         (5_000, true, true)
     );
     let few = resolve_dependencies(&list(500), metadata_format_of(Family::Deb), None, &["*"]);
@@ -237,12 +237,12 @@ fn format_relation_for_family(family: Family, word: &str) -> String {
     let at = word.find(['=', '>']).unwrap_or(word.len());
     let (name, bound) = word.split_at(at);
     let version = bound.trim_start_matches(['=', '>']);
-    let sign = bound.strip_suffix(version).unwrap_or_default();
-    match (family, sign) {
+    let operator = bound.strip_suffix(version).unwrap_or_default();
+    match (family, operator) {
         (Family::Rpm, "") | (Family::Arch, _) => format!("{word}\n"),
-        (Family::Rpm, _) => format!("{name} {sign} {version}\n"),
+        (Family::Rpm, _) => format!("{name} {operator} {version}\n"),
         (Family::Deb, "") => format!("{word},"),
-        (Family::Deb, _) => format!("{name} ({sign} {version}),"),
+        (Family::Deb, _) => format!("{name} ({operator} {version}),"),
         _ => format!("{word} "),
     }
 }
@@ -255,16 +255,16 @@ proptest! {
         rows in proptest::collection::vec(("[a-e] [0-2] (x|y|any)", "([a-e](=[0-2])? ?){0,2}", "([a-h](>=[0-3])? ?){0,3}"), 1..12),
     ) {
         let text = |text: &str| text.split_whitespace().map(|word| format_relation_for_family(family, word)).collect::<String>();
-        let rows: Vec<_> = rows.iter().map(|(id, provides, wants)| (id.clone(), text(provides), text(wants))).collect();
+        let rows: Vec<_> = rows.iter().map(|(id, provides, dependencies)| (id.clone(), text(provides), text(dependencies))).collect();
         let short: Vec<_> = rows.iter().map(|(a, b, c)| (&**a, &**b, &**c)).collect();
         let list = InlinePackageIndex(metadata_format_of(family), &short);
         let resolution = resolve_dependencies(&list, list.0, None, &["a", "b*"]);
         prop_assert_eq!(&resolution, &resolve_dependencies(&list, list.0, None, &["a", "b*"]));
         let missing: HashSet<&str> = resolution.missing.iter().map(|missing| &*missing.dependency).collect();
-        let chosen: Vec<_> = resolution.packages.iter().filter_map(|index| list.package(*index)).collect();
-        for need in chosen.iter().flat_map(|package| &package.needs) {
-            let met = chosen.iter().any(|package| need.any_of.iter().any(|relation| package.satisfies_requirement(list.0, relation)));
-            prop_assert!(met || missing.contains(&*need.to_string()), "{}", need);
+        let selected: Vec<_> = resolution.packages.iter().filter_map(|index| list.package(*index)).collect();
+        for dependency in selected.iter().flat_map(|package| &package.needs) {
+            let is_satisfied = selected.iter().any(|package| dependency.any_of.iter().any(|relation| package.satisfies_requirement(list.0, relation)));
+            prop_assert!(is_satisfied || missing.contains(&*dependency.to_string()), "{}", dependency);
         }
         let all: HashSet<_> = resolution.packages.iter().collect();
         prop_assert_eq!(all.len(), resolution.packages.len());

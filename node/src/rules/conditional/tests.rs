@@ -115,7 +115,7 @@ fn if_range_requires_strong_etag_or_exact_date_rfc9110_13_1_5() {
     let stored = header_map(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
     let weak = header_map(&[("etag", "W/\"a\""), ("last-modified", MONDAY)]);
     let dated = header_map(&[("last-modified", MONDAY)]);
-    for (condition, head, counts) in [
+    for (condition, headers, expected) in [
         ("\"a\"", &stored, true),
         ("\"b\"", &stored, false),
         ("W/\"a\"", &stored, false),
@@ -131,9 +131,9 @@ fn if_range_requires_strong_etag_or_exact_date_rfc9110_13_1_5() {
         ("", &dated, false),
     ] {
         assert_eq!(
-            if_range_allows_range(&header_map(&[("if-range", condition)]), head),
-            counts,
-            "{condition} {head:?}"
+            if_range_allows_range(&header_map(&[("if-range", condition)]), headers),
+            expected,
+            "{condition} {headers:?}"
         );
     }
     assert!(if_range_allows_range(&header_map(&[]), &stored));

@@ -149,14 +149,14 @@ proptest::proptest! {
     /// A response that requires revalidation is never served stale, whatever the request's directives are.
     #[test]
     fn must_revalidate_response_is_never_served_stale(
-        options in "(max-stale(=[0-9]{1,12})?|max-age=[0-9]{1,12}|min-fresh=[0-9]{1,12}|only-if-cached|stale-if-error=9|, ){0,6}",
-        forbids in "must-revalidate|proxy-revalidate|s-maxage=60",
+        request_directives in "(max-stale(=[0-9]{1,12})?|max-age=[0-9]{1,12}|min-fresh=[0-9]{1,12}|only-if-cached|stale-if-error=9|, ){0,6}",
+        restriction in "must-revalidate|proxy-revalidate|s-maxage=60",
         after in 60u64..1_000_000,
     ) {
         let mut request = HeaderMap::new();
-        request.extend(http::HeaderValue::from_str(&options).ok().map(|v| (CACHE_CONTROL, v)));
+        request.extend(http::HeaderValue::from_str(&request_directives).ok().map(|v| (CACHE_CONTROL, v)));
         let mut head = HeaderMap::new();
-        head.extend(http::HeaderValue::from_str(&format!("max-age=60, {forbids}")).ok().map(|v| (CACHE_CONTROL, v)));
+        head.extend(http::HeaderValue::from_str(&format!("max-age=60, {restriction}")).ok().map(|v| (CACHE_CONTROL, v)));
         let head = CachedResponseHead { status: StatusCode::OK, headers: head };
         let stored = StoredResponse { head: &head, confirmed_at: STORED_AT };
         let now = STORED_AT + Duration::from_secs(after);

@@ -72,8 +72,8 @@ fn request_no_store_or_credentials_restrict_caching_rfc9111_3() {
         (&[("cookie", "a=b")], fresh, Err(NotCachedReason::Cookie)),
         (&[("cookie", "a=b")], "max-age=60, public", Ok(())),
     ] {
-        let headers_of = header_map(&[("cache-control", control)]);
-        assert_eq!(check_storable(&header_map(request), StatusCode::OK, &headers_of), stored, "{request:?} {control}");
+        let response_headers = header_map(&[("cache-control", control)]);
+        assert_eq!(check_storable(&header_map(request), StatusCode::OK, &response_headers), stored, "{request:?} {control}");
     }
 }
 
@@ -167,10 +167,10 @@ fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
 proptest::proptest! {
     #[test]
     fn set_cookie_is_never_cached(line in "[a-z=\", -]{0,40}", value in "[a-z0-9]{1,8}") {
-        let mut head = header_map(&[("set-cookie", "a=b")]);
-        head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
-        head.extend(HeaderValue::from_str(&value).ok().map(|v| (AGE, v)));
-        let kept = headers_for_caching(&head, ZERO_DELAY_RESPONSE_TIMES);
+        let mut headers = header_map(&[("set-cookie", "a=b")]);
+        headers.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
+        headers.extend(HeaderValue::from_str(&value).ok().map(|v| (AGE, v)));
+        let kept = headers_for_caching(&headers, ZERO_DELAY_RESPONSE_TIMES);
         proptest::prop_assert!(!kept.contains_key("set-cookie"));
         proptest::prop_assert!(kept.contains_key(DATE) && kept.contains_key(AGE));
     }
@@ -179,10 +179,10 @@ proptest::proptest! {
     fn no_store_or_private_response_is_never_cached(
         line in "(max-age=9|public|s-maxage=9|must-revalidate|x=\"y\")(, ?etag){0,2}, ?(no-store|private)(, ?public)?",
     ) {
-        let mut head = header_map(&[("etag", "\"a\"")]);
-        head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
-        proptest::prop_assert!(head.contains_key(CACHE_CONTROL));
-        proptest::prop_assert!(check_storable(&HeaderMap::new(), StatusCode::OK, &head).is_err());
+        let mut headers = header_map(&[("etag", "\"a\"")]);
+        headers.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
+        proptest::prop_assert!(headers.contains_key(CACHE_CONTROL));
+        proptest::prop_assert!(check_storable(&HeaderMap::new(), StatusCode::OK, &headers).is_err());
     }
 }
 
@@ -196,7 +196,7 @@ fn resolve_url_reference(base: &Url, reference: &str) -> Option<Url> {
 #[test]
 fn successful_unsafe_request_invalidates_same_origin_urls_rfc9111_4_4() {
     const REQUEST_URL: &str = "http://example.org/a";
-    for (method, status, pairs, gone) in [
+    for (method, status, pairs, expected) in [
         ("POST", 200, &[][..], &[REQUEST_URL][..]),
         ("PUT", 204, &[], &[REQUEST_URL]),
         ("DELETE", 303, &[], &[REQUEST_URL]),
@@ -230,6 +230,6 @@ fn successful_unsafe_request_invalidates_same_origin_urls_rfc9111_4_4() {
             &header_map(pairs),
             resolve_url_reference,
         );
-        assert_eq!(got.iter().map(Url::as_str).collect::<Vec<_>>(), gone, "{method} {status} {pairs:?}");
+        assert_eq!(got.iter().map(Url::as_str).collect::<Vec<_>>(), expected, "{method} {status} {pairs:?}");
     }
 }

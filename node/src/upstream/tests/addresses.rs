@@ -15,8 +15,8 @@ fn client_with_resolver_and_tls(
     let responses: Vec<Vec<IpAddr>> =
         responses.iter().map(|response| response.iter().map(|a| a.parse().unwrap()).collect()).collect();
     let count = Arc::new(AtomicUsize::new(0));
-    let asked = count.clone();
-    let system = Arc::new(move |_: &str| Ok(responses[asked.fetch_add(1, Ordering::SeqCst)].clone()));
+    let lookups = count.clone();
+    let system = Arc::new(move |_: &str| Ok(responses[lookups.fetch_add(1, Ordering::SeqCst)].clone()));
     let allow = ["127.0.0.1/32", "127.0.0.3/32", "::1/128"]
         .map(|net| AllowedDestination { net: net.parse().unwrap(), port: None });
     let config = config::Upstream { allow: allow.into(), ..upstream_config(None) };
@@ -35,7 +35,7 @@ fn client_with_resolver_and_tls(
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_address_delays_only_first_request() {
-    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)], vec![Respond(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     // This address accepts connections but never responds.
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
@@ -52,7 +52,7 @@ async fn unresponsive_address_delays_only_first_request() {
 #[tokio::test(start_paused = true)]
 async fn stalled_tls_handshake_falls_back_to_another_address() {
     let (tls, roots) = tls_step_and_ca("mirror.example.org", (2000, 2100));
-    let origin = ScriptedServer::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
     let responses: [&[&str]; 1] = [&["127.0.0.3", "127.0.0.1"]];
@@ -65,14 +65,14 @@ async fn stalled_tls_handshake_falls_back_to_another_address() {
 
 #[tokio::test]
 async fn closed_connection_falls_back_to_another_address() {
-    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)], vec![Respond(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     let broken = TcpListener::bind(("127.0.0.3", port)).await.unwrap();
-    let breaking = tasks::spawn("broken", async move {
-        let mut visits = 0;
+    let broken_server = tasks::spawn("broken", async move {
+        let mut connections = 0;
         while let Ok((mut stream, _)) = broken.accept().await {
-            visits += 1;
-            assert_eq!(visits, 1, "the broken address is now tried last");
+            connections += 1;
+            assert_eq!(connections, 1, "the broken address is now tried last");
             read_request(&mut stream).await;
         }
     });
@@ -81,19 +81,19 @@ async fn closed_connection_falls_back_to_another_address() {
     for _ in 0..2 {
         assert_eq!(client.fetch(get_request(url.clone())).await.unwrap().via, NextHop::Direct(origin.address));
     }
-    breaking.abort();
+    broken_server.abort();
 }
 
 #[tokio::test]
 async fn forbidden_destinations_are_never_dialled() {
     let origin = ScriptedServer::start(vec![]).await;
     let port = origin.address.port();
-    let forbid = |allow| {
-        let own = ListenAddress { port: 1, addresses: Vec::new() };
-        UpstreamClient::new(&config::Upstream { allow, ..upstream_config(None) }, own, Clock::system())
+    let client_allowing = |allow| {
+        let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
+        UpstreamClient::new(&config::Upstream { allow, ..upstream_config(None) }, listen_address, Clock::system())
     };
     let other_port = AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: Some(port ^ 1) };
-    let client = forbid(vec![other_port]);
+    let client = client_allowing(vec![other_port]);
     for host in
         ["127.0.0.1", "127.1", "2130706433", "0x7f000001", "0177.0.0.1", "localhost", "[::ffff:127.0.0.1]", "0.0.0.0"]
     {
@@ -104,9 +104,9 @@ async fn forbidden_destinations_are_never_dialled() {
         assert!(client.known_outage_error(&url).is_none());
     }
     // The node's own listening port stays forbidden even if `[upstream] allow` permits its IP address.
-    let own = ListenAddress { port, addresses: Vec::new() };
-    let itself = UpstreamClient::new(&upstream_config(None), own, Clock::system());
-    assert_eq!(itself.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(), "destination-forbidden");
+    let listen_address = ListenAddress { port, addresses: Vec::new() };
+    let looping_client = UpstreamClient::new(&upstream_config(None), listen_address, Clock::system());
+    assert_eq!(looping_client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(), "destination-forbidden");
     assert_eq!(origin.accepted_connection_count(), 0);
 }
 
@@ -131,35 +131,35 @@ impl ListenerExpectingNoConnection {
 
 #[tokio::test]
 async fn only_permitted_addresses_of_a_host_are_dialled() {
-    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)], vec![Respond(OK_RESPONSE)]]).await;
     let port = origin.address.port();
-    let inner = ListenerExpectingNoConnection::listen(port);
+    let forbidden_listener = ListenerExpectingNoConnection::listen(port);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     // In the second case, nothing listens on `::1`, so the next permitted address is tried immediately.
     for response in [&["127.0.0.2", "127.0.0.1"][..], &["::1", "127.0.0.2", "127.0.0.1"]] {
-        let (client, asked) = client_with_resolver(&Clock::manual(Timestamp(0)), &[response]);
+        let (client, lookups) = client_with_resolver(&Clock::manual(Timestamp(0)), &[response]);
         let response = client.send(get_request(url.clone())).await.unwrap();
-        assert_eq!((response.via, asked.load(Ordering::SeqCst)), (NextHop::Direct(origin.address), 1));
+        assert_eq!((response.via, lookups.load(Ordering::SeqCst)), (NextHop::Direct(origin.address), 1));
     }
     let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.2", "127.0.0.4"]]);
     assert_eq!(client.send(get_request(url)).await.err().unwrap().cause_label(), "destination-forbidden");
-    inner.assert_unused();
+    forbidden_listener.assert_unused();
 }
 
 #[tokio::test]
 async fn dns_rebinding_to_forbidden_address_is_blocked() {
-    let last = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
-    let origin = ScriptedServer::start(vec![vec![Say(last)]]).await;
+    let closing_response = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
+    let origin = ScriptedServer::start(vec![vec![Respond(closing_response)]]).await;
     let port = origin.address.port();
-    let inner = ListenerExpectingNoConnection::listen(port);
+    let forbidden_listener = ListenerExpectingNoConnection::listen(port);
     let url = Url::parse(&format!("http://rebind.example.org:{port}/")).unwrap();
     let clock = Clock::manual(Timestamp(0));
-    let (client, asked) = client_with_resolver(&clock, &[&["127.0.0.1"], &["127.0.0.2"]]);
+    let (client, lookups) = client_with_resolver(&clock, &[&["127.0.0.1"], &["127.0.0.2"]]);
     assert_eq!(read_body(client.send(get_request(url.clone())).await.unwrap()).await.unwrap(), "ok");
     clock.advance(Duration::from_secs(60));
     assert_eq!(client.send(get_request(url)).await.err().unwrap().cause_label(), "destination-forbidden");
-    assert_eq!((asked.load(Ordering::SeqCst), origin.accepted_connection_count()), (2, 1));
-    inner.assert_unused();
+    assert_eq!((lookups.load(Ordering::SeqCst), origin.accepted_connection_count()), (2, 1));
+    forbidden_listener.assert_unused();
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::*;
 async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
     let response = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok";
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 9\r\n\r\n2\r\nok\r\n0\r\n\r\n";
-    let origin = ScriptedServer::start(vec![vec![Say(response), Say(chunked), Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(response), Respond(chunked), Respond(OK_RESPONSE)]]).await;
     let client = client();
     let mut request = get_request(origin.url("/a?b"));
     request.headers.insert("connection", "close, x-mine".parse().unwrap());
@@ -31,16 +31,16 @@ async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
 #[tokio::test]
 async fn first_read_of_every_response_body_is_small() {
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n{}", "x".repeat(1_000_000)).leak();
-    let origin = ScriptedServer::start(vec![vec![Say(response); 3]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(response); 3]]).await;
     let client = client();
     for _ in 0..3 {
         let mut body = client.send(get_request(origin.url("/"))).await.unwrap().body;
-        let mut pieces = Vec::new();
-        while let Some(piece) = body.next_chunk().await.unwrap() {
-            pieces.push(piece.len());
+        let mut chunk_sizes = Vec::new();
+        while let Some(chunk) = body.next_chunk().await.unwrap() {
+            chunk_sizes.push(chunk.len());
         }
-        assert_eq!(pieces.iter().sum::<usize>(), 1_000_000);
-        assert!(pieces[0] < 32 * 1024 && *pieces.iter().max().unwrap() > 32 * 1024, "{pieces:?}");
+        assert_eq!(chunk_sizes.iter().sum::<usize>(), 1_000_000);
+        assert!(chunk_sizes[0] < 32 * 1024 && *chunk_sizes.iter().max().unwrap() > 32 * 1024, "{chunk_sizes:?}");
     }
     assert_eq!(origin.accepted_connection_count(), 1);
 }
@@ -49,10 +49,10 @@ async fn first_read_of_every_response_body_is_small() {
 async fn connection_is_pooled_after_last_byte_or_empty_body() {
     let head = "HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n";
     let origin = ScriptedServer::start(vec![vec![
-        Say(OK_RESPONSE),
-        Say(head),
-        Say("HTTP/1.1 204 No\r\n\r\n"),
-        Say(OK_RESPONSE),
+        Respond(OK_RESPONSE),
+        Respond(head),
+        Respond("HTTP/1.1 204 No\r\n\r\n"),
+        Respond(OK_RESPONSE),
     ]])
     .await;
     let client = client();
@@ -70,9 +70,9 @@ async fn connection_is_pooled_after_last_byte_or_empty_body() {
 #[tokio::test]
 async fn dead_idle_connection_is_replaced_transparently() {
     let mut origin = ScriptedServer::start(vec![
-        vec![Say(OK_RESPONSE), CloseNow],
-        vec![Say(OK_RESPONSE), Hang],
-        vec![Say(OK_RESPONSE)],
+        vec![Respond(OK_RESPONSE), CloseNow],
+        vec![Respond(OK_RESPONSE), Hang],
+        vec![Respond(OK_RESPONSE)],
     ])
     .await;
     let client = client();
@@ -88,10 +88,10 @@ async fn dead_idle_connection_is_replaced_transparently() {
 #[tokio::test]
 async fn only_idempotent_requests_are_resent_after_connection_closes() {
     // The first connection accepts a second request and closes without a response.
-    let dies = || vec![Say(OK_RESPONSE), Say("")];
+    let closing_script = || vec![Respond(OK_RESPONSE), Respond("")];
     // A POST is never sent on an idle connection, so it arrives only once.
     for (method, times_sent) in [(Method::GET, 2), (Method::DELETE, 2), (Method::POST, 1)] {
-        let origin = ScriptedServer::start(vec![dies(), vec![Say(OK_RESPONSE)]]).await;
+        let origin = ScriptedServer::start(vec![closing_script(), vec![Respond(OK_RESPONSE)]]).await;
         let client = client();
         read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
         let request = Request { method, ..get_request(origin.url("/second")) };
@@ -100,8 +100,8 @@ async fn only_idempotent_requests_are_resent_after_connection_closes() {
         assert_eq!(origin.received_requests().iter().filter(|r| r.contains("/second")).count(), times_sent);
     }
     // A request is not retried once part of the response has arrived.
-    let half = vec![Say(OK_RESPONSE), Say("HTTP/1.1 200 OK\r\nCont")];
-    let origin = ScriptedServer::start(vec![half, vec![Say(OK_RESPONSE)]]).await;
+    let half = vec![Respond(OK_RESPONSE), Respond("HTTP/1.1 200 OK\r\nCont")];
+    let origin = ScriptedServer::start(vec![half, vec![Respond(OK_RESPONSE)]]).await;
     let client = client();
     read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap();
     assert_eq!(client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(), "truncated");
@@ -112,44 +112,44 @@ async fn only_idempotent_requests_are_resent_after_connection_closes() {
 async fn truncated_and_malformed_responses_are_classified() {
     let ok = |text: &str| Ok((200, text.to_owned()));
     for (steps, expected) in [
-        (&[Say("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc")][..], Err("truncated")),
-        (&[Say("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Reset], Err("truncated")),
-        (&[Say("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n")], Err("truncated")),
-        (&[Say("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nZZ\r\nhello\r\n0\r\n\r\n")], Err("malformed")),
-        (&[Say("HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\nabc")], Err("malformed")),
+        (&[Respond("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc")][..], Err("truncated")),
+        (&[Respond("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Reset], Err("truncated")),
+        (&[Respond("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n")], Err("truncated")),
+        (&[Respond("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nZZ\r\nhello\r\n0\r\n\r\n")], Err("malformed")),
+        (&[Respond("HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\nabc")], Err("malformed")),
         (
-            &[Say("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n5\r\nhello\r\n0\r\n\r\n")],
+            &[Respond("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n5\r\nhello\r\n0\r\n\r\n")],
             ok("hello"),
         ),
-        (&[Say("HTTP/1.1 200 OK\r\nContent-Length: 3\r\nContent-Length: 5\r\n\r\nhello")], Err("malformed")),
-        (&[Say("HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\nhello")], Err("malformed")),
-        (&[Say("HTTP/1.1 200 OK\r\n\r\nuntil the end")], ok("until the end")),
-        (&[Say("HTTP/1.0 200 OK\r\n\r\nuntil the end")], ok("until the end")),
-        (&[Say("HTTP/1.1 200 OK\r\n\r\nabc"), Reset], Err("truncated")),
-        (&[Say("")], Err("truncated")),
-        (&[Say(""), Reset], Err("truncated")),
-        (&[Say("HTTP/1.1 200 OK\r\nX: ")], Err("truncated")),
-        (&[Say("<html>hi</html>")], Err("malformed")),
+        (&[Respond("HTTP/1.1 200 OK\r\nContent-Length: 3\r\nContent-Length: 5\r\n\r\nhello")], Err("malformed")),
+        (&[Respond("HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\nhello")], Err("malformed")),
+        (&[Respond("HTTP/1.1 200 OK\r\n\r\nuntil the end")], ok("until the end")),
+        (&[Respond("HTTP/1.0 200 OK\r\n\r\nuntil the end")], ok("until the end")),
+        (&[Respond("HTTP/1.1 200 OK\r\n\r\nabc"), Reset], Err("truncated")),
+        (&[Respond("")], Err("truncated")),
+        (&[Respond(""), Reset], Err("truncated")),
+        (&[Respond("HTTP/1.1 200 OK\r\nX: ")], Err("truncated")),
+        (&[Respond("<html>hi</html>")], Err("malformed")),
         (
-            &[Say("HTTP/1.1 206 Partial\r\nContent-Range: bytes 0-2/9\r\nContent-Length: 3\r\n\r\nabc")],
+            &[Respond("HTTP/1.1 206 Partial\r\nContent-Range: bytes 0-2/9\r\nContent-Length: 3\r\n\r\nabc")],
             Err("malformed"),
         ),
-        (&[Say("HTTP/1.1 304 Not Modified\r\n\r\n")], Err("malformed")),
-        (&[Say("HTTP/1.1 101 Switching\r\nConnection: upgrade\r\nUpgrade: evil\r\n\r\nxx")], Err("malformed")),
-        (&[Say("HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")], ok("ok")),
-        (&[Say("HTTP/1.1 000 Zero\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
-        (&[Say("HTTP/1.1 2000 OK\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
-        (&[Say("HTTP/1.1 -20 OK\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
-        (&[Say("HTTP/1.1 999 Odd\r\nContent-Length: 2\r\n\r\nok")], Ok((999, "ok".into()))),
-        (&[Say("HTTP/1.1 200 OK\r\nX-A: a\rSet-Cookie: evil=1\r\nContent-Length: 2\r\n\r\nok")], Err("malformed")),
-        (&[Say("HTTP/1.1 200 OK\r\nX-A: a\0b\r\nContent-Length: 2\r\n\r\nok")], Err("malformed")),
-        (&[Say("HTTP/1.1 200 OK\r\nContent-Length : 2\r\n\r\nok, and more")], ok("ok")),
-        (&[Say("HTTP/1.1 200 OK\r\nTransfer-Encoding : chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n")], ok("ok")),
+        (&[Respond("HTTP/1.1 304 Not Modified\r\n\r\n")], Err("malformed")),
+        (&[Respond("HTTP/1.1 101 Switching\r\nConnection: upgrade\r\nUpgrade: evil\r\n\r\nxx")], Err("malformed")),
+        (&[Respond("HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")], ok("ok")),
+        (&[Respond("HTTP/1.1 000 Zero\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
+        (&[Respond("HTTP/1.1 2000 OK\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
+        (&[Respond("HTTP/1.1 -20 OK\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
+        (&[Respond("HTTP/1.1 999 Odd\r\nContent-Length: 2\r\n\r\nok")], Ok((999, "ok".into()))),
+        (&[Respond("HTTP/1.1 200 OK\r\nX-A: a\rSet-Cookie: evil=1\r\nContent-Length: 2\r\n\r\nok")], Err("malformed")),
+        (&[Respond("HTTP/1.1 200 OK\r\nX-A: a\0b\r\nContent-Length: 2\r\n\r\nok")], Err("malformed")),
+        (&[Respond("HTTP/1.1 200 OK\r\nContent-Length : 2\r\n\r\nok, and more")], ok("ok")),
+        (&[Respond("HTTP/1.1 200 OK\r\nTransfer-Encoding : chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n")], ok("ok")),
         // An invalid header line is ignored, so the body ends when the connection closes.
-        (&[Say("HTTP/1.1 200 OK\r\n Content-Length: 2\r\n\r\nok")], ok("ok")),
+        (&[Respond("HTTP/1.1 200 OK\r\n Content-Length: 2\r\n\r\nok")], ok("ok")),
     ] {
         let script = match steps {
-            [Say(text), ..] => *text,
+            [Respond(text), ..] => *text,
             _ => "",
         };
         assert_eq!(get_from_scripted_server(steps).await, expected, "{script:?}");
@@ -160,7 +160,7 @@ async fn truncated_and_malformed_responses_are_classified() {
 async fn broken_body_keeps_failing_and_connection_is_not_reused() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc";
     let surplus = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
-    let origin = ScriptedServer::start(vec![vec![Say(short)], vec![Say(surplus), Hang], vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(short)], vec![Respond(surplus), Hang], vec![Respond(OK_RESPONSE)]]).await;
     let client = client();
     let mut response = client.send(get_request(origin.url("/"))).await.unwrap();
     while response.body.next_chunk().await.is_ok() {}
@@ -173,7 +173,7 @@ async fn broken_body_keeps_failing_and_connection_is_not_reused() {
 
 #[tokio::test]
 async fn hundreds_of_package_requests_share_a_few_connections() {
-    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE); 400]; 100]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE); 400]; 100]).await;
     let (client, origin) = (client(), &origin);
     let fetched = (0..400).map(|i| {
         let client = client.clone();
@@ -194,15 +194,15 @@ async fn hundreds_of_package_requests_share_a_few_connections() {
 #[tokio::test]
 async fn oversized_response_headers_are_rejected() {
     let long = format!("HTTP/1.1 200 OK\r\nX: {}\r\n\r\n", "a".repeat(400_000)).leak();
-    assert_eq!(get_from_scripted_server(&[Say(long)]).await.unwrap_err(), "limit");
+    assert_eq!(get_from_scripted_server(&[Respond(long)]).await.unwrap_err(), "limit");
     let many = format!("HTTP/1.1 200 OK\r\n{}\r\n", "X: y\r\n".repeat(600)).leak();
-    assert_eq!(get_from_scripted_server(&[Say(many)]).await.unwrap_err(), "limit");
+    assert_eq!(get_from_scripted_server(&[Respond(many)]).await.unwrap_err(), "limit");
 }
 
 #[tokio::test(start_paused = true)]
 async fn missing_headers_and_stalled_body_time_out() {
     let origin =
-        ScriptedServer::start(vec![vec![Hang], vec![Say("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Hang]])
+        ScriptedServer::start(vec![vec![Hang], vec![Respond("HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc"), Hang]])
             .await;
     let client = client();
     let fault = client.send(get_request(origin.url("/"))).await.err().unwrap();
@@ -216,33 +216,33 @@ async fn missing_headers_and_stalled_body_time_out() {
 
 #[tokio::test(start_paused = true)]
 async fn trickling_body_does_not_time_out() {
-    let head = Say("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n");
+    let head = Respond("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n");
     let origin = ScriptedServer::start(vec![vec![head, Trickle]]).await;
     assert_eq!(read_body(client().fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap().len(), 100);
 }
 
 /// A body that a test sends piece by piece.
 fn body_from_channel() -> (mpsc::Sender<Result<&'static str, &'static str>>, RequestBody) {
-    let (pieces, receiver) = mpsc::channel(1);
+    let (sender, receiver) = mpsc::channel(1);
     let stream = futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<_>| async move {
-        let piece: Result<&'static str, &'static str> = receiver.recv().await?;
-        Some((piece.map(|p| http_body::Frame::data(Bytes::from(p))).map_err(Into::into), receiver))
+        let chunk: Result<&'static str, &'static str> = receiver.recv().await?;
+        Some((chunk.map(|p| http_body::Frame::data(Bytes::from(p))).map_err(Into::into), receiver))
     });
-    (pieces, StreamBody::new(stream).boxed_unsync())
+    (sender, StreamBody::new(stream).boxed_unsync())
 }
 
 #[tokio::test(start_paused = true)]
 async fn progressing_upload_extends_response_timeout() {
-    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)]]).await;
-    let (pieces, body) = body_from_channel();
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await;
+    let (sender, body) = body_from_channel();
     let request = Request { method: Method::PUT, body: Some(body), ..get_request(origin.url("/")) };
     let sending = client();
     let sent = tasks::spawn("send", async move { sending.send(request).await });
-    for piece in ["one", "two", "three"] {
-        pieces.send(Ok(piece)).await.unwrap();
+    for chunk in ["one", "two", "three"] {
+        sender.send(Ok(chunk)).await.unwrap();
         tokio::time::sleep(TEST_TIMEOUTS.head * 2 / 3).await;
     }
-    drop(pieces);
+    drop(sender);
     assert_eq!(sent.await.unwrap().unwrap().status, StatusCode::OK);
     let request = &origin.received_requests()[0];
     assert!(request.contains("Transfer-Encoding: chunked"), "{request}");
@@ -251,17 +251,17 @@ async fn progressing_upload_extends_response_timeout() {
 
 #[tokio::test]
 async fn upload_keeps_content_length_and_interrupted_upload_is_a_client_error() {
-    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)], vec![Hang]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)], vec![Hang]]).await;
     let client = client();
-    let (pieces, body) = body_from_channel();
+    let (sender, body) = body_from_channel();
     let mut request = Request { method: Method::POST, body: Some(body), ..get_request(origin.url("/")) };
     request.headers.insert(CONTENT_LENGTH, "3".parse().unwrap());
-    pieces.send(Ok("one")).await.unwrap();
-    drop(pieces);
+    sender.send(Ok("one")).await.unwrap();
+    drop(sender);
     assert!(client.send(request).await.is_ok());
     assert!(origin.received_requests()[0].ends_with("\r\n\r\none"));
-    let (pieces, body) = body_from_channel();
-    pieces.send(Err("the client left")).await.unwrap();
+    let (sender, body) = body_from_channel();
+    sender.send(Err("the client left")).await.unwrap();
     let request = Request { method: Method::POST, body: Some(body), ..get_request(origin.url("/")) };
     let fault = client.send(request).await.err().unwrap();
     assert_eq!((fault.error_source, fault.cause_label()), (ErrorSource::Client, "bad-request"));
@@ -272,7 +272,7 @@ async fn upload_keeps_content_length_and_interrupted_upload_is_a_client_error() 
 async fn rate_limit_delays_reader_without_stall_timeout() {
     let body = "x".repeat(100_000);
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 100000\r\n\r\n{body}").leak();
-    let origin = ScriptedServer::start(vec![vec![Say(response)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(response)]]).await;
     let client = client_with_config(&config::Upstream { rate_limit: Some(1000), ..upstream_config(None) });
     let start = tokio::time::Instant::now();
     assert_eq!(read_body(client.send(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), body);
@@ -282,7 +282,7 @@ async fn rate_limit_delays_reader_without_stall_timeout() {
 
 #[tokio::test]
 async fn response_is_readable_through_body_trait() {
-    let origin = ScriptedServer::start(vec![vec![Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await;
     let response = client().send(get_request(origin.url("/"))).await.unwrap();
     assert_eq!(response.body.size_hint().exact(), Some(2));
     assert_eq!(response.body.collect().await.unwrap().to_bytes(), "ok");

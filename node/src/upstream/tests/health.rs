@@ -4,11 +4,11 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_host_is_down_until_probe_succeeds() {
-    let found = Say("HTTP/1.1 404 Not Found\r\n\r\n");
-    let origin = ScriptedServer::start(vec![vec![Hang], vec![Hang], vec![Hang], vec![Hang], vec![found]]).await;
-    let own = ListenAddress { port: 1, addresses: Vec::new() };
+    let not_found = Respond("HTTP/1.1 404 Not Found\r\n\r\n");
+    let origin = ScriptedServer::start(vec![vec![Hang], vec![Hang], vec![Hang], vec![Hang], vec![not_found]]).await;
+    let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
-    let client = UpstreamClient::new(&upstream_config(None), own, clock.clone());
+    let client = UpstreamClient::new(&upstream_config(None), listen_address, clock.clone());
     // Timeouts on a single path do not mark the host as down.
     for (path, is_down) in [("/slow", false), ("/slow", false), ("/dir/file", true)] {
         let mut request = get_request(origin.url(path));
@@ -34,16 +34,16 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
 #[tokio::test(start_paused = true)]
 async fn probes_of_down_host_back_off_exponentially() {
     let origin = ScriptedServer::start(vec![vec![Reset]; 8]).await;
-    let unreached = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
+    let unreachable_fault = Fault::new(Cause::NoConnection { address: "a".into(), detail: "no way".into() });
     let (client, start) = (client(), tokio::time::Instant::now());
-    client.record_host_failure(&origin.url("/"), HeaderMap::new(), &unreached);
+    client.record_host_failure(&origin.url("/"), HeaderMap::new(), &unreachable_fault);
     // The interval doubles up to 30 seconds, plus up to 25% jitter.
     for (probes, earliest) in [1, 3, 7, 15, 31, 61, 91].into_iter().enumerate() {
         while origin.accepted_connection_count() <= probes {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let passed = start.elapsed().as_secs();
-        assert!((earliest..=earliest + earliest / 4 + 1).contains(&passed), "{probes}: {passed}");
+        let elapsed = start.elapsed().as_secs();
+        assert!((earliest..=earliest + earliest / 4 + 1).contains(&elapsed), "{probes}: {elapsed}");
     }
 }
 
@@ -51,7 +51,7 @@ async fn probes_of_down_host_back_off_exponentially() {
 async fn retry_after_marks_url_busy_until_next_success() {
     let busy = "HTTP/1.1 503 Busy\r\nRetry-After: 9999\r\nContent-Length: 0\r\n\r\n";
     let plain = "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n";
-    let origin = ScriptedServer::start(vec![vec![Say(plain), Say(busy), Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Respond(plain), Respond(busy), Respond(OK_RESPONSE)]]).await;
     let clock = Clock::manual(Timestamp(0));
     let client =
         UpstreamClient::new(&upstream_config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
@@ -67,7 +67,7 @@ async fn retry_after_marks_url_busy_until_next_success() {
 #[tokio::test(start_paused = true)]
 async fn slow_or_busy_page_does_not_mark_host_down() {
     let busy = "HTTP/1.1 503 Busy\r\nRetry-After: 9999\r\nContent-Length: 0\r\n\r\n";
-    let origin = ScriptedServer::start(vec![vec![Hang], vec![Say(busy)]]).await;
+    let origin = ScriptedServer::start(vec![vec![Hang], vec![Respond(busy)]]).await;
     let client = client();
     assert_eq!(client.send(get_request(origin.url("/slow"))).await.err().unwrap().cause_label(), "no-answer");
     assert!(client.known_outage_error(&origin.url("/")).is_none());
@@ -86,14 +86,14 @@ async fn refused_connection_marks_host_down() {
 
 #[tokio::test]
 async fn reachability_is_rechecked_after_record_expires() {
-    let found = Say("HTTP/1.1 404 Not Found\r\n\r\n");
-    let origin = ScriptedServer::start(vec![vec![found.clone()], vec![found]]).await;
+    let not_found = Respond("HTTP/1.1 404 Not Found\r\n\r\n");
+    let origin = ScriptedServer::start(vec![vec![not_found.clone()], vec![not_found]]).await;
     let clock = Clock::manual(Timestamp(0));
     let client =
         UpstreamClient::new(&upstream_config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
-    for (passed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
-        clock.advance(minutes(passed));
+    for (elapsed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
+        clock.advance(minutes(elapsed));
         assert!(client.is_reachable(&origin.url("/")).await);
         // `is_reachable` can return before the response arrives, so wait until the host's health record has been
         // updated.

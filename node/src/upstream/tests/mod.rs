@@ -43,7 +43,7 @@ enum ServerScriptStep {
     Tls(tokio_rustls::TlsAcceptor),
 }
 
-use ServerScriptStep::{CloseNow, Hang, Reset, Respond as Say, Trickle};
+use ServerScriptStep::{CloseNow, Hang, Reset, Respond, Trickle};
 
 /// A server that runs one script per accepted connection, in order.
 struct ScriptedServer {
@@ -106,7 +106,7 @@ async fn play_script(
                 // The handshake fails if the client rejects the certificate.
                 let Ok(mut stream) = acceptor.accept(stream).await else { return };
                 for step in &script[index + 1..] {
-                    let Say(response) = step else { panic!("only responses are supported after a TLS step") };
+                    let Respond(response) = step else { panic!("only responses are supported after a TLS step") };
                     let Some(request) = read_request(&mut stream).await else { return };
                     log.lock().push(request);
                     stream.write_all(response.as_bytes()).await.unwrap();
@@ -128,11 +128,11 @@ async fn play_script(
                 close.send(()).unwrap();
                 return;
             }
-            Say(_) | Hang => {
+            Respond(_) | Hang => {
                 let Some(request) = read_request(&mut stream).await else { return };
                 log.lock().push(request);
                 match step {
-                    Say(response) => stream.write_all(response.as_bytes()).await.unwrap(),
+                    Respond(response) => stream.write_all(response.as_bytes()).await.unwrap(),
                     _ => {
                         let _ = stream.read_u8().await;
                     }
@@ -172,8 +172,8 @@ fn upstream_config(parent: Option<ParentProxy>) -> config::Upstream {
 }
 
 fn client_with_config(config: &config::Upstream) -> UpstreamClient {
-    let own = ListenAddress { port: 1, addresses: Vec::new() };
-    UpstreamClient::new(config, own, Clock::manual(Timestamp(1_000_000)))
+    let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
+    UpstreamClient::new(config, listen_address, Clock::manual(Timestamp(1_000_000)))
 }
 
 fn client() -> UpstreamClient {
@@ -188,11 +188,11 @@ fn get_request(url: Url) -> Request {
 }
 
 async fn read_body(mut response: UpstreamResponse) -> Result<String, Fault> {
-    let mut all = Vec::new();
+    let mut body = Vec::new();
     while let Some(chunk) = response.body.next_chunk().await? {
-        all.extend_from_slice(&chunk);
+        body.extend_from_slice(&chunk);
     }
-    Ok(String::from_utf8(all).unwrap())
+    Ok(String::from_utf8(body).unwrap())
 }
 
 /// Sends a GET to a scripted server. Returns the status and body, or the label of the fault.
@@ -239,11 +239,11 @@ fn tls_step_with_certificate(certificate: &rcgen::Certificate, key: &rcgen::KeyP
 }
 
 fn client_trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'static>>) -> UpstreamClient {
-    let own = ListenAddress { port: 1, addresses: Vec::new() };
+    let listen_address = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
     UpstreamClient::from_parts(
         config,
-        own,
+        listen_address,
         HostResolver::new(clock.clone()),
         TlsClient::trusting_only(certificates),
         clock,

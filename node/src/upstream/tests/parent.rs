@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn plain_http_goes_through_the_parent_in_absolute_form_on_one_connection() {
     let denied = "HTTP/1.1 407 Proxy Authentication Required\r\nProxy-Authenticate: Basic\r\nContent-Length: 0\r\n\r\n";
-    let parent = ScriptedServer::start(vec![vec![Say(OK_RESPONSE), Say(OK_RESPONSE), Say(denied)]]).await;
+    let parent = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE), Respond(OK_RESPONSE), Respond(denied)]]).await;
     let client = client_with_config(&upstream_config(parent.as_parent_proxy(Some("user:pass"))));
     for host in ["a.example.org", "b.example.org"] {
         let response = client.send(get_request(Url::parse(&format!("http://{host}/x?y")).unwrap())).await.unwrap();
@@ -26,7 +26,7 @@ async fn plain_http_goes_through_the_parent_in_absolute_form_on_one_connection()
 #[tokio::test]
 async fn url_denied_by_parent_is_not_retried() {
     let denied = "HTTP/1.1 403 Forbidden\r\nX-Squid-Error: ERR_ACCESS_DENIED 0\r\nContent-Length: 0\r\n\r\n";
-    let parent = ScriptedServer::start(vec![vec![Say(denied)]]).await;
+    let parent = ScriptedServer::start(vec![vec![Respond(denied)]]).await;
     let client = client_with_config(&upstream_config(parent.as_parent_proxy(None)));
     let response = client.send(get_request(Url::parse("http://a.example.org/x").unwrap())).await.unwrap();
     assert_eq!(
@@ -38,10 +38,10 @@ async fn url_denied_by_parent_is_not_retried() {
 #[tokio::test]
 async fn parent_is_bypassed_only_for_no_proxy_hosts() {
     let (parent, origin) =
-        (ScriptedServer::start(vec![vec![Reset]]).await, ScriptedServer::start(vec![vec![Say(OK_RESPONSE)]]).await);
+        (ScriptedServer::start(vec![vec![Reset]]).await, ScriptedServer::start(vec![vec![Respond(OK_RESPONSE)]]).await);
     let mut config = upstream_config(parent.as_parent_proxy(None));
-    let through = client_with_config(&config);
-    assert!(through.send(get_request(origin.url("/"))).await.is_err());
+    let client = client_with_config(&config);
+    assert!(client.send(get_request(origin.url("/"))).await.is_err());
     assert_eq!((parent.accepted_connection_count(), origin.accepted_connection_count()), (1, 0));
     config.no_proxy = vec!["127.0.0.0/8".into()];
     assert!(client_with_config(&config).send(get_request(origin.url("/"))).await.is_ok());
@@ -72,16 +72,16 @@ async fn an_unreachable_parent_is_remembered_for_all_hosts_behind_it() {
 #[tokio::test]
 async fn tunnel_through_parent_relays_data_or_reports_refusal() {
     let parent = ScriptedServer::start(vec![
-        vec![Say("HTTP/1.1 200 OK\r\n\r\nhello")],
-        vec![Say("HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n")],
+        vec![Respond("HTTP/1.1 200 OK\r\n\r\nhello")],
+        vec![Respond("HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n")],
     ])
     .await;
     let client = client_with_config(&upstream_config(parent.as_parent_proxy(None)));
     let (mut stream, _) =
         client.open_tunnel("example.org", 443, &HeaderMap::new(), TEST_TIMEOUTS.connect).await.unwrap();
-    let mut all = String::new();
-    stream.read_to_string(&mut all).await.unwrap();
-    assert_eq!(all, "hello");
+    let mut received = String::new();
+    stream.read_to_string(&mut received).await.unwrap();
+    assert_eq!(received, "hello");
     assert_eq!(parent.received_requests()[0], "CONNECT example.org:443 HTTP/1.1\r\nHost: example.org:443\r\n\r\n");
     assert_eq!(
         client
@@ -100,7 +100,7 @@ async fn tunnel_through_parent_relays_data_or_reports_refusal() {
 #[tokio::test]
 async fn https_through_the_parent_is_a_tunnel_with_tls_to_the_server() {
     let (tls, roots) = tls_step_and_ca("secure.example.org", (2000, 2100));
-    let parent = ScriptedServer::start(vec![vec![Say("HTTP/1.1 200 OK\r\n\r\n"), tls, Say(OK_RESPONSE)]]).await;
+    let parent = ScriptedServer::start(vec![vec![Respond("HTTP/1.1 200 OK\r\n\r\n"), tls, Respond(OK_RESPONSE)]]).await;
     let client = client_trusting(&upstream_config(parent.as_parent_proxy(Some("u:p"))), roots);
     let response = client.send(get_request(Url::parse("https://secure.example.org/a").unwrap())).await.unwrap();
     assert_eq!(read_body(response).await.unwrap(), "ok");

@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn verified_tls_connection_is_reused() {
     let (tls, roots) = tls_step_and_ca("127.0.0.1", (2000, 2100));
-    let origin = ScriptedServer::start(vec![vec![tls, Say(OK_RESPONSE), Say(OK_RESPONSE)]]).await;
+    let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE), Respond(OK_RESPONSE)]]).await;
     let client = client_trusting(&upstream_config(None), roots);
     let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
     for _ in 0..2 {
@@ -57,7 +57,7 @@ async fn any_tls_verification_error_fails_the_request() {
         ("127.0.0.1", (2000, 2100), Some(foreign_roots), "SSL_CERT_FILE"),
     ] {
         let (tls, own_roots) = tls_step_and_ca(name, years);
-        let origin = ScriptedServer::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
+        let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
         let client = client_trusting(&upstream_config(None), roots.unwrap_or(own_roots));
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
         let fault = client.send(get_request(url.clone())).await.err().unwrap();
@@ -72,7 +72,7 @@ async fn any_tls_verification_error_fails_the_request() {
 async fn self_signed_certificate_in_trust_store_is_accepted() {
     const HOST: &str = "127.0.0.1";
     const VALID_YEARS: (i32, i32) = (2000, 2100);
-    let own = |name: &str, years: (i32, i32), is_ca| {
+    let self_signed = |name: &str, years: (i32, i32), is_ca| {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
@@ -82,18 +82,18 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         let certificate = params.self_signed(&key).unwrap();
         (tls_step_with_certificate(&certificate, &key), vec![certificate.der().clone()])
     };
-    let others = tls_step_and_ca(HOST, VALID_YEARS).1;
-    for ((tls, certificate), is_trusted, output) in [
-        (own(HOST, VALID_YEARS, true), true, ""),
-        (own(HOST, VALID_YEARS, false), true, ""),
-        (own("other.example.org", VALID_YEARS, true), true, "no subjectAltName"),
-        (own(HOST, (2000, 2001), true), true, "renew the certificate"),
-        (own(HOST, VALID_YEARS, true), false, "certificate: CaUsedAsEndEntity; the server's administrator"),
+    let other_roots = tls_step_and_ca(HOST, VALID_YEARS).1;
+    for ((tls, certificate), is_trusted, expected_error) in [
+        (self_signed(HOST, VALID_YEARS, true), true, ""),
+        (self_signed(HOST, VALID_YEARS, false), true, ""),
+        (self_signed("other.example.org", VALID_YEARS, true), true, "no subjectAltName"),
+        (self_signed(HOST, (2000, 2001), true), true, "renew the certificate"),
+        (self_signed(HOST, VALID_YEARS, true), false, "certificate: CaUsedAsEndEntity; the server's administrator"),
     ] {
-        let origin = ScriptedServer::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
-        let client = client_trusting(&upstream_config(None), if is_trusted { certificate } else { others.clone() });
+        let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
+        let client = client_trusting(&upstream_config(None), if is_trusted { certificate } else { other_roots.clone() });
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
         let fault = client.send(get_request(url)).await.err().map(|fault| fault.to_string()).unwrap_or_default();
-        assert!(fault.contains(output) && fault.is_empty() == output.is_empty(), "{output}: {fault}");
+        assert!(fault.contains(expected_error) && fault.is_empty() == expected_error.is_empty(), "{expected_error}: {fault}");
     }
 }
