@@ -310,10 +310,10 @@ impl fmt::Display for Cause {
 
 /// Reports an invalid URL as an error in the client's request.
 impl From<BadUrl> for Fault {
-    fn from(why: BadUrl) -> Self {
-        match why {
-            BadUrl::TooLong => Self::new(Cause::LongUrl { detail: why.to_string().into() }),
-            _ => Self::bad_request(why.to_string()),
+    fn from(error: BadUrl) -> Self {
+        match error {
+            BadUrl::TooLong => Self::new(Cause::LongUrl { detail: error.to_string().into() }),
+            _ => Self::bad_request(error.to_string()),
         }
     }
 }
@@ -324,8 +324,8 @@ mod tests {
 
     #[test]
     fn invalid_url_maps_to_status_400_or_414() {
-        for (why, status) in [(BadUrl::TooLong, 414), (BadUrl::Path, 400), (BadUrl::Host, 400)] {
-            assert_eq!(Fault::from(why).http_status().as_u16(), status, "{why}");
+        for (error, status) in [(BadUrl::TooLong, 414), (BadUrl::Path, 400), (BadUrl::Host, 400)] {
+            assert_eq!(Fault::from(error).http_status().as_u16(), status, "{error}");
         }
     }
 }

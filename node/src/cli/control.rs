@@ -27,7 +27,7 @@ pub(super) struct NodeConnectionError {
 impl NodeConnectionError {
     /// Explains why the control socket could not be reached, and what to do. `user` names the owner of the running node
     /// if the caller is root and the node belongs to another user.
-    fn message(&self, service_runs: bool, has_service: bool, user: Option<String>) -> String {
+    fn message(&self, is_service_running: bool, has_service: bool, user: Option<String>) -> String {
         let Self { socket, error } = self;
         if error.kind() == ErrorKind::PermissionDenied {
             return format!(
@@ -38,7 +38,7 @@ impl NodeConnectionError {
         if let Some(user) = user {
             return format!("the node is running as user {user}. Run this command as {user}, without sudo.");
         }
-        if service_runs && socket != SERVICE_CONTROL_SOCKET {
+        if is_service_running && socket != SERVICE_CONTROL_SOCKET {
             return format!(
                 "imirror is installed as a system service. Run this command with sudo. No node is running under \
                  your own account ({socket}: {error})."
@@ -108,8 +108,8 @@ mod tests {
 
     #[test]
     fn connection_error_advice_depends_on_permissions_and_service_state() {
-        let text = |socket: &str, kind: ErrorKind, service_runs, has_service| {
-            NodeConnectionError { socket: socket.into(), error: kind.into() }.message(service_runs, has_service, None)
+        let text = |socket: &str, kind: ErrorKind, is_service_running, has_service| {
+            NodeConnectionError { socket: socket.into(), error: kind.into() }.message(is_service_running, has_service, None)
         };
         let denied = text(SERVICE_CONTROL_SOCKET, ErrorKind::PermissionDenied, true, true);
         assert!(denied.contains("as root") && !denied.contains("no node is running"), "{denied}");

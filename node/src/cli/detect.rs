@@ -26,15 +26,15 @@ pub(super) fn detect_proxy_for_apt(nodes: &[String], listen: Option<SocketAddr>,
         _ => listen.to_string(),
     });
     let known = nodes.iter().chain(&local).find(|node| node_responds_to_health_check(node)).cloned();
-    let heard_of = || {
-        let serves = |address: SocketAddr| node_responds_to_health_check(&address.to_string());
+    let discover = || {
+        let is_healthy = |address: SocketAddr| node_responds_to_health_check(&address.to_string());
         if mdns && nodes.is_empty() {
-            discovery::find_announced_apt_proxy(MDNS_DISCOVERY_TIMEOUT, serves)
+            discovery::find_announced_apt_proxy(MDNS_DISCOVERY_TIMEOUT, is_healthy)
         } else {
             None
         }
     };
-    match known.or_else(|| Some(heard_of()?.to_string())) {
+    match known.or_else(|| Some(discover()?.to_string())) {
         Some(node) => format!("http://{node}/\n"),
         None => "DIRECT\n".into(),
     }

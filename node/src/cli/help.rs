@@ -16,14 +16,14 @@ const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
 
 /// Returns the clap template for the top-level help.
 pub(super) fn help_template() -> StyledStr {
-    let all = super::Command::augment_subcommands(Command::new("imirror"));
-    let (header, literal) = (all.get_styles().get_header(), all.get_styles().get_literal());
-    let width = all.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let root = super::Command::augment_subcommands(Command::new("imirror"));
+    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in SUBCOMMAND_GROUPS {
         let _ = writeln!(text, "\n{header}{heading}:{header:#}");
         for name in names {
-            let summary = all.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+            let summary = root.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
             let _ = writeln!(text, "  {literal}{name:width$}{literal:#}  {summary}");
         }
     }

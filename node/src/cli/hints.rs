@@ -56,18 +56,18 @@ pub(super) fn add_subcommand_hint(mut error: clap::Error) -> clap::Error {
         Some(ContextValue::String(typed)) => typed.to_lowercase(),
         _ => return error,
     };
-    if let Some((_, instead)) = UNKNOWN_SUBCOMMAND_HINTS.iter().find(|(words, _)| words.contains(&typed.as_str())) {
+    if let Some((_, hint)) = UNKNOWN_SUBCOMMAND_HINTS.iter().find(|(words, _)| words.contains(&typed.as_str())) {
         // Remove clap's "did you mean" suggestion. It is based only on spelling, so it would contradict the hint.
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(*instead)]));
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(*hint)]));
     }
     error
 }
 
 /// Returns a hint to print after an error if one of the arguments contains curly quotes.
-pub(super) fn curly_quote_hint(mut words: impl Iterator<Item = String>) -> Option<String> {
-    let word = words.find(|word| word.contains(CURLY_QUOTES))?;
-    Some(format!("{word} has curly quotes, which the shell does not treat as quotes. Use \" or ' instead."))
+pub(super) fn curly_quote_hint(mut arguments: impl Iterator<Item = String>) -> Option<String> {
+    let argument = arguments.find(|argument| argument.contains(CURLY_QUOTES))?;
+    Some(format!("{argument} has curly quotes, which the shell does not treat as quotes. Use \" or ' instead."))
 }
 
 #[cfg(test)]
@@ -80,14 +80,14 @@ mod tests {
     fn subcommands_of_other_programs_get_a_hint() {
         let subcommands: Vec<String> =
             Arguments::command().get_subcommands().map(|subcommand| subcommand.get_name().into()).collect();
-        for (word, instead) in
-            UNKNOWN_SUBCOMMAND_HINTS.iter().flat_map(|(words, instead)| words.iter().map(move |word| (word, instead)))
+        for (word, hint) in
+            UNKNOWN_SUBCOMMAND_HINTS.iter().flat_map(|(words, hint)| words.iter().map(move |word| (word, hint)))
         {
             assert!(!subcommands.iter().any(|subcommand| subcommand == word), "{word} is a verb");
             let output = add_subcommand_hint(Arguments::try_parse_from(["imirror", word]).unwrap_err()).to_string();
-            assert!(output.contains(&format!("tip: {instead}")) && !output.contains("similar"), "{output}");
-            for named in instead.split("`imirror ").skip(1).map(|rest| rest.split([' ', '`']).next().unwrap()) {
-                assert!(subcommands.iter().any(|subcommand| subcommand == named), "{word}: there is no {named}");
+            assert!(output.contains(&format!("tip: {hint}")) && !output.contains("similar"), "{output}");
+            for mentioned in hint.split("`imirror ").skip(1).map(|rest| rest.split([' ', '`']).next().unwrap()) {
+                assert!(subcommands.iter().any(|subcommand| subcommand == mentioned), "{word}: there is no {mentioned}");
             }
         }
         let output = add_subcommand_hint(Arguments::try_parse_from(["imirror", "stauts"]).unwrap_err()).to_string();
@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn curly_quotes_are_pointed_out() {
-        let said = |line: &str| curly_quote_hint(line.split(' ').map(ToOwned::to_owned));
-        assert!(said("purge “http://example.org/a”").unwrap().starts_with("“http://example.org/a” has curly quotes"));
-        assert_eq!(said("purge \"http://example.org/a\""), None);
+        let hint_for = |line: &str| curly_quote_hint(line.split(' ').map(ToOwned::to_owned));
+        assert!(hint_for("purge “http://example.org/a”").unwrap().starts_with("“http://example.org/a” has curly quotes"));
+        assert_eq!(hint_for("purge \"http://example.org/a\""), None);
     }
 }

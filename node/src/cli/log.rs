@@ -137,13 +137,13 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, context: &FmtContext<'_, S, N>, mut to: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let mut text = String::new();
         self.format.format_event(context, Writer::new(&mut text), event)?;
         if self.to_journal {
-            write!(to, "<{}>", syslog_priority(*event.metadata().level()))?;
+            write!(writer, "<{}>", syslog_priority(*event.metadata().level()))?;
         }
-        to.write_str(&escape_control_characters(&text))
+        writer.write_str(&escape_control_characters(&text))
     }
 }
 
@@ -193,16 +193,16 @@ mod tests {
     }
 
     fn capture_log(to_journal: bool, events: impl FnOnce()) -> String {
-        let written = CapturedLog::default();
-        let to = written.clone();
+        let captured = CapturedLog::default();
+        let writer = captured.clone();
         let log =
             tracing_subscriber::fmt().with_max_level(Level::TRACE).with_target(false).without_time().with_ansi(false);
         let log = log
             .map_event_format(|format| LineFormatter { format, to_journal })
-            .with_writer(move || RedactingWriter(to.clone()))
+            .with_writer(move || RedactingWriter(writer.clone()))
             .finish();
         tracing::subscriber::with_default(log, events);
-        let bytes = written.0.lock().clone();
+        let bytes = captured.0.lock().clone();
         String::from_utf8(bytes).unwrap()
     }
 
@@ -266,12 +266,12 @@ mod tests {
 
     #[test]
     fn control_characters_cannot_forge_a_log_line() {
-        let theirs = "a\n<3>ERROR all is lost\r\u{1b}[2Jb\u{85}";
-        let line = capture_log(true, || tracing::info!(said = %theirs, "{theirs}"));
+        let untrusted = "a\n<3>ERROR all is lost\r\u{1b}[2Jb\u{85}";
+        let line = capture_log(true, || tracing::info!(said = %untrusted, "{untrusted}"));
         // The ESC character is expected in two notations, because `tracing_subscriber` escapes it in an event's
         // message, and `escape_control_characters` escapes it in the event's fields.
-        let (said, field) = ("\\x1b", "\\u{1b}");
+        let (in_message, in_field) = ("\\x1b", "\\u{1b}");
         let escaped = |escape: &str| format!("a\\n<3>ERROR all is lost\\r{escape}[2Jb\\u{{85}}");
-        assert_eq!(line, format!("<6>INFO {} said={}\n", escaped(said), escaped(field)));
+        assert_eq!(line, format!("<6>INFO {} said={}\n", escaped(in_message), escaped(in_field)));
     }
 }

@@ -79,8 +79,8 @@ fn exit_with_usage(error: clap::Error) -> ! {
 }
 
 fn print_curly_quote_hint() {
-    let words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
-    if let Some(hint) = hints::curly_quote_hint(words) {
+    let arguments = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+    if let Some(hint) = hints::curly_quote_hint(arguments) {
         let _ = writeln!(io::stderr(), "imirror: {hint}");
     }
 }
@@ -135,9 +135,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             daemon::run(loaded.config)?;
         }
         Command::Status(output) => {
-            let node = socket_for_read_only_command()?;
+            let socket = socket_for_read_only_command()?;
             let (status, health): (Status, Health) =
-                (request_node_api(&node, "GET", "/-/api/status")?, request_node_api(&node, "GET", "/-/api/health")?);
+                (request_node_api(&socket, "GET", "/-/api/status")?, request_node_api(&socket, "GET", "/-/api/health")?);
             print_text_or_json(&status, output, |status| {
                 status::format_status(status, &health, Clock::system().now(), terminal_width())
             })?;
@@ -200,7 +200,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Config { command: None, output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
-            print_text_or_json(&loaded.settings, output, |shown| screen::format_configuration(shown, &loaded))?;
+            print_text_or_json(&loaded.settings, output, |settings| screen::format_configuration(settings, &loaded))?;
         }
         Command::Config { command: Some(ConfigCommand::Check { .. }), output } => check_config(&load()?, output)?,
         Command::Config { command: Some(ConfigCommand::Example), .. } => {
@@ -213,18 +213,18 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let mdns = config.as_ref().is_none_or(|config| config.site.mdns);
             write_stdout(&detect::detect_proxy_for_apt(&node, config.map(|config| config.listen), mdns))?;
         }
-        Command::SquidConfig(wanted) => {
+        Command::SquidConfig(args) => {
             let config = load()?.config;
-            if let Some(file) = wanted.file_to_keep_updated() {
-                return squid::keep_squid_config_updated(file, &wanted, &config).map(|()| ExitCode::SUCCESS);
+            if let Some(file) = args.file_to_keep_updated() {
+                return squid::keep_squid_config_updated(file, &args, &config).map(|()| ExitCode::SUCCESS);
             }
             let status: Status = request_node_api(&config.socket, "GET", "/-/api/status")?;
-            print_text_or_json(&wanted.generate_squid_config(&status, &config)?, wanted.output, |snippet| {
+            print_text_or_json(&args.generate_squid_config(&status, &config)?, args.output, |snippet| {
                 snippet.text.clone()
             })?;
         }
-        Command::SquidRewrite(wanted) => squid::run_rewrite_helper(&wanted)?,
-        Command::SquidStoreId(wanted) => squid::run_store_id_helper(wanted)?,
+        Command::SquidRewrite(args) => squid::run_rewrite_helper(&args)?,
+        Command::SquidStoreId(args) => squid::run_store_id_helper(args)?,
         Command::Doctor { strict, output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
@@ -256,7 +256,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn load_config(settings: &ConfigFlags, here: &ProcessEnvironment) -> anyhow::Result<LoadedConfig> {
+fn load_config(settings: &ConfigFlags, environment: &ProcessEnvironment) -> anyhow::Result<LoadedConfig> {
     let mut overrides =
         CommandLineOverrides { file: settings.config.clone(), socket: settings.socket.clone(), settings: Vec::new() };
     let mut set = |flag: &str, key: &str, value: &Option<String>| {
@@ -274,7 +274,7 @@ fn load_config(settings: &ConfigFlags, here: &ProcessEnvironment) -> anyhow::Res
     set("--state-dir", "state_dir", &settings.state_dir);
     set("--cache-size", "cache_size", &settings.cache_size);
     set("--proxy", "upstream.proxy", &settings.proxy);
-    Ok(config::load(&overrides, here)?)
+    Ok(config::load(&overrides, environment)?)
 }
 
 fn request_node_api<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
@@ -288,14 +288,14 @@ fn parse_node_response<T: DeserializeOwned>(response: serde_json::Value) -> anyh
 
 /// Makes the node compare every cached file with its digest, and waits for the result. The node continues the check
 /// even if this process exits.
-fn verify_cache_and_wait(node: &Path, output: OutputFormat) -> anyhow::Result<CacheVerificationProgress> {
-    let mut report: CacheVerificationProgress = request_node_api(node, "POST", "/-/api/verify")?;
+fn verify_cache_and_wait(socket: &Path, output: OutputFormat) -> anyhow::Result<CacheVerificationProgress> {
+    let mut report: CacheVerificationProgress = request_node_api(socket, "POST", "/-/api/verify")?;
     let mut progress = progress::ProgressDisplay::new();
     let mut pause = Duration::from_millis(5);
     while !report.finished {
         std::thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(500));
-        report = request_node_api(node, "GET", "/-/api/verify")?;
+        report = request_node_api(socket, "GET", "/-/api/verify")?;
         if !output.json {
             progress.show(report.objects, report.objects_total, &screen::format_verify_progress(&report));
         }
@@ -306,12 +306,12 @@ fn verify_cache_and_wait(node: &Path, output: OutputFormat) -> anyhow::Result<Ca
 
 /// Makes the node copy its cached files to other nodes (a drain), and waits for the result. The node continues the
 /// drain even if this process exits.
-fn drain_node_and_wait(node: &Path, output: OutputFormat) -> anyhow::Result<DrainProgress> {
-    let mut report: DrainProgress = request_node_api(node, "POST", "/-/api/drain")?;
+fn drain_node_and_wait(socket: &Path, output: OutputFormat) -> anyhow::Result<DrainProgress> {
+    let mut report: DrainProgress = request_node_api(socket, "POST", "/-/api/drain")?;
     let mut progress = progress::ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(100));
-        report = request_node_api(node, "GET", "/-/api/drain")?;
+        report = request_node_api(socket, "GET", "/-/api/drain")?;
         if !output.json {
             progress.show(report.objects, report.objects_total, &screen::format_drain_progress(&report));
         }
@@ -377,11 +377,11 @@ fn terminal_width() -> usize {
 fn print_text_or_json<T: Serialize>(
     value: &T,
     output: OutputFormat,
-    human: impl Fn(&T) -> String,
+    format_text: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
     match output.json {
         true => write_stdout(&format!("{}\n", serde_json::to_string_pretty(value)?)),
-        false => write_stdout(&sanitise_for_terminal(&human(value))),
+        false => write_stdout(&sanitise_for_terminal(&format_text(value))),
     }
 }
 

@@ -59,10 +59,10 @@ const PREFETCHER_DISABLED_HINT: &str = "The prefetcher is disabled and runs only
 /// The exit code of `imirror prefetch` if some packages could not be downloaded or failed verification.
 const EXIT_CODE_PACKAGES_FAILED: u8 = 4;
 
-pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Result<ExitCode> {
+pub(super) fn dispatch(subcommand: PrefetchCommand, socket: &Path) -> anyhow::Result<ExitCode> {
     match subcommand {
         PrefetchCommand::Run(output) => {
-            let prefetcher = run_prefetch(node, output)?;
+            let prefetcher = run_prefetch(socket, output)?;
             print_text_or_json(&prefetcher, output, format_status)?;
             return Ok(ExitCode::from(if prefetcher.failed == 0 && prefetcher.missing.is_empty() {
                 0
@@ -71,15 +71,15 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
             }));
         }
         PrefetchCommand::List(output) => {
-            let prefetches: Vec<PrefetchPackageStatus> = request_node_api(node, "GET", "/-/api/prefetch")?;
+            let prefetches: Vec<PrefetchPackageStatus> = request_node_api(socket, "GET", "/-/api/prefetch")?;
             print_text_or_json(&prefetches, output, |prefetches| format_prefetch_list(prefetches))?;
         }
         PrefetchCommand::Status(output) => {
-            let node: Status = request_node_api(node, "GET", "/-/api/status")?;
-            print_text_or_json(&node.helper, output, format_status)?;
+            let status: Status = request_node_api(socket, "GET", "/-/api/status")?;
+            print_text_or_json(&status.helper, output, format_status)?;
         }
         PrefetchCommand::Import { folder: dir, output } => {
-            let report = run_import(node, &dir, output)?;
+            let report = run_import(socket, &dir, output)?;
             print_text_or_json(&report, output, format_import_result)?;
             return Ok(ExitCode::from(match report {
                 ImportProgress { error: Some(_), .. } => 1,
@@ -93,13 +93,13 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
 
 /// Makes the prefetcher check for new package versions and download them now, and waits until it has finished. The node
 /// continues prefetching even if this process exits.
-fn run_prefetch(node: &Path, output: OutputFormat) -> anyhow::Result<PrefetcherStatus> {
-    let until: u64 = request_node_api(node, "POST", "/-/api/prefetch")?;
+fn run_prefetch(socket: &Path, output: OutputFormat) -> anyhow::Result<PrefetcherStatus> {
+    let target_round: u64 = request_node_api(socket, "POST", "/-/api/prefetch")?;
     let mut progress = ProgressDisplay::new();
     loop {
-        let status: Status = request_node_api(node, "GET", "/-/api/status")?;
+        let status: Status = request_node_api(socket, "GET", "/-/api/status")?;
         let prefetcher = status.helper;
-        if prefetcher.rounds >= until {
+        if prefetcher.rounds >= target_round {
             progress.erase_line();
             return Ok(prefetcher);
         }
@@ -112,14 +112,14 @@ fn run_prefetch(node: &Path, output: OutputFormat) -> anyhow::Result<PrefetcherS
 }
 
 /// Makes the node import the packages in a directory, and waits for the result.
-fn run_import(node: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result<ImportProgress> {
+fn run_import(socket: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result<ImportProgress> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     let dir = dir.to_str().with_context(|| format!("the path {} is not valid UTF-8", dir.display()))?;
-    let mut report: ImportProgress = request_node_api(node, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
+    let mut report: ImportProgress = request_node_api(socket, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
     let mut progress = ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(50));
-        report = request_node_api(node, "GET", "/-/api/import")?;
+        report = request_node_api(socket, "GET", "/-/api/import")?;
         if !output.json {
             let text = format!("{} of {} files, {} imported", report.files, report.files_total, report.imported);
             progress.show(report.files, report.files_total, &text);
@@ -204,14 +204,14 @@ fn format_prefetch_list(prefetches: &[PrefetchPackageStatus]) -> String {
     if prefetches.is_empty() {
         return "No packages are selected for prefetching.\n".into();
     }
-    let width = |header: fn(&PrefetchPackageStatus) -> &str| {
-        prefetches.iter().map(|it| header(it).chars().count()).max().unwrap_or(0)
+    let width = |field: fn(&PrefetchPackageStatus) -> &str| {
+        prefetches.iter().map(|it| field(it).chars().count()).max().unwrap_or(0)
     };
-    let (name, version) = (width(|it| &it.name), width(|it| &it.version));
+    let (name_width, version_width) = (width(|it| &it.name), width(|it| &it.version));
     let line = |it: &PrefetchPackageStatus| {
         let error = it.error.as_ref().map_or_else(String::new, |error| format!("  {error}"));
         let size = format_bytes(it.bytes);
-        format!("{:<8}  {:<7}  {:<name$}  {:<version$}  {size:>10}{error}\n", it.state, it.why, it.name, it.version)
+        format!("{:<8}  {:<7}  {:<name_width$}  {:<version_width$}  {size:>10}{error}\n", it.state, it.why, it.name, it.version)
     };
     prefetches.iter().map(line).collect()
 }
@@ -264,8 +264,8 @@ mod tests {
             format_progress_line(&example_prefetcher_status()),
             "[##########----------] 50.0 MiB of 100.0 MiB, 2.0 MiB/s, 25 s left  vlc_3_amd64.deb"
         );
-        let looking = PrefetcherStatus { doing: "looking for new metadata".into(), ..PrefetcherStatus::default() };
-        assert_eq!(format_progress_line(&looking), "looking for new metadata (0 of 0 packages cached)");
+        let checking = PrefetcherStatus { doing: "looking for new metadata".into(), ..PrefetcherStatus::default() };
+        assert_eq!(format_progress_line(&checking), "looking for new metadata (0 of 0 packages cached)");
         assert_eq!(
             format_status(&example_prefetcher_status()),
             "fetching: 7 of 12 packages cached, 40.0 MiB of 100.0 MiB; 1 failed (see `imirror prefetch list`)\n\

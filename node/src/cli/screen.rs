@@ -18,16 +18,16 @@ fn format_download(download: &DownloadProgress) -> String {
         None => format_bytes(download.bytes),
     };
     let readers = if download.readers == 1 { "1 reader".into() } else { format!("{} readers", download.readers) };
-    let (host, what) = download.source_host_and_role();
-    format!("{done}, {}/s from {what} {host}, {readers}  {}", format_bytes(download.rate), download.url)
+    let (host, role) = download.source_host_and_role();
+    format!("{done}, {}/s from {role} {host}, {readers}  {}", format_bytes(download.rate), download.url)
 }
 
 /// Formats the output of `imirror why`, with one section per matching file.
-pub(super) fn format_why_output(why: &WhyCommandResult, now: Timestamp) -> String {
-    if why.found.is_empty() {
+pub(super) fn format_why_output(explanation: &WhyCommandResult, now: Timestamp) -> String {
+    if explanation.found.is_empty() {
         return format!(
             "No client has requested {}, and no known repository lists it. Check the spelling.\n",
-            replace_control_characters(&why.name)
+            replace_control_characters(&explanation.name)
         );
     }
     let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
@@ -38,9 +38,9 @@ pub(super) fn format_why_output(why: &WhyCommandResult, now: Timestamp) -> Strin
             .map(|(name, line)| format!("  {name:<13} {}\n", replace_control_characters(&line)));
         format!("{}\n\n{}", replace_control_characters(&found.now.url), lines.collect::<String>())
     };
-    let mut screen = why.found.iter().map(file).collect::<Vec<_>>().join("\n");
-    if why.more > 0 {
-        let _ = writeln!(screen, "\nand {} more. Run `imirror list` to see all cached files.", why.more);
+    let mut screen = explanation.found.iter().map(file).collect::<Vec<_>>().join("\n");
+    if explanation.more > 0 {
+        let _ = writeln!(screen, "\nand {} more. Run `imirror list` to see all cached files.", explanation.more);
     }
     screen
 }
@@ -57,8 +57,8 @@ pub(super) fn format_url_lookup(found: &UrlLookupResult, now: Timestamp) -> Stri
     match &found.stored {
         None => row("this node", "not cached"),
         Some(stored) => {
-            let place = if stored.in_memory { "in memory and on disk" } else { "on disk" };
-            row("this node", &format!("{} {place}, BLAKE3 {}", format_bytes(stored.bytes), stored.object));
+            let location = if stored.in_memory { "in memory and on disk" } else { "on disk" };
+            row("this node", &format!("{} {location}, BLAKE3 {}", format_bytes(stored.bytes), stored.object));
             let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
             row("age", &format!("cached {}, revalidated {}", ago(stored.stored_at), ago(stored.confirmed_at)));
             row("digest", stored.digest.as_deref().unwrap_or("not listed in any repository metadata"));
@@ -119,21 +119,21 @@ pub(super) fn format_verify_result(report: &CacheVerificationProgress) -> String
 
 pub(super) fn format_purge_result(purged: &PurgeSummary, repo: bool) -> String {
     if purged.forgotten == 0 && purged.unanswered.is_empty() {
-        let all = if repo { "" } else { " To purge every URL with this prefix, add --repo." };
-        return format!("No node has cached this URL.{all}\n");
+        let hint = if repo { "" } else { " To purge every URL with this prefix, add --repo." };
+        return format!("No node has cached this URL.{hint}\n");
     }
     let nodes = match purged.nodes {
         1 => "1 node".to_owned(),
         nodes => format!("{nodes} nodes"),
     };
-    let silent = match &purged.unanswered[..] {
+    let unanswered = match &purged.unanswered[..] {
         [] => String::new(),
-        silent => {
-            format!(". No response from {}; each of these nodes gets the purge when it reconnects.", silent.join(", "))
+        unanswered => {
+            format!(". No response from {}; each of these nodes gets the purge when it reconnects.", unanswered.join(", "))
         }
     };
     let files = if purged.forgotten == 1 { "file" } else { "files" };
-    format!("Purged {} {files} from {nodes}{silent}\n", purged.forgotten)
+    format!("Purged {} {files} from {nodes}{unanswered}\n", purged.forgotten)
 }
 
 pub(super) fn format_drain_progress(report: &DrainProgress) -> String {
@@ -151,17 +151,17 @@ pub(super) fn format_drain_result(report: &DrainProgress) -> String {
 }
 
 /// Formats the effective configuration as TOML, with the origin of each value in a comment.
-pub(super) fn format_configuration(shown: &[DisplayedSetting], loaded: &LoadedConfig) -> String {
+pub(super) fn format_configuration(settings: &[DisplayedSetting], loaded: &LoadedConfig) -> String {
     let mut screen = String::new();
     for file in &loaded.files {
         let _ = writeln!(screen, "# loaded from: {}", file.display());
     }
     let _ = writeln!(screen, "# control socket: {}", loaded.config.socket.display());
     let mut section = "";
-    for setting in shown {
-        let (its_section, key) = setting.key.rsplit_once('.').unwrap_or(("", &setting.key));
-        if its_section != section {
-            section = its_section;
+    for setting in settings {
+        let (key_section, key) = setting.key.rsplit_once('.').unwrap_or(("", &setting.key));
+        if key_section != section {
+            section = key_section;
             let _ = write!(screen, "\n[{section}]\n");
         }
         let line = match &setting.value {
@@ -206,8 +206,8 @@ pub(super) fn format_duration(time: Duration) -> String {
 }
 
 /// Formats a fraction as a percentage, such as `87 %`, or as `-` if there is no value.
-pub(super) fn format_percent(part: Option<f64>) -> String {
-    part.map_or_else(|| "-".into(), |part| format!("{:.0} %", part * 100.0))
+pub(super) fn format_percent(fraction: Option<f64>) -> String {
+    fraction.map_or_else(|| "-".into(), |fraction| format!("{:.0} %", fraction * 100.0))
 }
 
 /// Truncates `text` to `width` characters, ending it with `..` if anything was removed.

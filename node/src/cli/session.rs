@@ -28,7 +28,7 @@ impl NodeConnection {
     /// # Errors
     /// Fails if the name does not resolve or none of its addresses accepts the connection.
     pub(super) fn open(node: &str, timeout: Duration) -> io::Result<Self> {
-        let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
+        let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
         for address in node.to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout) {
                 Ok(stream) => {
@@ -36,10 +36,10 @@ impl NodeConnection {
                     stream.set_write_timeout(Some(timeout))?;
                     return Ok(Self { stream: BufReader::new(stream), host: node.to_owned(), timeout });
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Requests `path` and returns the JSON response.
@@ -51,7 +51,7 @@ impl NodeConnection {
         self.stream.get_ref().set_read_timeout(Some(self.timeout))?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
         self.stream.get_mut().write_all(request.as_bytes())?;
-        let is_right = self.read_line()?.split(' ').nth(1) == Some("200");
+        let is_status_ok = self.read_line()?.split(' ').nth(1) == Some("200");
         let mut length = None;
         loop {
             let line = self.read_line()?;
@@ -63,7 +63,7 @@ impl NodeConnection {
                 _ => {}
             }
         }
-        let length = length.filter(|length| is_right && *length <= RESPONSE_BODY_BYTES_MAX);
+        let length = length.filter(|length| is_status_ok && *length <= RESPONSE_BODY_BYTES_MAX);
         let mut body = vec![0; length.and_then(|it| usize::try_from(it).ok()).ok_or(io::ErrorKind::InvalidData)?];
         self.stream.read_exact(&mut body)?;
         Ok(serde_json::from_slice(&body)?)
@@ -78,8 +78,8 @@ impl NodeConnection {
     /// Blocks for the duration `wait` and then returns true if the node is still connected. Returns false as soon as
     /// the connection closes.
     pub(super) fn stays_connected_for(&mut self, wait: Duration) -> bool {
-        let waited = self.stream.get_ref().set_read_timeout(Some(wait));
-        let read = waited.and_then(|()| self.stream.fill_buf().map(<[u8]>::len));
+        let timeout_set = self.stream.get_ref().set_read_timeout(Some(wait));
+        let read = timeout_set.and_then(|()| self.stream.fill_buf().map(<[u8]>::len));
         matches!(read, Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut))
     }
 
@@ -95,8 +95,8 @@ pub(super) struct ConnectionLivenessProbe(TcpStream);
 impl ConnectionLivenessProbe {
     /// Returns whether the connection is still open, without blocking or consuming any data.
     pub(super) fn is_open(&self) -> bool {
-        let look = RecvFlags::PEEK | RecvFlags::DONTWAIT;
-        match rustix::net::recv(&self.0, &mut [0], look) {
+        let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
+        match rustix::net::recv(&self.0, &mut [0], flags) {
             Ok((bytes, _)) => bytes > 0,
             Err(error) => matches!(error, Errno::AGAIN | Errno::INTR),
         }
@@ -127,10 +127,10 @@ mod tests {
     #[test]
     fn only_complete_200_responses_are_accepted() {
         let get = |response| {
-            NodeConnection::open(&start_test_server(response), TEST_TIMEOUT).and_then(|mut session| session.get("/x"))
+            NodeConnection::open(&start_test_server(response), TEST_TIMEOUT).and_then(|mut connection| connection.get("/x"))
         };
         assert_eq!(get("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n[1]").unwrap(), serde_json::json!([1]));
-        for wrong in [
+        for invalid in [
             "HTTP/1.1 404 Not Found\r\nContent-Length: 3\r\n\r\n[1]",
             "HTTP/1.1 200 OK\r\n\r\n[1]",
             "HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n[1]",
@@ -138,24 +138,24 @@ mod tests {
             "220 mail.example.org ESMTP\r\n",
             "",
         ] {
-            assert!(get(wrong).is_err(), "{wrong:?}");
+            assert!(get(invalid).is_err(), "{invalid:?}");
         }
     }
 
     #[test]
     fn hung_node_times_out_and_closed_connection_is_detected() {
         let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut session = NodeConnection::open(&hanging.local_addr().unwrap().to_string(), TEST_TIMEOUT).unwrap();
+        let mut connection = NodeConnection::open(&hanging.local_addr().unwrap().to_string(), TEST_TIMEOUT).unwrap();
         let (mut accepted, _) = hanging.accept().unwrap();
-        assert!(session.get("/x").is_err());
-        assert!(session.stays_connected_for(Duration::from_millis(1)));
-        let probe = session.liveness_probe().unwrap();
+        assert!(connection.get("/x").is_err());
+        assert!(connection.stays_connected_for(Duration::from_millis(1)));
+        let probe = connection.liveness_probe().unwrap();
         assert!(probe.is_open());
         accepted.write_all(b"x").unwrap();
         assert!(probe.is_open());
-        session.stream.read_exact(&mut [0]).unwrap();
+        connection.stream.read_exact(&mut [0]).unwrap();
         drop(accepted);
         assert!(!probe.is_open());
-        assert!(!session.stays_connected_for(Duration::from_secs(600)), "at once");
+        assert!(!connection.stays_connected_for(Duration::from_secs(600)), "at once");
     }
 }

@@ -53,31 +53,31 @@ struct InstallAndSetupCommands {
 
 impl SiteInfo {
     fn from_token(token: &Token) -> anyhow::Result<Self> {
-        let spelled = token.to_text();
-        let join = format!("imirror join {spelled}");
+        let token_text = token.to_text();
+        let join = format!("imirror join {token_text}");
         let key = site_keys::site_public_key(token)?.to_string();
         Ok(Self {
             id: token.site_id().to_string(),
             key,
             join,
-            token: spelled,
+            token: token_text,
             lines: InstallAndSetupCommands::default(),
         })
     }
 }
 
-pub(super) fn format_site_info(shown: &SiteInfo) -> String {
-    let SiteInfo { id, key, token, join, lines } = shown;
-    let more = [
+pub(super) fn format_site_info(info: &SiteInfo) -> String {
+    let SiteInfo { id, key, token, join, lines } = info;
+    let instructions = [
         ("To set up a client, run this on it", &lines.client),
         ("To set up a client and verify the script first, run this instead", &lines.client_checked),
         ("To install or upgrade a node on another machine without an imirror package, run this on it", &lines.install),
     ];
-    let more = more.iter().filter_map(|(what, line)| Some(format!("\n{what}:\n\n{}\n", line.as_ref()?)));
+    let instructions = instructions.iter().filter_map(|(label, line)| Some(format!("\n{label}:\n\n{}\n", line.as_ref()?)));
     format!(
         "site    {id}\nkey     {key}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n\
          To add another machine, run this on it: {join}\n{}",
-        more.collect::<String>()
+        instructions.collect::<String>()
     )
 }
 
@@ -96,12 +96,12 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
     match (loaded.token_problem, loaded.config.site.token) {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
         (None, Some(token)) => {
-            let mut shown = SiteInfo::from_token(&token)?;
+            let mut info = SiteInfo::from_token(&token)?;
             if let Some((node, lines)) = install_and_setup_commands(&loaded.config.socket, &token) {
-                shown.join = format!("{} --node {node}", shown.join);
-                shown.lines = lines;
+                info.join = format!("{} --node {node}", info.join);
+                info.lines = lines;
             }
-            Ok(shown)
+            Ok(info)
         }
         (None, None) => {
             bail!(
@@ -141,13 +141,13 @@ fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(SocketAdd
     let address = status.node.address;
     let node: SocketAddr = address.parse().ok().filter(|node: &SocketAddr| !node.ip().is_loopback())?;
     // Nodes of older versions do not serve their own binary for download, so there may be no installation command.
-    let program: Option<BinaryInfo> = request_node_api(socket, "GET", "/-/api/program").ok();
+    let binary_info: Option<BinaryInfo> = request_node_api(socket, "GET", "/-/api/program").ok();
     let lines = InstallAndSetupCommands {
-        install: program.as_ref().map(|program| node_install_command(&token.to_text(), node, program)),
+        install: binary_info.as_ref().map(|binary_info| node_install_command(&token.to_text(), node, binary_info)),
         client: Some(setup::setup_command(&address)),
         client_checked: Some(setup::command_with_checksum_check(
             &address,
-            program.as_ref(),
+            binary_info.as_ref(),
             &site_keys::site_public_key(token).ok()?.to_string(),
         )),
     };
@@ -157,9 +157,9 @@ fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(SocketAdd
 /// Builds the shell command that downloads the installation script, verifies its checksum and runs it. The script
 /// contains the digest of the imirror binary, so the binary is verified too. The site token is passed on standard
 /// input, because other users can see a process's arguments.
-pub(super) fn node_install_command(token: &str, node: SocketAddr, program: &BinaryInfo) -> String {
+pub(super) fn node_install_command(token: &str, node: SocketAddr, binary_info: &BinaryInfo) -> String {
     let name = node.to_string();
-    let sha256 = Sha256::digest(binary::install_script(program, &name));
+    let sha256 = Sha256::digest(binary::install_script(binary_info, &name));
     let steps = [
         r#"no() { echo "imirror: $*" >&2; exit 1; }"#,
         &format!("u={}", binary::install_script_url(&name)),
@@ -187,8 +187,8 @@ pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
         text => text.to_owned(),
     };
     let parsed = Token::parse(&text);
-    Ok(parsed.map_err(|bad| {
-        UsageError(format!("{bad}. To get the token, run `imirror site show` on a node of the site."))
+    Ok(parsed.map_err(|error| {
+        UsageError(format!("{error}. To get the token, run `imirror site show` on a node of the site."))
     })?)
 }
 
@@ -205,8 +205,8 @@ pub(super) fn save_token_if_changed(loaded: &LoadedConfig, token: &Token) -> any
 /// Saves a peer's address, so that the node contacts that peer first when it next starts.
 pub(super) fn save_peer_address(loaded: &LoadedConfig, node: SocketAddr) -> anyhow::Result<()> {
     let file = loaded.config.state_dir.join("peers");
-    let met = std::fs::read_to_string(&file).unwrap_or_default();
-    identity::write_private_file(&file, format!("{node}\n{met}").as_bytes())
+    let saved_peers = std::fs::read_to_string(&file).unwrap_or_default();
+    identity::write_private_file(&file, format!("{node}\n{saved_peers}").as_bytes())
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
@@ -254,8 +254,8 @@ fn is_systemd_service_config(loaded: &LoadedConfig) -> bool {
 /// # Errors
 /// Fails with a message that explains which user should run the command.
 pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()> {
-    let is_by_default = loaded.settings.iter().any(|shown| shown.key == "state_dir" && shown.origin == "default");
-    if !is_by_default || loaded.config.state_dir.join("node.key").exists() {
+    let has_default_state_dir = loaded.settings.iter().any(|setting| setting.key == "state_dir" && setting.origin == "default");
+    if !has_default_state_dir || loaded.config.state_dir.join("node.key").exists() {
         return Ok(());
     }
     let has_service = Path::new(install::SYSTEMD_UNIT_PATH).exists();
@@ -276,9 +276,9 @@ pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()
 }
 
 fn save_token(loaded: &LoadedConfig, token: &Token, replace: bool) -> anyhow::Result<()> {
-    let configured = |key: &str| loaded.settings.iter().find(|shown| shown.key == key && shown.value.is_some());
-    if let Some(shown) = configured("site.token").or_else(|| configured("site.token_file")) {
-        bail!("the site token is set by `{}` ({}). Change or remove that setting first.", shown.key, shown.origin);
+    let configured = |key: &str| loaded.settings.iter().find(|setting| setting.key == key && setting.value.is_some());
+    if let Some(setting) = configured("site.token").or_else(|| configured("site.token_file")) {
+        bail!("the site token is set by `{}` ({}). Change or remove that setting first.", setting.key, setting.origin);
     }
     identity::save_site_token(&loaded.config.state_dir, token, replace)
 }

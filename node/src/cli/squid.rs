@@ -110,7 +110,7 @@ impl SquidConfigArgs {
         let (icp, central) = (config.icp.listen, &config.central_proxy);
         let options = SnippetOptions {
             kind: self.kind,
-            by: self.by,
+            match_mode: self.by,
             icp_port: self.icp_port.or(icp.map(|address| address.port())).unwrap_or(DEFAULT_ICP_PORT),
             squid_icp_port: self.squid_icp_port,
             front_port: self
@@ -119,8 +119,8 @@ impl SquidConfigArgs {
                 .unwrap_or(DEFAULT_CENTRAL_PROXY_PORT),
             client_address: self.client_address.unwrap_or(central.client_address),
         };
-        let settled = wait_for_peer_discovery(status);
-        generate_snippet(settled.as_ref().unwrap_or(status), options).map_err(anyhow::Error::msg)
+        let updated_status = wait_for_peer_discovery(status);
+        generate_snippet(updated_status.as_ref().unwrap_or(status), options).map_err(anyhow::Error::msg)
     }
 
     pub(super) fn file_to_keep_updated(&self) -> Option<&Path> {
@@ -138,9 +138,9 @@ fn wait_for_peer_discovery(status: &Status) -> Option<Status> {
     let mut last = None;
     while is_new(last.as_ref().unwrap_or(status)) {
         std::thread::sleep(NODE_REQUEST_TIMEOUT);
-        let request = NodeConnection::open(&status.node.address, NODE_REQUEST_TIMEOUT)
+        let response = NodeConnection::open(&status.node.address, NODE_REQUEST_TIMEOUT)
             .and_then(|mut node| node.get("/-/api/status"));
-        last = Some(serde_json::from_value(request.ok()?).ok()?);
+        last = Some(serde_json::from_value(response.ok()?).ok()?);
     }
     last
 }
@@ -153,30 +153,30 @@ fn parse_client_address_flag(text: &str) -> Result<ClientAddressForwarding, &'st
 ///
 /// # Errors
 /// Fails if `--every` is invalid or the file cannot be written.
-pub(super) fn keep_squid_config_updated(file: &Path, wanted: &SquidConfigArgs, config: &Config) -> anyhow::Result<()> {
-    let every = units::parse_duration(&wanted.every).ok_or_else(|| {
-        UsageError(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", wanted.every))
+pub(super) fn keep_squid_config_updated(file: &Path, args: &SquidConfigArgs, config: &Config) -> anyhow::Result<()> {
+    let interval = units::parse_duration(&args.every).ok_or_else(|| {
+        UsageError(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", args.every))
     })?;
     let clock = Clock::system();
-    let mut watch = SquidReloadScheduler::new(every, fs::read_to_string(file).ok());
+    let mut scheduler = SquidReloadScheduler::new(interval, fs::read_to_string(file).ok());
     let mut last_logged = String::new();
     loop {
-        let made = super::request_node_api::<Status>(&config.socket, "GET", "/-/api/status");
-        let made = made.and_then(|status| wanted.generate_squid_config(&status, config));
-        let problem = made.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
+        let generated = super::request_node_api::<Status>(&config.socket, "GET", "/-/api/status");
+        let generated = generated.and_then(|status| args.generate_squid_config(&status, config));
+        let problem = generated.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
         log_if_changed(&mut last_logged, problem.unwrap_or_default());
-        match watch.next_action(clock.now(), made.ok().map(|snippet| snippet.text)) {
+        match scheduler.next_action(clock.now(), generated.ok().map(|snippet| snippet.text)) {
             SnippetUpdateAction::Nothing => {}
             SnippetUpdateAction::Write(text) => {
                 replace_file(file, &text)?;
-                watch.record_snippet_written(text);
-                watch.record_reconfigure_attempt(clock.now(), reconfigure_squid(&wanted.reconfigure));
+                scheduler.record_snippet_written(text);
+                scheduler.record_reconfigure_attempt(clock.now(), reconfigure_squid(&args.reconfigure));
             }
             SnippetUpdateAction::Reconfigure => {
-                watch.record_reconfigure_attempt(clock.now(), reconfigure_squid(&wanted.reconfigure))
+                scheduler.record_reconfigure_attempt(clock.now(), reconfigure_squid(&args.reconfigure))
             }
         }
-        std::thread::sleep((every / 4).clamp(Duration::from_millis(50), NODE_POLL_INTERVAL));
+        std::thread::sleep((interval / 4).clamp(Duration::from_millis(50), NODE_POLL_INTERVAL));
     }
 }
 
@@ -193,15 +193,15 @@ fn log_to_stderr(message: &str) {
 
 /// Replaces a file atomically, so that Squid never reads a partial configuration.
 fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
-    let mut new = file.as_os_str().to_owned();
-    new.push(".new");
-    let written = || {
-        let mut out = fs::File::create(&new)?;
+    let mut temp_path = file.as_os_str().to_owned();
+    temp_path.push(".new");
+    let write = || {
+        let mut out = fs::File::create(&temp_path)?;
         out.write_all(text.as_bytes())?;
         out.sync_all()?;
-        fs::rename(&new, file)
+        fs::rename(&temp_path, file)
     };
-    written().with_context(|| format!("cannot write {}", file.display()))
+    write().with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// Runs the command that reconfigures Squid, and returns whether it succeeded.
@@ -217,35 +217,35 @@ fn reconfigure_squid(command: &str) -> bool {
 }
 
 /// Runs as Squid's `url_rewrite_program` until Squid closes standard input.
-pub(super) fn run_rewrite_helper(wanted: &SquidRewriteArgs) -> anyhow::Result<()> {
+pub(super) fn run_rewrite_helper(args: &SquidRewriteArgs) -> anyhow::Result<()> {
     let live = LiveNodes::default();
-    let looked = live.clone();
-    let returned = wanted.redirect.then(ProxiedClients::default);
+    let monitored_nodes = live.clone();
+    let proxied_clients = args.redirect.then(ProxiedClients::default);
     // Poll the nodes once before serving Squid, so that the first URL can already be rewritten to a running node.
-    let mut look = NodeMonitor::new(wanted);
-    look.poll_nodes(&live);
+    let mut monitor = NodeMonitor::new(args);
+    monitor.poll_nodes(&live);
     std::thread::spawn(move || {
         loop {
-            look.wait_and_poll_nodes(&looked);
+            monitor.wait_and_poll_nodes(&monitored_nodes);
         }
     });
-    serve_helper_requests(|request, out| {
+    serve_helper_requests(|requests, out| {
         let nodes = live.nodes();
-        for line in request {
+        for line in requests {
             let request = line.parse_line();
             let url = request.and_then(|request| nodes.rewrite_url(&request));
             // Do not redirect a client that uses Squid as its proxy, because the redirected request would pass through
             // Squid again. Rewrite its URLs instead. Such a client is recognised when it requests a node's URL through
             // Squid, so check even the requests whose URL stays unchanged.
-            let leaves = request
-                .zip(returned.as_ref())
-                .is_some_and(|(request, known)| !known.detect_proxied_client(&request, &nodes));
-            let reply = match &url {
-                Some(url) if leaves => HelperResponse::Redirect(url),
+            let can_redirect = request
+                .zip(proxied_clients.as_ref())
+                .is_some_and(|(request, clients)| !clients.detect_proxied_client(&request, &nodes));
+            let response = match &url {
+                Some(url) if can_redirect => HelperResponse::Redirect(url),
                 Some(url) => HelperResponse::Rewrite(url),
                 None => HelperResponse::Unchanged,
             };
-            lines::write_response(out, line.channel_id(), reply);
+            lines::write_response(out, line.channel_id(), response);
         }
     })
 }
@@ -267,13 +267,13 @@ impl LiveNodes {
     /// Returns the nodes that are up. If the connection to any monitored node has closed, the list is empty until the
     /// monitoring thread has polled again. This keeps Squid from being sent to a node that has just stopped.
     fn nodes(&self) -> Arc<RewriteTargets> {
-        let known = self.0.read();
-        if known.probes.iter().all(ConnectionLivenessProbe::is_open) { known.nodes.clone() } else { Arc::default() }
+        let state = self.0.read();
+        if state.probes.iter().all(ConnectionLivenessProbe::is_open) { state.nodes.clone() } else { Arc::default() }
     }
 
-    fn replace_nodes(&self, nodes: Vec<RewriteTarget>, by: Vec<ConnectionLivenessProbe>) {
-        let known = LiveNodesState { nodes: Arc::new(RewriteTargets::new(nodes)), probes: by };
-        *self.0.write() = known;
+    fn replace_nodes(&self, nodes: Vec<RewriteTarget>, probes: Vec<ConnectionLivenessProbe>) {
+        let state = LiveNodesState { nodes: Arc::new(RewriteTargets::new(nodes)), probes };
+        *self.0.write() = state;
     }
 }
 
@@ -285,36 +285,36 @@ struct NodeMonitor {
 }
 
 impl NodeMonitor {
-    fn new(wanted: &SquidRewriteArgs) -> Self {
-        Self { all: wanted.all, nodes: wanted.node.iter().map(|node| (node.clone(), None)).collect() }
+    fn new(args: &SquidRewriteArgs) -> Self {
+        Self { all: args.all, nodes: args.node.iter().map(|node| (node.clone(), None)).collect() }
     }
 
     fn poll_nodes(&mut self, live: &LiveNodes) {
-        let mut living = BTreeMap::new();
-        for (node, session) in &mut self.nodes {
-            let opened = session.take().map_or_else(|| NodeConnection::open(node, NODE_REQUEST_TIMEOUT), Ok);
+        let mut running_nodes = BTreeMap::new();
+        for (node, connection) in &mut self.nodes {
+            let opened = connection.take().map_or_else(|| NodeConnection::open(node, NODE_REQUEST_TIMEOUT), Ok);
             let status = opened.and_then(|mut open| {
                 let status: Status = serde_json::from_value(open.get("/-/api/status")?)?;
-                *session = Some(open);
+                *connection = Some(open);
                 Ok(status)
             });
             if let Ok(status) = status {
-                living.extend(select_rewrite_targets(&status, node, self.all).map(|node| (node.id.clone(), node)));
+                running_nodes.extend(select_rewrite_targets(&status, node, self.all).map(|node| (node.id.clone(), node)));
             }
         }
-        let by = self.nodes.iter().filter_map(|(_, session)| session.as_ref()?.liveness_probe().ok()).collect();
-        live.replace_nodes(living.into_values().collect(), by);
+        let probes = self.nodes.iter().filter_map(|(_, connection)| connection.as_ref()?.liveness_probe().ok()).collect();
+        live.replace_nodes(running_nodes.into_values().collect(), probes);
     }
 
     fn wait_and_poll_nodes(&mut self, live: &LiveNodes) {
         let wait = NODE_POLL_INTERVAL / u32::try_from(self.nodes.len()).unwrap_or(1).max(1);
-        for (_, session) in &mut self.nodes {
-            match session {
+        for (_, connection) in &mut self.nodes {
+            match connection {
                 Some(open) => {
                     if open.stays_connected_for(wait) {
                         continue;
                     }
-                    *session = None;
+                    *connection = None;
                     // A node's connection has closed, so the list of running nodes is out of date. Clear the list until
                     // the next poll, so that no URL is rewritten to a stopped node.
                     live.replace_nodes(Vec::new(), Vec::new());
@@ -326,33 +326,33 @@ impl NodeMonitor {
     }
 }
 
-/// Returns the nodes to which URLs can be rewritten. `status` is the response of the node at the address `at`. If `all`
-/// is set, the result has every running node of that node's site, and otherwise only that node itself.
-fn select_rewrite_targets<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = RewriteTarget> + 's {
-    let living = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
+/// Returns the nodes to which URLs can be rewritten. `status` is the response of the node at `queried_address`. If
+/// `all` is set, the result has every running node of that node's site, and otherwise only that node itself.
+fn select_rewrite_targets<'s>(status: &'s Status, queried_address: &'s str, all: bool) -> impl Iterator<Item = RewriteTarget> + 's {
+    let running_nodes = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
     let is_own = |id: &str| id == status.node.id;
-    let wanted = living.filter(move |node| all || is_own(&node.id));
-    // If the node was queried at a loopback address (`at`), which clients cannot reach, rewrite URLs to the address
+    let selected = running_nodes.filter(move |node| all || is_own(&node.id));
+    // If the node was queried at a loopback address, which clients cannot reach, rewrite URLs to the address
     // that the node reports in its status instead.
-    let is_here = at.starts_with("localhost:") || at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
-    wanted.map(move |node| {
-        let address = if is_own(&node.id) && !is_here { at } else { &node.address };
+    let is_loopback = queried_address.starts_with("localhost:") || queried_address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
+    selected.map(move |node| {
+        let address = if is_own(&node.id) && !is_loopback { queried_address } else { &node.address };
         RewriteTarget { id: node.id.clone(), address: address.to_owned() }
     })
 }
 
 /// Runs as Squid's `store_id_program` until Squid closes standard input.
-pub(super) fn run_store_id_helper(wanted: SquidStoreIdArgs) -> anyhow::Result<()> {
-    let mut names = StoreIdClient { node: wanted.node, session: None, silent_until: None, clock: Clock::system() };
-    serve_helper_requests(|request, out| {
+pub(super) fn run_store_id_helper(args: SquidStoreIdArgs) -> anyhow::Result<()> {
+    let mut client = StoreIdClient { node: args.node, connection: None, retry_after: None, clock: Clock::system() };
+    serve_helper_requests(|requests, out| {
         // A URL that is too long for the node to accept cannot be a package URL.
         let fits = |line: &ParsedHelperRequest<'_>| line.url.len() <= Url::LEN_MAX;
         let urls: Vec<&str> =
-            request.iter().map(|line| line.parse_line().filter(fits).map_or("", |line| line.url)).collect();
-        let ids = names.store_ids(&urls);
-        for (line, id) in request.iter().zip(&ids) {
-            let reply = id.as_deref().map_or(HelperResponse::Unchanged, HelperResponse::StoreId);
-            lines::write_response(out, line.channel_id(), reply);
+            requests.iter().map(|line| line.parse_line().filter(fits).map_or("", |line| line.url)).collect();
+        let ids = client.store_ids(&urls);
+        for (line, id) in requests.iter().zip(&ids) {
+            let response = id.as_deref().map_or(HelperResponse::Unchanged, HelperResponse::StoreId);
+            lines::write_response(out, line.channel_id(), response);
         }
     })
 }
@@ -361,8 +361,8 @@ pub(super) fn run_store_id_helper(wanted: SquidStoreIdArgs) -> anyhow::Result<()
 /// `NODE_POLL_INTERVAL`, and URLs get no store ID during that time.
 struct StoreIdClient {
     node: String,
-    session: Option<NodeConnection>,
-    silent_until: Option<Timestamp>,
+    connection: Option<NodeConnection>,
+    retry_after: Option<Timestamp>,
     clock: Clock,
 }
 
@@ -370,38 +370,38 @@ impl StoreIdClient {
     fn store_ids(&mut self, urls: &[&str]) -> Vec<Option<String>> {
         let mut ids = Vec::with_capacity(urls.len());
         let mut query = String::new();
-        let mut request = 0;
+        let mut batch_len = 0;
         for url in urls {
             let url = percent_encode(url);
-            if request > 0 && query.len() + url.len() >= STORE_ID_QUERY_BYTES_MAX {
-                ids.extend(self.query_store_id_batch(&std::mem::take(&mut query), std::mem::take(&mut request)));
+            if batch_len > 0 && query.len() + url.len() >= STORE_ID_QUERY_BYTES_MAX {
+                ids.extend(self.query_store_id_batch(&std::mem::take(&mut query), std::mem::take(&mut batch_len)));
             }
-            query.push(if request == 0 { '?' } else { '&' });
+            query.push(if batch_len == 0 { '?' } else { '&' });
             query.push_str(&url);
-            request += 1;
+            batch_len += 1;
         }
-        ids.extend(self.query_store_id_batch(&query, request));
+        ids.extend(self.query_store_id_batch(&query, batch_len));
         ids
     }
 
     fn query_store_id_batch(&mut self, query: &str, count: usize) -> Vec<Option<String>> {
         let nothing = || vec![None; count];
-        if count == 0 || self.silent_until.is_some_and(|then| self.clock.now() < then) {
+        if count == 0 || self.retry_after.is_some_and(|then| self.clock.now() < then) {
             return nothing();
         }
         let path = format!("/-/api/store-ids{query}");
         // The saved connection may have closed since its last use, so retry once on a new connection.
-        let again = self.session.take().and_then(|mut session| Some((session.get(&path).ok()?, session)));
-        let request = match again {
-            Some(answered) => Ok(answered),
+        let reused = self.connection.take().and_then(|mut connection| Some((connection.get(&path).ok()?, connection)));
+        let result = match reused {
+            Some(success) => Ok(success),
             None => NodeConnection::open(&self.node, NODE_REQUEST_TIMEOUT).and_then(|mut it| Ok((it.get(&path)?, it))),
         };
-        let ids = request.ok().and_then(|(response, session)| {
+        let ids = result.ok().and_then(|(response, connection)| {
             let ids: Vec<Option<String>> = serde_json::from_value(response).ok()?;
-            self.session = Some(session);
+            self.connection = Some(connection);
             (ids.len() == count).then_some(ids)
         });
-        self.silent_until = ids.is_none().then(|| self.clock.now() + NODE_POLL_INTERVAL);
+        self.retry_after = ids.is_none().then(|| self.clock.now() + NODE_POLL_INTERVAL);
         ids.unwrap_or_else(nothing)
     }
 }
@@ -409,12 +409,12 @@ impl StoreIdClient {
 /// A request line from Squid, without its newline.
 struct HelperRequest {
     line: Vec<u8>,
-    whole: bool,
+    is_complete: bool,
 }
 
 impl HelperRequest {
     fn parse_line(&self) -> Option<ParsedHelperRequest<'_>> {
-        ParsedHelperRequest::parse(&self.line).filter(|_| self.whole)
+        ParsedHelperRequest::parse(&self.line).filter(|_| self.is_complete)
     }
 
     fn channel_id(&self) -> Option<&str> {
@@ -424,7 +424,7 @@ impl HelperRequest {
 
 /// Writes one response line for each line on standard input, until end of file. Lines that arrive together are handled
 /// as one batch.
-fn serve_helper_requests(mut answer: impl FnMut(&[HelperRequest], &mut Vec<u8>)) -> anyhow::Result<()> {
+fn serve_helper_requests(mut respond: impl FnMut(&[HelperRequest], &mut Vec<u8>)) -> anyhow::Result<()> {
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
     let (mut buffer, mut splitter) = (vec![0; 64 * 1024], LineSplitter::default());
     loop {
@@ -434,17 +434,17 @@ fn serve_helper_requests(mut answer: impl FnMut(&[HelperRequest], &mut Vec<u8>))
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error.into()),
         };
-        let mut request = Vec::new();
-        splitter.push(&buffer[..read], |cut| {
-            let (line, whole) = match cut {
+        let mut requests = Vec::new();
+        splitter.push(&buffer[..read], |split_line| {
+            let (line, is_complete) = match split_line {
                 SplitLine::Whole(line) => (line, true),
                 SplitLine::TooLong(line) => (line, false),
             };
-            request.push(HelperRequest { line: line.to_vec(), whole });
+            requests.push(HelperRequest { line: line.to_vec(), is_complete });
         });
-        if !request.is_empty() {
+        if !requests.is_empty() {
             let mut out = Vec::new();
-            answer(&request, &mut out);
+            respond(&requests, &mut out);
             output.write_all(&out)?;
             output.flush()?;
         }

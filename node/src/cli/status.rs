@@ -29,12 +29,12 @@ struct StatusScreen {
 /// Formats the status, truncating rows to `width` columns.
 pub(super) fn format_status(status: &Status, health: &Health, now: Timestamp, width: usize) -> String {
     let node = &status.node;
-    let head = format!("{}  imirror {}  http://{}", node.name, node.version, node.address);
+    let header = format!("{}  imirror {}  http://{}", node.name, node.version, node.address);
     let mut screen =
-        StatusScreen { text: format!("{head}  up {}\n\n", format_duration(now.since(node.started))), width };
+        StatusScreen { text: format!("{header}  up {}\n\n", format_duration(now.since(node.started))), width };
     add_problems(&mut screen, status, health);
-    let is_well = health.degraded.is_empty() && health.unreachable.is_empty();
-    if is_well && status.site.history.total.requests == 0 {
+    let is_healthy = health.degraded.is_empty() && health.unreachable.is_empty();
+    if is_healthy && status.site.history.total.requests == 0 {
         screen.add_row("next", "To set up a client, run this on it:");
         // Never truncate the setup command, because a partial command is useless.
         screen.text += &format!("    {}\n", setup::setup_command(&node.address));
@@ -82,8 +82,8 @@ fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health) {
         screen.add_row("", "Run `imirror doctor` for advice.");
     }
     if !status.refused.is_empty() {
-        let who = pluralise(status.refused.len() as u64, "client");
-        screen.add_row("refused", &format!("{who} not in `[clients] allow`. Run `imirror clients` for details."));
+        let clients = pluralise(status.refused.len() as u64, "client");
+        screen.add_row("refused", &format!("{clients} not in `[clients] allow`. Run `imirror clients` for details."));
     }
     // Separate imirror clusters (sites) can share a network on purpose, so mention the other sites only if this node
     // has no peers. In that case, the administrator may have forgotten to run `imirror join`.
@@ -177,8 +177,8 @@ fn local_node_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
             ),
         ),
     ]);
-    let answered = traffic.hits + traffic.peer_hits + traffic.misses + traffic.stale + traffic.errors;
-    let others = traffic.requests.saturating_sub(answered);
+    let categorised = traffic.hits + traffic.peer_hits + traffic.misses + traffic.stale + traffic.errors;
+    let others = traffic.requests.saturating_sub(categorised);
     if others > 0 {
         let text = format!("{}: HTTPS tunnels, other content or refused requests", pluralise(others, "request"));
         rows.insert(rows.len() - 1, ("  uncached", text));
@@ -204,13 +204,13 @@ fn format_upstream_traffic_saved(history: &DailyAndAllTimeTraffic) -> String {
     )
 }
 
-fn format_download_time_saved(sums: &TrafficTotals) -> String {
-    let time = sums.download_time_saved().filter(|time| time.as_secs() > 0);
+fn format_download_time_saved(totals: &TrafficTotals) -> String {
+    let time = totals.download_time_saved().filter(|time| time.as_secs() > 0);
     time.map_or_else(String::new, |time| format!(" ({} of download time)", format_duration(time)))
 }
 
-fn pluralise(count: u64, one: &str) -> String {
-    format!("{count} {one}{}", if count == 1 { "" } else { "s" })
+fn pluralise(count: u64, singular: &str) -> String {
+    format!("{count} {singular}{}", if count == 1 { "" } else { "s" })
 }
 
 fn format_node_row(node: &SiteMemberStatus) -> String {
@@ -242,9 +242,9 @@ fn format_popular_package(popular: &PopularPackage) -> String {
     format!("{:<34} requested {times}{copies}", truncate(&popular.name, 34))
 }
 
-fn format_upstream_server_row(saving: &UpstreamServerTraffic) -> String {
-    let saved = (saving.bytes > 0).then(|| saving.bytes_saved as f64 / saving.bytes as f64);
-    format!("{:<34} {:>10}, {} saved", truncate(&saving.name, 34), format_bytes(saving.bytes), format_percent(saved))
+fn format_upstream_server_row(server: &UpstreamServerTraffic) -> String {
+    let saved = (server.bytes > 0).then(|| server.bytes_saved as f64 / server.bytes as f64);
+    format!("{:<34} {:>10}, {} saved", truncate(&server.name, 34), format_bytes(server.bytes), format_percent(saved))
 }
 
 fn format_client(client: &ClientStatistics, now: Timestamp) -> String {
@@ -260,8 +260,8 @@ fn format_client(client: &ClientStatistics, now: Timestamp) -> String {
 fn format_repository(repo: &RepositoryStatus, now: Timestamp) -> String {
     let age = repo
         .newest_publication_time()
-        .map_or_else(String::new, |made| format!(", published {} ago", format_duration(now.since(made))));
-    let known = match repo.roots.is_empty() {
+        .map_or_else(String::new, |published| format!(", published {} ago", format_duration(now.since(published))));
+    let packages = match repo.roots.is_empty() {
         true => "no metadata yet".to_owned(),
         false if !repo.has_parsed_package_index() => format!("package index not read yet{age}"),
         false => format!("{}{age}", pluralise(repo.package_count(), "package")),
@@ -274,7 +274,7 @@ fn format_repository(repo: &RepositoryStatus, now: Timestamp) -> String {
         (None, [only]) => format!("  from {only}"),
         (None, [first, rest @ ..]) => format!("  from {first} and {} more", rest.len()),
     };
-    format!("{}  {known}{from}", repo.name)
+    format!("{}  {packages}{from}", repo.name)
 }
 
 fn format_recent_error(failure: &RecentFailure, now: Timestamp) -> String {

@@ -140,30 +140,30 @@ fn valid_command_lines_parse_and_invalid_ones_exit_with_2() {
 
 #[test]
 fn flags_override_settings_and_are_reported_as_the_origin() {
-    let here = ProcessEnvironment {
+    let environment = ProcessEnvironment {
         variables: Default::default(),
         is_root: true,
         host: "lab1".into(),
         root: "/nonexistent".into(),
     };
     let settings = parse("imirror config --cache-size 7GiB --set listen=[::]:1 --listen [::]:2").unwrap().settings;
-    let loaded = load_config(&settings, &here).unwrap();
-    let shown = |key: &str| loaded.settings.iter().find(|shown| shown.key == key).unwrap();
-    assert_eq!(shown("cache_size").value.as_deref(), Some("\"7GiB\""));
-    assert_eq!((loaded.config.listen.port(), shown("listen").origin.as_str()), (2, "flag --listen"));
-    let wrong = |line: &str| load_config(&parse(line).unwrap().settings, &here).unwrap_err();
-    assert_eq!(exit_code(&wrong("imirror config --set listen")), 2);
-    let error = wrong("imirror config --set lisen=[::]:1");
+    let loaded = load_config(&settings, &environment).unwrap();
+    let setting = |key: &str| loaded.settings.iter().find(|setting| setting.key == key).unwrap();
+    assert_eq!(setting("cache_size").value.as_deref(), Some("\"7GiB\""));
+    assert_eq!((loaded.config.listen.port(), setting("listen").origin.as_str()), (2, "flag --listen"));
+    let load_error = |line: &str| load_config(&parse(line).unwrap().settings, &environment).unwrap_err();
+    assert_eq!(exit_code(&load_error("imirror config --set listen")), 2);
+    let error = load_error("imirror config --set lisen=[::]:1");
     assert_eq!(exit_code(&error), 2);
     assert!(error.to_string().contains("flag --set: unknown key `lisen`; did you mean `listen`?"), "{error}");
 }
 
 #[test]
 fn errors_map_to_their_exit_codes() {
-    let nowhere = Path::new("/nonexistent/control.sock");
-    let error = request_node_api::<Status>(nowhere, "GET", "/-/api/status").unwrap_err();
+    let missing_socket = Path::new("/nonexistent/control.sock");
+    let error = request_node_api::<Status>(missing_socket, "GET", "/-/api/status").unwrap_err();
     assert_eq!(exit_code(&error), 3);
-    let error = running_node_addresses(nowhere).unwrap_err();
+    let error = running_node_addresses(missing_socket).unwrap_err();
     assert_eq!(exit_code(&error), 3);
     assert!(format!("{error:#}").starts_with("specify a node with --node HOST:PORT: "), "{error:#}");
     assert_eq!(exit_code(&anyhow::anyhow!("something")), 1);
@@ -172,16 +172,16 @@ fn errors_map_to_their_exit_codes() {
 
 #[test]
 fn json_flag_is_detected_and_errors_are_formatted_as_json() {
-    let wants = |line: &str| has_json_flag(&Arguments::command().get_matches_from(line.split_whitespace()));
+    let is_json = |line: &str| has_json_flag(&Arguments::command().get_matches_from(line.split_whitespace()));
     for subcommand in
         ["status", "lookup x", "site new", "prefetch list", "config", "config check", "squid-config", "doctor"]
     {
         assert!(
-            !wants(&format!("imirror {subcommand}")) && wants(&format!("imirror {subcommand} --json")),
+            !is_json(&format!("imirror {subcommand}")) && is_json(&format!("imirror {subcommand} --json")),
             "{subcommand}"
         );
     }
-    assert!(!wants("imirror run") && !wants("imirror join --socket json x"));
+    assert!(!is_json("imirror run") && !is_json("imirror join --socket json x"));
     let error = anyhow::anyhow!("no \"such\" host").context("cannot ask");
     assert_eq!(error_json(&error).to_string(), r#"{"error":"cannot ask: no \"such\" host"}"#);
 }
@@ -197,11 +197,11 @@ fn client_config_validates_the_node_address() {
     };
     assert_eq!(node("lab1").unwrap().as_deref(), Some("lab1:3142"));
     assert_eq!(node("[2001:db8::1]:80").unwrap().as_deref(), Some("[2001:db8::1]:80"));
-    for (wrong, why) in
+    for (invalid, reason) in
         [("", "not a valid host name"), ("2001:db8::1", "must be in brackets"), ("lab1:x", "not a valid port")]
     {
-        let error = node(wrong).unwrap_err();
-        assert!(error.to_string().contains(why), "{error}");
+        let error = node(invalid).unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
         assert_eq!(exit_code(&error.into()), 2);
     }
 }
@@ -294,7 +294,7 @@ http://lab1/fedora/vim.rpm
 
 #[test]
 fn configuration_output_shows_origins_and_hides_secrets() {
-    let here = ProcessEnvironment {
+    let environment = ProcessEnvironment {
         variables: [("IMIRROR_REPOS_SUSE_UPSTREAMS".to_owned(), "http://example.org/suse".to_owned())].into(),
         is_root: true,
         host: "lab1".into(),
@@ -302,7 +302,7 @@ fn configuration_output_shows_origins_and_hides_secrets() {
     };
     let flag = |key: &str, value: &str| ("--set".to_owned(), key.to_owned(), value.to_owned());
     let settings = vec![flag("cache_size", "1GiB"), flag("upstream.proxy", "http://u:geheim@squid:3128")];
-    let loaded = config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &here).unwrap();
+    let loaded = config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment).unwrap();
     insta::assert_snapshot!(screen::format_configuration(&loaded.settings, &loaded), @r##"
 # control socket: /nonexistent/run/imirror/control.sock
 name = "lab1"                           # default: the host name
@@ -397,8 +397,8 @@ fn verify_results_sizes_and_durations_are_formatted() {
 }
 
 #[test]
-fn the_site_screen() {
-    let here = ProcessEnvironment {
+fn site_show_prints_the_token_or_explains_its_absence() {
+    let environment = ProcessEnvironment {
         variables: Default::default(),
         is_root: true,
         host: "lab1".into(),
@@ -406,10 +406,10 @@ fn the_site_screen() {
     };
     let token = ("--set".to_owned(), "site.token".to_owned(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72".to_owned());
     let loaded =
-        |settings| config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &here).unwrap();
+        |settings| config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment).unwrap();
     insta::assert_snapshot!(site::format_site_info(&site::show_site(loaded(vec![token])).unwrap()));
-    let program = BinaryInfo::new("x86_64", "00ff");
-    let line = site::node_install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
+    let binary = BinaryInfo::new("x86_64", "00ff");
+    let line = site::node_install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &binary);
     // Mask the installation script's digest in the snapshot, because the digest changes with every edit of the script.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();
     insta::assert_snapshot!(line.replace(digest, "00ff"));
@@ -417,7 +417,7 @@ fn the_site_screen() {
 }
 
 #[test]
-fn lookups_of_each_kind() {
+fn lookup_output_describes_each_content_class() {
     let found = |class: &str, would: &str| UrlLookupResult {
         url: "http://example.org/fedora/repodata/repomd.xml".into(),
         key: "http://example.org/fedora/repodata/repomd.xml".into(),
@@ -461,7 +461,7 @@ fn lookups_of_each_kind() {
 }
 
 #[test]
-fn what_people_do_wrong_is_explained() {
+fn usage_and_configuration_errors_are_explained() {
     let usage = |line: &str| parse(line).unwrap_err().to_string();
     let lines = [
         "imirror stauts",
@@ -472,14 +472,14 @@ fn what_people_do_wrong_is_explained() {
     ];
     let output: Vec<String> = lines.iter().map(|line| format!("$ {line}\n{}", usage(line))).collect();
     insta::assert_snapshot!(output.join("\n"));
-    let here = ProcessEnvironment {
+    let environment = ProcessEnvironment {
         variables: Default::default(),
         is_root: true,
         host: "lab1".into(),
         root: "/nonexistent".into(),
     };
-    let wrong = |flags: &str| {
-        let error = load_config(&parse(&format!("imirror config {flags}")).unwrap().settings, &here).unwrap_err();
+    let load_error = |flags: &str| {
+        let error = load_config(&parse(&format!("imirror config {flags}")).unwrap().settings, &environment).unwrap_err();
         assert_eq!(exit_code(&error), 2, "{flags}");
         format!("{error:#}")
     };
@@ -490,7 +490,7 @@ fn what_people_do_wrong_is_explained() {
         "--proxy ftp://squid",
         "--config /nonexistent.toml",
     ];
-    insta::assert_snapshot!("wrong_configuration", flags.map(wrong).join("\n\n"));
+    insta::assert_snapshot!("wrong_configuration", flags.map(load_error).join("\n\n"));
 }
 
 #[test]

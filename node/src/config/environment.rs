@@ -17,30 +17,30 @@ const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
 /// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
 /// `no_proxy`. A variable with an invalid or unsupported proxy URL causes only a warning, because it may be meant for
 /// other programs.
-pub(super) fn apply_proxy_variables(written: &mut RawSettings, here: &ProcessEnvironment) -> Vec<String> {
-    if written.settings.contains_key("upstream.proxy") {
+pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &ProcessEnvironment) -> Vec<String> {
+    if raw.settings.contains_key("upstream.proxy") {
         return Vec::new();
     }
     let Some((name, url)) =
-        PROXY_VARIABLES.iter().find_map(|name| Some((*name, usable_proxy_url(name, written, here)?)))
+        PROXY_VARIABLES.iter().find_map(|name| Some((*name, usable_proxy_url(name, raw, environment)?)))
     else {
         return Vec::new();
     };
-    written.set("upstream.proxy", RawValue::Text(url), SettingOrigin::Variable(name.into()));
-    let exceptions = here.variable("no_proxy").or_else(|| here.variable("NO_PROXY")).unwrap_or_default();
+    raw.set("upstream.proxy", RawValue::Text(url), SettingOrigin::Variable(name.into()));
+    let exceptions = environment.variable("no_proxy").or_else(|| environment.variable("NO_PROXY")).unwrap_or_default();
     exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
 }
 
 /// Returns the proxy URL from the variable `name` in the form that `upstream.proxy` requires. Adds a warning if the
 /// variable is set but unusable.
-fn usable_proxy_url(name: &str, written: &mut RawSettings, here: &ProcessEnvironment) -> Option<String> {
-    let found = normalise_proxy_url(here.variable(name)?);
-    let warning = match &found {
-        Ok(url) if proxy_points_at_this_node(url, written) => "points to this node itself".to_owned(),
-        Ok(_) => return found.ok(),
-        Err(why) => why.clone(),
+fn usable_proxy_url(name: &str, raw: &mut RawSettings, environment: &ProcessEnvironment) -> Option<String> {
+    let normalised = normalise_proxy_url(environment.variable(name)?);
+    let warning = match &normalised {
+        Ok(url) if proxy_points_at_this_node(url, raw) => "points to this node itself".to_owned(),
+        Ok(_) => return normalised.ok(),
+        Err(reason) => reason.clone(),
     };
-    written.warnings.push(format!("{name} {warning}, so the node ignores this environment variable"));
+    raw.warnings.push(format!("{name} {warning}, so the node ignores this environment variable"));
     None
 }
 
@@ -66,14 +66,14 @@ fn normalise_proxy_url(text: &str) -> Result<String, String> {
 
 /// Returns whether the proxy URL points at this node. That happens when the node is started from a shell in which
 /// `http_proxy` is set to use the node.
-fn proxy_points_at_this_node(proxy: &str, written: &RawSettings) -> bool {
+fn proxy_points_at_this_node(proxy: &str, raw: &RawSettings) -> bool {
     let Some(proxy) = units::parse_parent_proxy(proxy) else { return false };
-    let listen = match written.settings.get("listen").map(|s| &s.value) {
+    let listen = match raw.settings.get("listen").map(|s| &s.value) {
         Some(RawValue::Text(text)) => text.parse::<SocketAddr>().ok(),
         _ => None,
     };
-    let is_here = proxy.host == "localhost" || proxy.host.parse::<IpAddr>().is_ok_and(net::is_own_address);
-    is_here && listen.is_some_and(|listen| listen.port() == proxy.port)
+    let is_this_machine = proxy.host == "localhost" || proxy.host.parse::<IpAddr>().is_ok_and(net::is_own_address);
+    is_this_machine && listen.is_some_and(|listen| listen.port() == proxy.port)
 }
 
 #[cfg(test)]

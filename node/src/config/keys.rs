@@ -98,14 +98,14 @@ pub fn suggest_key(name: &str) -> Option<String> {
         return closest_spelling(key, Repo::KEYS.iter().map(|k| k.name)).map(|key| format!("repos.{repo}.{key}"));
     }
     let last = |name: &str| name.rsplit('.').next().unwrap_or_default().to_owned();
-    let elsewhere = all_keys().map(|k| k.name).find(|valid_keys| last(valid_keys) == last(name));
+    let in_other_section = all_keys().map(|k| k.name).find(|key| last(key) == last(name));
     let sections = all_keys().filter_map(|k| Some(k.name.split_once('.')?.0)).chain(["repos"]);
-    elsewhere.map(str::to_owned).or_else(|| closest_spelling(name, all_keys().map(|k| k.name).chain(sections)))
+    in_other_section.map(str::to_owned).or_else(|| closest_spelling(name, all_keys().map(|k| k.name).chain(sections)))
 }
 
 fn closest_spelling<'a>(name: &str, valid_keys: impl Iterator<Item = &'a str>) -> Option<String> {
     // Suggest the most similar key only if at most a third of its characters differ from the misspelled name.
-    let closest = valid_keys.min_by_key(|valid_keys| strsim::osa_distance(name, valid_keys))?;
+    let closest = valid_keys.min_by_key(|key| strsim::osa_distance(name, key))?;
     (strsim::osa_distance(name, closest) <= name.len().max(closest.len()) / 3).then(|| closest.to_owned())
 }
 
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn misspelled_key_suggests_the_nearest_one() {
-        for (written, meant) in [
+        for (misspelled, expected) in [
             ("lisen", Some("listen")),
             ("listen_on", Some("listen")),
             ("clients.alow", Some("clients.allow")),
@@ -125,7 +125,7 @@ mod tests {
             ("freshnes", Some("freshness")),
             ("colour_of_the_sky", None),
         ] {
-            assert_eq!(suggest_key(written).as_deref(), meant, "{written}");
+            assert_eq!(suggest_key(misspelled).as_deref(), expected, "{misspelled}");
         }
     }
 

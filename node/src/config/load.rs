@@ -59,73 +59,73 @@ pub struct CommandLineOverrides {
 
 /// Loads and validates the configuration. Flags override environment variables, which override files. Nothing is
 /// written to disk.
-pub fn load(overrides: &CommandLineOverrides, here: &ProcessEnvironment) -> Result<LoadedConfig, ConfigError> {
-    let mut written = RawSettings::defaults();
-    let dirs = here.default_dirs();
-    set_machine_dependent_defaults(&mut written, here, &dirs);
+pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) -> Result<LoadedConfig, ConfigError> {
+    let mut raw = RawSettings::defaults();
+    let dirs = process_env.default_dirs();
+    set_machine_dependent_defaults(&mut raw, process_env, &dirs);
     let files = match &overrides.file {
         Some(path) => vec![path.clone()],
         None => {
-            written.warnings.extend(here.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_in_warnings(dir)));
-            here.config_files()
+            raw.warnings.extend(process_env.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_in_warnings(dir)));
+            process_env.config_files()
         }
     };
     for path in &files {
         match std::fs::read_to_string(path) {
-            Ok(text) => written.read_toml(path, &text),
-            Err(error) => written.problems.push(ConfigProblem {
+            Ok(text) => raw.read_toml(path, &text),
+            Err(error) => raw.problems.push(ConfigProblem {
                 origin: SettingOrigin::File(path.as_path().into(), 1),
                 message: format!("cannot be read: {error}"),
             }),
         }
     }
-    written.read_environment_variables(&here.variables);
+    raw.read_environment_variables(&process_env.variables);
     for (flag, key, value) in &overrides.settings {
-        written.read_flag_or_variable(key, value, SettingOrigin::Flag(flag.clone()));
+        raw.read_flag_or_variable(key, value, SettingOrigin::Flag(flag.clone()));
     }
-    limit_default_cache_size(&mut written);
-    let no_proxy = environment::apply_proxy_variables(&mut written, here);
-    let (token, token_problem) = match read_token(&mut written) {
+    limit_default_cache_size(&mut raw);
+    let no_proxy = environment::apply_proxy_variables(&mut raw, process_env);
+    let (token, token_problem) = match read_token(&mut raw) {
         Ok(token) => (token, None),
         Err(problem) => (None, Some(problem)),
     };
-    let config = Config::read(&mut written, "").ok().filter(|_| written.problems.is_empty());
-    let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut written.problems)))?;
-    config.socket = control_socket_path(overrides, here, &written, &dirs);
+    let config = Config::read(&mut raw, "").ok().filter(|_| raw.problems.is_empty());
+    let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut raw.problems)))?;
+    config.socket = control_socket_path(overrides, process_env, &raw, &dirs);
     // The public socket offers read-only queries to every local user, but most users cannot enter the service's state
     // directory. Under systemd, that socket is therefore always in the service's runtime directory.
-    let service_socket = here.variable("RUNTIME_DIRECTORY").map(|_| dirs.run.join(CONTROL_SOCKET_NAME));
+    let service_socket = process_env.variable("RUNTIME_DIRECTORY").map(|_| dirs.run.join(CONTROL_SOCKET_NAME));
     config.public_socket = public_socket_path(service_socket.as_ref().unwrap_or(&config.socket));
-    let warnings = mistakes::prefetch_package_list_warnings(&written, &config);
-    written.warnings.extend(warnings);
+    let warnings = mistakes::prefetch_package_list_warnings(&raw, &config);
+    raw.warnings.extend(warnings);
     config.site.token = token;
     config.upstream.no_proxy = no_proxy;
-    let missing = missing_keyring_warnings(&written, &config);
-    written.warnings.extend(missing);
+    let missing = missing_keyring_warnings(&raw, &config);
+    raw.warnings.extend(missing);
     Ok(LoadedConfig {
-        settings: displayed_settings(&written, &config),
+        settings: displayed_settings(&raw, &config),
         config,
         files,
-        warnings: written.warnings,
+        warnings: raw.warnings,
         token_problem,
     })
 }
 
-fn set_machine_dependent_defaults(written: &mut RawSettings, here: &ProcessEnvironment, dirs: &DefaultDirs) {
-    let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    let first: String =
-        here.host.split('.').next().unwrap_or_default().chars().filter(|c| legal(*c)).take(63).collect();
-    let name = if first.trim_start_matches('-').is_empty() { "imirror" } else { first.trim_start_matches('-') };
-    written.set("name", RawValue::Text(name.into()), SettingOrigin::Derived("the host name".into()));
+fn set_machine_dependent_defaults(raw: &mut RawSettings, process_env: &ProcessEnvironment, dirs: &DefaultDirs) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    let host_label: String =
+        process_env.host.split('.').next().unwrap_or_default().chars().filter(|c| is_allowed(*c)).take(63).collect();
+    let name = if host_label.trim_start_matches('-').is_empty() { "imirror" } else { host_label.trim_start_matches('-') };
+    raw.set("name", RawValue::Text(name.into()), SettingOrigin::Derived("the host name".into()));
     for (key, dir) in [("state_dir", &dirs.state), ("cache_dir", &dirs.cache)] {
-        written.set(key, RawValue::Text(dir.display().to_string()), SettingOrigin::Default);
+        raw.set(key, RawValue::Text(dir.display().to_string()), SettingOrigin::Default);
     }
 }
 
 /// Lowers the default `cache_size` if it would take up too much of a small file system.
-fn limit_default_cache_size(written: &mut RawSettings) {
-    let is_default = written.settings.get("cache_size").is_some_and(|s| s.origin == SettingOrigin::Default);
-    let text = |key: &str| written.settings.get(key).map(|s| s.value.clone());
+fn limit_default_cache_size(raw: &mut RawSettings) {
+    let is_default = raw.settings.get("cache_size").is_some_and(|s| s.origin == SettingOrigin::Default);
+    let text = |key: &str| raw.settings.get(key).map(|s| s.value.clone());
     let (Some(RawValue::Text(dir)), Some(RawValue::Text(default))) = (text("cache_dir"), text("cache_size")) else {
         return;
     };
@@ -133,18 +133,18 @@ fn limit_default_cache_size(written: &mut RawSettings) {
     let Some(space) = Path::new(&dir).ancestors().find_map(|directory| disk::disk_space(directory).ok()) else {
         return;
     };
-    let most = space.total / 100 * DEFAULT_CACHE_DISK_PERCENT_MAX;
-    if is_default && units::parse_size(&default).is_some_and(|bytes| bytes > most) {
+    let bytes_max = space.total / 100 * DEFAULT_CACHE_DISK_PERCENT_MAX;
+    if is_default && units::parse_size(&default).is_some_and(|bytes| bytes > bytes_max) {
         let origin = SettingOrigin::Derived(format!(
             "{default}, limited to {DEFAULT_CACHE_DISK_PERCENT_MAX} % of the file system"
         ));
-        written.set("cache_size", RawValue::Text(units::format_size(most >> 20 << 20)), origin);
+        raw.set("cache_size", RawValue::Text(units::format_size(bytes_max >> 20 << 20)), origin);
     }
 }
 
 /// Reads the site token from `site.token`, from `site.token_file` or from the state directory, in that order.
-fn read_token(written: &mut RawSettings) -> Result<Option<Token>, ConfigProblem> {
-    let text = |key: &str| match written.settings.get(key) {
+fn read_token(raw: &mut RawSettings) -> Result<Option<Token>, ConfigProblem> {
+    let text = |key: &str| match raw.settings.get(key) {
         Some(Setting { value: RawValue::Text(text), origin }) => Some((text.clone(), origin.clone())),
         _ => None,
     };
@@ -152,20 +152,20 @@ fn read_token(written: &mut RawSettings) -> Result<Option<Token>, ConfigProblem>
         let bad = |bad: BadToken| ConfigProblem { origin, message: bad.to_string() };
         return Token::parse(&token).map(Some).map_err(bad);
     }
-    let named = text("site.token_file");
-    let (path, origin) = match (&named, text("state_dir")) {
+    let token_file = text("site.token_file");
+    let (path, origin) = match (&token_file, text("state_dir")) {
         (Some((path, origin)), _) => (PathBuf::from(path), origin.clone()),
         (None, Some((state, origin))) => (Path::new(&state).join("token"), origin),
         (None, None) => return Ok(None),
     };
-    let problem = |why: String| ConfigProblem { origin, message: format!("site token file {}: {why}", path.display()) };
+    let problem = |reason: String| ConfigProblem { origin, message: format!("site token file {}: {reason}", path.display()) };
     match read_token_file(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && named.is_none() => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && token_file.is_none() => Ok(None),
         Err(error) => Err(problem(format!("cannot be read: {error}"))),
         Ok((token, _)) if token.is_empty() => Err(problem("the file is empty".into())),
         Ok((token, is_private)) => {
             if !is_private {
-                written
+                raw
                     .warnings
                     .push(format!("other users can read the site token. Run: chmod 600 {}", path.display()));
             }
@@ -177,12 +177,12 @@ fn read_token(written: &mut RawSettings) -> Result<Option<Token>, ConfigProblem>
 /// Returns a warning for each configured keyring file that does not exist. A missing keyring is not an error, because
 /// the node can still serve the other repositories. A keyring that this user cannot access is not reported, because the
 /// file may exist.
-fn missing_keyring_warnings(written: &RawSettings, config: &Config) -> Vec<String> {
+fn missing_keyring_warnings(raw: &RawSettings, config: &Config) -> Vec<String> {
     let missing = |(name, repo): (&String, &Repo)| {
         let path = repo.keyring.as_ref()?;
         let error = std::fs::metadata(path).err().filter(|error| error.kind() == io::ErrorKind::NotFound)?;
         let key = format!("repos.{name}.keyring");
-        let origin = &written.settings.get(&key)?.origin;
+        let origin = &raw.settings.get(&key)?.origin;
         Some(format!(
             "{origin}: `{key}` = {:?}: {error}. Metadata that needs this keyring will not be served.",
             path.display().to_string()
@@ -206,17 +206,17 @@ fn read_token_file(path: &Path) -> io::Result<(String, bool)> {
 /// several nodes can run on one machine.
 fn control_socket_path(
     overrides: &CommandLineOverrides,
-    here: &ProcessEnvironment,
-    written: &RawSettings,
+    process_env: &ProcessEnvironment,
+    raw: &RawSettings,
     dirs: &DefaultDirs,
 ) -> PathBuf {
-    let named = overrides.socket.clone().or_else(|| here.variable("IMIRROR_SOCKET").map(PathBuf::from));
-    let state = match written.settings.get("state_dir").map(|s| &s.value) {
+    let explicit_path = overrides.socket.clone().or_else(|| process_env.variable("IMIRROR_SOCKET").map(PathBuf::from));
+    let state = match raw.settings.get("state_dir").map(|s| &s.value) {
         Some(RawValue::Text(state)) => PathBuf::from(state),
         _ => dirs.state.clone(),
     };
     let dir = if state == dirs.state { &dirs.run } else { &state };
-    named.unwrap_or_else(|| dir.join(CONTROL_SOCKET_NAME))
+    explicit_path.unwrap_or_else(|| dir.join(CONTROL_SOCKET_NAME))
 }
 
 /// Returns the path of a node's public socket, which offers read-only queries to every local user, given the path of
@@ -229,11 +229,11 @@ pub fn public_socket_path(control_socket: &Path) -> PathBuf {
 
 /// Returns the settings that `imirror config` prints: all built-in keys in the order of their definition, followed by
 /// the `repos.NAME` keys.
-fn displayed_settings(written: &RawSettings, config: &Config) -> Vec<DisplayedSetting> {
+fn displayed_settings(raw: &RawSettings, config: &Config) -> Vec<DisplayedSetting> {
     let valid_keys = keys::all_keys().map(|key| key.name.to_owned());
-    let repos = written.settings.keys().filter(|key| key.starts_with("repos.")).cloned();
+    let repos = raw.settings.keys().filter(|key| key.starts_with("repos.")).cloned();
     let show = |key: String| {
-        let setting = written.settings.get(&key);
+        let setting = raw.settings.get(&key);
         let value = setting.map(|setting| match (key.as_str(), &config.upstream.proxy) {
             ("site.token", _) => "\"(secret)\"".into(),
             ("upstream.proxy", Some(proxy)) => {

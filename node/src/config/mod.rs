@@ -58,15 +58,15 @@ section! {
         /// The path of the Unix socket on which all local users can make read-only queries. It is not a configuration
         /// key, so `config::load` sets it after parsing.
         public_socket: PathBuf = |_| Ok(PathBuf::new());
-        site: Site = |written| Site::read(written, "");
-        clients: Clients = |written| Clients::read(written, "");
-        upstream: Upstream = |written| Upstream::read(written, "");
-        freshness: Freshness = |written| Freshness::read(written, "");
-        replication: Replication = |written| Replication::read(written, "");
-        helper: Prefetcher = |written| Prefetcher::read(written, "");
-        icp: Icp = |written| Icp::read(written, "");
+        site: Site = |raw| Site::read(raw, "");
+        clients: Clients = |raw| Clients::read(raw, "");
+        upstream: Upstream = |raw| Upstream::read(raw, "");
+        freshness: Freshness = |raw| Freshness::read(raw, "");
+        replication: Replication = |raw| Replication::read(raw, "");
+        helper: Prefetcher = |raw| Prefetcher::read(raw, "");
+        icp: Icp = |raw| Icp::read(raw, "");
         central_proxy: CentralProxy = CentralProxy::read_and_validate;
-        log: Log = |written| Log::read(written, "");
+        log: Log = |raw| Log::read(raw, "");
         repos: BTreeMap<String, Repo> = Repo::read_all_repositories;
     }
 }
@@ -219,18 +219,18 @@ section! {
 
 impl CentralProxy {
     /// Reads the `[central_proxy]` section and checks that `listen` and `address` are either both set or both unset.
-    fn read_and_validate(written: &mut RawSettings) -> Result<Self, InvalidValue> {
-        let read = Self::read(written, "")?;
-        let (key, message) = match (read.listen, &read.address) {
+    fn read_and_validate(raw: &mut RawSettings) -> Result<Self, InvalidValue> {
+        let central_proxy = Self::read(raw, "")?;
+        let (key, message) = match (central_proxy.listen, &central_proxy.address) {
             (Some(_), None) => {
                 ("central_proxy.listen", "`address` is missing; set it to the address of the central proxy")
             }
             (None, Some(_)) => {
                 ("central_proxy.address", "`listen` is missing; set it to the address that clients use as their proxy")
             }
-            _ => return Ok(read),
+            _ => return Ok(central_proxy),
         };
-        Err(written.report_problem(key, format!("[central_proxy]: {message}")))
+        Err(raw.report_problem(key, format!("[central_proxy]: {message}")))
     }
 }
 
@@ -266,23 +266,23 @@ section! {
 }
 
 impl Repo {
-    fn read_all_repositories(written: &mut RawSettings) -> Result<BTreeMap<String, Self>, InvalidValue> {
-        let of_keys = written.settings.keys().filter_map(|key| Some(key.strip_prefix("repos.")?.rsplit_once('.')?.0));
-        let of_sections = written.repos.keys().filter_map(|section| section.strip_prefix("repos."));
-        let names: BTreeSet<String> = of_keys.chain(of_sections).map(str::to_owned).collect();
-        names.into_iter().map(|name| Ok((name.clone(), Self::read_repository(written, &name)?))).collect()
+    fn read_all_repositories(raw: &mut RawSettings) -> Result<BTreeMap<String, Self>, InvalidValue> {
+        let names_from_keys = raw.settings.keys().filter_map(|key| Some(key.strip_prefix("repos.")?.rsplit_once('.')?.0));
+        let names_from_sections = raw.repos.keys().filter_map(|section| section.strip_prefix("repos."));
+        let names: BTreeSet<String> = names_from_keys.chain(names_from_sections).map(str::to_owned).collect();
+        names.into_iter().map(|name| Ok((name.clone(), Self::read_repository(raw, &name)?))).collect()
     }
 
-    fn read_repository(written: &mut RawSettings, name: &str) -> Result<Self, InvalidValue> {
+    fn read_repository(raw: &mut RawSettings, name: &str) -> Result<Self, InvalidValue> {
         let (upstreams, metalink) = (format!("repos.{name}.upstreams"), format!("repos.{name}.metalink"));
-        let has_upstreams = written.settings.contains_key(&upstreams);
+        let has_upstreams = raw.settings.contains_key(&upstreams);
         if !units::is_repo_name(name) {
             let message = format!(
                 "[repos.{name}]: a repository name can contain only letters, digits, `-`, `_` and `+`, and cannot be `HTTPS`"
             );
-            return Err(written.report_problem(if has_upstreams { &upstreams } else { &metalink }, message));
+            return Err(raw.report_problem(if has_upstreams { &upstreams } else { &metalink }, message));
         }
-        let repo = Self::read(written, &format!("repos.{name}."))?;
+        let repo = Self::read(raw, &format!("repos.{name}."))?;
         let (key, message) = match (&repo.metalink, has_upstreams) {
             (Some(_), true) => (metalink, "set either `metalink` or `upstreams`, not both"),
             (None, _) if repo.upstreams.is_empty() => {
@@ -290,7 +290,7 @@ impl Repo {
             }
             _ => return Ok(repo),
         };
-        Err(written.report_problem(&key, format!("[repos.{name}]: {message}")))
+        Err(raw.report_problem(&key, format!("[repos.{name}]: {message}")))
     }
 }
 
@@ -316,7 +316,7 @@ impl std::fmt::Debug for Secret {
 pub enum ClientNetwork {
     Net(IpNet),
     /// The networks that this machine is directly connected to at the time when a client's address is checked.
-    Neighbours,
+    DirectlyConnected,
 }
 
 impl ClientNetwork {
@@ -326,7 +326,7 @@ impl ClientNetwork {
         let is_lan = |net: &IpNet| net.prefix_len() >= if net.addr().is_ipv4() { 8 } else { 32 };
         match self {
             Self::Net(net) => net.contains(&address),
-            Self::Neighbours => net::interface_networks().iter().any(|net| is_lan(net) && net.contains(&address)),
+            Self::DirectlyConnected => net::interface_networks().iter().any(|net| is_lan(net) && net.contains(&address)),
         }
     }
 }
@@ -338,16 +338,16 @@ impl Clients {
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.
     pub fn allow_setting_with_addresses(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
-        let private = match self.allow.contains(&ClientNetwork::Neighbours) {
+        let private = match self.allow.contains(&ClientNetwork::DirectlyConnected) {
             true => units::parse_client_networks("private").unwrap_or_default(),
             false => Vec::new(),
         };
-        let word = (!private.is_empty()).then(|| "private".to_owned());
+        let keyword = (!private.is_empty()).then(|| "private".to_owned());
         let other = |network: &ClientNetwork| match network {
             ClientNetwork::Net(net) if !private.contains(network) => Some(net.to_string()),
-            ClientNetwork::Net(_) | ClientNetwork::Neighbours => None,
+            ClientNetwork::Net(_) | ClientNetwork::DirectlyConnected => None,
         };
-        let texts = word.into_iter().chain(self.allow.iter().filter_map(other));
+        let texts = keyword.into_iter().chain(self.allow.iter().filter_map(other));
         let texts: Vec<String> = texts.chain(addresses.into_iter().map(|address| address.to_string())).collect();
         format!("allow = {texts:?}")
     }
@@ -425,6 +425,7 @@ pub enum NonRepositoryContentPolicy {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[deprecated = "RENAME AccessLogFormat"]
 pub enum AccessLog {
     Squid,
     Combined,

@@ -63,14 +63,14 @@ impl RawSettings {
     /// Returns the default settings, except those that depend on the machine, such as the node name and the
     /// directories.
     pub fn defaults() -> Self {
-        let mut written = Self::default();
+        let mut raw = Self::default();
         for key in keys::all_keys().filter(|key| !key.default.is_empty()) {
             match parse_flag_or_variable_value(key.kind(), key.default) {
-                Some(value) => written.set(key.name, value, SettingOrigin::Default),
+                Some(value) => raw.set(key.name, value, SettingOrigin::Default),
                 None => debug_assert!(false, "the default of {} is malformed", key.name),
             }
         }
-        written
+        raw
     }
 
     pub fn set(&mut self, key: &str, value: RawValue, origin: SettingOrigin) {
@@ -91,8 +91,8 @@ impl RawSettings {
                 {
                     message += &format!(" `{key}`");
                 }
-                let before = text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |end| end + 1);
-                if let Some(hint) = text[before..].lines().next().and_then(pasted_character_hint) {
+                let line_start = text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |end| end + 1);
+                if let Some(hint) = text[line_start..].lines().next().and_then(pasted_character_hint) {
                     message += &format!("; the line {hint}");
                 }
                 file.report_problem(at, message);
@@ -159,22 +159,22 @@ impl TomlReader<'_> {
     fn read_table(&mut self, section: &str, table: &DeTable<'_>) {
         for (name, value) in table {
             let at = name.span().start;
-            let full = match section {
+            let full_name = match section {
                 "" => name.get_ref().to_string(),
                 section => format!("{section}.{}", name.get_ref()),
             };
             match value.get_ref() {
                 _ if section == "repos" && name.get_ref().contains('.') => {
-                    self.report_problem(at, format!("`{full}`: a repository name cannot contain a dot"));
+                    self.report_problem(at, format!("`{full_name}`: a repository name cannot contain a dot"));
                 }
-                DeValue::Table(inner) if full == "repos" || section == "repos" || keys::is_section(&full) => {
+                DeValue::Table(inner) if full_name == "repos" || section == "repos" || keys::is_section(&full_name) => {
                     if section == "repos" {
                         let origin = self.file_and_line_at_offset(at);
-                        self.settings.repos.insert(full.clone(), origin);
+                        self.settings.repos.insert(full_name.clone(), origin);
                     }
-                    self.read_table(&full, inner);
+                    self.read_table(&full_name, inner);
                 }
-                other => self.read_setting(&full, other, at),
+                other => self.read_setting(&full_name, other, at),
             }
         }
     }
@@ -279,7 +279,7 @@ impl fmt::Display for SettingOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Default => f.write_str("default"),
-            Self::Derived(why) => write!(f, "default: {why}"),
+            Self::Derived(source) => write!(f, "default: {source}"),
             Self::File(path, line) => write!(f, "{}:{line}", path.display()),
             Self::Variable(name) => write!(f, "environment {name}"),
             Self::Flag(name) => write!(f, "flag {name}"),
@@ -313,9 +313,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn toml_error_messages(text: &str) -> Vec<String> {
-        let mut written = RawSettings::defaults();
-        written.read_toml(Path::new("imirror.toml"), text);
-        written.problems.iter().map(ToString::to_string).collect()
+        let mut raw = RawSettings::defaults();
+        raw.read_toml(Path::new("imirror.toml"), text);
+        raw.problems.iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -379,23 +379,23 @@ mod tests {
             ),
             ("lag", "flag --set: unknown key `lag`; did you mean `log`?"),
         ] {
-            let mut written = RawSettings::default();
-            written.read_flag_or_variable(name, "zz", SettingOrigin::Flag("--set".into()));
-            assert_eq!(written.problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [problem]);
+            let mut raw = RawSettings::default();
+            raw.read_flag_or_variable(name, "zz", SettingOrigin::Flag("--set".into()));
+            assert_eq!(raw.problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [problem]);
         }
     }
 
     #[test]
     fn later_sources_override_earlier_ones_per_key() {
-        let mut written = RawSettings::defaults();
-        written.read_toml(Path::new("a"), "name = \"a\"\n[clients]\nconnect_ports = [1]\nallow = []");
-        written.read_toml(Path::new("b"), "[clients]\nconnect_ports = [0x10, 1_000]");
+        let mut raw = RawSettings::defaults();
+        raw.read_toml(Path::new("a"), "name = \"a\"\n[clients]\nconnect_ports = [1]\nallow = []");
+        raw.read_toml(Path::new("b"), "[clients]\nconnect_ports = [0x10, 1_000]");
         let variables =
             [("IMIRROR_NAME", "c"), ("IMIRROR_REPOS_SUSE_UPSTREAMS", "http://a, http://b"), ("IMIRROR_X", "")];
-        written.read_environment_variables(&variables.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
-        written.read_flag_or_variable("site.mdns", "no", SettingOrigin::Flag("--set".into()));
+        raw.read_environment_variables(&variables.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
+        raw.read_flag_or_variable("site.mdns", "no", SettingOrigin::Flag("--set".into()));
         let shown = |key: &str| {
-            let setting = &written.settings[key];
+            let setting = &raw.settings[key];
             format!("{} ({})", setting.value, setting.origin)
         };
         assert_eq!(shown("name"), "\"c\" (environment IMIRROR_NAME)");
@@ -407,8 +407,8 @@ mod tests {
         );
         assert_eq!(shown("site.mdns"), "false (flag --set)");
         assert_eq!(shown("listen"), "\"[::]:3142\" (default)");
-        assert_eq!(written.warnings, ["ignoring the unknown environment variable IMIRROR_X"]);
-        assert_eq!(written.problems, []);
+        assert_eq!(raw.warnings, ["ignoring the unknown environment variable IMIRROR_X"]);
+        assert_eq!(raw.problems, []);
     }
 
     proptest! {

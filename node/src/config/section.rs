@@ -85,16 +85,16 @@ macro_rules! section {
             }),+];
 
             /// Parses the configuration section. All keys are read even after an invalid value, so that the user sees
-            /// as many problems as possible at once. `place` is a prefix for the key names, such as `repos.NAME.`.
-            fn read(written: &mut RawSettings, place: &str) -> Result<Self, InvalidValue> {
+            /// as many problems as possible at once. `key_prefix` is a prefix for the key names, such as `repos.NAME.`.
+            fn read(raw: &mut RawSettings, key_prefix: &str) -> Result<Self, InvalidValue> {
                 $( let $key = ConfigKeyReader::read::<$type>(
-                    written,
-                    format!("{place}{}", concat!($prefix, stringify!($key))),
+                    raw,
+                    format!("{key_prefix}{}", concat!($prefix, stringify!($key))),
                     $read,
                 ); )+
                 $($(
                     let make: fn(&mut RawSettings) -> Result<$field_type, InvalidValue> = $make;
-                    let $field = make(written);
+                    let $field = make(raw);
                 )+)?
                 Ok(Self { $($key: $key?,)+ $($($field: $field?,)+)? })
             }
@@ -125,11 +125,11 @@ pub(super) struct ConfigKeyReader<'a> {
 
 impl<'a> ConfigKeyReader<'a> {
     pub(super) fn read<T>(
-        written: &'a mut RawSettings,
+        raw: &'a mut RawSettings,
         name: String,
         read: impl FnOnce(&mut Self) -> Result<T, InvalidValue>,
     ) -> Result<T, InvalidValue> {
-        read(&mut Self { settings: written, name })
+        read(&mut Self { settings: raw, name })
     }
 
     fn value(&self) -> Option<&RawValue> {

@@ -41,9 +41,9 @@ impl ProcessEnvironment {
     /// Returns the `imirror` directory under the XDG base directory in the variable `name`. If the variable is unset or
     /// relative, `fallback` under the home directory is the base.
     fn xdg_dir(&self, name: &str, fallback: &str) -> PathBuf {
-        let set = self.variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
+        let configured = self.variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
         let home = || PathBuf::from(self.variable("HOME").unwrap_or("/tmp"));
-        set.unwrap_or_else(|| home().join(fallback)).join("imirror")
+        configured.unwrap_or_else(|| home().join(fallback)).join("imirror")
     }
 
     /// Returns the default configuration files: the main file, then the drop-ins. Later files override earlier ones. If
@@ -55,10 +55,10 @@ impl ProcessEnvironment {
     /// Returns the directories that are searched for configuration files: an unprivileged user's own directory, and
     /// then `/etc/imirror` unless the user's directory contains configuration files.
     pub(super) fn config_dirs(&self) -> Vec<PathBuf> {
-        let own = (!self.is_root).then(|| self.xdg_dir("XDG_CONFIG_HOME", ".config"));
-        let machine =
-            own.as_ref().is_none_or(|own| config_files_in(own).is_empty()).then(|| self.root.join("etc/imirror"));
-        own.into_iter().chain(machine).collect()
+        let user_dir = (!self.is_root).then(|| self.xdg_dir("XDG_CONFIG_HOME", ".config"));
+        let system_dir =
+            user_dir.as_ref().is_none_or(|user_dir| config_files_in(user_dir).is_empty()).then(|| self.root.join("etc/imirror"));
+        user_dir.into_iter().chain(system_dir).collect()
     }
 
     /// Returns the default state, cache and runtime directories. Directories that systemd created for the service take
@@ -69,18 +69,18 @@ impl ProcessEnvironment {
             let first = self.variable(name)?.split(':').next()?;
             Some(PathBuf::from(first))
         };
-        let machine = |path: &str, own: &dyn Fn() -> PathBuf| {
+        let system_or_user_dir = |path: &str, user_dir: &dyn Fn() -> PathBuf| {
             let path = self.root.join(path);
-            if self.is_root || is_writable(&path) { path } else { own() }
+            if self.is_root || is_writable(&path) { path } else { user_dir() }
         };
         let state = || self.xdg_dir("XDG_STATE_HOME", ".local/state");
         let run =
             || if self.variable("XDG_RUNTIME_DIR").is_some() { self.xdg_dir("XDG_RUNTIME_DIR", "") } else { state() };
         DefaultDirs {
-            state: systemd("STATE_DIRECTORY").unwrap_or_else(|| machine("var/lib/imirror", &state)),
+            state: systemd("STATE_DIRECTORY").unwrap_or_else(|| system_or_user_dir("var/lib/imirror", &state)),
             cache: systemd("CACHE_DIRECTORY")
-                .unwrap_or_else(|| machine("var/cache/imirror", &|| self.xdg_dir("XDG_CACHE_HOME", ".cache"))),
-            run: systemd("RUNTIME_DIRECTORY").unwrap_or_else(|| machine("run/imirror", &run)),
+                .unwrap_or_else(|| system_or_user_dir("var/cache/imirror", &|| self.xdg_dir("XDG_CACHE_HOME", ".cache"))),
+            run: systemd("RUNTIME_DIRECTORY").unwrap_or_else(|| system_or_user_dir("run/imirror", &run)),
         }
     }
 }
@@ -88,10 +88,10 @@ impl ProcessEnvironment {
 /// Returns `imirror.toml` and the sorted `conf.d/*.toml` files in a directory, omitting those that do not exist.
 fn config_files_in(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir.join("conf.d"));
-    let mut fragments: Vec<PathBuf> = entries.map(|all| all.flatten().map(|e| e.path()).collect()).unwrap_or_default();
-    fragments.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
-    fragments.sort();
-    std::iter::once(dir.join("imirror.toml")).chain(fragments).filter(|path| path.exists()).collect()
+    let mut drop_ins: Vec<PathBuf> = entries.map(|all| all.flatten().map(|e| e.path()).collect()).unwrap_or_default();
+    drop_ins.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
+    drop_ins.sort();
+    std::iter::once(dir.join("imirror.toml")).chain(drop_ins).filter(|path| path.exists()).collect()
 }
 
 fn is_writable(path: &Path) -> bool {

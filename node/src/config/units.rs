@@ -157,17 +157,17 @@ pub fn parse_access_log_format(text: &str) -> Option<AccessLog> {
 
 /// Parses a node name, which can have up to 63 of the characters that are allowed in a host name.
 pub fn parse_node_name(text: &str) -> Option<String> {
-    let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
-    let is_right = (1..=63).contains(&text.len()) && text.bytes().all(legal) && !text.starts_with(['-', '.']);
-    is_right.then(|| text.to_owned())
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
+    let is_valid = (1..=63).contains(&text.len()) && text.bytes().all(is_allowed) && !text.starts_with(['-', '.']);
+    is_valid.then(|| text.to_owned())
 }
 
 /// Returns whether `text` is a valid repository name. The name is the first segment in `http://NODE/NAME/PATH`, where a
 /// segment with a dot or a colon is taken as a host name, so both are excluded. The names `-` and `HTTPS` are reserved
 /// in the node's URLs.
 pub fn is_repo_name(text: &str) -> bool {
-    let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'+');
-    !text.is_empty() && text.bytes().all(legal) && text != "-" && !text.eq_ignore_ascii_case("https")
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'+');
+    !text.is_empty() && text.bytes().all(is_allowed) && text != "-" && !text.eq_ignore_ascii_case("https")
 }
 
 /// Parses a time range such as `01:00-06:00` into its start and end, in minutes since midnight.
@@ -199,7 +199,7 @@ pub fn parse_client_networks(text: &str) -> Option<Vec<ClientNetwork>> {
     ];
     let net = |text: &str| parse_network(text).map(ClientNetwork::Net);
     match text.trim() {
-        "private" => PRIVATE_NETWORKS.into_iter().map(net).chain([Some(ClientNetwork::Neighbours)]).collect(),
+        "private" => PRIVATE_NETWORKS.into_iter().map(net).chain([Some(ClientNetwork::DirectlyConnected)]).collect(),
         text => net(text).map(|net| vec![net]),
     }
 }
@@ -263,9 +263,9 @@ pub fn parse_seed_address(text: &str) -> Option<(String, u16)> {
         Some((address, zone, port))
     });
     let Some((address, zone, port)) = zoned else { return parse_host_and_port(text) };
-    let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
     let (_, port) = parse_host_and_port(&format!("[{address}]:{port}"))?;
-    (!zone.is_empty() && zone.bytes().all(legal)).then(|| (format!("{address}%{zone}"), port))
+    (!zone.is_empty() && zone.bytes().all(is_allowed)).then(|| (format!("{address}%{zone}"), port))
 }
 
 /// Parses `HOST:PORT`. An IPv6 address must be in brackets, which are removed.
@@ -276,9 +276,9 @@ fn parse_host_and_port(text: &str) -> Option<(String, u16)> {
         // Reject IPv6 addresses without brackets, because their last group would be mistaken for a port.
         None => Some(host).filter(|host| !host.contains(':'))?,
     };
-    let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b':');
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_' | b':');
     let port = port.parse().ok().filter(|port| *port != 0)?;
-    (!host.is_empty() && host.bytes().all(legal)).then(|| (host.to_owned(), port))
+    (!host.is_empty() && host.bytes().all(is_allowed)).then(|| (host.to_owned(), port))
 }
 
 /// Parses the base URL of a mirror and removes trailing slashes. A query string is not allowed.
@@ -386,19 +386,19 @@ mod tests {
             (proxy.host.as_str(), proxy.port, proxy.credentials.unwrap().0.as_str()),
             ("2001:db8::1", 3128, "user:p@ss")
         );
-        for (written, meant) in
+        for (encoded, decoded) in
             [("a:p%40ss%3a", "a:p@ss:"), ("a:100%", "a:100%"), ("a:%4", "a:%4"), ("a:%zz", "a:%zz"), ("a:%ff", "a:%ff")]
         {
-            let proxy = parse_parent_proxy(&format!("http://{written}@squid:3128")).unwrap();
-            assert_eq!(proxy.credentials.unwrap().0, meant);
+            let proxy = parse_parent_proxy(&format!("http://{encoded}@squid:3128")).unwrap();
+            assert_eq!(proxy.credentials.unwrap().0, decoded);
         }
-        for wrong in
+        for invalid in
             ["socks5://squid:3128", "squid:3128", "http://squid", "http://:3128", "http://squid:0", "http://a b:1"]
         {
-            assert_eq!(parse_parent_proxy(wrong), None, "{wrong}");
+            assert_eq!(parse_parent_proxy(invalid), None, "{invalid}");
         }
         assert_eq!(parse_base_url("https://example.org/fedora//").as_deref(), Some("https://example.org/fedora"));
-        for wrong in [
+        for invalid in [
             "ftp://example.org",
             "example.org/x",
             "http://",
@@ -406,8 +406,8 @@ mod tests {
             "http://example.org:99999/",
             "http://example.org/?x",
         ] {
-            assert_eq!(parse_base_url(wrong), None, "{wrong}");
-            assert_eq!(parse_http_url(wrong).is_some(), wrong.ends_with("?x"), "{wrong}");
+            assert_eq!(parse_base_url(invalid), None, "{invalid}");
+            assert_eq!(parse_http_url(invalid).is_some(), invalid.ends_with("?x"), "{invalid}");
         }
     }
 
@@ -419,8 +419,8 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_input_does_not_panic(text in "\\PC{0,30}", near in "[0-9.:/%\\[\\]@a-zGiB -]{0,30}") {
-            for text in [&text, &near] {
+        fn arbitrary_input_does_not_panic(text in "\\PC{0,30}", almost_valid in "[0-9.:/%\\[\\]@a-zGiB -]{0,30}") {
+            for text in [&text, &almost_valid] {
                 let _ = (parse_size(text), parse_cache_size(text), parse_rate(text), parse_duration(text), parse_freshness_window(text), parse_time_of_day_range(text));
                 let _ = (parse_client_networks(text), parse_upstream_allow_entry(text), parse_parent_proxy(text), parse_base_url(text), parse_seed_address(text));
                 let _ = parse_parent_proxy(&format!("http://{text}"));

@@ -60,14 +60,14 @@ pub(super) struct Components {
     pub(super) host_names: ClientHostNames,
     pub(super) recent_scans: RecentIndexScans,
     pub(super) prefetcher: Prefetcher,
-    pub(super) importing: ImportHandle,
+    pub(super) import: ImportHandle,
     pub(super) recorder: TrafficRecorder,
     pub(super) site_reports: PeerStatusReports,
     pub(super) events: EventBroadcaster,
     /// Ensures that only one `imirror why` search runs at a time.
     pub(super) why_queries: tokio::sync::Mutex<()>,
     /// The progress or result of the most recent `imirror verify`.
-    pub(super) verifying: Arc<Mutex<Option<CacheVerificationProgress>>>,
+    pub(super) verification: Arc<Mutex<Option<CacheVerificationProgress>>>,
     _state_lock: File,
 }
 
@@ -83,13 +83,13 @@ impl Components {
         warn_if_root_uses_another_users_cache(&config.cache_dir);
         let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
-        let profile = NodeSettings {
+        let node_settings = NodeSettings {
             name: config.name.clone(),
             zone: config.site.zone.clone(),
             listen,
             copies_max: copies_max.into(),
         };
-        let site = Site::open(&identity, profile, &clock);
+        let site = Site::open(&identity, node_settings, &clock);
         let options = store::StoreOptions {
             dir: config.cache_dir.clone(),
             size: config.cache_size,
@@ -108,9 +108,9 @@ impl Components {
         let recorder = tasks::run_blocking("open the history", open).await?;
         let log = AccessLog::open(config.log.access, &config.state_dir.join("access.log"))?;
         let telemetry = Telemetry::new(log);
-        let own =
+        let listen_address =
             ListenAddress { port: config.listen.port(), addresses: net::primary_own_address().into_iter().collect() };
-        let upstreams = UpstreamClient::new(&config.upstream, own, clock.clone());
+        let upstreams = UpstreamClient::new(&config.upstream, listen_address, clock.clone());
         let repos = Arc::new(KnownRepositories::new(&config.repos)?);
         let metalinks = MirrorListRefresher::new(
             repos.clone(),
@@ -118,9 +118,9 @@ impl Components {
             config.state_dir.join("metalinks"),
             clock.clone(),
         );
-        let counted = (upstreams.clone(), config.state_dir.join("countme"), clock.clone());
+        let countme_args = (upstreams.clone(), config.state_dir.join("countme"), clock.clone());
         let countme =
-            tasks::run_blocking("open the census", move || CountmeReporter::open(counted.0, counted.1, counted.2))
+            tasks::run_blocking("open the census", move || CountmeReporter::open(countme_args.0, countme_args.1, countme_args.2))
                 .await?;
         let copy_rate = config.replication.rate_limit;
         let dir = config.cache_dir.join("catalogue");
@@ -137,7 +137,7 @@ impl Components {
             SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
         let proxy = Proxy::new(services);
         let prefetcher = Prefetcher::new(config.helper.clone(), proxy.snapshots.clone(), site.clone(), clock.clone());
-        let (started, verifying) = (clock.now(), Arc::default());
+        let (started, verification) = (clock.now(), Arc::default());
         Ok(Arc::new(Self {
             started,
             config,
@@ -156,12 +156,12 @@ impl Components {
             host_names: ClientHostNames::with_system_resolver(),
             recent_scans: RecentIndexScans::default(),
             prefetcher,
-            importing: ImportHandle::default(),
+            import: ImportHandle::default(),
             recorder,
             site_reports: PeerStatusReports::default(),
             events: EventBroadcaster::default(),
             why_queries: tokio::sync::Mutex::default(),
-            verifying,
+            verification,
             _state_lock: state_lock,
         }))
     }
@@ -176,16 +176,16 @@ impl Components {
 
     /// Logs the node's address and how to set up a client. Returns false if the machine has no network yet.
     pub(super) fn log_startup_instructions(&self) -> bool {
-        let own = self.own_address();
-        let lines = service::startup_instructions(&self.config.name, self.config.listen, own);
+        let own_address = self.own_address();
+        let lines = service::startup_instructions(&self.config.name, self.config.listen, own_address);
         lines.iter().for_each(|line| tracing::info!("{line}"));
-        if !own.is_unspecified() && !self.config.clients.permits(own) {
-            let net = IpNet::new_assert(own, if own.is_ipv4() { 24 } else { 64 }).trunc();
+        if !own_address.is_unspecified() && !self.config.clients.permits(own_address) {
+            let net = IpNet::new_assert(own_address, if own_address.is_ipv4() { 24 } else { 64 }).trunc();
             tracing::warn!(
-                "clients with addresses such as {own} will be refused. To serve them, add \"{net}\" to `[clients] allow`."
+                "clients with addresses such as {own_address} will be refused. To serve them, add \"{net}\" to `[clients] allow`."
             );
         }
-        !own.is_unspecified()
+        !own_address.is_unspecified()
     }
 
     pub(super) fn peer_discovery_options(&self) -> DiscoveryOptions {
@@ -240,7 +240,7 @@ impl Components {
         );
         self.save_roster_and_peer_statistics(true).await;
         self.site.leave().await;
-        self.recorder.write().await;
+        self.recorder.save().await;
         let store = self.proxy.components().store.clone();
         let _ = tasks::run_blocking("close the store", move || store.close()).await;
         if let Some(log) = self.telemetry.access_log() {

@@ -72,7 +72,7 @@ pub(super) fn bind_public_socket(components: &Components) -> Option<UnixListener
 
 pub(super) async fn serve(
     listener: UnixListener,
-    audience: RequestSender<'static>,
+    request_sender: RequestSender<'static>,
     components: Arc<Components>,
     mut stopping: watch::Receiver<bool>,
 ) {
@@ -97,7 +97,7 @@ pub(super) async fn serve(
                 let components = components.clone();
                 async move {
                     let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
-                    let response = pages::serve_page_or_api(&*components, request.method(), path, audience).await;
+                    let response = pages::serve_page_or_api(&*components, request.method(), path, request_sender).await;
                     Ok::<_, std::convert::Infallible>(response.map(Full::new))
                 }
             });

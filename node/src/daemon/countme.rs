@@ -77,11 +77,11 @@ impl CountmeReporter {
             return;
         }
         let (key, week) = ((client, list.key_hash()), week_number(self.clock.now()));
-        let before = lock_counted_clients(&self.clients).get(&key).copied();
-        if before.is_some_and(|weeks| weeks.last >= week) {
+        let previous_weeks = lock_counted_clients(&self.clients).get(&key).copied();
+        if previous_weeks.is_some_and(|weeks| weeks.last >= week) {
             return;
         }
-        let first = before.map_or(week, |weeks| weeks.first);
+        let first = previous_weeks.map_or(week, |weeks| weeks.first);
         let Some(request) = countme_request(list, age_bucket(week - first), agent) else { return };
         record_counted_client(
             &mut lock_counted_clients(&self.clients),
@@ -94,7 +94,7 @@ impl CountmeReporter {
                 tracing::debug!(%fault, "cannot send dnf's weekly countme request on behalf of a client");
                 // The `countme` request failed, so reset the week in which the client was last counted. The client's
                 // next metadata request then triggers another attempt.
-                let last = before.map_or(0, |weeks| weeks.last);
+                let last = previous_weeks.map_or(0, |weeks| weeks.last);
                 lock_counted_clients(&clients).entry(key).and_modify(|weeks| weeks.last = last);
             }
             let text = serialise_counted_clients(&lock_counted_clients(&clients));
@@ -120,16 +120,16 @@ fn week_number(now: Timestamp) -> u64 {
 
 /// Returns the `countme` value, from 1 to 4, for a client that was first counted `weeks` weeks ago.
 fn age_bucket(weeks: u64) -> usize {
-    1 + AGE_BUCKET_START_WEEKS.iter().filter(|step| weeks >= **step).count()
+    1 + AGE_BUCKET_START_WEEKS.iter().filter(|start_week| weeks >= **start_week).count()
 }
 
-fn countme_request(list: &Url, step: usize, agent: &HeaderValue) -> Option<Request> {
-    let mark = if list.query().is_some() { '&' } else { '?' };
-    let url = list.with_path_and_query(&format!("{}{mark}countme={step}", list.path_and_query())).ok()?;
+fn countme_request(list: &Url, bucket: usize, agent: &HeaderValue) -> Option<Request> {
+    let separator = if list.query().is_some() { '&' } else { '?' };
+    let url = list.with_path_and_query(&format!("{}{separator}countme={bucket}", list.path_and_query())).ok()?;
     let headers = HeaderMap::from_iter([(USER_AGENT, agent.clone())]);
-    let timeout =
+    let timeouts =
         Timeouts { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
-    Some(Request { method: Method::GET, url, headers, body: None, timeouts: timeout })
+    Some(Request { method: Method::GET, url, headers, body: None, timeouts })
 }
 
 fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: FirstAndLastCountedWeek) {
@@ -141,9 +141,9 @@ fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), w
 }
 
 fn write_state_file(file: &Path, text: &str) -> std::io::Result<()> {
-    let new = file.with_extension("new");
-    std::fs::write(&new, text)?;
-    std::fs::rename(new, file)
+    let temp_path = file.with_extension("new");
+    std::fs::write(&temp_path, text)?;
+    std::fs::rename(temp_path, file)
 }
 
 fn serialise_counted_clients(clients: &CountedClients) -> String {
@@ -155,9 +155,9 @@ fn serialise_counted_clients(clients: &CountedClients) -> String {
 
 fn parse_counted_clients(text: &str) -> CountedClients {
     let entry = |line: &str| {
-        let mut words = line.split(' ');
-        let key = (words.next()?.parse().ok()?, KeyHash::from_hex(words.next()?)?);
-        let mut week = || words.next()?.parse().ok();
+        let mut fields = line.split(' ');
+        let key = (fields.next()?.parse().ok()?, KeyHash::from_hex(fields.next()?)?);
+        let mut week = || fields.next()?.parse().ok();
         Some((key, FirstAndLastCountedWeek { first: week()?, last: week()? }))
     };
     text.lines().filter_map(entry).take(COUNTED_CLIENTS_MAX).collect()
@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn countme_value_grows_with_the_machine_age() {
-        let steps: Vec<_> = [0, 1, 2, 4, 5, 24, 25, 1000].map(age_bucket).to_vec();
-        assert_eq!(steps, [1, 1, 2, 2, 3, 3, 4, 4]);
+        let buckets: Vec<_> = [0, 1, 2, 4, 5, 24, 25, 1000].map(age_bucket).to_vec();
+        assert_eq!(buckets, [1, 1, 2, 2, 3, 3, 4, 4]);
         // This is the last second of Sunday, 20 December 2026. A new week starts one second later.
         let sunday = Timestamp(1_797_811_199_000);
         assert_eq!(week_number(Timestamp(sunday.0 + 1000)), week_number(sunday) + 1);
@@ -180,12 +180,12 @@ mod tests {
     fn countme_is_appended_to_the_mirror_list_url() {
         let agent = HeaderValue::from_static("libdnf (Fedora Linux 43; generic; Linux.x86_64)");
         assert!(is_dnf_user_agent(&agent) && !is_dnf_user_agent(&HeaderValue::from_static("curl/8")));
-        for (list, asked) in [
+        for (list, expected) in [
             ("https://example.org/metalink?repo=lab", "https://example.org/metalink?repo=lab&countme=3"),
             ("https://example.org/list", "https://example.org/list?countme=3"),
         ] {
             let request = countme_request(&Url::parse(list).unwrap(), 3, &agent).unwrap();
-            assert_eq!((request.url.as_str(), request.headers.get(USER_AGENT)), (asked, Some(&agent)));
+            assert_eq!((request.url.as_str(), request.headers.get(USER_AGENT)), (expected, Some(&agent)));
         }
     }
 

@@ -31,11 +31,11 @@ pub(super) struct DrainState(Arc<Mutex<Option<ActiveDrain>>>);
 
 struct ActiveDrain {
     progress: DrainProgress,
-    work: AbortHandle,
+    task: AbortHandle,
     /// The objects that were cached after the drain started. They are queued separately, so the drain's scan of the
     /// store skips them to avoid counting them twice.
-    arrived: BTreeSet<KeyHash>,
-    arrivals: mpsc::UnboundedSender<KeyHash>,
+    new_keys: BTreeSet<KeyHash>,
+    new_key_sender: mpsc::UnboundedSender<KeyHash>,
 }
 
 impl DrainState {
@@ -43,45 +43,45 @@ impl DrainState {
     /// progress. Returns the drain's progress.
     pub(super) fn begin(&self, store: &Store, downloads: &ActiveDownloads, site: &Site) -> DrainProgress {
         let mut state = self.lock_state();
-        if let Some(in_progress) = &*state {
-            return in_progress.progress;
+        if let Some(drain) = &*state {
+            return drain.progress;
         }
         site.set_draining(true);
         let progress = DrainProgress { objects_total: store.usage().objects, ..DrainProgress::default() };
-        let (arrivals, arriving) = mpsc::unbounded_channel();
-        let work = self.clone().hand_over_all_objects(store.clone(), downloads.clone(), site.clone(), arriving);
-        let work = tasks::spawn("drain", work).abort_handle();
-        *state = Some(ActiveDrain { progress, work, arrived: BTreeSet::new(), arrivals });
+        let (new_key_sender, new_key_receiver) = mpsc::unbounded_channel();
+        let task = self.clone().hand_over_all_objects(store.clone(), downloads.clone(), site.clone(), new_key_receiver);
+        let task = tasks::spawn("drain", task).abort_handle();
+        *state = Some(ActiveDrain { progress, task, new_keys: BTreeSet::new(), new_key_sender });
         progress
     }
 
     /// Returns the progress of the drain, or `None` if the node is not draining.
     pub(super) fn progress(&self) -> Option<DrainProgress> {
-        self.lock_state().as_ref().map(|in_progress| in_progress.progress)
+        self.lock_state().as_ref().map(|drain| drain.progress)
     }
 
     /// Stops copying cached objects to peers, and returns the node to normal operation.
     pub(super) fn cancel(&self, site: &Site) {
-        if let Some(in_progress) = self.lock_state().take() {
-            in_progress.work.abort();
+        if let Some(drain) = self.lock_state().take() {
+            drain.task.abort();
             site.set_draining(false);
         }
     }
 
     /// If the node is draining, queues a newly cached object to be copied to a peer.
     pub(super) fn queue_new_object(&self, key: KeyHash) {
-        if let Some(in_progress) = &mut *self.lock_state()
-            && in_progress.arrived.len() < OBJECTS_CACHED_DURING_DRAIN_MAX
-            && in_progress.arrived.insert(key)
+        if let Some(drain) = &mut *self.lock_state()
+            && drain.new_keys.len() < OBJECTS_CACHED_DURING_DRAIN_MAX
+            && drain.new_keys.insert(key)
         {
-            in_progress.progress.objects_total += 1;
+            drain.progress.objects_total += 1;
             // Ignore a send error, which only means that the task that copies objects to peers has ended.
-            let _ = in_progress.arrivals.send(key);
+            let _ = drain.new_key_sender.send(key);
         }
     }
 
     fn was_cached_during_drain(&self, key: &KeyHash) -> bool {
-        self.lock_state().as_ref().is_some_and(|in_progress| in_progress.arrived.contains(key))
+        self.lock_state().as_ref().is_some_and(|drain| drain.new_keys.contains(key))
     }
 
     /// Asks peers to copy each object that only this node has cached, including the objects that are still being
@@ -92,45 +92,45 @@ impl DrainState {
         store: Store,
         downloads: ActiveDownloads,
         site: Site,
-        mut arriving: mpsc::UnboundedReceiver<KeyHash>,
+        mut new_key_receiver: mpsc::UnboundedReceiver<KeyHash>,
     ) {
-        let mut stored = self.stream_cached_keys(store);
-        let (mut has_read_all, mut is_complete) = (false, false);
-        let mut on_complete = pin!(async { downloads.wait_for_running_downloads().await });
-        let mut offers = FuturesUnordered::new();
+        let mut cached_keys = self.stream_cached_keys(store);
+        let (mut has_read_all, mut have_downloads_finished) = (false, false);
+        let mut downloads_finished = pin!(async { downloads.wait_for_running_downloads().await });
+        let mut handovers = FuturesUnordered::new();
         loop {
-            if is_complete && offers.is_empty() && arriving.is_empty() {
+            if have_downloads_finished && handovers.is_empty() && new_key_receiver.is_empty() {
                 self.mark_finished();
             }
-            let is_free = offers.len() < CONCURRENT_HANDOVERS_MAX;
+            let has_capacity = handovers.len() < CONCURRENT_HANDOVERS_MAX;
             tokio::select! {
-                key = stored.recv(), if is_free && !has_read_all => match key {
-                    Some(key) => offers.push(hand_over_if_sole_copy(&site, key)),
+                key = cached_keys.recv(), if has_capacity && !has_read_all => match key {
+                    Some(key) => handovers.push(hand_over_if_sole_copy(&site, key)),
                     None => has_read_all = true,
                 },
-                key = arriving.recv(), if is_free => match key {
-                    Some(key) => offers.push(hand_over_if_sole_copy(&site, key)),
+                key = new_key_receiver.recv(), if has_capacity => match key {
+                    Some(key) => handovers.push(hand_over_if_sole_copy(&site, key)),
                     None => return,
                 },
-                () = &mut on_complete, if has_read_all && !is_complete => is_complete = true,
-                Some(offered) = offers.next() => self.record_handover_outcome(offered),
+                () = &mut downloads_finished, if has_read_all && !have_downloads_finished => have_downloads_finished = true,
+                Some(outcome) = handovers.next() => self.record_handover_outcome(outcome),
             }
         }
     }
 
     /// Streams the cache keys of all cached packages and repository metadata through a bounded channel.
     fn stream_cached_keys(&self, store: Store) -> mpsc::Receiver<KeyHash> {
-        let (found, keys) = mpsc::channel(CONCURRENT_HANDOVERS_MAX);
-        let leaving = self.clone();
+        let (key_sender, keys) = mpsc::channel(CONCURRENT_HANDOVERS_MAX);
+        let drain = self.clone();
         tasks::run_blocking("what is stored", move || {
-            let walked = store.for_each_entry(|entry| {
-                if entry.class.is_repository_content() && !leaving.was_cached_during_drain(&entry.key) {
+            let scan_result = store.for_each_entry(|entry| {
+                if entry.class.is_repository_content() && !drain.was_cached_during_drain(&entry.key) {
                     // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not
                     // take long.
-                    let _ = found.blocking_send(entry.key);
+                    let _ = key_sender.blocking_send(entry.key);
                 }
             });
-            if let Err(fault) = walked {
+            if let Err(fault) = scan_result {
                 tracing::error!(%fault, "cannot read the whole cache index, so the drain skips some files");
             }
         });
@@ -138,25 +138,25 @@ impl DrainState {
     }
 
     fn mark_finished(&self) {
-        if let Some(in_progress) = self.lock_state().as_mut().filter(|in_progress| !in_progress.progress.finished) {
-            in_progress.progress.finished = true;
+        if let Some(drain) = self.lock_state().as_mut().filter(|drain| !drain.progress.finished) {
+            drain.progress.finished = true;
             tracing::info!(
-                handed = in_progress.progress.handed,
-                left = in_progress.progress.left,
+                handed = drain.progress.handed,
+                left = drain.progress.left,
                 "the drain has finished; this node can be stopped now"
             );
         }
     }
 
-    fn record_handover_outcome(&self, offered: HandoverOutcome) {
-        if let Some(in_progress) = &mut *self.lock_state() {
-            let progress = &mut in_progress.progress;
+    fn record_handover_outcome(&self, outcome: HandoverOutcome) {
+        if let Some(drain) = &mut *self.lock_state() {
+            let progress = &mut drain.progress;
             progress.objects += 1;
             // The initial total counts each object once, but progress is counted per cache key, and an object can have
             // several keys. Raise the total if the progress exceeds it.
             progress.objects_total = progress.objects_total.max(progress.objects);
-            progress.handed += u64::from(offered == HandoverOutcome::Taken);
-            progress.left += u64::from(offered == HandoverOutcome::Left);
+            progress.handed += u64::from(outcome == HandoverOutcome::Copied);
+            progress.left += u64::from(outcome == HandoverOutcome::NotCopied);
         }
     }
 
@@ -169,8 +169,8 @@ impl DrainState {
 enum HandoverOutcome {
     /// A peer already has a copy of the object.
     NotNeeded,
-    Taken,
-    Left,
+    Copied,
+    NotCopied,
 }
 
 async fn hand_over_if_sole_copy(site: &Site, key: KeyHash) -> HandoverOutcome {
@@ -178,10 +178,10 @@ async fn hand_over_if_sole_copy(site: &Site, key: KeyHash) -> HandoverOutcome {
         return HandoverOutcome::NotNeeded;
     }
     match site.hand_object_to_peer(&key).await {
-        Some(_) => HandoverOutcome::Taken,
+        Some(_) => HandoverOutcome::Copied,
         // No peer accepted the request to copy the object, but a peer may have cached the object independently in the
         // meantime.
         None if site.copies_on_other_nodes(&key) > 0 => HandoverOutcome::NotNeeded,
-        None => HandoverOutcome::Left,
+        None => HandoverOutcome::NotCopied,
     }
 }

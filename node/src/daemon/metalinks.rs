@@ -62,7 +62,7 @@ pub(super) struct MirrorListRefresher {
     /// The directory for saved mirror lists, with one file per list.
     dir: PathBuf,
     /// Signals the background task to refresh all mirror lists immediately.
-    hurry: watch::Sender<()>,
+    refresh_trigger: watch::Sender<()>,
     clock: Clock,
 }
 
@@ -73,7 +73,7 @@ impl MirrorListRefresher {
         dir: PathBuf,
         clock: Clock,
     ) -> Arc<Self> {
-        Arc::new(Self { repos, upstreams, dir, hurry: watch::Sender::default(), clock })
+        Arc::new(Self { repos, upstreams, dir, refresh_trigger: watch::Sender::default(), clock })
     }
 
     /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `STARTUP_FETCH_TIMEOUT`
@@ -81,29 +81,29 @@ impl MirrorListRefresher {
     pub(super) async fn start(self: &Arc<Self>) {
         self.load_saved_lists().await;
         let now = self.clock.now();
-        let begun =
+        let refreshes =
             self.refresh_mirror_lists_where(|repo, attempts| repo.name().is_some() || is_refresh_due(attempts, now));
-        let waited_for = begun.into_iter().filter(|(repo, _)| repo.name().is_some() && repo.mirrors().is_empty());
-        let _ = tokio::time::timeout(STARTUP_FETCH_TIMEOUT, join_all(waited_for.map(|(_, renewal)| renewal))).await;
+        let waited_for = refreshes.into_iter().filter(|(repo, _)| repo.name().is_some() && repo.mirrors().is_empty());
+        let _ = tokio::time::timeout(STARTUP_FETCH_TIMEOUT, join_all(waited_for.map(|(_, refresh)| refresh))).await;
         tasks::spawn("lists of mirrors", self.clone().refresh_periodically());
     }
 
     /// Triggers an immediate refresh of all mirror lists.
     pub(super) fn trigger_refresh_of_all_lists(&self) {
-        self.hurry.send_replace(());
+        self.refresh_trigger.send_replace(());
     }
 
     async fn refresh_periodically(self: Arc<Self>) {
-        let mut hurry = self.hurry.subscribe();
+        let mut refresh_trigger = self.refresh_trigger.subscribe();
         loop {
-            let is_told = tokio::select! {
+            let is_forced = tokio::select! {
                 () = tokio::time::sleep(REFRESH_CHECK_INTERVAL) => false,
-                _ = hurry.changed() => true,
+                _ = refresh_trigger.changed() => true,
             };
             let now = self.clock.now();
             self.refresh_mirror_lists_where(|repo, attempts| {
                 let is_used = repo.name().is_some() || now.since(repo.last_used_at()) < MIRROR_LIST_IDLE_TIME_MAX;
-                is_told || is_used && is_refresh_due(attempts, now)
+                is_forced || is_used && is_refresh_due(attempts, now)
             });
         }
     }
@@ -114,19 +114,19 @@ impl MirrorListRefresher {
         is_wanted: impl Fn(&KnownRepository, MirrorListFetchAttempts) -> bool,
     ) -> Vec<(Arc<KnownRepository>, JoinHandle<()>)> {
         let is_wanted =
-            |repo: &Arc<KnownRepository>| repo.attempts.try_lock().is_ok_and(|tried| is_wanted(repo, *tried));
+            |repo: &Arc<KnownRepository>| repo.attempts.try_lock().is_ok_and(|attempts| is_wanted(repo, *attempts));
         let wanted = self.repos.repositories_with_mirror_lists().into_iter().filter(is_wanted);
-        let begin = |repo: Arc<KnownRepository>| {
-            let (lists, renewed) = (self.clone(), repo.clone());
+        let start_refresh = |repo: Arc<KnownRepository>| {
+            let (refresher, task_repo) = (self.clone(), repo.clone());
             (
                 repo,
                 tasks::spawn(
                     "list of mirrors",
-                    async move { lists.refresh_mirror_list(&renewed, Duration::ZERO).await },
+                    async move { refresher.refresh_mirror_list(&task_repo, Duration::ZERO).await },
                 ),
             )
         };
-        wanted.map(begin).collect()
+        wanted.map(start_refresh).collect()
     }
 
     /// Returns the repository whose mirrors come from the mirror list at the URL `list`. If no mirrors are known yet,
@@ -157,21 +157,21 @@ impl MirrorListRefresher {
     async fn refresh_with_timeout(
         self: &Arc<Self>,
         repo: &Arc<KnownRepository>,
-        unless_within: Duration,
+        min_interval: Duration,
         timeout: Duration,
     ) {
-        let (lists, repo) = (self.clone(), repo.clone());
-        let renewal = async move { lists.refresh_mirror_list(&repo, unless_within).await };
+        let (refresher, repo) = (self.clone(), repo.clone());
+        let refresh = async move { refresher.refresh_mirror_list(&repo, min_interval).await };
         // The download of the mirror list continues after this client stops waiting, because other clients need the
         // list too.
-        let _ = tokio::time::timeout(timeout, tasks::run_to_completion("list of mirrors", renewal)).await;
+        let _ = tokio::time::timeout(timeout, tasks::run_to_completion("list of mirrors", refresh)).await;
     }
 
-    /// Fetches a repository's mirror list, unless the last attempt was less than `unless_within` ago.
-    async fn refresh_mirror_list(&self, repo: &KnownRepository, unless_within: Duration) {
+    /// Fetches a repository's mirror list, unless the last attempt was less than `min_interval` ago.
+    async fn refresh_mirror_list(&self, repo: &KnownRepository, min_interval: Duration) {
         let Some(url) = repo.mirror_list_url() else { return };
         let mut attempts = repo.attempts.lock().await;
-        if attempts.last.is_some_and(|last| self.clock.now().since(last) < unless_within) {
+        if attempts.last.is_some_and(|last| self.clock.now().since(last) < min_interval) {
             return;
         }
         let fetched = self.fetch_mirror_list(url).await;
@@ -198,16 +198,16 @@ impl MirrorListRefresher {
             .insert(ACCEPT, HeaderValue::from_static("application/metalink4+xml, application/metalink+xml, */*;q=0.5"));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
-        let timeout =
+        let timeouts =
             Timeouts { connect: Duration::from_secs(5), head: Duration::from_secs(25), stall: Duration::from_secs(5) };
-        let request = Request { method: Method::GET, url: url.clone(), headers, body: None, timeouts: timeout };
+        let request = Request { method: Method::GET, url: url.clone(), headers, body: None, timeouts };
         let mut response = self.upstreams.fetch(request).await?;
         let host: Arc<str> = response.url.authority().into();
         if response.status != StatusCode::OK {
             return Err(Fault::from_http_status(&host, response.status, &response.headers));
         }
-        let (document, end) = response.body.read_up_to(MIRROR_LIST_BYTES_MAX).await;
-        end?;
+        let (document, read_result) = response.body.read_up_to(MIRROR_LIST_BYTES_MAX).await;
+        read_result?;
         metalink::parse_mirror_list(&document).map_err(|e| {
             let detail = format!("invalid mirror list: {e}").into();
             Fault::new(Cause::Malformed { host, detail })
@@ -217,18 +217,18 @@ impl MirrorListRefresher {
     /// Loads the mirror lists that an earlier run saved.
     async fn load_saved_lists(&self) {
         let dir = self.dir.clone();
-        let Ok(kept) = tasks::run_blocking("load lists of mirrors", move || read_saved_mirror_lists(&dir)).await else {
+        let Ok(saved_lists) = tasks::run_blocking("load lists of mirrors", move || read_saved_mirror_lists(&dir)).await else {
             return;
         };
         let configured = self.repos.repositories_with_mirror_lists();
-        for SavedMirrorList { name, text, at } in kept {
+        for SavedMirrorList { name, text, at } in saved_lists {
             let (url, list) = parse_saved_mirror_list(&text);
             // Find the mirror list's repository by the file name first, because older imirror versions did not save the
             // list's URL in the file.
-            let is_its = |repo: &&Arc<KnownRepository>| {
+            let matches_file_name = |repo: &&Arc<KnownRepository>| {
                 repo.mirror_list_url().is_some_and(|list| saved_list_file_name(list) == name)
             };
-            let repo = configured.iter().find(is_its).cloned();
+            let repo = configured.iter().find(matches_file_name).cloned();
             if let Some(repo) = repo.or_else(|| self.repos.find_or_register_mirror_list(&url?, at).ok()) {
                 repo.set_mirror_list(list);
                 repo.attempts.lock().await.last = Some(at);
@@ -238,7 +238,7 @@ impl MirrorListRefresher {
 
     async fn save_mirror_list(&self, url: &Url, list: &MirrorList) {
         let (dir, name, text) = (self.dir.clone(), saved_list_file_name(url), serialise_mirror_list(url, list));
-        let known = self
+        let names_in_use = self
             .repos
             .repositories_with_mirror_lists()
             .iter()
@@ -246,10 +246,10 @@ impl MirrorListRefresher {
             .collect();
         let written = tasks::run_blocking("save mirrors", move || {
             std::fs::create_dir_all(&dir)?;
-            let new = dir.join(&name).with_extension("new");
-            std::fs::write(&new, text)?;
-            std::fs::rename(new, dir.join(name))?;
-            remove_unused_lists(&dir, &known)
+            let temp_path = dir.join(&name).with_extension("new");
+            std::fs::write(&temp_path, text)?;
+            std::fs::rename(temp_path, dir.join(name))?;
+            remove_unused_lists(&dir, &names_in_use)
         });
         if let Ok(Err(error)) = written.await {
             tracing::warn!(%error, "cannot save the mirror list to disk; the node must download it again after a restart");
@@ -288,18 +288,18 @@ struct SavedMirrorList {
 
 fn read_saved_mirror_lists(dir: &Path) -> Vec<SavedMirrorList> {
     let read = |file: DirEntry| {
-        let about =
-            file.metadata().ok().filter(|about| about.is_file() && about.len() <= MIRROR_LIST_BYTES_MAX as u64)?;
+        let metadata =
+            file.metadata().ok().filter(|metadata| metadata.is_file() && metadata.len() <= MIRROR_LIST_BYTES_MAX as u64)?;
         let (name, text) = (file.file_name().into_string().ok()?, std::fs::read_to_string(file.path()).ok()?);
-        Some(SavedMirrorList { name, text, at: Timestamp::from_system_time(about.modified().ok()?) })
+        Some(SavedMirrorList { name, text, at: Timestamp::from_system_time(metadata.modified().ok()?) })
     };
     std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(read).collect()
 }
 
-/// Deletes the saved mirror lists in `dir` whose file names are not in `known`.
-fn remove_unused_lists(dir: &Path, known: &BTreeSet<String>) -> io::Result<()> {
+/// Deletes the saved mirror lists in `dir` whose file names are not in `names_in_use`.
+fn remove_unused_lists(dir: &Path, names_in_use: &BTreeSet<String>) -> io::Result<()> {
     for file in std::fs::read_dir(dir)?.flatten() {
-        if !file.file_name().to_str().is_some_and(|name| known.contains(name) || name.ends_with(".new")) {
+        if !file.file_name().to_str().is_some_and(|name| names_in_use.contains(name) || name.ends_with(".new")) {
             std::fs::remove_file(file.path())?;
         }
     }
@@ -337,12 +337,12 @@ mod tests {
             metalink::RepomdVersion { size: Some(1), hashes: vec![("sha256".into(), "ab".into())], timestamp: None };
         let repomd = Some(metalink::RepomdVersions { current: version.clone(), older: vec![version] });
         for repomd in [repomd, None] {
-            let read = MirrorList { mirrors: mirrors.clone(), repomd };
-            assert_eq!(parse_saved_mirror_list(&serialise_mirror_list(&list, &read)), (Some(list.clone()), read));
+            let mirror_list = MirrorList { mirrors: mirrors.clone(), repomd };
+            assert_eq!(parse_saved_mirror_list(&serialise_mirror_list(&list, &mirror_list)), (Some(list.clone()), mirror_list));
         }
         // Parsing must handle a file saved by an older imirror version, and a corrupt file.
-        let earlier = "https://one.example.org/lab\nhttp://two.example.org/\n";
-        assert_eq!(parse_saved_mirror_list(earlier), (None, MirrorList { mirrors, repomd: None }));
+        let old_format = "https://one.example.org/lab\nhttp://two.example.org/\n";
+        assert_eq!(parse_saved_mirror_list(old_format), (None, MirrorList { mirrors, repomd: None }));
         assert_eq!(parse_saved_mirror_list("#list x\n#root {\n\0"), (None, MirrorList::default()));
     }
 }

@@ -64,7 +64,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     components.restore_statistics().await;
     components.restore_roster_and_peer_statistics().await;
     let (stop, stopping) = watch::channel(false);
-    let door = Arc::new(ClientService {
+    let client_service = Arc::new(ClientService {
         proxy: components.proxy.clone(),
         repos: components.repos.clone(),
         clients: components.config.clients.clone(),
@@ -75,12 +75,12 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         hosts: HostIsNodeCache::default(),
         read_ahead: Default::default(),
     });
-    let front = front.zip(CentralProxyFrontEnd::new(door.clone(), &components.config.central_proxy));
+    let front = front.zip(CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));
-    let (metalinks, until) = (components.metalinks.clone(), stopping.clone());
+    let (metalinks, clients_stopping) = (components.metalinks.clone(), stopping.clone());
     let clients = tasks::spawn("clients", async move {
         metalinks.start().await;
-        tokio::join!(door.serve(listener, until), OptionFuture::from(front));
+        tokio::join!(client_service.serve(listener, clients_stopping), OptionFuture::from(front));
     });
     tasks::spawn("control", control::serve(socket, RequestSender::Operator, components.clone(), stopping.clone()));
     if let Some(socket) = control::bind_public_socket(&components) {
@@ -95,9 +95,9 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     }
     tasks::spawn("idle", components.proxy.components().upstreams.clone().run_idle_connection_cleanup());
     let store = components.proxy.components().store.clone();
-    let (site, generations, leaving) =
+    let (site, generations, drain) =
         (components.site.clone(), components.generations.clone(), components.drain.clone());
-    store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain: leaving }));
+    store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain }));
     tasks::run_blocking("reconcile", move || {
         if let Err(fault) = store.report_all_entries_to_observer() {
             tracing::warn!(%fault, "cannot announce all cached files to the other nodes, so they may download some \
@@ -105,8 +105,8 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         }
         store.reconcile_index_with_files();
     });
-    if let Err(why) = components.proxy.components().upstreams.load_ca_certificates().await {
-        tracing::warn!("downloads over HTTPS will fail: {why}");
+    if let Err(error) = components.proxy.components().upstreams.load_ca_certificates().await {
+        tracing::warn!("downloads over HTTPS will fail: {error}");
     }
     components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.peer_discovery_options());
     tasks::spawn("recorder", recorder::record_traffic_periodically(components.clone(), stopping));
@@ -142,14 +142,14 @@ fn bind_client_port(config: &mut Config, inherited: Option<std::net::TcpListener
         return Ok(TcpListener::from_std(inherited)?);
     }
     net::listen_tcp(config.listen).map_err(|error| {
-        let why = match error.kind() {
+        let reason = match error.kind() {
             ErrorKind::PermissionDenied => "only root can use ports below 1024.",
             ErrorKind::AddrNotAvailable => "this machine does not have that address.",
             _ => "is another imirror or apt-cacher-ng running?",
         };
         let listen = config.listen;
         let message =
-            format!("cannot listen on {listen}: {why} Choose another address with `listen` or IMIRROR_LISTEN");
+            format!("cannot listen on {listen}: {reason} Choose another address with `listen` or IMIRROR_LISTEN");
         anyhow::Error::new(error).context(message)
     })
 }
@@ -175,11 +175,11 @@ fn bind_icp_socket(address: SocketAddr) -> anyhow::Result<UdpSocket> {
 /// Fails if the parent proxy is this node itself, because every request would loop.
 fn ensure_parent_proxy_is_not_this_node(config: &Config) -> anyhow::Result<()> {
     let Some(proxy) = &config.upstream.proxy else { return Ok(()) };
-    let is_here =
+    let is_listen_address =
         |ip: IpAddr| net::is_own_address(ip) && (config.listen.ip().is_unspecified() || ip == config.listen.ip());
-    let itself = proxy.port == config.listen.port() && proxy.host.parse().is_ok_and(is_here);
+    let is_this_node = proxy.port == config.listen.port() && proxy.host.parse().is_ok_and(is_listen_address);
     anyhow::ensure!(
-        !itself,
+        !is_this_node,
         "`[upstream] proxy` = {}:{} is this node itself. Set it to a proxy with internet access, or remove the setting.",
         proxy.host,
         proxy.port

@@ -54,12 +54,12 @@ impl WebApiBackend for Components {
         // node's traffic.
         let history = self.recorder.sample_and_get_totals(self.clock.wall_time(), &traffic);
         let refused = self.telemetry.refused_clients();
-        let strangers: Vec<IpAddr> =
+        let refused_addresses: Vec<IpAddr> =
             refused.iter().take(CLIENTS_IN_ALLOW_HINT_MAX).filter_map(|it| it.name.parse().ok()).collect();
-        let permit = if strangers.is_empty() {
+        let allow_setting = if refused_addresses.is_empty() {
             String::new()
         } else {
-            self.config.clients.allow_setting_with_addresses(strangers)
+            self.config.clients.allow_setting_with_addresses(refused_addresses)
         };
         let configured = self.config.repos.iter().map(|(name, repo)| RepositoryStatus {
             name: name.clone(),
@@ -68,15 +68,15 @@ impl WebApiBackend for Components {
             roots: Vec::new(),
         });
         let mut repos: Vec<RepositoryStatus> = configured.collect();
-        for (base, root) in self.generations.repository_statuses() {
+        for (base, top_level) in self.generations.repository_statuses() {
             let name = self.repos.configured_name_for_url(&base).unwrap_or(base.as_str());
             match repos.iter_mut().find(|repo| repo.name == name) {
-                Some(repo) => repo.roots.push(root),
+                Some(repo) => repo.roots.push(top_level),
                 None => repos.push(RepositoryStatus {
                     name: name.to_owned(),
                     upstreams: Vec::new(),
                     metalink: None,
-                    roots: vec![root],
+                    roots: vec![top_level],
                 }),
             }
         }
@@ -107,7 +107,7 @@ impl WebApiBackend for Components {
             servers: self.telemetry.top_upstream_servers(),
             clients,
             refused,
-            permit,
+            permit: allow_setting,
             recent_requests: self.telemetry.recent_requests(),
         };
         status.merge_popular_packages_of_peers(POPULAR_PACKAGES_SHOWN_MAX);
@@ -218,8 +218,8 @@ impl WebApiBackend for Components {
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
         Box::pin(async move {
             let url = self.upstream_url_from_user_input(&url).await?;
-            let named = self.repos.resolve(&url);
-            let (classified, entry, would) = self.proxy.explain_cache_decision(&named.key).await;
+            let resolved = self.repos.resolve(&url);
+            let (classified, entry, next_action) = self.proxy.explain_cache_decision(&resolved.key).await;
             let in_memory = |entry: &CacheEntry| {
                 self.proxy
                     .components()
@@ -235,13 +235,13 @@ impl WebApiBackend for Components {
                 in_memory: in_memory(&entry),
                 digest: entry.digest.as_ref().map(ToString::to_string),
             });
-            let listed = self.checksum_from_metadata(&named.key, stored.as_ref());
-            let name = package_name_with_arch(&named.key);
+            let listed = self.checksum_from_metadata(&resolved.key, stored.as_ref());
+            let name = package_name_with_arch(&resolved.key);
             let popularity = name.and_then(|name| self.site.package_request_count(&name));
-            let nodes = self.names_of_peers_with_file(&named.key);
-            let would = match (&stored, nodes.first()) {
+            let nodes = self.names_of_peers_with_file(&resolved.key);
+            let next_action = match (&stored, nodes.first()) {
                 (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
-                _ => would.into(),
+                _ => next_action.into(),
             };
             let download = self
                 .proxy
@@ -249,17 +249,17 @@ impl WebApiBackend for Components {
                 .downloads
                 .status(self.clock.now())
                 .into_iter()
-                .find(|download| download.url == named.key.as_str());
+                .find(|download| download.url == resolved.key.as_str());
             Ok(UrlLookupResult {
                 url: url.to_string(),
-                key: named.key.to_string(),
+                key: resolved.key.to_string(),
                 class: crate::telemetry::RequestedContentKind::from(classified.class).label().into(),
                 stored,
-                copies_elsewhere: self.count_peers_with_file(&named.key),
+                copies_elsewhere: self.count_peers_with_file(&resolved.key),
                 nodes,
                 download,
-                would,
-                sources: named.sources.iter().map(ToString::to_string).collect(),
+                would: next_action,
+                sources: resolved.sources.iter().map(ToString::to_string).collect(),
                 said: listed,
                 popularity,
             }
@@ -268,7 +268,7 @@ impl WebApiBackend for Components {
     }
 
     fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
-        Box::pin(async move { self.explain(&name).await })
+        Box::pin(async move { self.explain_matching_files(&name).await })
     }
 
     fn list_files(&self, query: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
@@ -293,41 +293,41 @@ impl WebApiBackend for Components {
     }
 
     fn start_cache_verification(&self) -> CacheVerificationProgress {
-        let mut verifying = self.verifying.lock();
-        if let Some(in_progress) = verifying.filter(|verify| !verify.finished) {
+        let mut verification = self.verification.lock();
+        if let Some(in_progress) = verification.filter(|verify| !verify.finished) {
             return in_progress;
         }
         let store = self.proxy.components().store.clone();
-        let begun =
+        let initial_progress =
             CacheVerificationProgress { objects_total: store.usage().objects, ..CacheVerificationProgress::default() };
-        *verifying = Some(begun);
-        let shared = self.verifying.clone();
+        *verification = Some(initial_progress);
+        let shared = self.verification.clone();
         tasks::spawn("verify", async move {
-            let tell = move |verify| *shared.lock() = Some(verify);
-            let so_far = move |report: &VerifyReport| CacheVerificationProgress {
+            let publish = move |verify| *shared.lock() = Some(verify);
+            let progress_from_report = move |report: &VerifyReport| CacheVerificationProgress {
                 objects: report.checked,
-                objects_total: begun.objects_total.max(report.checked),
+                objects_total: initial_progress.objects_total.max(report.checked),
                 bytes: report.bytes,
                 dropped: report.damaged.len() as u64,
                 ..CacheVerificationProgress::default()
             };
-            let progress = tell.clone();
-            let end = match store.verify_all_objects(move |report| progress(so_far(report))).await {
+            let publish_update = publish.clone();
+            let final_progress = match store.verify_all_objects(move |report| publish_update(progress_from_report(report))).await {
                 Ok(report) => {
-                    CacheVerificationProgress { objects_total: report.checked, finished: true, ..so_far(&report) }
+                    CacheVerificationProgress { objects_total: report.checked, finished: true, ..progress_from_report(&report) }
                 }
                 Err(fault) => {
                     tracing::error!(%fault, "`imirror verify` failed before it had checked the whole cache");
-                    CacheVerificationProgress { finished: true, failed: true, ..begun }
+                    CacheVerificationProgress { finished: true, failed: true, ..initial_progress }
                 }
             };
-            tell(end);
+            publish(final_progress);
         });
-        begun
+        initial_progress
     }
 
     fn verify_progress(&self) -> Option<CacheVerificationProgress> {
-        *self.verifying.lock()
+        *self.verification.lock()
     }
 
     fn trigger_prefetch(&self) -> u64 {
@@ -339,11 +339,11 @@ impl WebApiBackend for Components {
     }
 
     fn begin_import(&self, dir: String) -> status::ImportProgress {
-        self.importing.start_import(&self.proxy.fetcher, dir.into())
+        self.import.start_import(&self.proxy.fetcher, dir.into())
     }
 
     fn import_progress(&self) -> Option<status::ImportProgress> {
-        self.importing.progress().hidden()
+        self.import.progress().hidden()
     }
 
     fn begin_drain(&self) -> DrainProgress {
@@ -400,16 +400,16 @@ impl Components {
     /// Parses a URL that an administrator entered, and returns the upstream URL that it refers to. For example,
     /// `http://NODE:3142/HOST/PATH` becomes `http://HOST/PATH` if `NODE` is a node of this site.
     async fn upstream_url_from_user_input(&self, text: &str) -> Result<Url, Fault> {
-        let bad = |why: String| Fault::bad_request(format!("{text}: {why}"));
+        let bad_request = |reason: String| Fault::bad_request(format!("{text}: {reason}"));
         if !text.contains("://") {
-            return Err(bad(format!(
+            return Err(bad_request(format!(
                 "a URL must start with http:// or https://. To search by name, run `imirror why {text}`."
             )));
         }
-        Url::parse(text).map_err(|e| bad(e.to_string()))?;
+        Url::parse(text).map_err(|e| bad_request(e.to_string()))?;
         let is_repo = |name: &str| self.repos.has_configured_repository(name);
-        let named = |uri: &str| {
-            let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad(e.to_string()))?;
+        let to_upstream_url = |uri: &str| {
+            let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad_request(e.to_string()))?;
             match parse_target(&Method::GET, &uri, &HeaderMap::new(), is_repo, |_| false, None)? {
                 ParsedTarget::Resource(url) | ParsedTarget::ByDigest(url) => Ok(url),
                 ParsedTarget::Repo { name, rest } => Ok(self.repos.resolve_path(&name, &rest)?.key),
@@ -417,42 +417,42 @@ impl Components {
                     Ok(self.repos.find_or_register_mirror_list(&list, self.clock.now())?.resolve_path(&rest)?.key)
                 }
                 ParsedTarget::AboveRepo(path) => Err(unknown_path_error(&path)),
-                _ => Err(bad("this URL refers to the node itself, not to a cached file".into())),
+                _ => Err(bad_request("this URL refers to the node itself, not to a cached file".into())),
             }
         };
-        let url = named(text)?;
-        if self.url_points_at_site_node(&url).await { named(url.path_and_query()) } else { Ok(url) }
+        let url = to_upstream_url(text)?;
+        if self.url_points_at_site_node(&url).await { to_upstream_url(url.path_and_query()) } else { Ok(url) }
     }
 
     /// Returns the address at which each of `nodes` serves clients, with `None` for this node. Peers that do not serve
     /// clients are omitted.
     fn node_addresses_for_clients(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
         let own = self.site.own_node_id();
-        let listed = |(node, address): (_, Option<SocketAddr>)| match node == own {
+        let list_entry = |(node, address): (_, Option<SocketAddr>)| match node == own {
             true => Some(None),
             false => address.map(Some),
         };
-        nodes.into_iter().filter_map(listed).collect()
+        nodes.into_iter().filter_map(list_entry).collect()
     }
 
     async fn url_points_at_site_node(&self, url: &Url) -> bool {
-        let (own, port) = (self.config.listen, url.port());
-        let others: Vec<_> =
+        let (listen, port) = (self.config.listen, url.port());
+        let peer_addresses: Vec<_> =
             self.site.nodes_for_mirror_list(0).into_iter().filter_map(|(_, address)| address).collect();
         // If no node of the site listens on the URL's port, the URL cannot point at a node, so its host name need not
         // be resolved.
-        if port != own.port() && others.iter().all(|other| other.port() != port) {
+        if port != listen.port() && peer_addresses.iter().all(|other| other.port() != port) {
             return false;
         }
-        if port == own.port() && url.host().eq_ignore_ascii_case(&self.config.name) {
+        if port == listen.port() && url.host().eq_ignore_ascii_case(&self.config.name) {
             return true;
         }
         let Ok(mut addresses) = tokio::net::lookup_host((url.host(), port)).await else { return false };
         addresses.any(|address| {
             let ip = address.ip().to_canonical();
-            let is_here =
-                port == own.port() && (ip == own.ip() || own.ip().is_unspecified() && net::is_own_address(ip));
-            is_here || others.contains(&SocketAddr::new(ip, port))
+            let is_this_node =
+                port == listen.port() && (ip == listen.ip() || listen.ip().is_unspecified() && net::is_own_address(ip));
+            is_this_node || peer_addresses.contains(&SocketAddr::new(ip, port))
         })
     }
 
@@ -465,9 +465,9 @@ impl Components {
     ) -> Option<status::ChecksumInRepositoryMetadata> {
         let Some(listed) = self.generations.metadata_about_file(url) else {
             let generation = "superseded".into();
-            let gone =
+            let superseded =
                 status::ChecksumInRepositoryMetadata { root: String::new(), generation, digest: None, verified: None };
-            return self.generations.is_package_superseded(url).then_some(gone);
+            return self.generations.is_package_superseded(url).then_some(superseded);
         };
         let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
         Some(status::ChecksumInRepositoryMetadata {

@@ -38,13 +38,13 @@ impl ClusterCallbacks {
     pub(super) fn new(components: &Arc<Components>) -> Self {
         let (fetcher, telemetry) = (components.proxy.fetcher.clone(), components.telemetry.clone());
         let service = PeerTransferService::new(fetcher, telemetry, components.clock.clone(), TransferLimits::default());
-        let forgetting = Arc::new(Semaphore::new(1));
+        let purging = Arc::new(Semaphore::new(1));
         Self {
             proxy: components.proxy.clone(),
             service,
             cpu_load: CpuLoad::default(),
             components: Arc::downgrade(components),
-            purging: forgetting,
+            purging,
         }
     }
 }
@@ -53,8 +53,8 @@ impl SiteCallbacks for ClusterCallbacks {
     fn serve(&self, peer: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         let service = self.service.clone();
         Box::pin(async move {
-            let ended = service.serve(peer, &mut stream).await;
-            tracing::debug!(node = %peer, ?ended, "finished serving a request from another node");
+            let result = service.serve(peer, &mut stream).await;
+            tracing::debug!(node = %peer, ended = ?result, "finished serving a request from another node");
             stream.wait_until_sent().await;
         })
     }
@@ -64,12 +64,12 @@ impl SiteCallbacks for ClusterCallbacks {
         Box::pin(async move { fetcher.replicate_from_peer(key, from).await })
     }
 
-    fn purge(&self, order: PeerPurgeRequest) -> BoxFuture<'static, u64> {
-        let (fetcher, in_turn) = (self.proxy.fetcher.clone(), self.purging.clone());
+    fn purge(&self, request: PeerPurgeRequest) -> BoxFuture<'static, u64> {
+        let (fetcher, purging) = (self.proxy.fetcher.clone(), self.purging.clone());
         Box::pin(async move {
             // Acquiring cannot fail, because the semaphore is never closed.
-            let _turn = in_turn.acquire().await;
-            fetcher.apply_purge_from_peer(&order).await
+            let _permit = purging.acquire().await;
+            fetcher.apply_purge_from_peer(&request).await
         })
     }
 
@@ -139,8 +139,8 @@ impl StoreObserver for StoreWatcher {
 }
 
 /// Scales a fraction between 0 and 1 to the range 0 to 255.
-fn scale_fraction_to_byte(part: f64) -> u8 {
-    (part.clamp(0.0, 1.0) * 255.0).round() as u8
+fn scale_fraction_to_byte(fraction: f64) -> u8 {
+    (fraction.clamp(0.0, 1.0) * 255.0).round() as u8
 }
 
 /// Returns a node's name, or its ID if it has not announced a name yet.

@@ -39,9 +39,9 @@ const PEERS_PER_STATISTICS_EXCHANGE: usize = 8;
 /// are saved.
 pub(super) struct TrafficRecorder {
     history: Mutex<TrafficHistory>,
-    site: Mutex<SiteTrafficTotals>,
+    site_totals: Mutex<SiteTrafficTotals>,
     /// The totals that were last written to disk, used to skip writes when nothing has changed.
-    written: Mutex<(TrafficTotals, SiteTrafficTotals)>,
+    last_saved: Mutex<(TrafficTotals, SiteTrafficTotals)>,
     files: Arc<Mutex<TrafficHistoryFiles>>,
 }
 
@@ -52,9 +52,9 @@ struct TrafficHistoryFiles {
 }
 
 impl TrafficRecorder {
-    /// Opens the traffic history files in the state directory. `site` is the site's ID, and `own` is this node's ID.
+    /// Opens the traffic history files in the state directory. `site` is the site's ID, and `own_id` is this node's ID.
     /// Does blocking disk I/O.
-    pub(super) fn open(dir: &Path, site: String, own: String, now: Timestamp) -> Self {
+    pub(super) fn open(dir: &Path, site: String, own_id: String, now: Timestamp) -> Self {
         let path = dir.join("traffic");
         let opened = HistoryFile::open(&path, &dir.join("history")).inspect_err(|error| {
             tracing::warn!(%error, file = %path.display(), "cannot open the traffic history file, so new traffic statistics will be lost on restart");
@@ -65,9 +65,9 @@ impl TrafficRecorder {
         let saved = std::fs::read(&files.site).ok().and_then(|text| serde_json::from_slice(&text).ok());
         let saved: SiteTrafficTotals = saved.unwrap_or_default();
         let recorder = Self {
-            site: Mutex::new(saved.resume_after_restart(site, own, &today_and_all_time_totals(&history, now))),
+            site_totals: Mutex::new(saved.resume_after_restart(site, own_id, &today_and_all_time_totals(&history, now))),
             history: Mutex::new(history),
-            written: Mutex::default(),
+            last_saved: Mutex::default(),
             files: Arc::new(Mutex::new(files)),
         };
         recorder.merge_peer_totals(&TotalsByNode::new(), now);
@@ -86,18 +86,18 @@ impl TrafficRecorder {
 
     /// Returns the traffic totals summed over all nodes.
     pub(super) fn site_traffic_totals(&self, now: Timestamp) -> DailyAndAllTimeTraffic {
-        self.site.lock().site_totals(now.start_of_local_day())
+        self.site_totals.lock().site_totals(now.start_of_local_day())
     }
 
     /// Returns the traffic totals of each known node, to be sent to a peer.
     pub(super) fn traffic_totals_by_node(&self) -> TotalsByNode {
-        self.site.lock().totals_by_node().clone()
+        self.site_totals.lock().totals_by_node().clone()
     }
 
     /// Returns this node's traffic totals for today and since its first start, to be reported to peers.
     pub(super) fn own_traffic_totals(&self, now: Timestamp) -> DailyAndAllTimeTraffic {
-        let counted = self.with_history(|history| today_and_all_time_totals(history, now));
-        self.site.lock().own_totals_to_report(&counted)
+        let totals = self.with_history(|history| today_and_all_time_totals(history, now));
+        self.site_totals.lock().own_totals_to_report(&totals)
     }
 
     pub(super) fn record_sample(&self, now: Timestamp, traffic: &TrafficSinceStart) {
@@ -107,24 +107,24 @@ impl TrafficRecorder {
 
     /// Merges the per-node traffic totals that a peer sent into this node's table of all nodes' totals, and updates
     /// this node's own row in that table.
-    pub(super) fn merge_peer_totals(&self, counts: &TotalsByNode, now: Timestamp) {
-        let (mut history, mut site) = (self.history.lock(), self.site.lock());
-        counts.iter().for_each(|(node, told)| site.merge_node_totals(node, *told, now));
+    pub(super) fn merge_peer_totals(&self, totals_by_node: &TotalsByNode, now: Timestamp) {
+        let (mut history, mut site) = (self.history.lock(), self.site_totals.lock());
+        totals_by_node.iter().for_each(|(node, totals)| site.merge_node_totals(node, *totals, now));
         history.raise_totals_to(&site.own_totals_from_site_copy());
         site.record_own_totals(&today_and_all_time_totals(&history, now), now);
     }
 
     /// Writes the traffic history to disk if the totals have changed since the last write.
     pub(super) async fn save_if_changed(&self) {
-        let now = (self.with_history(|history| history.all_time_totals()), self.site.lock().clone());
-        if *self.written.lock() != now {
-            self.write().await;
+        let totals = (self.with_history(|history| history.all_time_totals()), self.site_totals.lock().clone());
+        if *self.last_saved.lock() != totals {
+            self.save().await;
         }
     }
 
-    pub(super) async fn write(&self) {
-        let (changes, site) = (self.with_history(TrafficHistory::take_unsaved_changes), self.site.lock().clone());
-        *self.written.lock() = (self.with_history(|history| history.all_time_totals()), site.clone());
+    pub(super) async fn save(&self) {
+        let (changes, site) = (self.with_history(TrafficHistory::take_unsaved_changes), self.site_totals.lock().clone());
+        *self.last_saved.lock() = (self.with_history(|history| history.all_time_totals()), site.clone());
         let files = self.files.clone();
         let write = move || files.lock().write(changes, &site);
         if let Ok(Err(error)) = tasks::run_blocking("write the history", write).await {
@@ -135,9 +135,9 @@ impl TrafficRecorder {
 
 impl TrafficHistoryFiles {
     fn write(&mut self, changes: HistoryChanges, site: &SiteTrafficTotals) -> std::io::Result<()> {
-        let new = self.site.with_extension("new");
-        std::fs::write(&new, serde_json::to_vec(site)?)?;
-        std::fs::rename(new, &self.site)?;
+        let temp_path = self.site.with_extension("new");
+        std::fs::write(&temp_path, serde_json::to_vec(site)?)?;
+        std::fs::rename(temp_path, &self.site)?;
         self.history.as_mut().map_or(Ok(()), |file| file.write(changes))
     }
 }
@@ -165,7 +165,7 @@ impl Components {
 /// stops.
 pub(super) async fn record_traffic_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
     let mut tick = tokio::time::interval(TRAFFIC_SAMPLE_INTERVAL);
-    let (mut looks, mut index_losses) = (0u32, 0);
+    let (mut sample_count, mut index_losses) = (0u32, 0);
     loop {
         tokio::select! {
             _ = tick.tick() => {}
@@ -186,8 +186,8 @@ pub(super) async fn record_traffic_periodically(components: Arc<Components>, mut
                 &Fault::new(Cause::Disk { detail }),
             );
         }
-        looks += 1;
-        if looks.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) {
+        sample_count += 1;
+        if sample_count.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) {
             tokio::join!(
                 components.exchange_traffic_totals(1),
                 components.exchange_roster_and_statistics(
@@ -197,9 +197,9 @@ pub(super) async fn record_traffic_periodically(components: Arc<Components>, mut
                 )
             );
         }
-        components.save_roster_and_peer_statistics(looks.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES)).await;
-        if looks.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES) {
-            components.recorder.write().await;
+        components.save_roster_and_peer_statistics(sample_count.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES)).await;
+        if sample_count.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES) {
+            components.recorder.save().await;
             components.save_statistics().await;
         } else {
             components.recorder.save_if_changed().await;

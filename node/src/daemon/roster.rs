@@ -262,20 +262,20 @@ mod tests {
 
     #[test]
     fn node_removal_reaches_peers_despite_clock_skew_and_is_undone_on_reconnect() {
-        let (mut first, mut ahead) = (Roster::default(), Roster::default());
-        observe_connected_nodes(&mut ahead, &[(2, 2), (CLEANLY_STOPPING_NODE, 3)], 9000);
-        observe_connected_nodes(&mut ahead, &[(2, 2)], 9005);
+        let (mut first, mut clock_ahead) = (Roster::default(), Roster::default());
+        observe_connected_nodes(&mut clock_ahead, &[(2, 2), (CLEANLY_STOPPING_NODE, 3)], 9000);
+        observe_connected_nodes(&mut clock_ahead, &[(2, 2)], 9005);
         observe_connected_nodes(&mut first, &[(1, 1)], 105);
-        first.merge(ahead.build_update_for_peers(at_minute(9005)), at_minute(105));
+        first.merge(clock_ahead.build_update_for_peers(at_minute(9005)), at_minute(105));
         assert_eq!(describe_down_nodes(&first, 105), ["lab3 stopped 5 min ago"]);
         first.remove(NodeId([CLEANLY_STOPPING_NODE; 16]));
-        first.merge(ahead.build_update_for_peers(at_minute(9006)), at_minute(106));
-        ahead.merge(first.build_update_for_peers(at_minute(106)), at_minute(9006));
-        assert!(describe_down_nodes(&first, 106).is_empty() && describe_down_nodes(&ahead, 9006).is_empty());
+        first.merge(clock_ahead.build_update_for_peers(at_minute(9006)), at_minute(106));
+        clock_ahead.merge(first.build_update_for_peers(at_minute(106)), at_minute(9006));
+        assert!(describe_down_nodes(&first, 106).is_empty() && describe_down_nodes(&clock_ahead, 9006).is_empty());
         observe_connected_nodes(&mut first, &[(1, 1), (CLEANLY_STOPPING_NODE, 3)], 110);
         observe_connected_nodes(&mut first, &[(1, 1)], 111);
-        ahead.merge(first.build_update_for_peers(at_minute(111)), at_minute(9011));
-        assert_eq!(describe_down_nodes(&ahead, 9011), ["lab3 stopped 1 min ago"]);
+        clock_ahead.merge(first.build_update_for_peers(at_minute(111)), at_minute(9011));
+        assert_eq!(describe_down_nodes(&clock_ahead, 9011), ["lab3 stopped 1 min ago"]);
     }
 
     #[test]

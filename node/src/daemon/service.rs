@@ -37,25 +37,25 @@ async fn send_status_and_watchdog_pings(
     line: impl Fn() -> String,
     notify_manager: impl Fn(&[NotifyState<'_>]),
 ) {
-    let every = timeout
+    let interval = timeout
         .map_or(STATUS_UPDATE_INTERVAL, |timeout| timeout / 2)
         .clamp(Duration::from_millis(1), STATUS_UPDATE_INTERVAL);
-    let mut tick = tokio::time::interval(every);
+    let mut tick = tokio::time::interval(interval);
     let mut status_text = String::new();
-    let mut since_told = STATUS_UPDATE_INTERVAL;
+    let mut since_last_update = STATUS_UPDATE_INTERVAL;
     loop {
         tick.tick().await;
         if timeout.is_some() {
             notify_manager(&[NotifyState::Watchdog]);
         }
-        since_told += every;
-        if since_told < STATUS_UPDATE_INTERVAL {
+        since_last_update += interval;
+        if since_last_update < STATUS_UPDATE_INTERVAL {
             continue;
         }
-        let now = line();
-        if now != status_text {
-            notify_manager(&[NotifyState::Status(&now)]);
-            (status_text, since_told) = (now, Duration::ZERO);
+        let new_text = line();
+        if new_text != status_text {
+            notify_manager(&[NotifyState::Status(&new_text)]);
+            (status_text, since_last_update) = (new_text, Duration::ZERO);
         }
     }
 }
@@ -75,16 +75,16 @@ pub(super) fn status_line(usage: &StoreUsage, downloads: usize) -> String {
     }
 }
 
-/// Formats the node's `HOST:PORT` for display. If `own` is the unspecified IP address, the machine has no network yet,
-/// so the host is `localhost`.
-pub(super) fn display_address(own: IpAddr, port: u16) -> String {
-    if own.is_unspecified() { format!("localhost:{port}") } else { SocketAddr::new(own, port).to_string() }
+/// Formats the node's `HOST:PORT` for display. If `own_address` is the unspecified IP address, the machine has no
+/// network yet, so the host is `localhost`.
+pub(super) fn display_address(own_address: IpAddr, port: u16) -> String {
+    if own_address.is_unspecified() { format!("localhost:{port}") } else { SocketAddr::new(own_address, port).to_string() }
 }
 
 /// Returns the startup instructions: the address for clients, the client setup command and the URL of the web UI.
-pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own: IpAddr) -> [String; 3] {
-    let node = display_address(own, listen.port());
-    let (reached, set_up) = match own.is_unspecified() {
+pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own_address: IpAddr) -> [String; 3] {
+    let node = display_address(own_address, listen.port());
+    let (reachability, setup_hint) = match own_address.is_unspecified() {
         true => (
             "This machine has no network yet".into(),
             "The client setup command will be logged when the network is up".into(),
@@ -94,7 +94,7 @@ pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own: IpAddr) 
             format!("To set up a client, run this on it: {}", setup::setup_command(&node)),
         ),
     };
-    [format!("imirror {name} is listening on {listen}. {reached}"), set_up, format!("Web UI: http://{node}/-/")]
+    [format!("imirror {name} is listening on {listen}. {reachability}"), setup_hint, format!("Web UI: http://{node}/-/")]
 }
 
 #[cfg(test)]
@@ -122,17 +122,17 @@ mod tests {
 
     #[test]
     fn startup_instructions_use_the_address_that_clients_reach() {
-        let status_text =
-            |own: &str| startup_instructions("lab1", "[::]:3142".parse().unwrap(), own.parse().unwrap()).join("\n");
-        insta::assert_snapshot!(status_text("192.0.2.1"), @r##"
+        let instructions =
+            |own_address: &str| startup_instructions("lab1", "[::]:3142".parse().unwrap(), own_address.parse().unwrap()).join("\n");
+        insta::assert_snapshot!(instructions("192.0.2.1"), @r##"
 imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142
 To set up a client, run this on it: curl -fsS --connect-timeout 5 http://192.0.2.1:3142/-/setup | sudo sh
 Web UI: http://192.0.2.1:3142/-/
 "##);
         assert!(
-            status_text("2001:db8::1").contains("curl -fsS --connect-timeout 5 'http://[2001:db8::1]:3142/-/setup'")
+            instructions("2001:db8::1").contains("curl -fsS --connect-timeout 5 'http://[2001:db8::1]:3142/-/setup'")
         );
-        insta::assert_snapshot!(status_text("::"), @r##"
+        insta::assert_snapshot!(instructions("::"), @r##"
 imirror lab1 is listening on [::]:3142. This machine has no network yet
 The client setup command will be logged when the network is up
 Web UI: http://localhost:3142/-/
@@ -142,7 +142,7 @@ Web UI: http://localhost:3142/-/
     /// Runs the loop that notifies systemd for the duration `time`, with a status line that changes every 8 seconds.
     /// Returns the number of watchdog pings and the status lines that were sent.
     async fn run_notify_loop(timeout: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
-        let (alive, lines) = (Cell::new(0), RefCell::new(Vec::new()));
+        let (pings, lines) = (Cell::new(0), RefCell::new(Vec::new()));
         let started = tokio::time::Instant::now();
         let line = || format!("{} s", started.elapsed().as_secs() / 8);
         let notify_manager = |states: &[NotifyState<'_>]| {
@@ -151,13 +151,13 @@ Web UI: http://localhost:3142/-/
                     NotifyState::Status(line) => lines.borrow_mut().push((*line).to_owned()),
                     state => {
                         assert_eq!(state.to_string(), "WATCHDOG=1");
-                        alive.set(alive.get() + 1);
+                        pings.set(pings.get() + 1);
                     }
                 }
             }
         };
         let _ = tokio::time::timeout(time, send_status_and_watchdog_pings(timeout, line, notify_manager)).await;
-        (alive.get(), lines.into_inner())
+        (pings.get(), lines.into_inner())
     }
 
     #[tokio::test(start_paused = true)]

@@ -224,14 +224,14 @@ impl Components {
         let Some(mut update) = exchange.statistics.filter(|it| it.node != self.identity.node) else { return };
         let now = self.clock.wall_time();
         self.recorder.merge_peer_totals(&TotalsByNode::from([(update.node.to_string(), update.totals)]), now);
-        let mut all = self.site_records.statistics.lock();
-        let mut traffic = all.remove(&update.node).map(|known| known.traffic).unwrap_or_default();
+        let mut statistics_by_node = self.site_records.statistics.lock();
+        let mut traffic = statistics_by_node.remove(&update.node).map(|known| known.traffic).unwrap_or_default();
         traffic.merge(std::mem::take(&mut update.traffic), now);
-        all.insert(update.node, NodeStatistics { traffic, ..update });
-        if all.len() > PEER_STATISTICS_COPIES_MAX
-            && let Some(oldest) = all.values().min_by_key(|it| it.taken_at).map(|it| it.node)
+        statistics_by_node.insert(update.node, NodeStatistics { traffic, ..update });
+        if statistics_by_node.len() > PEER_STATISTICS_COPIES_MAX
+            && let Some(oldest) = statistics_by_node.values().min_by_key(|it| it.taken_at).map(|it| it.node)
         {
-            all.remove(&oldest);
+            statistics_by_node.remove(&oldest);
         }
     }
 

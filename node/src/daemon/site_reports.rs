@@ -76,7 +76,7 @@ pub(super) struct PeerStatusReports {
 impl PeerStatusReports {
     /// Returns the most recent report from a peer, if there is one.
     pub(super) fn report_of(&self, node: NodeId) -> Option<PeerStatusReport> {
-        self.lock_reports().get(&node).map(|(_, reports)| reports.report.clone())
+        self.lock_reports().get(&node).map(|(_, response)| response.report.clone())
     }
 
     fn lock_reports(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, StatusReportResponse)>> {
@@ -88,27 +88,27 @@ impl Components {
     /// Requests new status reports from all peers, unless the last request was very recent. Waits at most
     /// [`PEER_STATUS_REPORT_TIMEOUT`] for responses.
     pub(super) async fn refresh_peer_status_reports(&self) {
-        let mut looked = self.site_reports.refresh_lock.lock().await;
-        if looked.is_some_and(|looked| looked.elapsed() < STATUS_REPORT_REFRESH_INTERVAL_MIN) {
+        let mut last_refresh = self.site_reports.refresh_lock.lock().await;
+        if last_refresh.is_some_and(|at| at.elapsed() < STATUS_REPORT_REFRESH_INTERVAL_MIN) {
             return;
         }
         let (reports, ()) = tokio::join!(
             self.query_all_peers::<StatusReportResponse>(STATUS_REPORT_QUERY),
             self.exchange_roster_and_statistics(usize::MAX, PEER_STATUS_REPORT_TIMEOUT, false)
         );
-        *looked = Some(Instant::now());
-        for (node, reports) in &reports {
-            self.recorder.merge_peer_totals(&reports.counted, self.clock.wall_time());
+        *last_refresh = Some(Instant::now());
+        for (node, response) in &reports {
+            self.recorder.merge_peer_totals(&response.counted, self.clock.wall_time());
             // Peers that run older imirror versions leave `counted` empty, and report only their own traffic totals.
             self.recorder.merge_peer_totals(
-                &TotalsByNode::from([(node.to_string(), reports.report.history)]),
+                &TotalsByNode::from([(node.to_string(), response.report.history)]),
                 self.clock.wall_time(),
             );
         }
         {
-            let mut all = self.site_reports.lock_reports();
-            all.retain(|_, (at, _)| at.elapsed() < PEER_STATUS_REPORT_TTL);
-            all.extend(reports.into_iter().map(|(node, reports)| (node, (Instant::now(), reports))));
+            let mut latest_reports = self.site_reports.lock_reports();
+            latest_reports.retain(|_, (at, _)| at.elapsed() < PEER_STATUS_REPORT_TTL);
+            latest_reports.extend(reports.into_iter().map(|(node, response)| (node, (Instant::now(), response))));
         }
         // Save the traffic totals before they are displayed. Otherwise, the totals after a crash could be lower than
         // totals that a user has already seen.
@@ -119,15 +119,15 @@ impl Components {
         self.host_names.refresh(clients).await;
     }
 
-    /// Sends the traffic totals of every known node to up to `nodes` randomly chosen peers, and merges the totals with
-    /// which they respond.
-    pub(super) async fn exchange_traffic_totals(&self, nodes: usize) {
+    /// Sends the traffic totals of every known node to up to `peers_max` randomly chosen peers, and merges the totals
+    /// with which they respond.
+    pub(super) async fn exchange_traffic_totals(&self, peers_max: usize) {
         let counts = self.recorder.traffic_totals_by_node();
         let Ok(query) = serde_json::to_string(&counts).map(|counts| format!("{TRAFFIC_TOTALS_QUERY_PREFIX}{counts}"))
         else {
             return;
         };
-        let members = self.random_peers(nodes);
+        let members = self.random_peers(peers_max);
         let reports: Vec<(NodeId, TotalsByNode)> = self.query_peers(members, &query, PEER_STATUS_REPORT_TIMEOUT).await;
         reports.iter().for_each(|(_, counts)| self.recorder.merge_peer_totals(counts, self.clock.wall_time()));
     }
@@ -176,18 +176,18 @@ impl Components {
     /// Returns the hourly traffic totals of the whole site for the last month, newest first.
     pub(super) fn site_hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
         self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic_since_start());
-        let mut all: BTreeMap<Timestamp, TrafficTotals> =
+        let mut totals_by_hour: BTreeMap<Timestamp, TrafficTotals> =
             self.own_hourly_traffic(HOURS_PER_MONTH).into_iter().collect();
         let (statistics, reports) = (self.site_records.statistics.lock(), self.site_reports.lock_reports());
         let recorded = statistics.values().flat_map(|statistics| statistics.traffic.hourly_totals());
         // Peers that run older imirror versions send no copy of their statistics, so use the 24 hours of traffic
         // history in their status reports instead.
         let unrecorded = reports.iter().filter(|(node, _)| !statistics.contains_key(*node));
-        for (at, sums) in recorded.chain(unrecorded.flat_map(|(_, (_, report))| report.hours.iter().copied())) {
-            let sum = all.entry(at).or_default();
-            *sum = sum.plus(&sums);
+        for (at, totals) in recorded.chain(unrecorded.flat_map(|(_, (_, report))| report.hours.iter().copied())) {
+            let sum = totals_by_hour.entry(at).or_default();
+            *sum = sum.plus(&totals);
         }
-        all.into_iter().rev().collect()
+        totals_by_hour.into_iter().rev().collect()
     }
 
     /// Queries all peers for their logged requests and events for the files that match `name`. Each result is paired
@@ -195,9 +195,9 @@ impl Components {
     pub(super) async fn peer_file_histories(&self, name: &str) -> Vec<(String, Vec<FileRequestHistory>)> {
         let members = self.site.status().members;
         let names: BTreeMap<NodeId, String> = members.iter().map(|it| (it.node, peers::member_name(it))).collect();
-        let known =
+        let histories =
             self.query_peers(members, &format!("{FILE_HISTORY_QUERY_PREFIX}{name}"), FILE_HISTORY_QUERY_TIMEOUT).await;
-        known.into_iter().filter_map(|(node, known)| Some((names.get(&node)?.clone(), known))).collect()
+        histories.into_iter().filter_map(|(node, histories)| Some((names.get(&node)?.clone(), histories))).collect()
     }
 
     /// Responds to a peer's query for this node's status, traffic statistics or file information. Returns `None` if the

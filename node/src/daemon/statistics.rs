@@ -37,28 +37,28 @@ impl Components {
     /// Restores the statistics that an earlier run saved.
     pub(super) async fn restore_statistics(&self) {
         let dir = self.config.state_dir.clone();
-        let recalled = tasks::run_blocking("read the statistics", move || {
+        let read_task = tasks::run_blocking("read the statistics", move || {
             let read = |name: &str| read_state_file(&dir.join(name)).unwrap_or_default();
-            let names = postcard::from_bytes(&read(PACKAGE_POPULARITY_FILE)).unwrap_or_default();
+            let request_counts = postcard::from_bytes(&read(PACKAGE_POPULARITY_FILE)).unwrap_or_default();
             let clients = serde_json::from_slice(&read(CLIENT_STATISTICS_FILE)).unwrap_or_default();
-            (names, clients, serde_json::from_slice::<SavedServerStatistics>(&read(SERVER_STATISTICS_FILE)).ok())
+            (request_counts, clients, serde_json::from_slice::<SavedServerStatistics>(&read(SERVER_STATISTICS_FILE)).ok())
         });
-        let Ok((names, clients, served)) = recalled.await else { return };
-        self.site.restore_package_request_counts(names);
+        let Ok((request_counts, clients, server_statistics)) = read_task.await else { return };
+        self.site.restore_package_request_counts(request_counts);
         self.telemetry.restore_client_statistics(clients);
-        if let Some(served) = served.filter(|served| served.node == self.identity.node) {
-            self.telemetry.restore_upstream_server_totals(served.servers);
-            self.site.restore_last_requested_package_keys(served.latest_objects);
+        if let Some(server_statistics) = server_statistics.filter(|it| it.node == self.identity.node) {
+            self.telemetry.restore_upstream_server_totals(server_statistics.servers);
+            self.site.restore_last_requested_package_keys(server_statistics.latest_objects);
         }
     }
 
     pub(super) async fn save_statistics(&self) {
-        let (dir, names, clients) = (
+        let (dir, request_counts, clients) = (
             self.config.state_dir.clone(),
             self.site.local_package_request_counts(),
             self.telemetry.client_statistics(),
         );
-        let served = SavedServerStatistics {
+        let server_statistics = SavedServerStatistics {
             node: self.identity.node,
             servers: self.telemetry.all_time_server_totals(),
             latest_objects: self.site.last_requested_package_keys(),
@@ -66,10 +66,10 @@ impl Components {
         let write = move || {
             replace_state_file(
                 &dir.join(PACKAGE_POPULARITY_FILE),
-                &postcard::to_allocvec(&names).map_err(io::Error::other)?,
+                &postcard::to_allocvec(&request_counts).map_err(io::Error::other)?,
             )?;
             replace_state_file(&dir.join(CLIENT_STATISTICS_FILE), &serde_json::to_vec(&clients)?)?;
-            replace_state_file(&dir.join(SERVER_STATISTICS_FILE), &serde_json::to_vec(&served)?)
+            replace_state_file(&dir.join(SERVER_STATISTICS_FILE), &serde_json::to_vec(&server_statistics)?)
         };
         if let Ok(Err(error)) = tasks::run_blocking("write the statistics", write).await {
             tracing::warn!(%error, "cannot save the package and client statistics");
@@ -82,7 +82,7 @@ pub(super) fn read_state_file(file: &Path) -> Option<Vec<u8>> {
 }
 
 pub(super) fn replace_state_file(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = file.with_extension("new");
-    fs::write(&new, bytes)?;
-    fs::rename(new, file)
+    let temp_path = file.with_extension("new");
+    fs::write(&temp_path, bytes)?;
+    fs::rename(temp_path, file)
 }

@@ -90,26 +90,26 @@ struct MonotonicClockState {
 }
 
 impl MonotonicClockState {
-    fn new(up: u64, wall: Timestamp) -> Self {
-        Self { started_at: wall.0.saturating_sub(up).into(), checked_at: up.into() }
+    fn new(uptime: u64, wall: Timestamp) -> Self {
+        Self { started_at: wall.0.saturating_sub(uptime).into(), checked_at: uptime.into() }
     }
 
-    /// Returns the current time, computed as the machine's boot time plus the uptime `up`.
+    /// Returns the current time, computed as the machine's boot time plus `uptime`.
     ///
     /// Forward jumps of the wall clock are followed, because a machine without a clock battery boots with a time in the
     /// past and corrects it later. Backward jumps are ignored, so that ages keep increasing.
-    fn now(&self, up: u64, wall: impl FnOnce() -> Timestamp) -> Timestamp {
+    fn now(&self, uptime: u64, wall: impl FnOnce() -> Timestamp) -> Timestamp {
         let checked_at = self.checked_at.load(Ordering::Relaxed);
-        let is_due = up >= checked_at.saturating_add(WALL_CLOCK_CHECK_INTERVAL_MILLIS);
-        if is_due && self.checked_at.compare_exchange(checked_at, up, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
-            let started_at = wall().0.saturating_sub(up);
-            let step = started_at.saturating_sub(self.started_at.load(Ordering::Relaxed));
-            if step >= CLOCK_JUMP_MIN_MILLIS {
+        let is_due = uptime >= checked_at.saturating_add(WALL_CLOCK_CHECK_INTERVAL_MILLIS);
+        if is_due && self.checked_at.compare_exchange(checked_at, uptime, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+            let started_at = wall().0.saturating_sub(uptime);
+            let jump = started_at.saturating_sub(self.started_at.load(Ordering::Relaxed));
+            if jump >= CLOCK_JUMP_MIN_MILLIS {
                 self.started_at.store(started_at, Ordering::Relaxed);
-                tracing::info!("the system clock jumped forward by {} s", step / 1000);
+                tracing::info!("the system clock jumped forward by {} s", jump / 1000);
             }
         }
-        Timestamp(self.started_at.load(Ordering::Relaxed) + up)
+        Timestamp(self.started_at.load(Ordering::Relaxed) + uptime)
     }
 }
 
@@ -138,7 +138,7 @@ impl Clock {
     /// Returns the current time for measuring ages. The value never decreases.
     pub fn now(&self) -> Timestamp {
         match &self.0 {
-            ClockSource::System(running) => running.now(uptime_millis(), wall_clock),
+            ClockSource::System(state) => state.now(uptime_millis(), wall_clock),
             ClockSource::Manual(at) => Timestamp(at.load(Ordering::Relaxed)),
         }
     }
@@ -179,6 +179,7 @@ impl CachedDateHeader {
     }
 
     /// Returns the current wall-clock time minus `age`, formatted as an HTTP date.
+    #[deprecated = "RENAME format_now_minus"]
     pub fn earlier_by(age: Duration) -> String {
         httpdate::fmt_http_date(wall_clock().earlier_by(age).to_system_time())
     }
@@ -193,8 +194,8 @@ mod tests {
         let mut date = CachedDateHeader::default();
         let now = Timestamp(1_000_000);
         let is_now = |text: &str| {
-            let said = httpdate::parse_http_date(text).unwrap();
-            (Timestamp::from_system_time(said) + Duration::from_secs(10)).0 > Clock::system().now().0
+            let date = httpdate::parse_http_date(text).unwrap();
+            (Timestamp::from_system_time(date) + Duration::from_secs(10)).0 > Clock::system().now().0
         };
         assert!(is_now(date.text(now)), "the date comes from the system clock");
         let until = date.until;
@@ -207,11 +208,11 @@ mod tests {
     #[test]
     fn clock_keeps_running_while_the_machine_is_suspended() {
         const HOUR_MILLIS: u64 = 3_600_000;
-        let running = MonotonicClockState::new(5 * HOUR_MILLIS, Timestamp(100 * HOUR_MILLIS));
+        let state = MonotonicClockState::new(5 * HOUR_MILLIS, Timestamp(100 * HOUR_MILLIS));
         let before =
-            running.now(5 * HOUR_MILLIS, || unreachable!("the wall clock was read too recently to be read again"));
+            state.now(5 * HOUR_MILLIS, || unreachable!("the wall clock was read too recently to be read again"));
         assert_eq!(
-            running.now(13 * HOUR_MILLIS, || Timestamp(108 * HOUR_MILLIS)).since(before),
+            state.now(13 * HOUR_MILLIS, || Timestamp(108 * HOUR_MILLIS)).since(before),
             Duration::from_secs(8 * 3600)
         );
         assert!(uptime_millis() >= u64::try_from(clock_gettime(ClockId::Monotonic).tv_sec).unwrap() * 1000);
@@ -221,26 +222,26 @@ mod tests {
     fn wall_clock_jumps_are_followed_forwards_but_not_backwards() {
         const YEAR_MILLIS: u64 = 365 * 86_400_000;
         // Simulate a machine that booted 30 seconds ago and has no clock battery, so its wall clock still shows 1970.
-        let running = MonotonicClockState::new(30_000, Timestamp(30_000));
-        assert_eq!(running.now(31_500, || Timestamp(31_700)), Timestamp(31_500), "a small drift is ignored");
-        assert_eq!(running.now(33_000, || Timestamp(56 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS));
+        let state = MonotonicClockState::new(30_000, Timestamp(30_000));
+        assert_eq!(state.now(31_500, || Timestamp(31_700)), Timestamp(31_500), "a small drift is ignored");
+        assert_eq!(state.now(33_000, || Timestamp(56 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS));
         assert_eq!(
-            running.now(33_999, || unreachable!("the wall clock is read at most once a second")),
+            state.now(33_999, || unreachable!("the wall clock is read at most once a second")),
             Timestamp(56 * YEAR_MILLIS + 999)
         );
-        assert_eq!(running.now(35_000, || Timestamp(55 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS + 2000));
-        assert_eq!(running.now(37_000, || Timestamp(57 * YEAR_MILLIS)), Timestamp(57 * YEAR_MILLIS));
+        assert_eq!(state.now(35_000, || Timestamp(55 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS + 2000));
+        assert_eq!(state.now(37_000, || Timestamp(57 * YEAR_MILLIS)), Timestamp(57 * YEAR_MILLIS));
     }
 
     #[test]
     fn earlier_http_date_subtracts_the_age() {
-        let said = |age| {
+        let parse_date = |age| {
             Timestamp::from_system_time(
                 httpdate::parse_http_date(&CachedDateHeader::earlier_by(Duration::from_secs(age))).unwrap(),
             )
         };
-        let (earlier, now) = (said(1000), said(0));
+        let (earlier, now) = (parse_date(1000), parse_date(0));
         assert!(earlier + Duration::from_secs(1000) <= now);
-        assert!(earlier < now && said(u64::from(u32::MAX)) == Timestamp(0));
+        assert!(earlier < now && parse_date(u64::from(u32::MAX)) == Timestamp(0));
     }
 }

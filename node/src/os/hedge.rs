@@ -43,17 +43,17 @@ mod tests {
     /// time of each attempt, in the order in which they finish.
     async fn run_timed_attempts(seconds: &[u64]) -> Vec<(usize, u64)> {
         let start = Instant::now();
-        let ask = |(i, seconds): (usize, &u64)| {
+        let attempt = |(i, seconds): (usize, &u64)| {
             let time = Duration::from_secs(*seconds);
             // The async block delays the start of the timer until the attempt is first polled.
             async move { tokio::time::sleep(time).await }.map(move |()| i).boxed()
         };
-        let mut sources = HedgedAttempts::new(Duration::from_secs(3), seconds.iter().enumerate().map(ask));
-        let mut came = Vec::new();
-        while let Some(source) = sources.next().await {
-            came.push((source, start.elapsed().as_secs()));
+        let mut attempts = HedgedAttempts::new(Duration::from_secs(3), seconds.iter().enumerate().map(attempt));
+        let mut finished = Vec::new();
+        while let Some(index) = attempts.next().await {
+            finished.push((index, start.elapsed().as_secs()));
         }
-        came
+        finished
     }
 
     #[tokio::test(start_paused = true)]

@@ -10,8 +10,8 @@ const CGROUP_MEMORY_LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memo
 /// if that is smaller.
 pub fn memory_limit() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
-    let kernel = rustix::system::sysinfo();
-    let machine = (kernel.totalram as u64).saturating_mul(kernel.mem_unit.into());
+    let info = rustix::system::sysinfo();
+    let machine = (info.totalram as u64).saturating_mul(info.mem_unit.into());
     // A container may have its own `/proc/meminfo` with a lower total. A sandboxed service may not see the file.
     let container = read(Path::new("/proc/meminfo")).and_then(|text| parse_total_memory(&text));
     let groups = match (read(Path::new("/proc/self/cgroup")), read(Path::new("/proc/self/mountinfo"))) {
@@ -32,7 +32,7 @@ fn lowest_cgroup_memory_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -
     let mounts = mounts.lines().filter_map(CgroupHierarchy::parse);
     let limits = mounts.flat_map(|mount| {
         let group = mount.own_cgroup_dir(groups);
-        let enclosing = group.ancestors().take_while(|at| at.starts_with(&mount.at)).map(PathBuf::from);
+        let enclosing = group.ancestors().take_while(|dir| dir.starts_with(&mount.mount_point)).map(PathBuf::from);
         enclosing.collect::<Vec<_>>()
     });
     // A file that contains "max" sets no limit. It is skipped because it does not parse as a number.
@@ -42,7 +42,7 @@ fn lowest_cgroup_memory_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -
 
 /// A mounted cgroup hierarchy that can limit memory.
 struct CgroupHierarchy {
-    at: PathBuf,
+    mount_point: PathBuf,
     /// The cgroup that is visible at the mount point. The path is relative to the root of the kernel's whole cgroup
     /// hierarchy.
     root: PathBuf,
@@ -54,14 +54,14 @@ impl CgroupHierarchy {
     fn parse(line: &str) -> Option<Self> {
         let (mount, kind) = line.split_once(" - ")?;
         let mut mount = mount.split(' ').skip(3);
-        let (root, at) = (mount.next()?.into(), mount.next()?.into());
+        let (root, mount_point) = (mount.next()?.into(), mount.next()?.into());
         let mut kind = kind.split(' ');
         let is_unified = match kind.next()? {
             "cgroup2" => true,
             "cgroup" if kind.nth(1)?.split(',').any(|option| option == "memory") => false,
             _ => return None,
         };
-        Some(Self { at, root, is_unified })
+        Some(Self { mount_point, root, is_unified })
     }
 
     /// Returns the directory of this process's cgroup, given the contents of `/proc/self/cgroup`. If that cgroup is not
@@ -73,8 +73,8 @@ impl CgroupHierarchy {
             true => controllers.is_empty(),
             false => controllers.split(',').any(|controller| controller == "memory"),
         });
-        let below = own.and_then(|(_, path)| Path::new(path).strip_prefix(&self.root).ok());
-        below.map_or_else(|| self.at.clone(), |below| self.at.join(below))
+        let relative_path = own.and_then(|(_, path)| Path::new(path).strip_prefix(&self.root).ok());
+        relative_path.map_or_else(|| self.mount_point.clone(), |relative_path| self.mount_point.join(relative_path))
     }
 }
 

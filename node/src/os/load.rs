@@ -13,31 +13,31 @@ pub struct CpuLoad(Mutex<Option<LoadSample>>);
 struct LoadSample {
     cpu_time: Duration,
     at: Duration,
-    part: f64,
+    fraction: f64,
 }
 
 impl CpuLoad {
     /// Takes a sample and returns the load over the last few seconds, from 0 to 1. Call it about once per second.
     pub fn current(&self) -> f64 {
-        let (processor, at) = (read_clock(ClockId::ProcessCPUTime), read_clock(ClockId::Monotonic));
+        let (cpu_time, at) = (read_clock(ClockId::ProcessCPUTime), read_clock(ClockId::Monotonic));
         let mut last = self.0.lock();
-        let part = match *last {
+        let fraction = match *last {
             Some(last) if at > last.at => {
-                let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-                let used = processor.saturating_sub(last.cpu_time).as_secs_f64();
-                moving_average(last.part, used / ((at - last.at).as_secs_f64() * processors))
+                let cpu_count = std::thread::available_parallelism().map_or(1, usize::from) as f64;
+                let used = cpu_time.saturating_sub(last.cpu_time).as_secs_f64();
+                moving_average(last.fraction, used / ((at - last.at).as_secs_f64() * cpu_count))
             }
-            Some(last) => last.part,
+            Some(last) => last.fraction,
             None => 0.0,
         };
-        *last = Some(LoadSample { cpu_time: processor, at, part });
-        part
+        *last = Some(LoadSample { cpu_time, at, fraction });
+        fraction
     }
 }
 
 /// Computes an exponential moving average in which the new sample has a weight of one half.
-fn moving_average(before: f64, now: f64) -> f64 {
-    (before + now.clamp(0.0, 1.0)) / 2.0
+fn moving_average(previous: f64, sample: f64) -> f64 {
+    (previous + sample.clamp(0.0, 1.0)) / 2.0
 }
 
 fn read_clock(clock: ClockId) -> Duration {

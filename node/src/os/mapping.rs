@@ -128,8 +128,8 @@ impl FileMapping {
         let mut result = [0_u64; 5];
         let file = self.file.as_raw_fd();
         // SAFETY: both arrays have the size of the kernel's structures and outlive the call.
-        let done = unsafe { libc::syscall(SYS_CACHESTAT, file, request.as_ptr(), result.as_mut_ptr(), 0) };
-        if done != 0 {
+        let status = unsafe { libc::syscall(SYS_CACHESTAT, file, request.as_ptr(), result.as_mut_ptr(), 0) };
+        if status != 0 {
             IS_CACHESTAT_AVAILABLE.store(false, Ordering::Relaxed);
             return None;
         }
@@ -142,11 +142,11 @@ impl FileMapping {
     /// (groups of pages). Large folios are cheaper to send than the single pages that `fadvise` loads. An error means
     /// that the disk failed or the file was truncated.
     pub fn load_into_page_cache(&self, range: Range<u64>) -> io::Result<()> {
-        let nowhere = File::options().write(true).open("/dev/null")?;
+        let dev_null = File::options().write(true).open("/dev/null")?;
         let mut at = range.start;
         while at < range.end {
-            let left = usize::try_from(range.end - at).unwrap_or(usize::MAX);
-            if rustix::fs::sendfile(&nowhere, &self.file, Some(&mut at), left)? == 0 {
+            let remaining = usize::try_from(range.end - at).unwrap_or(usize::MAX);
+            if rustix::fs::sendfile(&dev_null, &self.file, Some(&mut at), remaining)? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

@@ -89,17 +89,17 @@ pub fn primary_own_address() -> Option<IpAddr> {
 /// Returns the source address of the default route, unless it is a loopback or IPv6 link-local address. This only
 /// queries the routing table and sends no packets.
 pub fn default_route_source_address() -> Option<IpAddr> {
-    let towards = |local: &str, remote: &str| {
+    let source_address_for = |local: &str, remote: &str| {
         let socket = std::net::UdpSocket::bind(local).ok()?;
         socket.connect(remote).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
     // The two remote addresses are reserved for documentation (RFC 5737, RFC 3849), so they match the default route.
-    let address = towards("0.0.0.0:0", "192.0.2.1:9").or_else(|| towards("[::]:0", "[2001:db8::1]:9"));
+    let address = source_address_for("0.0.0.0:0", "192.0.2.1:9").or_else(|| source_address_for("[::]:0", "[2001:db8::1]:9"));
     // The default route can exist before the interface has a routable address. Ignore an IPv6 link-local source
     // address, which the kernel selects in that case.
-    let is_on_one_link = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    address.filter(|ip| !ip.is_loopback() && !is_on_one_link(ip))
+    let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    address.filter(|ip| !ip.is_loopback() && !is_link_local(ip))
 }
 
 /// Returns the current addresses of this machine with their prefix lengths, excluding loopback.
@@ -112,17 +112,17 @@ pub fn interface_networks() -> Vec<IpNet> {
     all.filter(|interface| !interface.is_loopback()).filter_map(net).collect()
 }
 
-/// Returns an address at which other machines can reach this one. Prefers IPv4 if `by_ipv4` is set, else IPv6.
-pub fn own_address_preferring_family(by_ipv4: bool) -> Option<IpAddr> {
+/// Returns an address at which other machines can reach this one. Prefers IPv4 if `prefer_ipv4` is set, else IPv6.
+pub fn own_address_preferring_family(prefer_ipv4: bool) -> Option<IpAddr> {
     let is_link_local = |ip: IpAddr| match ip {
         IpAddr::V4(v4) => v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
     };
     let addresses: Vec<IpAddr> =
         interface_networks().iter().map(IpNet::addr).filter(|ip| !is_link_local(*ip)).collect();
-    default_route_source_address().filter(|ip| ip.is_ipv4() == by_ipv4).or_else(|| {
+    default_route_source_address().filter(|ip| ip.is_ipv4() == prefer_ipv4).or_else(|| {
         // If the machine has no address in the preferred family, use one from the other family.
-        addresses.iter().find(|ip| ip.is_ipv4() == by_ipv4).or(addresses.first()).copied()
+        addresses.iter().find(|ip| ip.is_ipv4() == prefer_ipv4).or(addresses.first()).copied()
     })
 }
 
@@ -135,12 +135,12 @@ pub fn is_own_address(address: IpAddr) -> bool {
 /// address of another machine.
 pub fn original_destination(stream: &tokio::net::TcpStream) -> Option<IpAddr> {
     let socket = SockRef::from(stream);
-    let here = stream.local_addr().ok()?.ip().to_canonical();
+    let local_address = stream.local_addr().ok()?.ip().to_canonical();
     // With a NAT redirect, the kernel's connection tracking has the original destination. With TPROXY, no address is
     // rewritten, so the socket's local address is the original destination.
-    let before = if here.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
-    let before = before.ok().and_then(|address| address.as_socket());
-    Some(before.map_or(here, |address| address.ip().to_canonical()))
+    let original = if local_address.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
+    let original = original.ok().and_then(|address| address.as_socket());
+    Some(original.map_or(local_address, |address| address.ip().to_canonical()))
 }
 
 /// Raises the soft limit on open files to the hard limit, and returns the limit now in effect.
@@ -162,9 +162,9 @@ pub fn bind_udp(address: SocketAddr, buffer: usize) -> io::Result<(std::net::Udp
         socket.set_recv_buffer_size(buffer)?;
         socket.set_send_buffer_size(buffer)?;
         // The kernel reports twice the granted buffer size, because it includes its bookkeeping overhead.
-        let given = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2;
+        let granted = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / 2;
         socket.bind(&address.into())?;
-        Ok((socket.into(), given))
+        Ok((socket.into(), granted))
     };
     match bind(address) {
         Err(e) if address.is_ipv6() && address.ip().is_unspecified() && is_ipv6_unavailable(&e) => {

@@ -48,15 +48,15 @@ fn ipv6_address_dump_request() -> [u8; NETLINK_HEADER_LEN + ADDRESS_MESSAGE_LEN]
 
 /// Parses one datagram of the kernel's address list, and adds the temporary IPv6 addresses in it to `found`. Returns
 /// false if the list has ended.
-fn collect_temporary_addresses(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
+fn collect_temporary_addresses(mut datagram: &[u8], found: &mut Vec<IpAddr>) -> bool {
     while let Some((message, rest)) =
-        split_first_record(part, NETLINK_HEADER_LEN, |head| u32::from_ne_bytes([head[0], head[1], head[2], head[3]]))
+        split_first_record(datagram, NETLINK_HEADER_LEN, |it| u32::from_ne_bytes([it[0], it[1], it[2], it[3]]))
     {
         if u16::from_ne_bytes([message[4], message[5]]) != libc::RTM_NEWADDR {
             return false;
         }
         found.extend(parse_temporary_address(&message[NETLINK_HEADER_LEN..]));
-        part = rest;
+        datagram = rest;
     }
     true
 }
@@ -66,7 +66,7 @@ fn parse_temporary_address(message: &[u8]) -> Option<IpAddr> {
     let is_temporary = u32::from(*message.get(2)?) & libc::IFA_F_TEMPORARY != 0;
     let mut attributes = message.get(ADDRESS_MESSAGE_LEN..).filter(|_| is_temporary)?;
     while let Some((attribute, rest)) =
-        split_first_record(attributes, ATTRIBUTE_HEADER_LEN, |head| u16::from_ne_bytes([head[0], head[1]]).into())
+        split_first_record(attributes, ATTRIBUTE_HEADER_LEN, |header| u16::from_ne_bytes([header[0], header[1]]).into())
     {
         if u16::from_ne_bytes([attribute[2], attribute[3]]) == libc::IFA_ADDRESS {
             let address: [u8; 16] = attribute[ATTRIBUTE_HEADER_LEN..].try_into().ok()?;
@@ -79,9 +79,9 @@ fn parse_temporary_address(message: &[u8]) -> Option<IpAddr> {
 
 /// Splits `bytes` into its first netlink record (a length-prefixed message or attribute) and the remaining bytes.
 /// Records are aligned to four bytes.
-fn split_first_record(bytes: &[u8], head: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], &[u8])> {
-    let length = length(bytes.get(..head)?) as usize;
-    let first = bytes.get(..length).filter(|_| length >= head)?;
+fn split_first_record(bytes: &[u8], header_len: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], &[u8])> {
+    let length = length(bytes.get(..header_len)?) as usize;
+    let first = bytes.get(..length).filter(|_| length >= header_len)?;
     Some((first, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
 }
 
@@ -105,27 +105,27 @@ mod tests {
     #[test]
     #[cfg(target_endian = "little")]
     fn temporary_addresses_are_recognised_by_their_flag() {
-        let (mut found, new) = (Vec::new(), libc::RTM_NEWADDR);
-        let part = [
-            build_address_message(new, 1, "fd77::38ba"),
-            build_address_message(new, 0x80, "fd77::11"),
-            build_address_message(new, 0x81, "fd77::2"),
+        let (mut found, kind) = (Vec::new(), libc::RTM_NEWADDR);
+        let messages = [
+            build_address_message(kind, 1, "fd77::38ba"),
+            build_address_message(kind, 0x80, "fd77::11"),
+            build_address_message(kind, 0x81, "fd77::2"),
         ];
-        assert!(collect_temporary_addresses(&part.concat(), &mut found), "the dump has not ended yet");
+        assert!(collect_temporary_addresses(&messages.concat(), &mut found), "the dump has not ended yet");
         assert!(!collect_temporary_addresses(&build_address_message(libc::NLMSG_DONE as u16, 1, "::1"), &mut found));
         assert_eq!(found, ["fd77::38ba", "fd77::2"].map(|ip| ip.parse::<IpAddr>().unwrap()));
     }
 
     #[test]
     fn truncated_or_corrupt_messages_do_not_panic() {
-        let whole = build_address_message(libc::RTM_NEWADDR, 1, "fd77::1");
-        for length in 0..whole.len() {
+        let message = build_address_message(libc::RTM_NEWADDR, 1, "fd77::1");
+        for length in 0..message.len() {
             let mut found = Vec::new();
-            collect_temporary_addresses(&whole[..length], &mut found);
+            collect_temporary_addresses(&message[..length], &mut found);
             assert!(found.is_empty(), "{length}");
         }
-        for at in 0..whole.len() {
-            let mut tampered = whole.clone();
+        for at in 0..message.len() {
+            let mut tampered = message.clone();
             tampered[at] = 0xff;
             collect_temporary_addresses(&tampered, &mut Vec::new());
         }

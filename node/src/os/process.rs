@@ -59,11 +59,11 @@ mod tests {
 
     #[test]
     fn child_process_returns_its_exit_status_or_is_killed_on_timeout() {
-        let ended =
+        let output =
             run_with_timeout(Command::new("sh").args(["-c", "echo no >&2; exit 3"]), Duration::from_secs(60)).unwrap();
-        assert_eq!((ended.status.code(), &ended.stderr[..]), (Some(3), &b"no\n"[..]));
-        let late = run_with_timeout(Command::new("sleep").arg("600"), Duration::from_millis(10)).unwrap_err();
-        assert_eq!(late.kind(), io::ErrorKind::TimedOut);
+        assert_eq!((output.status.code(), &output.stderr[..]), (Some(3), &b"no\n"[..]));
+        let timeout_error = run_with_timeout(Command::new("sleep").arg("600"), Duration::from_millis(10)).unwrap_err();
+        assert_eq!(timeout_error.kind(), io::ErrorKind::TimedOut);
         assert_eq!(
             run_with_timeout(&mut Command::new("/nonexistent"), Duration::ZERO).unwrap_err().kind(),
             io::ErrorKind::NotFound

@@ -13,13 +13,13 @@ pub struct RateLimiter {
     /// The number of rate limiters that share `bytes_per_second` equally, including this limiter.
     sharers: AtomicUsize,
     /// The time at which the token bucket will be full again, given all bytes transferred so far.
-    paid_until: Mutex<Option<Instant>>,
+    refilled_at: Mutex<Option<Instant>>,
 }
 
 impl RateLimiter {
     /// Creates a rate limiter. A rate of `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
-        Self { bytes_per_second, sharers: AtomicUsize::new(1), paid_until: Mutex::new(None) }
+        Self { bytes_per_second, sharers: AtomicUsize::new(1), refilled_at: Mutex::new(None) }
     }
 
     /// Returns the number of bytes in one burst, or `None` if there is no limit.
@@ -35,18 +35,18 @@ impl RateLimiter {
     /// Returns whether rate-limited data was transferred within the last second. Always false if there is no rate
     /// limit.
     pub fn was_used_recently(&self, now: Instant) -> bool {
-        let paid_until = self.paid_until.lock();
-        paid_until.is_some_and(|until| until + Duration::from_secs(1) > now)
+        let refilled_at = self.refilled_at.lock();
+        refilled_at.is_some_and(|until| until + Duration::from_secs(1) > now)
     }
 
     /// Counts `bytes` against the rate limit, and returns how long the caller must wait before transferring more.
     pub fn reserve_bytes(&self, bytes: u64, now: Instant) -> Duration {
         let Some(rate) = self.bytes_per_second.filter(|rate| *rate > 0) else { return Duration::ZERO };
         let sharers = self.sharers.load(Ordering::Relaxed);
-        let mut paid_until = self.paid_until.lock();
-        let begin = paid_until.map_or(now, |t| t.max(now));
+        let mut refilled_at = self.refilled_at.lock();
+        let begin = refilled_at.map_or(now, |t| t.max(now));
         let end = begin + Duration::from_secs_f64(bytes as f64 * sharers as f64 / rate as f64);
-        *paid_until = Some(end);
+        *refilled_at = Some(end);
         end.saturating_duration_since(now).saturating_sub(Duration::from_millis(250))
     }
 }
@@ -82,8 +82,8 @@ mod tests {
         assert!((3.0..=4.0).contains(&seconds), "{seconds}");
         assert!(limiter.was_used_recently(now) && !limiter.was_used_recently(now + Duration::from_secs(2)));
         // A rate limiter with an unlimited rate never reports recent use, even after a transfer.
-        let free = RateLimiter::new(None);
-        free.reserve_bytes(100, now);
-        assert!(!free.was_used_recently(now));
+        let unlimited = RateLimiter::new(None);
+        unlimited.reserve_bytes(100, now);
+        assert!(!unlimited.was_used_recently(now));
     }
 }

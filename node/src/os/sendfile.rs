@@ -51,14 +51,14 @@ struct SendfileQueueState {
 impl SendfileQueue {
     /// Records that the next frame of the response body is a slice of `mapping`.
     pub fn register(&self, mapping: &Arc<FileMapping>) {
-        let mut noted = self.lock();
-        if noted.back().is_some_and(|last| Arc::ptr_eq(last, mapping)) {
+        let mut mappings = self.lock();
+        if mappings.back().is_some_and(|last| Arc::ptr_eq(last, mapping)) {
             return;
         }
-        if noted.len() == QUEUED_MAPPINGS_MAX {
-            noted.pop_front();
+        if mappings.len() == QUEUED_MAPPINGS_MAX {
+            mappings.pop_front();
         }
-        noted.push_back(mapping.clone());
+        mappings.push_back(mapping.clone());
     }
 
     /// Records whether more data of the same response will be ready once the next frame has been sent.
@@ -74,10 +74,10 @@ impl SendfileQueue {
     /// Returns the mapping that contains `pointer`, and the corresponding file offset. Mappings that were registered
     /// earlier have already been sent, so they are removed.
     fn find(&self, pointer: *const u8) -> Option<(Arc<FileMapping>, u64)> {
-        let mut noted = self.lock();
-        let (index, offset) = noted.iter().enumerate().find_map(|(i, m)| Some((i, m.file_offset_of(pointer)?)))?;
-        noted.drain(..index);
-        Some((noted.front()?.clone(), offset))
+        let mut mappings = self.lock();
+        let (index, offset) = mappings.iter().enumerate().find_map(|(i, m)| Some((i, m.file_offset_of(pointer)?)))?;
+        mappings.drain(..index);
+        Some((mappings.front()?.clone(), offset))
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Arc<FileMapping>>> {
@@ -89,7 +89,7 @@ impl SendfileQueue {
 #[derive(Debug)]
 pub struct SendfileStream {
     stream: TcpStream,
-    outbox: SendfileQueue,
+    queue: SendfileQueue,
     is_corked: bool,
     /// Bytes pushed back by `unread`, which are read before any new data from the socket.
     unread: Bytes,
@@ -97,12 +97,12 @@ pub struct SendfileStream {
 
 impl SendfileStream {
     pub fn new(stream: TcpStream) -> Self {
-        Self { stream, outbox: SendfileQueue::default(), is_corked: false, unread: Bytes::new() }
+        Self { stream, queue: SendfileQueue::default(), is_corked: false, unread: Bytes::new() }
     }
 
     /// Returns the queue in which response bodies register the memory-mapped files to send with `sendfile`.
     pub fn files_queued_for_sendfile(&self) -> SendfileQueue {
-        self.outbox.clone()
+        self.queue.clone()
     }
 
     /// Pushes bytes back onto the stream, so that the next reads return them first.
@@ -190,7 +190,7 @@ impl SendfileStream {
                 // The cached file was truncated. Abort the connection instead of accessing the missing pages.
                 0 => Err(io::ErrorKind::UnexpectedEof.into()),
                 sent => {
-                    self.outbox.0.sent.fetch_add(sent as u64, Ordering::Relaxed);
+                    self.queue.0.sent.fetch_add(sent as u64, Ordering::Relaxed);
                     Ok(sent)
                 }
             }
@@ -208,11 +208,11 @@ impl AsyncWrite for SendfileStream {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mapped = bufs.iter().enumerate().find_map(|(i, buf)| Some((i, self.outbox.find(buf.as_ptr())?)));
+        let mapped = bufs.iter().enumerate().find_map(|(i, buf)| Some((i, self.queue.find(buf.as_ptr())?)));
         let Some((index, (mapping, offset))) = mapped else {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         };
-        if bufs[index].len() >= CORKED_WRITE_BYTES_MIN && self.outbox.0.more.load(Ordering::Relaxed) {
+        if bufs[index].len() >= CORKED_WRITE_BYTES_MIN && self.queue.0.more.load(Ordering::Relaxed) {
             self.set_corked(true);
         }
         self.poll_write_mapped(cx, &bufs[..index], &mapping, offset, bufs[index].len())
@@ -225,8 +225,8 @@ impl AsyncWrite for SendfileStream {
     /// Flushes the stream and drops the registered file mappings. hyper flushes only after writing all of its buffers,
     /// so the mappings are no longer needed.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.outbox.clear();
-        if !self.outbox.0.more.load(Ordering::Relaxed) {
+        self.queue.clear();
+        if !self.queue.0.more.load(Ordering::Relaxed) {
             self.set_corked(false);
         }
         Pin::new(&mut self.stream).poll_flush(cx)
@@ -274,7 +274,7 @@ mod tests {
         let (content, mapping) = map_temporary_file(3_000_000);
         let slice = mapping.bytes(5..2_999_000);
         server.files_queued_for_sendfile().register(&mapping);
-        let outbox = server.files_queued_for_sendfile();
+        let queue = server.files_queued_for_sendfile();
         let sender = crate::os::tasks::spawn("test", async move {
             let mut bufs = [IoSlice::new(b"head"), IoSlice::new(&slice), IoSlice::new(b"tail")];
             let mut bufs = &mut bufs[..];
@@ -285,37 +285,37 @@ mod tests {
             }
             server.shutdown().await.unwrap();
         });
-        let mut got = Vec::new();
-        client.read_to_end(&mut got).await.unwrap();
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
         sender.await.unwrap();
-        assert!(got.starts_with(b"head") && got.ends_with(b"tail"));
-        assert_eq!(&got[4..got.len() - 4], &content[5..2_999_000]);
-        assert_eq!(outbox.0.sent.load(Ordering::Relaxed), 2_998_995);
+        assert!(received.starts_with(b"head") && received.ends_with(b"tail"));
+        assert_eq!(&received[4..received.len() - 4], &content[5..2_999_000]);
+        assert_eq!(queue.0.sent.load(Ordering::Relaxed), 2_998_995);
     }
 
     #[tokio::test]
     async fn socket_is_corked_only_while_more_data_is_ready() {
         let (mut server, mut client) = socket_pair().await;
         let (content, mapping) = map_temporary_file(2 * CORKED_WRITE_BYTES_MIN);
-        let outbox = server.files_queued_for_sendfile();
+        let queue = server.files_queued_for_sendfile();
         let reader = crate::os::tasks::spawn("test", async move {
-            let mut got = Vec::new();
-            client.read_to_end(&mut got).await.unwrap();
-            got
+            let mut received = Vec::new();
+            client.read_to_end(&mut received).await.unwrap();
+            received
         });
         let is_corked = |server: &SendfileStream| rustix::net::sockopt::tcp_cork(&server.stream).unwrap();
         for (more, half) in [
             (true, 0..CORKED_WRITE_BYTES_MIN as u64),
             (false, CORKED_WRITE_BYTES_MIN as u64..2 * CORKED_WRITE_BYTES_MIN as u64),
         ] {
-            outbox.set_more_data_follows(more);
-            outbox.register(&mapping);
+            queue.set_more_data_follows(more);
+            queue.register(&mapping);
             server.write_all(&mapping.bytes(half)).await.unwrap();
             assert!(is_corked(&server));
             server.flush().await.unwrap();
             assert_eq!(is_corked(&server), more);
         }
-        outbox.register(&mapping);
+        queue.register(&mapping);
         server.write_all(&mapping.bytes(0..1000)).await.unwrap();
         assert!(!is_corked(&server), "a small write is not corked");
         server.shutdown().await.unwrap();
@@ -325,16 +325,16 @@ mod tests {
     #[tokio::test]
     async fn bytes_outside_any_queued_mapping_are_sent_unchanged() {
         let (mut server, mut client) = socket_pair().await;
-        let (content, noted) = map_temporary_file(1000);
-        let (other, unnoted) = map_temporary_file(500);
-        server.files_queued_for_sendfile().register(&noted);
-        server.write_all(&unnoted.bytes(0..500)).await.unwrap();
+        let (content, registered) = map_temporary_file(1000);
+        let (other, unregistered) = map_temporary_file(500);
+        server.files_queued_for_sendfile().register(&registered);
+        server.write_all(&unregistered.bytes(0..500)).await.unwrap();
         server.write_all(b"plain").await.unwrap();
-        server.write_all(&noted.bytes(0..1000)).await.unwrap();
+        server.write_all(&registered.bytes(0..1000)).await.unwrap();
         server.shutdown().await.unwrap();
-        let mut got = Vec::new();
-        client.read_to_end(&mut got).await.unwrap();
-        assert_eq!(got, [&other[..], b"plain", &content[..]].concat());
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, [&other[..], b"plain", &content[..]].concat());
     }
 
     #[tokio::test]
@@ -354,22 +354,22 @@ mod tests {
         };
         assert_eq!((sent, error.kind()), (4096, io::ErrorKind::UnexpectedEof));
         drop(server);
-        let mut got = Vec::new();
-        client.read_to_end(&mut got).await.unwrap();
-        assert_eq!(got.len(), 4096);
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received.len(), 4096);
     }
 
     #[test]
     fn mapping_queue_is_bounded_and_drops_sent_mappings() {
-        let outbox = SendfileQueue::default();
+        let queue = SendfileQueue::default();
         let mappings: Vec<_> = (0..QUEUED_MAPPINGS_MAX + 3).map(|_| map_temporary_file(10).1).collect();
-        mappings.iter().for_each(|m| outbox.register(m));
-        assert_eq!(outbox.lock().len(), QUEUED_MAPPINGS_MAX);
+        mappings.iter().for_each(|m| queue.register(m));
+        assert_eq!(queue.lock().len(), QUEUED_MAPPINGS_MAX);
         let slice = mappings[10].bytes(4..5);
-        let (found, offset) = outbox.find(slice.as_ptr()).unwrap();
+        let (found, offset) = queue.find(slice.as_ptr()).unwrap();
         assert!(Arc::ptr_eq(&found, &mappings[10]) && offset == 4);
-        assert!(outbox.find(mappings[9].bytes(0..1).as_ptr()).is_none());
-        outbox.clear();
-        assert!(outbox.find(slice.as_ptr()).is_none());
+        assert!(queue.find(mappings[9].bytes(0..1).as_ptr()).is_none());
+        queue.clear();
+        assert!(queue.find(slice.as_ptr()).is_none());
     }
 }

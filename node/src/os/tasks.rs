@@ -110,26 +110,26 @@ mod tests {
 
     #[tokio::test]
     async fn run_to_completion_continues_after_the_caller_is_cancelled() {
-        let ((go_on, wait), (done, is_done)) = (oneshot::channel::<()>(), oneshot::channel());
+        let ((resume, wait), (done, done_receiver)) = (oneshot::channel::<()>(), oneshot::channel());
         let mut work = Box::pin(run_to_completion("test", async {
             let _ = wait.await;
             let _ = done.send("done");
         }));
         assert!(work.as_mut().now_or_never().is_none());
         drop(work);
-        go_on.send(()).unwrap();
-        assert_eq!(is_done.await, Ok("done"));
+        resume.send(()).unwrap();
+        assert_eq!(done_receiver.await, Ok("done"));
     }
 
     #[tokio::test]
     async fn panic_in_run_to_completion_does_not_reach_the_caller() {
-        let (unsent, is_sent) = oneshot::channel::<()>();
+        let (sender, receiver) = oneshot::channel::<()>();
         run_to_completion("test", async {
-            let _dropped = unsent;
+            let _dropped = sender;
             tokio::task::yield_now().await;
             panic!("deliberate panic");
         })
         .await;
-        assert!(is_sent.await.is_err());
+        assert!(receiver.await.is_err());
     }
 }

@@ -41,8 +41,8 @@ impl WorkerPool {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        let (tell, result) = oneshot::channel();
-        let work = async { drop(tell.send(future.await)) };
+        let (result_sender, result) = oneshot::channel();
+        let work = async { drop(result_sender.send(future.await)) };
         if self.enqueue(work.boxed()) {
             let (workers, runtime) = (self.clone(), Handle::current());
             tasks::run_blocking(name, move || {
@@ -58,9 +58,9 @@ impl WorkerPool {
     fn enqueue(&self, work: BoxFuture<'static, ()>) -> bool {
         let mut state = self.state.lock();
         state.waiting.push_back(work);
-        let has_room = state.threads < self.max;
-        state.threads += usize::from(has_room);
-        has_room
+        let is_below_limit = state.threads < self.max;
+        state.threads += usize::from(is_below_limit);
+        is_below_limit
     }
 
     /// Takes the next job from the queue. If there is none, the calling thread is deregistered and must exit.
@@ -81,15 +81,15 @@ mod tests {
 
     #[tokio::test]
     async fn all_jobs_run_within_the_thread_limit() {
-        let (workers, at_work, most) = (WorkerPool::new(3), AtomicUsize::new(0), AtomicUsize::new(0));
-        let counts = Arc::new((at_work, most));
+        let (workers, running, peak) = (WorkerPool::new(3), AtomicUsize::new(0), AtomicUsize::new(0));
+        let counts = Arc::new((running, peak));
         let work = (0..200).map(|number| {
             let counts = counts.clone();
             workers.run("test", async move {
-                let (at_work, most) = &*counts;
-                most.fetch_max(at_work.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+                let (running, peak) = &*counts;
+                peak.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 thread::yield_now();
-                at_work.fetch_sub(1, Ordering::SeqCst);
+                running.fetch_sub(1, Ordering::SeqCst);
                 number
             })
         });

@@ -101,14 +101,14 @@ pub fn parse_query(datagram: &[u8]) -> Result<IcpQuery<'_>, DropReason> {
         return Err(DropReason::TooLong);
     }
     let (header, payload) = datagram.split_at_checked(HEADER_LEN).ok_or(DropReason::Malformed)?;
-    let &[opcode, version, long, short, a, b, c, d, ..] = header else { return Err(DropReason::Malformed) };
+    let &[opcode, version, len_high, len_low, a, b, c, d, ..] = header else { return Err(DropReason::Malformed) };
     if version != ICP_VERSION {
         return Err(DropReason::Version);
     }
     if opcode != QUERY_OPCODE {
         return Err(DropReason::Opcode);
     }
-    if usize::from(u16::from_be_bytes([long, short])) != datagram.len() {
+    if usize::from(u16::from_be_bytes([len_high, len_low])) != datagram.len() {
         return Err(DropReason::Malformed);
     }
     let text = payload.get(4..).and_then(|text| text.strip_suffix(b"\0")).ok_or(DropReason::Malformed)?;
@@ -119,8 +119,8 @@ pub fn parse_query(datagram: &[u8]) -> Result<IcpQuery<'_>, DropReason> {
 }
 
 /// Encodes the response to `query`.
-pub fn encode_response(query: &IcpQuery<'_>, verdict: IcpResponse) -> Vec<u8> {
-    encode_datagram(verdict.opcode(), query.number, &[], query.url)
+pub fn encode_response(query: &IcpQuery<'_>, response: IcpResponse) -> Vec<u8> {
+    encode_datagram(response.opcode(), query.number, &[], query.url)
 }
 
 /// Encodes an ICP query. Only tests use this function.
@@ -129,8 +129,8 @@ pub fn encode_query(query: &IcpQuery<'_>) -> Vec<u8> {
 }
 
 /// Encodes an ICP message. The options and sender address are zero, because the receiver sees the UDP source address.
-fn encode_datagram(opcode: u8, number: u32, before: &[u8], url: &str) -> Vec<u8> {
-    let len = HEADER_LEN + before.len() + url.len() + 1;
+fn encode_datagram(opcode: u8, number: u32, requester_address: &[u8], url: &str) -> Vec<u8> {
+    let len = HEADER_LEN + requester_address.len() + url.len() + 1;
     let mut datagram = Vec::with_capacity(len);
     datagram.extend([opcode, ICP_VERSION]);
     // The message length fits in ICP's 16-bit length field, because a response is shorter than the query that it
@@ -138,7 +138,7 @@ fn encode_datagram(opcode: u8, number: u32, before: &[u8], url: &str) -> Vec<u8>
     datagram.extend(u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
     datagram.extend(number.to_be_bytes());
     datagram.extend([0; 12]);
-    datagram.extend(before);
+    datagram.extend(requester_address);
     datagram.extend(url.as_bytes());
     datagram.push(0);
     datagram
@@ -161,9 +161,9 @@ mod tests {
         let mut bytes = b"\x01\x02\x00\x2c\x00\x00\x00\x07\x40\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00".to_vec();
         bytes.extend(b"\xc0\x00\x02\x01http://example.org/\0");
         assert_eq!(parse_query(&bytes), Ok(IcpQuery { number: 7, url: "http://example.org/" }));
-        let answered = encode_response(&parse_query(&bytes).unwrap(), IcpResponse::Hit);
+        let encoded_response = encode_response(&parse_query(&bytes).unwrap(), IcpResponse::Hit);
         let expected = b"\x02\x02\x00\x28\x00\x00\x00\x07\0\0\0\0\0\0\0\0\0\0\0\0http://example.org/\0";
-        assert_eq!(answered, expected);
+        assert_eq!(encoded_response, expected);
     }
 
     #[test]
@@ -176,7 +176,7 @@ mod tests {
         };
         let mut longer = query();
         longer.push(0);
-        for (bytes, why) in [
+        for (bytes, reason) in [
             (Vec::new(), DropReason::Malformed),
             (query()[..19].to_vec(), DropReason::Malformed),
             (changed(1, 3), DropReason::Version),
@@ -190,7 +190,7 @@ mod tests {
             (longer, DropReason::Malformed),
             (vec![1; DATAGRAM_BYTES_MAX + 1], DropReason::TooLong),
         ] {
-            assert_eq!(parse_query(&bytes), Err(why), "{bytes:02x?}");
+            assert_eq!(parse_query(&bytes), Err(reason), "{bytes:02x?}");
         }
         let long = "a".repeat(DATAGRAM_BYTES_MAX - HEADER_LEN - 5);
         assert!(parse_query(&encode_query(&IcpQuery { number: 1, url: &long })).is_ok());
@@ -206,13 +206,13 @@ mod tests {
             let encoded = encode_query(&IcpQuery { number, url: &url });
             let query = parse_query(&encoded).unwrap();
             prop_assert_eq!((query.number, query.url), (number, &*url));
-            for verdict in IcpResponse::ALL {
-                let answered = encode_response(&query, verdict);
-                prop_assert!(answered.len() < encoded.len());
-                prop_assert_eq!(answered[0], verdict.opcode());
-                prop_assert_eq!(usize::from(u16::from_be_bytes([answered[2], answered[3]])), answered.len());
-                prop_assert_eq!(&answered[4..8], &number.to_be_bytes());
-                prop_assert_eq!(parse_query(&answered), Err(DropReason::Opcode));
+            for response in IcpResponse::ALL {
+                let encoded_response = encode_response(&query, response);
+                prop_assert!(encoded_response.len() < encoded.len());
+                prop_assert_eq!(encoded_response[0], response.opcode());
+                prop_assert_eq!(usize::from(u16::from_be_bytes([encoded_response[2], encoded_response[3]])), encoded_response.len());
+                prop_assert_eq!(&encoded_response[4..8], &number.to_be_bytes());
+                prop_assert_eq!(parse_query(&encoded_response), Err(DropReason::Opcode));
             }
         }
 

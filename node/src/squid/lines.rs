@@ -44,7 +44,7 @@ pub enum HelperResponse<'a> {
 /// Splits a byte stream into lines of at most `LINE_BYTES_MAX` bytes.
 #[derive(Debug, Default)]
 pub struct LineSplitter {
-    begun: Vec<u8>,
+    partial_line: Vec<u8>,
     /// Whether the current line has exceeded `LINE_BYTES_MAX`, so that the rest of it is being discarded.
     skipping: bool,
 }
@@ -57,23 +57,23 @@ pub enum SplitLine<'a> {
 }
 
 impl LineSplitter {
-    /// Processes the next chunk of input and calls `each` for every line that it completes.
-    pub fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(SplitLine<'_>)) {
+    /// Processes the next chunk of input and calls `on_line` for every line that it completes.
+    pub fn push(&mut self, mut bytes: &[u8], mut on_line: impl FnMut(SplitLine<'_>)) {
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
             self.buffer_partial_line(&bytes[..end]);
             bytes = &bytes[end + 1..];
-            let line = self.begun.strip_suffix(b"\r").unwrap_or(&self.begun);
-            each(if self.skipping { SplitLine::TooLong(line) } else { SplitLine::Whole(line) });
-            self.begun.clear();
+            let line = self.partial_line.strip_suffix(b"\r").unwrap_or(&self.partial_line);
+            on_line(if self.skipping { SplitLine::TooLong(line) } else { SplitLine::Whole(line) });
+            self.partial_line.clear();
             self.skipping = false;
         }
         self.buffer_partial_line(bytes);
     }
 
     fn buffer_partial_line(&mut self, bytes: &[u8]) {
-        let room = LINE_BYTES_MAX - self.begun.len();
-        self.begun.extend(&bytes[..bytes.len().min(room)]);
-        self.skipping |= bytes.len() > room;
+        let space_left = LINE_BYTES_MAX - self.partial_line.len();
+        self.partial_line.extend(&bytes[..bytes.len().min(space_left)]);
+        self.skipping |= bytes.len() > space_left;
     }
 }
 
@@ -81,32 +81,32 @@ impl<'a> ParsedHelperRequest<'a> {
     /// Parses a request line without validating the URL. Returns `None` if the line is not UTF-8 or has no URL field.
     pub fn parse(line: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
-        let mut words = text.split(' ').filter(|word| !word.is_empty()).peekable();
-        let channel = words.next_if(|word| is_channel_number(word));
-        let url = words.next()?;
-        let client = words.next().and_then(|word| word.split('/').next()?.parse().ok());
-        let method = words.nth(1).filter(|word| !word.contains('='));
+        let mut fields = text.split(' ').filter(|field| !field.is_empty()).peekable();
+        let channel = fields.next_if(|field| is_channel_number(field));
+        let url = fields.next()?;
+        let client = fields.next().and_then(|field| field.split('/').next()?.parse().ok());
+        let method = fields.nth(1).filter(|field| !field.contains('='));
         Some(Self { channel, url, client, method })
     }
 }
 
 /// Returns the channel number at the start of a line, even if the rest of the line is invalid.
 pub fn channel_id(line: &[u8]) -> Option<&str> {
-    let word = line.split(|byte| *byte == b' ').next()?;
-    std::str::from_utf8(word).ok().filter(|word| is_channel_number(word))
+    let field = line.split(|byte| *byte == b' ').next()?;
+    std::str::from_utf8(field).ok().filter(|field| is_channel_number(field))
 }
 
-fn is_channel_number(word: &str) -> bool {
-    (1..=CHANNEL_ID_DIGITS_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_digit())
+fn is_channel_number(field: &str) -> bool {
+    (1..=CHANNEL_ID_DIGITS_MAX).contains(&field.len()) && field.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Appends a response line to `out`.
-pub fn write_response(out: &mut Vec<u8>, channel: Option<&str>, reply: HelperResponse<'_>) {
+pub fn write_response(out: &mut Vec<u8>, channel: Option<&str>, response: HelperResponse<'_>) {
     if let Some(channel) = channel {
         out.extend(channel.as_bytes());
         out.push(b' ');
     }
-    match reply {
+    match response {
         HelperResponse::Unchanged => out.extend(b"ERR"),
         HelperResponse::Rewrite(url) => write_quoted(out, "OK rewrite-url", url),
         HelperResponse::Redirect(url) => write_quoted(out, "OK status=302 url", url),
@@ -135,9 +135,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn response_line(channel: Option<&str>, reply: HelperResponse<'_>) -> String {
+    fn response_line(channel: Option<&str>, response: HelperResponse<'_>) -> String {
         let mut out = Vec::new();
-        write_response(&mut out, channel, reply);
+        write_response(&mut out, channel, response);
         String::from_utf8(out).unwrap()
     }
 
@@ -220,8 +220,8 @@ mod tests {
         assert_eq!(lines.len(), 3);
         assert_eq!((&lines[0], &lines[2]), (&(true, b"1 a".to_vec()), &(true, b"3 c".to_vec())));
         assert!(!lines[1].0 && lines[1].1.len() == LINE_BYTES_MAX && channel_id(&lines[1].1) == Some("2"));
-        let most = [&long[..LINE_BYTES_MAX], b"\n"].concat();
-        assert_eq!(split_lines(&[&most]), [(true, long[..LINE_BYTES_MAX].to_vec())]);
+        let longest = [&long[..LINE_BYTES_MAX], b"\n"].concat();
+        assert_eq!(split_lines(&[&longest]), [(true, long[..LINE_BYTES_MAX].to_vec())]);
     }
 
     proptest! {
@@ -242,12 +242,12 @@ mod tests {
         fn quoted_value_round_trips_through_squid_unescaping(value in "[!-~]{0,40}") {
             let line = response_line(Some("5"), HelperResponse::StoreId(&value));
             let text = line.strip_prefix("5 OK store-id=\"").unwrap().strip_suffix("\"\n").unwrap();
-            let (mut read, mut letters) = (String::new(), text.chars());
-            while let Some(letter) = letters.next() {
-                prop_assert!(letter != '"', "the quoted value ends early: {}", line);
-                read.push(if letter == '\\' { letters.next().unwrap() } else { letter });
+            let (mut decoded, mut chars) = (String::new(), text.chars());
+            while let Some(c) = chars.next() {
+                prop_assert!(c != '"', "the quoted value ends early: {}", line);
+                decoded.push(if c == '\\' { chars.next().unwrap() } else { c });
             }
-            prop_assert_eq!(read, value);
+            prop_assert_eq!(decoded, value);
         }
     }
 }

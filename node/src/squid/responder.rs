@@ -90,7 +90,7 @@ impl IcpResponder {
     ) {
         let query = match icp::parse_query(datagram) {
             Ok(query) => query,
-            Err(why) => return self.telemetry.count_invalid_icp_query(why.label()),
+            Err(reason) => return self.telemetry.count_invalid_icp_query(reason.label()),
         };
         let address = requester.address.ip().to_canonical();
         let permitted = self.clients.permits(address);
@@ -103,24 +103,24 @@ impl IcpResponder {
         };
         let (responder, socket, number, text) = (self.clone(), socket.clone(), query.number, query.url.to_owned());
         tasks::spawn("icp", async move {
-            let verdict = responder.response_for(&url).await;
-            responder.send_response(&socket, &icp::IcpQuery { number, url: &text }, verdict, requester);
+            let response = responder.response_for(&url).await;
+            responder.send_response(&socket, &icp::IcpQuery { number, url: &text }, response, requester);
             drop(permit);
         });
     }
 
     async fn response_for(&self, url: &Url) -> IcpResponse {
         let key = self.repos.resolve(url).key;
-        let is_kept =
+        let is_cacheable =
             classify_url(&key).class.is_repository_content() || self.other == NonRepositoryContentPolicy::Rfc9111;
-        let has = async {
+        let is_cached = async {
             tokio::time::timeout(CACHE_LOOKUP_TIMEOUT, self.proxy.can_serve_without_upstream(&key))
                 .await
                 .unwrap_or(false)
         };
-        match is_kept && has.await {
+        match is_cacheable && is_cached.await {
             true => IcpResponse::Hit,
-            false if is_kept && !(self.is_draining)() => IcpResponse::Miss,
+            false if is_cacheable && !(self.is_draining)() => IcpResponse::Miss,
             false => IcpResponse::MissNoFetch,
         }
     }
@@ -129,10 +129,10 @@ impl IcpResponder {
         &self,
         socket: &SameAddressReplySocket,
         query: &icp::IcpQuery<'_>,
-        verdict: IcpResponse,
+        response: IcpResponse,
         to: QuerySender,
     ) {
-        self.telemetry.count_icp_response(verdict.label());
-        socket.respond(to, &icp::encode_response(query, verdict));
+        self.telemetry.count_icp_response(response.label());
+        socket.respond(to, &icp::encode_response(query, response));
     }
 }

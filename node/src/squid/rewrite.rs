@@ -33,10 +33,10 @@ impl RewriteTargets {
 
     /// Returns the equivalent URL on a node if the request is for a package or metadata, and otherwise `None`.
     pub fn rewrite_url(&self, line: &ParsedHelperRequest<'_>) -> Option<String> {
-        let reads = line.method.is_none_or(|method| method == "GET" || method == "HEAD");
+        let is_get_or_head = line.method.is_none_or(|method| method == "GET" || method == "HEAD");
         // Do not rewrite HTTPS URLs. When Squid decrypts TLS, it is already connected to the origin server and cannot
         // send the request to a node.
-        let url = Url::parse(line.url).ok().filter(|url| reads && !url.is_https())?;
+        let url = Url::parse(line.url).ok().filter(|url| is_get_or_head && !url.is_https())?;
         // Rewriting a request that comes from a node or is already addressed to one would create a proxy loop.
         if self.0.iter().any(|node| node.is_sender_of_request(line))
             || self.is_url_addressed_to_node(&url)
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn client_that_reaches_a_node_through_squid_is_remembered() {
-        let (node, returned) = (example_targets(&["192.0.2.1:3142"]), ProxiedClients::default());
+        let (node, proxied_clients) = (example_targets(&["192.0.2.1:3142"]), ProxiedClients::default());
         for (line, expected) in [
             ("http://example.org/a.rpm 192.0.2.7/- - GET", false),
             ("http://192.0.2.1:3142/example.org/a.rpm 192.0.2.7/- - GET", true),
@@ -148,7 +148,7 @@ mod tests {
             ("http://192.0.2.1:3142/example.org/a.rpm", false),
         ] {
             assert_eq!(
-                returned.detect_proxied_client(&ParsedHelperRequest::parse(line.as_bytes()).unwrap(), &node),
+                proxied_clients.detect_proxied_client(&ParsedHelperRequest::parse(line.as_bytes()).unwrap(), &node),
                 expected,
                 "{line}"
             );
@@ -159,8 +159,8 @@ mod tests {
     fn rewritten_url_parses_back_to_the_original() {
         let node = example_targets(&["192.0.2.1:3142"]);
         for text in ["http://example.org/a.rpm?b", "http://mirror/x.apk", "http://[2001:db8::1]:81/a.rpm"] {
-            let made = rewrite_request_line(&node, text).unwrap();
-            let path = made.strip_prefix("http://192.0.2.1:3142").unwrap();
+            let rewritten = rewrite_request_line(&node, text).unwrap();
+            let path = rewritten.strip_prefix("http://192.0.2.1:3142").unwrap();
             let headers =
                 [(http::header::HOST, http::HeaderValue::from_static("192.0.2.1:3142"))].into_iter().collect();
             let target = parse_target(

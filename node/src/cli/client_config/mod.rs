@@ -43,8 +43,8 @@ pub(super) struct ClientConfigArgs {
 /// Returns the clap parser for the name of a package manager.
 pub(super) fn package_manager_parser() -> impl TypedValueParser<Value = &'static PackageManagerInfo> {
     let find =
-        |name: String| package_managers().find(|client| client.name == name).ok_or("unsupported package manager");
-    PossibleValuesParser::new(package_managers().map(|client| client.name)).try_map(find)
+        |name: String| package_managers().find(|it| it.name == name).ok_or("unsupported package manager");
+    PossibleValuesParser::new(package_managers().map(|it| it.name)).try_map(find)
 }
 
 impl ClientConfigArgs {
@@ -70,7 +70,7 @@ impl ClientConfigArgs {
 
 /// Runs `imirror client-config`, which prints the package manager's settings, or applies or reverts them.
 pub(super) fn dispatch(
-    client: &PackageManagerInfo,
+    package_manager: &PackageManagerInfo,
     options: &ClientConfigArgs,
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
 ) -> anyhow::Result<ExitCode> {
@@ -78,17 +78,17 @@ pub(super) fn dispatch(
     if !options.has_apply_or_undo() {
         let node =
             options.first_node_argument()?.map_or_else(|| load().map(|loaded| local_node_address(&loaded)), Ok)?;
-        write_stdout(&setup::manual_setup_instructions(client, &node))?;
+        write_stdout(&setup::manual_setup_instructions(package_manager, &node))?;
         return Ok(ExitCode::SUCCESS);
     }
     let site_nodes = match options.apply && options.node.is_empty() {
         true => running_node_addresses(&load()?.config.socket)?,
         false => Vec::new(),
     };
-    let ended = setup_script_command(client, options, &site_nodes)?
+    let status = setup_script_command(package_manager, options, &site_nodes)?
         .status()
         .context("cannot start sh to run the setup script")?;
-    let code = ended.code().and_then(|code| u8::try_from(code).ok());
+    let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
@@ -96,7 +96,7 @@ pub(super) fn dispatch(
 /// gets it as an in-memory file, which unlike a pipe can be read twice. `--binary` makes the script install the running
 /// imirror binary instead of downloading a binary.
 fn setup_script_command(
-    client: &PackageManagerInfo,
+    package_manager: &PackageManagerInfo,
     options: &ClientConfigArgs,
     site_nodes: &[String],
 ) -> anyhow::Result<Command> {
@@ -107,7 +107,7 @@ fn setup_script_command(
     file.write_all(setup::script().as_bytes())?;
     file.rewind()?;
     let mut sh = Command::new("sh");
-    sh.args(["/dev/stdin", "--family", client.name, "--root"]).arg(&options.root).stdin(file);
+    sh.args(["/dev/stdin", "--family", package_manager.name, "--root"]).arg(&options.root).stdin(file);
     sh.args(["--binary", &format!("/proc/{}/exe", std::process::id())]);
     let flags = [("--undo", options.undo), ("--dry-run", options.dry_run)];
     sh.args(flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag));
@@ -120,20 +120,20 @@ fn setup_script_command(
 /// Normalises a node address to `HOST:PORT`. The address is later written to package manager configuration files, so
 /// only characters that need no escaping in any of those files are accepted.
 fn normalise_node_address(text: &str) -> Result<String, String> {
-    let wrong = |why: &str| Err(format!("--node {text}: {why}; expected HOST:PORT, such as lab1.example.org:3142"));
+    let invalid = |reason: &str| Err(format!("--node {text}: {reason}; expected HOST:PORT, such as lab1.example.org:3142"));
     let name = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)) {
-        return wrong("not a valid host name");
+        return invalid("not a valid host name");
     }
     let (host, port) = match name.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, port),
         _ => (name, "3142"),
     };
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
-        return wrong("an IPv6 address must be in brackets, as in [2001:db8::1]:3142");
+        return invalid("an IPv6 address must be in brackets, as in [2001:db8::1]:3142");
     }
     match port.parse::<u16>() {
         Ok(1..) if !host.is_empty() => Ok(format!("{host}:{port}")),
-        _ => wrong("not a valid port"),
+        _ => invalid("not a valid port"),
     }
 }

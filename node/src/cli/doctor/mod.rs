@@ -84,12 +84,12 @@ impl Finding {
 pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     let is_running = UnixStream::connect(&config.socket).is_ok();
     let servers = parse_name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
-    let silent: Vec<String> = servers.iter().filter(|server| !responds_to_dns_query(server)).cloned().collect();
+    let unresponsive: Vec<String> = servers.iter().filter(|server| !responds_to_dns_query(server)).cloned().collect();
     let is_service =
         Path::new(install::SYSTEMD_UNIT_PATH).exists() && config.socket == Path::new(control::SERVICE_CONTROL_SOCKET);
     let dir = |subject, path| {
-        let of_service = if is_service { service::service_write_access_problem(subject, path) } else { None };
-        of_service.unwrap_or_else(|| check_dir_is_writable(subject, path))
+        let service_problem = if is_service { service::service_write_access_problem(subject, path) } else { None };
+        service_problem.unwrap_or_else(|| check_dir_is_writable(subject, path))
     };
     let mut findings = vec![
         warn_if_mmap_unsupported(dir("cache directory", &config.cache_dir), &config.cache_dir),
@@ -99,7 +99,7 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         check_open_file_limit(rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum),
         check_system_date(Clock::system().now().unix_seconds()),
         check_ca_certificates(),
-        name_servers_finding(config, &servers, &silent),
+        name_servers_finding(config, &servers, &unresponsive),
         check_parent_proxy(config),
         check_udp_buffers(
             std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default().trim().parse().ok(),
@@ -131,9 +131,9 @@ fn stopped_service_finding() -> Finding {
 fn check_repository_keyring(name: &str, path: &Path) -> Finding {
     match signature::check_verification_works(path) {
         Ok(()) => ok_finding("keyring", format!("{} can verify the signatures of {name}", path.display())),
-        Err(why) => failure_finding(
+        Err(error) => failure_finding(
             "keyring",
-            format!("{name}: {why}"),
+            format!("{name}: {error}"),
             "Correct `keyring` in this repository's [repos.NAME] section, or install gpgv. Until then, the node \
              serves no new metadata for this repository.",
         ),
@@ -178,27 +178,27 @@ fn nearest_existing_dir(path: &Path) -> Option<&Path> {
 }
 
 fn check_dir_is_writable(subject: &'static str, path: &Path) -> Finding {
-    let shown = path.display();
+    let displayed = path.display();
     let advice =
         "Make the directory writable for the user that runs imirror, or set another directory in the configuration.";
     if path.exists() && !path.is_dir() {
-        return failure_finding(subject, format!("{shown} is not a directory"), advice);
+        return failure_finding(subject, format!("{displayed} is not a directory"), advice);
     }
     if let Err(error) = path.try_exists() {
-        return failure_finding(subject, format!("cannot access {shown}: {error}"), advice);
+        return failure_finding(subject, format!("cannot access {displayed}: {error}"), advice);
     }
     let Some(nearest) = nearest_existing_dir(path) else { return missing_dir_finding(subject, path) };
     let writable = rustix::fs::access(nearest, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK);
     match writable {
-        Ok(()) if nearest == path => ok_finding(subject, format!("{shown} is writable")),
-        Ok(()) if Some(nearest) == path.parent() => ok_finding(subject, format!("{shown} will be created")),
+        Ok(()) if nearest == path => ok_finding(subject, format!("{displayed} is writable")),
+        Ok(()) if Some(nearest) == path.parent() => ok_finding(subject, format!("{displayed} will be created")),
         Ok(()) => {
             let advice = "If the directory belongs on a separate disk, is that disk mounted? Otherwise the node \
                 creates the directory when it starts.";
-            warning_finding(subject, format!("the directory {shown} is missing"), advice)
+            warning_finding(subject, format!("the directory {displayed} is missing"), advice)
         }
         Err(error) if nearest == path => {
-            failure_finding(subject, format!("this user cannot write to {shown}: {error}"), advice)
+            failure_finding(subject, format!("this user cannot write to {displayed}: {error}"), advice)
         }
         Err(_) => missing_dir_finding(subject, path),
     }
@@ -219,7 +219,7 @@ fn missing_dir_finding(subject: &'static str, path: &Path) -> Finding {
 /// Takes the finding `dir` for the cache directory. If that check passed but the file system does not support `mmap`,
 /// returns a warning instead, because the node then serves files more slowly.
 fn warn_if_mmap_unsupported(dir: Finding, path: &Path) -> Finding {
-    if dir.verdict != Verdict::Ok || !disk::supports_mmap(path).is_ok_and(|maps| !maps) {
+    if dir.verdict != Verdict::Ok || !disk::supports_mmap(path).is_ok_and(|is_supported| !is_supported) {
         return dir;
     }
     let found = format!(
@@ -266,18 +266,18 @@ pub(super) fn check_listen_port(config: &Config, is_running: bool) -> Finding {
     }
 }
 
-fn check_open_file_limit(most: Option<u64>) -> Finding {
-    match most {
-        Some(most) if most < RECOMMENDED_OPEN_FILES_MIN => {
+fn check_open_file_limit(limit: Option<u64>) -> Finding {
+    match limit {
+        Some(limit) if limit < RECOMMENDED_OPEN_FILES_MIN => {
             let advice =
                 "Set LimitNOFILE=65536 in the systemd unit, or run `ulimit -n 65536` before starting the node.";
             warning_finding(
                 "open files",
-                format!("the limit of {most} open files is too low for a large number of clients"),
+                format!("the limit of {limit} open files is too low for a large number of clients"),
                 advice,
             )
         }
-        Some(most) => ok_finding("open files", format!("at most {most}")),
+        Some(limit) => ok_finding("open files", format!("at most {limit}")),
         None => ok_finding("open files", "no limit"),
     }
 }
@@ -302,16 +302,17 @@ fn ca_certificates_finding(count: usize, error: Option<String>) -> Finding {
     match count {
         0 => {
             let advice = "Install the ca-certificates package, or set SSL_CERT_FILE.";
-            let why = error.map(|error| format!(" ({error})")).unwrap_or_default();
-            failure_finding("CA certificates", format!("none found{why}, so HTTPS downloads will fail"), advice)
+            let detail = error.map(|error| format!(" ({error})")).unwrap_or_default();
+            failure_finding("CA certificates", format!("none found{detail}, so HTTPS downloads will fail"), advice)
         }
         count => ok_finding("CA certificates", format!("{count} found")),
     }
 }
 
-/// Builds the finding for the name servers in `/etc/resolv.conf`. `silent` lists the name servers that did not respond.
-fn name_servers_finding(config: &Config, servers: &[String], silent: &[String]) -> Finding {
-    match (servers, silent, &config.upstream.proxy) {
+/// Builds the finding for the name servers in `/etc/resolv.conf`. `unresponsive` lists the name servers that did not
+/// respond.
+fn name_servers_finding(config: &Config, servers: &[String], unresponsive: &[String]) -> Finding {
+    match (servers, unresponsive, &config.upstream.proxy) {
         ([], _, None) => {
             let advice = "Add a name server to /etc/resolv.conf, or set `[upstream] proxy` so that the parent proxy resolves names.";
             warning_finding("name servers", "none in /etc/resolv.conf, so mirror host names may not resolve", advice)
@@ -320,7 +321,7 @@ fn name_servers_finding(config: &Config, servers: &[String], silent: &[String]) 
         (_, [], _) => ok_finding("name servers", format!("{} configured", servers.len())),
         _ => {
             let advice = "Start the name server, or put a working one in /etc/resolv.conf. Until then, DNS lookups are slow or fail.";
-            warning_finding("name servers", format!("no response from {}", silent.join(", ")), advice)
+            warning_finding("name servers", format!("no response from {}", unresponsive.join(", ")), advice)
         }
     }
 }
@@ -347,9 +348,9 @@ fn check_parent_proxy(config: &Config) -> Finding {
         upstream_http_client(config).probe_parent_proxy(proxy, PARENT_PROXY_TIMEOUT).await
     }) {
         Ok(()) => ok_finding("parent proxy", format!("{}:{} accepts requests from this node", proxy.host, proxy.port)),
-        Err(why) => failure_finding(
+        Err(error) => failure_finding(
             "parent proxy",
-            why,
+            error,
             "All downloads go through this proxy. Check `[upstream] proxy` or the http_proxy variable.",
         ),
     }
@@ -367,9 +368,9 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
     });
     Some(match result {
         Ok(()) => ok_finding("central proxy", format!("{address} accepts this node")),
-        Err(why) => failure_finding(
+        Err(error) => failure_finding(
             "central proxy",
-            why,
+            error,
             "Check `[central_proxy] address` and that proxy's access rules. Until this is \
                 fixed, clients can download packages but no other content.",
         ),
@@ -377,8 +378,8 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
 }
 
 fn upstream_http_client(config: &Config) -> UpstreamClient {
-    let own = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
-    UpstreamClient::new(&config.upstream, own, Clock::system())
+    let listen_address = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
+    UpstreamClient::new(&config.upstream, listen_address, Clock::system())
 }
 
 fn block_on_proxy_probe(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String> {
@@ -390,17 +391,17 @@ fn block_on_proxy_probe(probe: impl Future<Output = Result<(), Fault>>) -> Resul
     result.map_err(|fault| fault.to_string())
 }
 
-fn check_udp_buffers(most: Option<u64>) -> Finding {
-    match most {
-        Some(most) if most >= UDP_BUFFER_BYTES_MIN => {
-            ok_finding("UDP buffers", format!("up to {}", format_bytes(most)))
+fn check_udp_buffers(limit: Option<u64>) -> Finding {
+    match limit {
+        Some(limit) if limit >= UDP_BUFFER_BYTES_MIN => {
+            ok_finding("UDP buffers", format!("up to {}", format_bytes(limit)))
         }
-        Some(most) => {
+        Some(limit) => {
             let advice =
                 "If the site has several nodes, run `sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
             warning_finding(
                 "UDP buffers",
-                format!("at most {}, which slows transfers between nodes", format_bytes(most)),
+                format!("at most {}, which slows transfers between nodes", format_bytes(limit)),
                 advice,
             )
         }
@@ -413,25 +414,25 @@ fn check_udp_buffers(most: Option<u64>) -> Finding {
 /// Returns the addresses of other nodes: those in `[site] seeds`, followed by those of earlier peers, which the node
 /// has saved in the file `peers` in its state directory.
 fn known_node_addresses(config: &Config) -> Vec<SocketAddr> {
-    let met = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
-    let named = config.site.seeds.iter().map(String::as_str).chain(met.lines());
-    named.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(UDP_PROBED_NODES_MAX).collect()
+    let saved_peers = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
+    let addresses = config.site.seeds.iter().map(String::as_str).chain(saved_peers.lines());
+    addresses.filter_map(|name| name.to_socket_addrs().ok()?.next()).take(UDP_PROBED_NODES_MAX).collect()
 }
 
 /// Checks that other nodes respond over UDP. Nodes communicate over QUIC, so a firewall that allows only TCP lets
 /// clients through but cuts the nodes off from each other.
 fn check_udp_to_nodes(others: &[SocketAddr]) -> Finding {
-    let by_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, NETWORK_PROBE_TIMEOUT).is_ok();
-    let (heard, silent): (Vec<_>, Vec<_>) =
+    let responds_over_tcp = |other: &&SocketAddr| TcpStream::connect_timeout(other, NETWORK_PROBE_TIMEOUT).is_ok();
+    let (responsive, unresponsive): (Vec<_>, Vec<_>) =
         others.iter().partition(|other| responds_over_udp(**other, &quic_probe_packet()));
-    match silent.into_iter().find(by_tcp) {
+    match unresponsive.into_iter().find(responds_over_tcp) {
         Some(other) => {
             let advice = "Allow UDP to and from that address and port in the firewall. Until then, the nodes \
                 cannot share their caches.";
             warning_finding("UDP to nodes", format!("{other} responds over TCP but not over UDP"), advice)
         }
         None if others.is_empty() => ok_finding("UDP to nodes", "no other node known"),
-        None if heard.is_empty() => {
+        None if responsive.is_empty() => {
             let advice = "Start the other nodes. If they were removed permanently, delete the file `peers` in the state \
              directory, or correct `[site] seeds`.";
             let found = format!(
@@ -440,7 +441,7 @@ fn check_udp_to_nodes(others: &[SocketAddr]) -> Finding {
             );
             warning_finding("UDP to nodes", found, advice)
         }
-        None => ok_finding("UDP to nodes", format!("{} of {} known addresses respond", heard.len(), others.len())),
+        None => ok_finding("UDP to nodes", format!("{} of {} known addresses respond", responsive.len(), others.len())),
     }
 }
 
@@ -458,7 +459,7 @@ fn quic_probe_packet() -> [u8; 1200] {
 }
 
 fn responds_over_udp(other: SocketAddr, packet: &[u8]) -> bool {
-    let asked = || -> std::io::Result<bool> {
+    let probe = || -> std::io::Result<bool> {
         let any: SocketAddr = if other.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
         let socket = UdpSocket::bind(any)?;
         socket.connect(other)?;
@@ -471,7 +472,7 @@ fn responds_over_udp(other: SocketAddr, packet: &[u8]) -> bool {
         }
         Ok(false)
     };
-    asked().unwrap_or(false)
+    probe().unwrap_or(false)
 }
 
 #[cfg(test)]
@@ -480,10 +481,10 @@ mod tests {
     use crate::config::{self, CommandLineOverrides, ProcessEnvironment};
 
     fn test_config(settings: &[(&str, &str)]) -> Config {
-        let here =
+        let environment =
             ProcessEnvironment { variables: Default::default(), is_root: false, host: "h".into(), root: "/x".into() };
         let settings = settings.iter().map(|(key, value)| ("--set".into(), (*key).into(), (*value).into())).collect();
-        config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &here).unwrap().config
+        config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment).unwrap().config
     }
 
     #[test]
@@ -501,12 +502,12 @@ mod tests {
 
     #[test]
     fn every_warning_and_failure_has_advice() {
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let listen = taken.local_addr().unwrap().to_string();
+        let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listen = occupied.local_addr().unwrap().to_string();
         let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let config = test_config(&[("listen", &listen), ("upstream.proxy", &format!("http://{closed}"))]);
         let direct = test_config(&[]);
-        let problems = [
+        let failures = [
             check_listen_port(&config, false),
             check_parent_proxy(&config),
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 1 << 20 })),
@@ -514,28 +515,28 @@ mod tests {
             check_system_date(0),
             ca_certificates_finding(0, None),
         ];
-        for finding in &problems {
+        for finding in &failures {
             assert!(finding.verdict == Verdict::Fail && !finding.advice.is_empty(), "{finding:?}");
         }
-        let silent = [taken.local_addr().unwrap()];
+        let unresponsive = [occupied.local_addr().unwrap()];
         let servers =
             parse_name_servers("# nameserver 192.0.2.1\nsearch x\nnameserver 192.0.2.2\nnameserver  ::1 # x\n");
         assert_eq!(servers, ["192.0.2.2", "::1"]);
-        let doubts = [
+        let warnings = [
             check_open_file_limit(Some(1024)),
             name_servers_finding(&direct, &[], &[]),
             name_servers_finding(&direct, &servers, &servers[1..]),
             check_udp_buffers(Some(212_992)),
             check_udp_buffers(None),
-            check_udp_to_nodes(&silent),
+            check_udp_to_nodes(&unresponsive),
             check_udp_to_nodes(&[closed]),
             stopped_service_finding(),
         ];
-        for finding in &doubts {
+        for finding in &warnings {
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
         }
-        assert!(!has_no_failed_check(&problems) && has_no_failed_check(&doubts));
-        let fine = [
+        assert!(!has_no_failed_check(&failures) && has_no_failed_check(&warnings));
+        let passed = [
             check_listen_port(&config, true),
             check_parent_proxy(&direct),
             check_disk_space(Some(DiskSpace { total: 100 << 30, free: 50 << 30 })),
@@ -546,7 +547,7 @@ mod tests {
             check_udp_buffers(Some(8 << 20)),
             check_udp_to_nodes(&[]),
         ];
-        for finding in &fine {
+        for finding in &passed {
             assert!(finding.verdict == Verdict::Ok && finding.advice.is_empty(), "{finding:?}");
         }
     }

@@ -17,14 +17,14 @@ pub(super) fn check_multicast(config: &Config) -> Finding {
     if !config.site.mdns {
         return multicast_finding(None, config.site.seeds.len());
     }
-    let tried = match discovery::lan_interface_names().as_slice() {
+    let probe_result = match discovery::lan_interface_names().as_slice() {
         [] => Err("no interface is connected to a network".to_owned()),
-        links => discovery::check_mdns_port_available()
+        interfaces => discovery::check_mdns_port_available()
             .map_err(|error| format!("another program has exclusive use of UDP port {}: {error}", MDNS_ADDRESS.1))
             .and_then(|()| send_empty_mdns_query().map_err(|error| format!("cannot send a multicast packet: {error}")))
-            .map(|()| links.join(", ")),
+            .map(|()| interfaces.join(", ")),
     };
-    multicast_finding(Some(tried), config.site.seeds.len())
+    multicast_finding(Some(probe_result), config.site.seeds.len())
 }
 
 fn send_empty_mdns_query() -> std::io::Result<()> {
@@ -32,16 +32,16 @@ fn send_empty_mdns_query() -> std::io::Result<()> {
     UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(&[0; 12], MDNS_ADDRESS).map(|_| ())
 }
 
-/// Builds the finding for multicast discovery. `tried` holds the interfaces that support multicast or the reason for
-/// the failure, and is `None` if mDNS is disabled. `seeds` is the number of entries in `[site] seeds`.
-fn multicast_finding(tried: Option<Result<String, String>>, seeds: usize) -> Finding {
+/// Builds the finding for multicast discovery. `probe_result` holds the interfaces that support multicast or the reason
+/// for the failure, and is `None` if mDNS is disabled. `seeds` is the number of entries in `[site] seeds`.
+fn multicast_finding(probe_result: Option<Result<String, String>>, seeds: usize) -> Finding {
     let advice = "If the site has several nodes, add the address of another node to `[site] seeds`.";
-    match (tried, seeds) {
-        (Some(Ok(links)), _) => ok_finding("multicast", format!("works on {links}")),
-        (Some(Err(why)), 0) => {
-            warning_finding("multicast", format!("{why}, so nodes cannot discover each other"), advice)
+    match (probe_result, seeds) {
+        (Some(Ok(interfaces)), _) => ok_finding("multicast", format!("works on {interfaces}")),
+        (Some(Err(reason)), 0) => {
+            warning_finding("multicast", format!("{reason}, so nodes cannot discover each other"), advice)
         }
-        (Some(Err(why)), _) => ok_finding("multicast", format!("{why}; the node uses `[site] seeds` instead")),
+        (Some(Err(reason)), _) => ok_finding("multicast", format!("{reason}; the node uses `[site] seeds` instead")),
         (None, 0) => {
             warning_finding("multicast", "disabled and no seeds are set, so nodes cannot discover each other", advice)
         }
@@ -56,9 +56,9 @@ enum DetectedFirewall {
     Firewalld,
     Ufw,
     /// nftables or iptables rules that drop incoming packets by default.
-    Rules,
+    DropByDefault,
     /// The firewall rules cannot be read without root privileges.
-    Hidden,
+    Unreadable,
 }
 
 /// Reports whether a firewall is active. The firewall's rules are not evaluated, so the administrator must check
@@ -76,10 +76,10 @@ fn detect_firewall() -> DetectedFirewall {
     }
     match Command::new("nft").args(["list", "chains"]).stdin(Stdio::null()).output() {
         Ok(output) if output.status.success() && nft_input_policy_is_drop(&String::from_utf8_lossy(&output.stdout)) => {
-            DetectedFirewall::Rules
+            DetectedFirewall::DropByDefault
         }
         Ok(output) if output.status.success() => DetectedFirewall::None,
-        Ok(_) => DetectedFirewall::Hidden,
+        Ok(_) => DetectedFirewall::Unreadable,
         // If `nft` is not installed, there are probably no firewall rules.
         Err(_) => DetectedFirewall::None,
     }
@@ -101,11 +101,11 @@ fn nft_input_policy_is_drop(chains: &str) -> bool {
 
 /// Builds the finding for the firewall, which lists the ports that must be open. `front` is `[central_proxy] listen`,
 /// the extra address on which the node accepts clients in place of an existing proxy such as Squid.
-fn firewall_finding(found: DetectedFirewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
+fn firewall_finding(firewall: DetectedFirewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
     let front =
         front.map(|front| format!(", {}/tcp for clients of the central proxy", front.port())).unwrap_or_default();
     let ports = format!("{port}/tcp for clients{front}, {port}/udp and 5353/udp for other nodes", port = listen.port());
-    match found {
+    match firewall {
         _ if listen.ip().is_loopback() => ok_finding("firewall", "not relevant: the node serves this machine only"),
         DetectedFirewall::None => ok_finding("firewall", "no firewall drops incoming packets by default"),
         DetectedFirewall::Firewalld => warning_finding(
@@ -118,12 +118,12 @@ fn firewall_finding(found: DetectedFirewall, listen: SocketAddr, front: Option<S
             format!("ufw is enabled and must allow {ports}"),
             "If the ports are not open yet, run `ufw allow imirror`.",
         ),
-        DetectedFirewall::Rules => warning_finding(
+        DetectedFirewall::DropByDefault => warning_finding(
             "firewall",
             format!("incoming packets are dropped by default; the rules must allow {ports}"),
             "Run `nft list ruleset`. If the rules accept these ports, no action is needed.",
         ),
-        DetectedFirewall::Hidden => warning_finding(
+        DetectedFirewall::Unreadable => warning_finding(
             "firewall",
             format!("only root can read the firewall rules; they must allow {ports}"),
             "Run `imirror doctor` as root to check the firewall.",
@@ -154,14 +154,14 @@ mod tests {
     fn firewall_warning_lists_required_ports() {
         let listen = "[::]:3142".parse().unwrap();
         assert_eq!(firewall_finding(DetectedFirewall::None, listen, None).verdict, Verdict::Ok);
-        for found in
-            [DetectedFirewall::Firewalld, DetectedFirewall::Ufw, DetectedFirewall::Rules, DetectedFirewall::Hidden]
+        for firewall in
+            [DetectedFirewall::Firewalld, DetectedFirewall::Ufw, DetectedFirewall::DropByDefault, DetectedFirewall::Unreadable]
         {
-            let finding = firewall_finding(found, listen, Some("[::]:3128".parse().unwrap()));
+            let finding = firewall_finding(firewall, listen, Some("[::]:3128".parse().unwrap()));
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
             assert!(finding.found.contains("3142/tcp") && finding.found.contains("3142/udp"), "{finding:?}");
             assert!(finding.found.contains("3128/tcp for clients of the central proxy"), "{finding:?}");
-            assert_eq!(firewall_finding(found, "127.0.0.1:3142".parse().unwrap(), None).verdict, Verdict::Ok);
+            assert_eq!(firewall_finding(firewall, "127.0.0.1:3142".parse().unwrap(), None).verdict, Verdict::Ok);
         }
     }
 

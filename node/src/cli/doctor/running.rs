@@ -12,10 +12,10 @@ const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Queries the node at the control socket `socket` for its status and health, and returns a finding for each problem.
 pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
-    let ask = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_REQUEST_TIMEOUT));
+    let get = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_REQUEST_TIMEOUT));
     let fetch_status = || {
-        let status: Status = crate::cli::parse_node_response(ask("/-/api/status")?)?;
-        let health: Health = crate::cli::parse_node_response(ask("/-/api/health")?)?;
+        let status: Status = crate::cli::parse_node_response(get("/-/api/status")?)?;
+        let health: Health = crate::cli::parse_node_response(get("/-/api/health")?)?;
         anyhow::Ok((status, health))
     };
     match fetch_status() {
@@ -82,14 +82,14 @@ mod tests {
     use crate::telemetry::status::{DownNode, NodeOfOtherSite, PeerStatusReport};
 
     #[test]
-    fn each_complaint_of_status_comes_with_advice() {
+    fn each_health_problem_has_advice() {
         let mut status = Status::example();
         assert_eq!(
             health_findings(&status, &Health::default()).iter().map(|it| it.verdict).collect::<Vec<_>>(),
             [Verdict::Ok]
         );
-        let neighbour = |site: &str, name: &str| NodeOfOtherSite { site: site.into(), name: name.into() };
-        status.site.neighbours = vec![neighbour("a", "srv3"), neighbour("a", "srv2"), neighbour("b", "srv9")];
+        let other_site_node = |site: &str, name: &str| NodeOfOtherSite { site: site.into(), name: name.into() };
+        status.site.neighbours = vec![other_site_node("a", "srv3"), other_site_node("a", "srv2"), other_site_node("b", "srv9")];
         let alone = format_findings(&health_findings(&status, &Health::default()));
         assert!(
             alone.contains("another site was found (srv2 and 1 more). To join it, run `imirror site show` there"),
@@ -113,8 +113,8 @@ mod tests {
             details,
             today,
         });
-        let left_alone = format_findings(&health_findings(&status, &Health::default()));
-        assert!(!left_alone.contains("another site"), "its own is not forgotten: {left_alone}");
+        let with_peer_down = format_findings(&health_findings(&status, &Health::default()));
+        assert!(!with_peer_down.contains("another site"), "its own is not forgotten: {with_peer_down}");
         let mut other = status.site.nodes[0].clone();
         (other.name, other.state) = ("lab2".into(), "suspect".into());
         other.report = Some(PeerStatusReport {

@@ -18,14 +18,14 @@ struct ServiceUnit {
 /// Returns a failed finding if the systemd service cannot write to the directory `path`.
 pub(super) fn service_write_access_problem(subject: &'static str, path: &Path) -> Option<Finding> {
     let properties = "--property=User,ProtectSystem,ReadWritePaths,StateDirectory,CacheDirectory";
-    let shown =
+    let output =
         Command::new("systemctl").args(["show", "imirror.service", properties]).stdin(Stdio::null()).output().ok()?;
-    let unit = ServiceUnit::parse(&String::from_utf8_lossy(&shown.stdout));
+    let unit = ServiceUnit::parse(&String::from_utf8_lossy(&output.stdout));
     let may_write = |dir: &Path| {
         let as_user = ["-u", &unit.user, "--", "test", "-w"];
-        let tried = Command::new("runuser").args(as_user).arg(dir).stdin(Stdio::null()).stderr(Stdio::null()).status();
+        let result = Command::new("runuser").args(as_user).arg(dir).stdin(Stdio::null()).stderr(Stdio::null()).status();
         // If `runuser` cannot be run, assume that the directory is writable.
-        tried.map_or(true, |status| status.code() != Some(1))
+        result.map_or(true, |status| status.code() != Some(1))
     };
     // Only root can use `runuser` to test write access as the service's user.
     let can_try = !unit.user.is_empty() && rustix::process::geteuid().is_root();
@@ -33,10 +33,10 @@ pub(super) fn service_write_access_problem(subject: &'static str, path: &Path) -
 }
 
 impl ServiceUnit {
-    fn parse(shown: &str) -> Self {
+    fn parse(output: &str) -> Self {
         let property =
-            |name: &str| shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
-        let below = |parent: &'static str, name: &str| {
+            |name: &str| output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
+        let dirs_under = |parent: &'static str, name: &str| {
             property(name)
                 .split(' ')
                 .filter(|it| !it.is_empty())
@@ -50,8 +50,8 @@ impl ServiceUnit {
             user: property("User").into(),
             is_strict: property("ProtectSystem") == "strict",
             writable: paths
-                .chain(below("/var/lib", "StateDirectory"))
-                .chain(below("/var/cache", "CacheDirectory"))
+                .chain(dirs_under("/var/lib", "StateDirectory"))
+                .chain(dirs_under("/var/cache", "CacheDirectory"))
                 .collect(),
         }
     }

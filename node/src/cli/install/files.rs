@@ -93,13 +93,13 @@ pub(super) fn matches_running_binary(path: &Path) -> bool {
 
 /// Adds the manual pages of a command and all of its visible subcommands to `files`.
 fn add_manual_pages(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io::Result<()> {
-    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
-        add_manual_pages(below.clone(), files)?;
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        add_manual_pages(subcommand.clone(), files)?;
     }
     let page = clap_mangen::Man::new(command);
-    let mut packed = GzEncoder::new(Vec::new(), Compression::best());
-    page.render(&mut packed)?;
-    files.push((format!("/usr/share/man/man1/{}.gz", page.get_filename()).into(), packed.finish()?));
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
+    page.render(&mut gzip)?;
+    files.push((format!("/usr/share/man/man1/{}.gz", page.get_filename()).into(), gzip.finish()?));
     Ok(())
 }
 
@@ -159,17 +159,17 @@ impl ReplacedFiles {
 fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
-    let new = dir.join(".imirror.new");
-    let is_program =
+    let temp_path = dir.join(".imirror.new");
+    let is_executable =
         ["usr/bin/imirror", "imirror-client/imirror", "sbin/imirror-setup"].iter().any(|name| path.ends_with(name));
-    let written = File::create(&new).and_then(|mut file| {
+    let written = File::create(&temp_path).and_then(|mut file| {
         file.write_all(bytes)?;
-        file.set_permissions(Permissions::from_mode(if is_program { 0o755 } else { 0o644 }))?;
+        file.set_permissions(Permissions::from_mode(if is_executable { 0o755 } else { 0o644 }))?;
         file.sync_all()?;
-        fs::rename(&new, path)
+        fs::rename(&temp_path, path)
     });
     if written.is_err() {
-        let _ = fs::remove_file(&new);
+        let _ = fs::remove_file(&temp_path);
     }
     written
 }

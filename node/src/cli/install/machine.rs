@@ -94,8 +94,8 @@ impl User {
     /// Looks up a user by name or by numeric ID.
     pub(super) fn look_up(name: &str) -> Option<Self> {
         let line = command_output("getent", &["passwd", "--", name])?;
-        let mut headers = line.trim().split(':');
-        Some(Self { name: headers.next()?.into(), id: headers.nth(1)?.parse().ok()?, home: headers.nth(2)?.into() })
+        let mut fields = line.trim().split(':');
+        Some(Self { name: fields.next()?.into(), id: fields.nth(1)?.parse().ok()?, home: fields.nth(2)?.into() })
     }
 }
 
@@ -108,8 +108,8 @@ pub(super) fn chown_recursive(dirs: &[&Path], user: &str) -> anyhow::Result<()> 
 
 /// Returns the disk space that a directory uses, in bytes.
 pub(super) fn disk_usage(dir: &Path) -> anyhow::Result<u64> {
-    let message = command_output("du", &["--summarize", "--block-size=1", "--", &dir.display().to_string()]);
-    let bytes = message.as_deref().and_then(|message| message.split_whitespace().next()?.parse().ok());
+    let output = command_output("du", &["--summarize", "--block-size=1", "--", &dir.display().to_string()]);
+    let bytes = output.as_deref().and_then(|output| output.split_whitespace().next()?.parse().ok());
     bytes.with_context(|| format!("cannot determine the size of {}", dir.display()))
 }
 

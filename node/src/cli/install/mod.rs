@@ -69,19 +69,19 @@ impl InstallArgs {
 
 /// The state of the machine before an installation, which is restored if the installation fails.
 struct StateBeforeInstall {
-    is_installed: bool,
+    was_installed: bool,
     token: Option<Token>,
-    has_user: bool,
-    dirs: Vec<&'static str>,
+    had_user: bool,
+    existing_dirs: Vec<&'static str>,
 }
 
 impl StateBeforeInstall {
     fn capture(loaded: LoadedConfig) -> Self {
         Self {
-            is_installed: Path::new(SYSTEMD_UNIT_PATH).exists(),
+            was_installed: Path::new(SYSTEMD_UNIT_PATH).exists(),
             token: loaded.config.site.token,
-            has_user: User::look_up(machine::SERVICE_USER).is_some(),
-            dirs: SERVICE_DIRS.into_iter().filter(|dir| Path::new(dir).exists()).collect(),
+            had_user: User::look_up(machine::SERVICE_USER).is_some(),
+            existing_dirs: SERVICE_DIRS.into_iter().filter(|dir| Path::new(dir).exists()).collect(),
         }
     }
 
@@ -91,7 +91,7 @@ impl StateBeforeInstall {
         takeover: Option<Takeover>,
         load: impl Fn() -> anyhow::Result<LoadedConfig>,
     ) -> anyhow::Result<()> {
-        if !self.is_installed {
+        if !self.was_installed {
             disable_service()?;
         }
         if let Some(takeover) = takeover {
@@ -103,11 +103,11 @@ impl StateBeforeInstall {
         if let Some(token) = &self.token {
             site::save_token_if_changed(&load()?, token)?;
         }
-        if self.is_installed {
+        if self.was_installed {
             return run_system_tool("systemctl", &["restart", SERVICE_UNIT_NAME]);
         }
-        remove_dirs(SERVICE_DIRS.into_iter().filter(|dir| !self.dirs.contains(dir)))?;
-        if self.has_user { Ok(()) } else { remove_service_user().map(drop) }
+        remove_dirs(SERVICE_DIRS.into_iter().filter(|dir| !self.existing_dirs.contains(dir)))?;
+        if self.had_user { Ok(()) } else { remove_service_user().map(drop) }
     }
 }
 
@@ -125,17 +125,17 @@ pub(super) fn install(
         return Ok(String::new());
     }
     machine::check_installable()?;
-    let packager = PackageManager::owner_of_installed_binary();
-    if let Some(packager) = packager.filter(|_| options.take_over.is_none()) {
+    let package_manager = PackageManager::owner_of_installed_binary();
+    if let Some(package_manager) = package_manager.filter(|_| options.take_over.is_none()) {
         bail!(
             "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `imirror \
              join TOKEN` and `systemctl restart imirror`. To remove imirror, run {}",
-            packager.removal_command()
+            package_manager.removal_command()
         );
     }
     let token = options.join.as_deref().map(site::read_token).transpose()?;
     let loaded = load()?;
-    let (user_node, left) = choose_node_to_take_over(options, loaded.config.state_dir.join("node.key").exists())?;
+    let (user_node, skipped_user) = choose_node_to_take_over(options, loaded.config.state_dir.join("node.key").exists())?;
     if !is_service_active() {
         takeover::stop_node_started_by_root(&loaded.config.socket)?;
     }
@@ -151,13 +151,13 @@ pub(super) fn install(
             stop_service()?;
             takeover = Some(user_node.move_data_to_service()?);
         }
-        if packager.is_none() {
+        if package_manager.is_none() {
             install_files(command, &mut replaced)?;
         }
         // Decide on a restart before installing the binaries for other architectures. The node reads those binaries
         // from disk on demand, so changing them needs no restart.
         let needs_restart = !is_running || !replaced.is_empty();
-        if packager.is_none() {
+        if package_manager.is_none() {
             replaced
                 .install_other_architecture_binaries(options.other_binaries.as_deref())
                 .with_context(|| format!("cannot update {OTHER_ARCHITECTURES_DIR}"))?;
@@ -172,9 +172,9 @@ pub(super) fn install(
         Ok(was_restarted) => {
             let unchanged =
                 (!was_restarted).then(|| "The node already runs this binary, so it was not restarted.\n".into());
-            let more =
-                [unchanged, takeover.map(Takeover::commit), left.map(|user| options.takeover_hint(&user) + "\n")];
-            Ok(installation_summary(&load()?, token.as_ref(), &more.into_iter().flatten().collect::<String>()))
+            let notes =
+                [unchanged, takeover.map(Takeover::commit), skipped_user.map(|user| options.takeover_hint(&user) + "\n")];
+            Ok(installation_summary(&load()?, token.as_ref(), &notes.into_iter().flatten().collect::<String>()))
         }
         Err(error) => {
             previous
@@ -286,14 +286,14 @@ fn is_service_active() -> bool {
 }
 
 /// Returns the summary that is printed after a successful installation, including the next steps.
-fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str) -> String {
+fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &str) -> String {
     let address = super::local_node_address(loaded);
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
     let findings = doctor::run_checks(&loaded.config);
     let problems: Vec<String> =
         findings.iter().filter_map(|finding| Some(finding.describe_problem()? + "\n")).collect();
     format!(
-        "imirror {} is installed and running as a service{site}.\n{more}\
+        "imirror {} is installed and running as a service{site}.\n{notes}\
          Set up a client:  {}\n\
          Web UI:           http://{address}/-/\n\
          Uninstall:        imirror uninstall\n{}",
@@ -307,8 +307,8 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str
 /// service account remain for a later installation.
 pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String> {
     machine::require_root()?;
-    if let Some(packager) = PackageManager::owner_of_installed_binary() {
-        bail!("imirror was installed from a package. To remove it, run {}", packager.removal_command());
+    if let Some(package_manager) = PackageManager::owner_of_installed_binary() {
+        bail!("imirror was installed from a package. To remove it, run {}", package_manager.removal_command());
     }
     if !Path::new(INSTALLED_BINARY_PATH).exists() && !Path::new(SYSTEMD_UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
@@ -363,10 +363,10 @@ fn remove_dirs(dirs: impl IntoIterator<Item = &'static str>) -> anyhow::Result<(
 /// Removes the service account and its group, and returns whether the account is gone. On a minimal system without
 /// `userdel`, the account remains, and the next installation reuses it.
 fn remove_service_user() -> anyhow::Result<bool> {
-    let is_there = User::look_up(machine::SERVICE_USER).is_some();
-    if is_there && machine::is_tool_installed("userdel") {
+    let user_exists = User::look_up(machine::SERVICE_USER).is_some();
+    if user_exists && machine::is_tool_installed("userdel") {
         run_system_tool("userdel", &[machine::SERVICE_USER])?;
         return Ok(true);
     }
-    Ok(!is_there)
+    Ok(!user_exists)
 }

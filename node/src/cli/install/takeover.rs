@@ -114,10 +114,10 @@ impl ManuallyStartedNode {
     pub(super) fn confirm_takeover(&self) -> Option<bool> {
         let mut terminal = File::options().read(true).write(true).open("/dev/tty").ok()?;
         let user = self.user();
-        let query = format!(
+        let prompt = format!(
             "User {user} has run a node on this machine. Should the service take over its cache and site? [Y/n] "
         );
-        terminal.write_all(query.as_bytes()).ok()?;
+        terminal.write_all(prompt.as_bytes()).ok()?;
         let mut answer = String::new();
         BufReader::new(terminal.take(100)).read_line(&mut answer).ok().filter(|length| *length > 0)?;
         Some(!answer.trim_start().to_lowercase().starts_with('n'))
@@ -166,9 +166,9 @@ impl Takeover {
         let backup = dir.join(ROLLBACK_DIR_NAME);
         // An interrupted installation may have left the backup directory behind.
         let _ = fs::remove_dir_all(&backup);
-        let had = dir_entries(dir)?;
+        let existing = dir_entries(dir)?;
         fs::create_dir_all(&backup).with_context(|| format!("cannot create {}", backup.display()))?;
-        for from in had {
+        for from in existing {
             let to = backup.join(from.file_name().unwrap_or_default());
             fs::rename(&from, &to).with_context(|| format!("cannot move {}", from.display()))?;
             self.moves.push(MovedFile { from, to, is_copy: false });
@@ -211,14 +211,14 @@ impl Takeover {
     /// Moves the cache and state files back to the user's directories, and restores the service's previous files.
     pub(super) fn roll_back(self) -> anyhow::Result<()> {
         for MovedFile { from, to, is_copy } in self.moves.into_iter().rev() {
-            let is_back = if is_copy { remove_file_or_tree(&to) } else { fs::rename(&to, &from) };
-            is_back.with_context(|| format!("cannot move {} back to {}", to.display(), from.display()))?;
+            let restore_result = if is_copy { remove_file_or_tree(&to) } else { fs::rename(&to, &from) };
+            restore_result.with_context(|| format!("cannot move {} back to {}", to.display(), from.display()))?;
         }
         for (to, from) in SERVICE_AND_USER_DIR_PAIRS {
             let _ = fs::remove_dir(Path::new(to).join(ROLLBACK_DIR_NAME));
-            let his = self.user.home.join(from);
-            if his.exists() {
-                machine::chown_recursive(&[&his], &self.user.name)?;
+            let user_dir = self.user.home.join(from);
+            if user_dir.exists() {
+                machine::chown_recursive(&[&user_dir], &self.user.name)?;
             }
         }
         Ok(())
@@ -263,18 +263,18 @@ mod tests {
     #[test]
     fn rollback_of_a_takeover_restores_both_directories() {
         let dir = tempfile::tempdir().unwrap();
-        let (his, service) = (dir.path().join("his"), dir.path().join("service"));
-        for (directory, text) in [(&his, "his"), (&service, "old")] {
+        let (user_dir, service) = (dir.path().join("his"), dir.path().join("service"));
+        for (directory, text) in [(&user_dir, "his"), (&service, "old")] {
             fs::create_dir_all(directory.join("objects")).unwrap();
             fs::write(directory.join("objects/a"), text).unwrap();
         }
         let user = User { name: "root".into(), id: 0, home: dir.path().into() };
         let mut takeover = Takeover { user, moves: Vec::new() };
         takeover.back_up_service_dir(&service).unwrap();
-        takeover.move_dir_contents(&his, &service).unwrap();
+        takeover.move_dir_contents(&user_dir, &service).unwrap();
         let read = |directory: &Path| fs::read_to_string(directory.join("objects/a")).unwrap_or_default();
-        assert_eq!((read(&his), read(&service)), (String::new(), "his".into()));
+        assert_eq!((read(&user_dir), read(&service)), (String::new(), "his".into()));
         takeover.roll_back().unwrap();
-        assert_eq!((read(&his), read(&service)), ("his".into(), "old".into()));
+        assert_eq!((read(&user_dir), read(&service)), ("his".into(), "old".into()));
     }
 }

@@ -4,7 +4,7 @@ use crate::telemetry::status::PrefetcherStatus;
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
 /// Formats the status for an 80-column terminal, and asserts that every line fits.
-fn rendered(status: &Status, health: &Health) -> String {
+fn format_at_80_columns(status: &Status, health: &Health) -> String {
     let text = format_status(status, health, NOW, 80);
     for line in text.lines() {
         assert!(line.chars().count() <= 80, "{line}");
@@ -13,15 +13,15 @@ fn rendered(status: &Status, health: &Health) -> String {
 }
 
 #[test]
-fn a_node_alone() {
+fn single_node_status_omits_the_node_list() {
     let mut status = Status::example();
     status.site.history.today.hits = 90;
     status.site.history.today.misses = 10;
-    insta::assert_snapshot!(rendered(&status, &Health::default()));
+    insta::assert_snapshot!(format_at_80_columns(&status, &Health::default()));
 }
 
 #[test]
-fn a_new_node() {
+fn unused_node_status_shows_the_setup_command() {
     let mut status = Status::example();
     status.traffic = Default::default();
     status.cache = Default::default();
@@ -29,7 +29,7 @@ fn a_new_node() {
     status.downloads.clear();
     status.popular.clear();
     status.repos.clear();
-    insta::assert_snapshot!(rendered(&status, &Health::default()));
+    insta::assert_snapshot!(format_at_80_columns(&status, &Health::default()));
 }
 
 /// Returns a status that fills every section, with more entries than fit on the screen.
@@ -86,9 +86,9 @@ fn busy_node_status() -> (Status, Health) {
 }
 
 #[test]
-fn a_busy_site_in_trouble() {
+fn busy_site_with_problems_fits_in_40_lines() {
     let (status, health) = busy_node_status();
-    let text = rendered(&status, &health);
+    let text = format_at_80_columns(&status, &health);
     assert!(text.lines().count() <= 40, "{}", text.lines().count());
     insta::assert_snapshot!(text);
 }

@@ -5,7 +5,7 @@ use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::symbols::bar;
-use ratatui::text::{Line, Span as Words};
+use ratatui::text::{Line, Span};
 use ratatui::widgets::{Clear, Paragraph, Sparkline};
 
 use super::model::{Panel, PanelState, StatusSnapshot, ViewState};
@@ -17,7 +17,7 @@ use crate::telemetry::status::DailyAndAllTimeTraffic;
 
 /// The minimum terminal size for a readable screen.
 const TERMINAL_WIDTH_MIN: u16 = 40;
-const HEIGHT_MIN: u16 = 10;
+const TERMINAL_HEIGHT_MIN: u16 = 10;
 
 /// The minimum width, in characters, to which a text column is shrunk when a table is too wide for the terminal.
 const TEXT_COLUMN_WIDTH_MIN: usize = 8;
@@ -46,8 +46,8 @@ impl Theme {
         if self.is_coloured { Style::new().fg(colour) } else { Style::new() }
     }
 
-    fn severity_style(self, tone: Severity) -> Style {
-        match tone {
+    fn severity_style(self, severity: Severity) -> Style {
+        match severity {
             Severity::Plain => Style::new(),
             Severity::Good => self.foreground_style(Color::Green),
             Severity::Warning => self.foreground_style(Color::Yellow),
@@ -78,11 +78,11 @@ const REVERSED: Style = Style::new().add_modifier(Modifier::REVERSED);
 /// Draws the whole screen.
 pub(super) fn draw(frame: &mut Frame<'_>, model: &ViewState, now: Timestamp, theme: Theme) {
     let area = frame.area();
-    if area.width < TERMINAL_WIDTH_MIN || area.height < HEIGHT_MIN {
-        let text = format!("Window too small: need {TERMINAL_WIDTH_MIN}x{HEIGHT_MIN}");
+    if area.width < TERMINAL_WIDTH_MIN || area.height < TERMINAL_HEIGHT_MIN {
+        let text = format!("Window too small: need {TERMINAL_WIDTH_MIN}x{TERMINAL_HEIGHT_MIN}");
         return frame.render_widget(Paragraph::new(text), area);
     }
-    let problem = problem_lines(model, now);
+    let problems = problem_lines(model, now);
     let rows_of_bars = match area.height {
         0..16 => 0,
         16..34 => 1,
@@ -90,9 +90,9 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &ViewState, now: Timestamp, the
         _ => 3,
     };
     let chart_height = if rows_of_bars == 0 { 0 } else { 1 + rows_of_bars * CHART_ROW_LABELS_AND_COLOURS.len() as u16 };
-    let [head, problem_area, figures_area, chart_area, tabs_area, panels_area, detail, foot] = Layout::vertical([
+    let [header_area, problem_area, statistics_area, chart_area, tabs_area, panels_area, detail, footer_area] = Layout::vertical([
         Constraint::Length(1),
-        Constraint::Length(u16::try_from(problem.len()).unwrap_or(u16::MAX)),
+        Constraint::Length(u16::try_from(problems.len()).unwrap_or(u16::MAX)),
         Constraint::Length(3),
         Constraint::Length(chart_height),
         Constraint::Length(1),
@@ -102,12 +102,12 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &ViewState, now: Timestamp, the
     ])
     .areas(area);
     let lines: Vec<Line<'_>> =
-        problem.into_iter().map(|line| Line::styled(line, theme.severity_style(Severity::Bad).patch(BOLD))).collect();
+        problems.into_iter().map(|line| Line::styled(line, theme.severity_style(Severity::Bad).patch(BOLD))).collect();
     frame.render_widget(Paragraph::new(lines), problem_area);
-    frame.render_widget(header_line(model, now, theme), head);
-    frame.render_widget(Line::styled(KEY_HINTS, DIM), foot);
+    frame.render_widget(header_line(model, now, theme), header_area);
+    frame.render_widget(Line::styled(KEY_HINTS, DIM), footer_area);
     if let Some(snapshot) = &model.latest {
-        frame.render_widget(Paragraph::new(summary_statistics_lines(snapshot, usize::from(area.width))), figures_area);
+        frame.render_widget(Paragraph::new(summary_statistics_lines(snapshot, usize::from(area.width))), statistics_area);
         draw_chart(frame, chart_area, snapshot, model.chart_time_span(), theme);
         frame.render_widget(panel_tabs_line(model, snapshot), tabs_area);
         draw_panels(frame, panels_area, detail, model, snapshot, now, theme);
@@ -120,26 +120,26 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &ViewState, now: Timestamp, the
 const KEY_HINTS: &str = "q quit  tab panel  up/down row  s sort  r reverse  t time  ? help";
 
 fn header_line(model: &ViewState, now: Timestamp, theme: Theme) -> Line<'static> {
-    let state = match (&model.lost, &model.latest) {
-        (Some(_), _) => Words::styled("no response", theme.severity_style(Severity::Bad).patch(BOLD)),
-        (None, Some(_)) => Words::styled("live", theme.severity_style(Severity::Good)),
-        (None, None) => Words::raw("connecting"),
+    let state = match (&model.outage, &model.latest) {
+        (Some(_), _) => Span::styled("no response", theme.severity_style(Severity::Bad).patch(BOLD)),
+        (None, Some(_)) => Span::styled("live", theme.severity_style(Severity::Good)),
+        (None, None) => Span::raw("connecting"),
     };
-    let Some(snapshot) = &model.latest else { return Line::from(vec![Words::styled("imirror  ", BOLD), state]) };
+    let Some(snapshot) = &model.latest else { return Line::from(vec![Span::styled("imirror  ", BOLD), state]) };
     let node = &snapshot.status.node;
     let rest =
         format!("  imirror {}  {}  up {}  ", node.version, node.address, format_duration(now.since(node.started)));
-    Line::from(vec![Words::styled(node.name.clone(), BOLD), Words::raw(rest), state])
+    Line::from(vec![Span::styled(node.name.clone(), BOLD), Span::raw(rest), state])
 }
 
 /// Returns the warning lines for problems that need an administrator's attention.
 fn problem_lines(model: &ViewState, now: Timestamp) -> Vec<String> {
     const PROBLEM_LINES_MAX: usize = 3;
     let mut lines = Vec::new();
-    if let Some((since, why)) = &model.lost {
-        let old = if model.latest.is_some() { "the data below is out of date; " } else { "" };
-        lines.push(format!("NO RESPONSE for {}; {old}retrying every second", format_duration(now.since(*since))));
-        lines.push(why.clone());
+    if let Some((since, reason)) = &model.outage {
+        let stale_note = if model.latest.is_some() { "the data below is out of date; " } else { "" };
+        lines.push(format!("NO RESPONSE for {}; {stale_note}retrying every second", format_duration(now.since(*since))));
+        lines.push(reason.clone());
     }
     if let Some(snapshot) = &model.latest {
         lines.extend(snapshot.health.degraded.iter().map(|reason| format!("DEGRADED: {reason}")));
@@ -162,7 +162,7 @@ fn summary_statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line
     let stored: u64 = site.nodes.iter().map(|node| node.bytes).sum();
     let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len().max(1) as f64;
     let (alive, all) = (site.running_node_count(), site.nodes.len() + site.down.len());
-    let figures = [
+    let statistics = [
         ("Saved today", format!("{}{time}", format_bytes(today.bytes_saved))),
         ("Hits today", format!("{} of {} requests", format_percent(today.hit_ratio()), today.hits + today.misses)),
         ("Total saved", format!("{} ({})", format_bytes(total.bytes_saved), format_percent(total.byte_hit_ratio()))),
@@ -178,13 +178,13 @@ fn summary_statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line
         ("Site", format!("{alive}/{all} up, load {}, {}", format_percent(Some(load)), format_bytes(stored))),
     ];
     let half = width / 2;
-    let figure = |(column, (name, text)): (usize, &(&str, String))| {
-        let room = half.saturating_sub(13);
+    let statistic_cell = |(column, (name, text)): (usize, &(&str, String))| {
+        let value_width = half.saturating_sub(13);
         // Shorten the first column by one character to leave a gap before the second.
-        let text = truncate(text, room.saturating_sub(usize::from(column == 0)));
-        vec![Words::styled(format!("{name:<13}"), DIM), Words::raw(format!("{text:<room$}"))]
+        let text = truncate(text, value_width.saturating_sub(usize::from(column == 0)));
+        vec![Span::styled(format!("{name:<13}"), DIM), Span::raw(format!("{text:<value_width$}"))]
     };
-    figures.chunks(2).map(|pair| pair.iter().enumerate().flat_map(figure).collect::<Vec<_>>().into()).collect()
+    statistics.chunks(2).map(|pair| pair.iter().enumerate().flat_map(statistic_cell).collect::<Vec<_>>().into()).collect()
 }
 
 /// The label and colour of each row of the traffic chart, from top to bottom: data from upstream first, then data
@@ -197,23 +197,23 @@ const CHART_ROW_LABELS_AND_COLOURS: [(&str, Color); 4] =
 const CHART_LABEL_WIDTH: u16 = 10;
 const CHART_RATE_WIDTH: u16 = 13;
 
-fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, wanted: ChartTimeSpan, theme: Theme) {
+fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, selected_span: ChartTimeSpan, theme: Theme) {
     if area.height == 0 {
         return;
     }
     let [title, body] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
-    let span = match wanted {
+    let span = match selected_span {
         ChartTimeSpan::Hour => "the last hour",
         ChartTimeSpan::Days => "the last two days",
         ChartTimeSpan::Month => "the last month",
     };
-    let [words, now_title, peak_title] = split_chart_row(title);
-    frame.render_widget(Line::styled(format!("Traffic by source, {span}"), BOLD), words);
+    let [title_area, now_title, peak_title] = split_chart_row(title);
+    frame.render_widget(Line::styled(format!("Traffic by source, {span}"), BOLD), title_area);
     frame.render_widget(Line::styled("NOW", DIM).right_aligned(), now_title);
     frame.render_widget(Line::styled("PEAK", DIM).right_aligned(), peak_title);
     // After the user has selected another time span, draw no bars until its data arrives. The data for the previous
     // time span would not match the chart's title.
-    if snapshot.span != wanted {
+    if snapshot.span != selected_span {
         return;
     }
     let series = &snapshot.series;
@@ -233,11 +233,11 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, want
         frame.render_widget(Line::raw(peak_text).right_aligned(), bottom(peak));
         // Scale the bars of each traffic source separately. On a common scale, the traffic of a slow uplink would be
         // invisible next to the traffic served from memory.
-        let drawn = resample_rates(rates, usize::from(bars.width));
-        let most = drawn.iter().flatten().max().copied().unwrap_or(0).max(1);
-        let bars_of =
-            Sparkline::default().data(&drawn).max(most).bar_set(theme.chart_bar_symbols()).absent_value_symbol(" ");
-        frame.render_widget(bars_of.style(theme.foreground_style(colour)), bars);
+        let samples = resample_rates(rates, usize::from(bars.width));
+        let peak_sample = samples.iter().flatten().max().copied().unwrap_or(0).max(1);
+        let sparkline =
+            Sparkline::default().data(&samples).max(peak_sample).bar_set(theme.chart_bar_symbols()).absent_value_symbol(" ");
+        frame.render_widget(sparkline.style(theme.foreground_style(colour)), bars);
     }
 }
 
@@ -271,7 +271,7 @@ fn panel_tabs_line(model: &ViewState, snapshot: &StatusSnapshot) -> Line<'static
         let text = format!(" {}{count} ", panel.title());
         // Brackets mark the selected tab on terminals that do not support text styles.
         let text = if panel == model.panel { format!("[{}]", text.trim()) } else { text };
-        Words::styled(text, if panel == model.panel { BOLD.patch(REVERSED) } else { Style::new() })
+        Span::styled(text, if panel == model.panel { BOLD.patch(REVERSED) } else { Style::new() })
     };
     Panel::ALL.into_iter().map(tab).collect::<Vec<_>>().into()
 }
@@ -288,33 +288,33 @@ fn draw_panels(
     theme: Theme,
 ) {
     /// The number of terminal lines that an additional panel needs: a gap, a heading, the column titles and one row.
-    const HEIGHT_MIN: u16 = 4;
-    let sheet_of = |panel: Panel| PanelTable::for_panel(panel, snapshot, now).sorted(model.panel_state(panel));
+    const PANEL_HEIGHT_MIN: u16 = 4;
+    let table_of = |panel: Panel| PanelTable::for_panel(panel, snapshot, now).sorted(model.panel_state(panel));
     let below = |area: Rect, used: u16| Rect { y: area.y + used, height: area.height - used, ..area };
-    let chosen = sheet_of(model.panel);
-    let place = model.panel_state(model.panel);
-    let mut free = match chosen.lines.len().checked_sub(1) {
+    let selected_table = table_of(model.panel);
+    let state = model.panel_state(model.panel);
+    let mut free = match selected_table.rows.len().checked_sub(1) {
         Some(last) => {
-            let selected = place.row.min(last);
-            let used = draw_table(frame, area, &chosen, place, Some(selected), theme);
-            let counted = format!("{}/{}  {}", selected + 1, last + 1, chosen.lines[selected].detail);
-            frame.render_widget(Line::styled(truncate(&counted, usize::from(detail.width)), DIM), detail);
+            let selected = state.row.min(last);
+            let used = draw_table(frame, area, &selected_table, state, Some(selected), theme);
+            let detail_line = format!("{}/{}  {}", selected + 1, last + 1, selected_table.rows[selected].detail);
+            frame.render_widget(Line::styled(truncate(&detail_line, usize::from(detail.width)), DIM), detail);
             below(area, used)
         }
         None => {
-            frame.render_widget(Line::styled(chosen.empty, DIM), area);
+            frame.render_widget(Line::styled(selected_table.empty_message, DIM), area);
             below(area, 1)
         }
     };
     for panel in Panel::ALL.into_iter().filter(|panel| *panel != model.panel) {
-        let sheet = sheet_of(panel);
-        if sheet.lines.is_empty() || free.height < HEIGHT_MIN {
+        let table = table_of(panel);
+        if table.rows.is_empty() || free.height < PANEL_HEIGHT_MIN {
             continue;
         }
         free = below(free, 1);
         frame.render_widget(Line::styled(panel.title(), BOLD), free);
         free = below(free, 1);
-        let used = draw_table(frame, free, &sheet, model.panel_state(panel), None, theme);
+        let used = draw_table(frame, free, &table, model.panel_state(panel), None, theme);
         free = below(free, used);
     }
 }
@@ -323,18 +323,18 @@ fn draw_panels(
 fn draw_table(
     frame: &mut Frame<'_>,
     area: Rect,
-    sheet: &PanelTable,
-    place: PanelState,
+    table: &PanelTable,
+    state: PanelState,
     selected: Option<usize>,
     theme: Theme,
 ) -> u16 {
-    let widths = column_widths(sheet, place.sort, usize::from(area.width));
-    let mut lines = vec![Line::styled(column_titles(sheet, &widths, place.sort, place.is_reversed), DIM)];
-    let room = usize::from(area.height.saturating_sub(1));
+    let widths = column_widths(table, state.sort, usize::from(area.width));
+    let mut lines = vec![Line::styled(column_titles(table, &widths, state.sort, state.is_reversed), DIM)];
+    let visible_rows = usize::from(area.height.saturating_sub(1));
     // Scroll so that the selected row is visible, and centred where possible.
-    let first = selected.unwrap_or(0).saturating_sub(room / 2).min(sheet.lines.len().saturating_sub(room));
-    for (i, line) in sheet.lines.iter().enumerate().skip(first).take(room) {
-        let cells = line.cells.iter().zip(sheet.columns).zip(&widths);
+    let first = selected.unwrap_or(0).saturating_sub(visible_rows / 2).min(table.rows.len().saturating_sub(visible_rows));
+    for (i, line) in table.rows.iter().enumerate().skip(first).take(visible_rows) {
+        let cells = line.cells.iter().zip(table.columns).zip(&widths);
         let cells: Vec<String> =
             cells.map(|((cell, column), width)| align_cell(cell.text(), *column, *width)).collect();
         let style = theme.severity_style(line.severity);
@@ -346,16 +346,16 @@ fn draw_table(
 }
 
 /// Returns the width of each column. If the table is too wide, the widest text columns are shrunk first.
-fn column_widths(sheet: &PanelTable, sort: Option<usize>, room: usize) -> Vec<usize> {
+fn column_widths(table: &PanelTable, sort: Option<usize>, available_width: usize) -> Vec<usize> {
     let natural = |(i, column): (usize, &Column)| {
-        let cells = sheet.lines.iter().map(|line| line.cells[i].text().chars().count());
+        let cells = table.rows.iter().map(|line| line.cells[i].text().chars().count());
         let title = column.title().len() + if sort == Some(i) { 2 } else { 0 };
         cells.max().unwrap_or(0).max(title)
     };
-    let mut widths: Vec<usize> = sheet.columns.iter().enumerate().map(natural).collect();
-    let gaps = 2 * sheet.columns.len().saturating_sub(1);
-    while widths.iter().sum::<usize>() + gaps > room {
-        let texts = widths.iter_mut().zip(sheet.columns).filter(|(_, column)| matches!(column, Column::Text(_)));
+    let mut widths: Vec<usize> = table.columns.iter().enumerate().map(natural).collect();
+    let gaps = 2 * table.columns.len().saturating_sub(1);
+    while widths.iter().sum::<usize>() + gaps > available_width {
+        let texts = widths.iter_mut().zip(table.columns).filter(|(_, column)| matches!(column, Column::Text(_)));
         match texts.map(|(width, _)| width).max() {
             Some(width) if *width > TEXT_COLUMN_WIDTH_MIN => *width -= 1,
             _ => break,
@@ -365,13 +365,13 @@ fn column_widths(sheet: &PanelTable, sort: Option<usize>, room: usize) -> Vec<us
 }
 
 /// Formats the column titles, with a marker on the sort column.
-fn column_titles(sheet: &PanelTable, widths: &[usize], sort: Option<usize>, is_reversed: bool) -> String {
+fn column_titles(table: &PanelTable, widths: &[usize], sort: Option<usize>, is_reversed: bool) -> String {
     let sign = if is_reversed { " ^" } else { " v" };
     let title = |(i, (column, width)): (usize, (&Column, &usize))| {
         let sign = if sort == Some(i) { sign } else { "" };
         align_cell(&format!("{}{sign}", column.title()), *column, *width)
     };
-    let titles: Vec<String> = sheet.columns.iter().zip(widths).enumerate().map(title).collect();
+    let titles: Vec<String> = table.columns.iter().zip(widths).enumerate().map(title).collect();
     titles.join("  ")
 }
 
@@ -408,7 +408,7 @@ fn draw_help(frame: &mut Frame<'_>, area: Rect) {
     };
     frame.render_widget(Clear, centred);
     let text: Vec<Line<'_>> = HELP_LINES.iter().map(|line| Line::raw(*line)).collect();
-    let frame_around = ratatui::widgets::Block::bordered().border_set(ratatui::symbols::border::Set {
+    let border = ratatui::widgets::Block::bordered().border_set(ratatui::symbols::border::Set {
         top_left: "+",
         top_right: "+",
         bottom_left: "+",
@@ -418,5 +418,5 @@ fn draw_help(frame: &mut Frame<'_>, area: Rect) {
         horizontal_top: "-",
         horizontal_bottom: "-",
     });
-    frame.render_widget(Paragraph::new(text).block(frame_around.title(" Keys ")), centred);
+    frame.render_widget(Paragraph::new(text).block(border.title(" Keys ")), centred);
 }

@@ -38,28 +38,28 @@ pub(super) fn run(socket: &Path) -> anyhow::Result<ExitCode> {
     }
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
-    let ended =
+    let result =
         runtime.block_on(run_event_loop(socket.to_owned(), Theme::from_environment(|name| std::env::var(name).ok())));
     // Do not wait for a pending request to the node.
     runtime.shutdown_background();
-    ended
+    result
 }
 
 async fn run_event_loop(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
-    let mut ends = TerminationSignals::new()?;
+    let mut signals = TerminationSignals::new()?;
     let mut screen = FullScreenGuard::open()?;
-    let mut keys = EventStream::new();
+    let mut events = EventStream::new();
     let mut tick = tokio::time::interval(STATUS_POLL_INTERVAL);
     let clock = Clock::system();
     let mut model = ViewState::default();
-    let mut query = Some(start_status_poll(&socket, model.chart_time_span()));
+    let mut poll = Some(start_status_poll(&socket, model.chart_time_span()));
     loop {
         screen.0.draw(|frame| draw::draw(frame, &model, clock.now(), theme)).context("cannot draw on the terminal")?;
         tokio::select! {
-            event = keys.next() => match event {
+            event = events.next() => match event {
                 Some(Ok(Event::Key(key))) => match model.handle_key(key) {
                     KeyAction::None => {}
-                    KeyAction::Poll => query = query.or_else(|| Some(start_status_poll(&socket, model.chart_time_span()))),
+                    KeyAction::Poll => poll = poll.or_else(|| Some(start_status_poll(&socket, model.chart_time_span()))),
                     KeyAction::Quit => return Ok(ExitCode::SUCCESS),
                     KeyAction::Suspend => {
                         drop(screen);
@@ -72,9 +72,9 @@ async fn run_event_loop(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCod
                 Some(Err(error)) => return Err(error).context("cannot read keyboard input"),
                 None => return Ok(ExitCode::SUCCESS),
             },
-            response = wait_for_poll_result(&mut query) => model.apply_poll_result(response, clock.now()),
-            _ = tick.tick() => query = query.or_else(|| Some(start_status_poll(&socket, model.chart_time_span()))),
-            code = ends.wait() => return Ok(code),
+            response = wait_for_poll_result(&mut poll) => model.apply_poll_result(response, clock.now()),
+            _ = tick.tick() => poll = poll.or_else(|| Some(start_status_poll(&socket, model.chart_time_span()))),
+            code = signals.wait() => return Ok(code),
         }
     }
 }
@@ -105,11 +105,11 @@ struct TerminationSignals {
 
 impl TerminationSignals {
     fn new() -> anyhow::Result<Self> {
-        let of = |kind| signal(kind).context("cannot install signal handlers");
+        let install_handler = |kind| signal(kind).context("cannot install signal handlers");
         Ok(Self {
-            terminate: of(SignalKind::terminate())?,
-            interrupt: of(SignalKind::interrupt())?,
-            hang_up: of(SignalKind::hangup())?,
+            terminate: install_handler(SignalKind::terminate())?,
+            interrupt: install_handler(SignalKind::interrupt())?,
+            hang_up: install_handler(SignalKind::hangup())?,
         })
     }
 
@@ -140,10 +140,10 @@ fn start_status_poll(socket: &Path, span: ChartTimeSpan) -> JoinHandle<PollResul
 }
 
 /// Waits for the result of the running status poll, or forever if no poll is running. This function is cancel-safe.
-async fn wait_for_poll_result(query: &mut Option<JoinHandle<PollResult>>) -> PollResult {
-    let Some(task) = query else { return std::future::pending().await };
+async fn wait_for_poll_result(poll: &mut Option<JoinHandle<PollResult>>) -> PollResult {
+    let Some(task) = poll else { return std::future::pending().await };
     let response = task.await;
-    *query = None;
+    *poll = None;
     response.unwrap_or_else(|panic| Err(panic.into()))
 }
 

@@ -54,9 +54,9 @@ impl Panel {
         }
     }
 
-    fn cycle_by_tabs(self, by: isize) -> Self {
+    fn step_wrapping(self, offset: isize) -> Self {
         let panels = Self::ALL.len() as isize;
-        Self::ALL[(self as isize + by).rem_euclid(panels) as usize]
+        Self::ALL[(self as isize + offset).rem_euclid(panels) as usize]
     }
 }
 
@@ -74,7 +74,7 @@ pub(super) struct PanelState {
 pub(super) struct ViewState {
     pub(super) latest: Option<StatusSnapshot>,
     /// The time at which the node stopped responding, and the latest error message. `None` while the node responds.
-    pub(super) lost: Option<(Timestamp, String)>,
+    pub(super) outage: Option<(Timestamp, String)>,
     pub(super) panel: Panel,
     panel_states: [PanelState; Panel::ALL.len()],
     span: ChartTimeSpan,
@@ -97,7 +97,7 @@ impl Default for ViewState {
     fn default() -> Self {
         Self {
             latest: None,
-            lost: None,
+            outage: None,
             panel: Panel::Nodes,
             panel_states: Default::default(),
             span: ChartTimeSpan::Hour,
@@ -112,11 +112,11 @@ impl ViewState {
         match response {
             Ok(snapshot) => {
                 self.latest = Some(snapshot);
-                self.lost = None;
+                self.outage = None;
             }
             Err(error) => {
-                let since = self.lost.take().map_or(now, |(since, _)| since);
-                self.lost = Some((since, format!("{error:#}")));
+                let since = self.outage.take().map_or(now, |(since, _)| since);
+                self.outage = Some((since, format!("{error:#}")));
             }
         }
         self.clamp_selection();
@@ -126,17 +126,17 @@ impl ViewState {
         if key.kind == KeyEventKind::Release {
             return KeyAction::None;
         }
-        let with_control = key.modifiers.contains(KeyModifiers::CONTROL);
+        let has_ctrl = key.modifiers.contains(KeyModifiers::CONTROL);
         match key.code {
-            KeyCode::Char('c') if with_control => return KeyAction::Quit,
-            KeyCode::Char('z') if with_control => return KeyAction::Suspend,
-            KeyCode::Char(_) if with_control => return KeyAction::None,
+            KeyCode::Char('c') if has_ctrl => return KeyAction::Quit,
+            KeyCode::Char('z') if has_ctrl => return KeyAction::Suspend,
+            KeyCode::Char(_) if has_ctrl => return KeyAction::None,
             // Any key closes the help screen and has no other effect.
             _ if self.shows_help => self.shows_help = false,
             KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
             KeyCode::Char('?' | 'h') | KeyCode::F(1) => self.shows_help = true,
-            KeyCode::Tab | KeyCode::Right => self.panel = self.panel.cycle_by_tabs(1),
-            KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.cycle_by_tabs(-1),
+            KeyCode::Tab | KeyCode::Right => self.panel = self.panel.step_wrapping(1),
+            KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.step_wrapping(-1),
             KeyCode::Char(digit @ '1'..='7') => self.panel = Panel::ALL[digit as usize - '1' as usize],
             KeyCode::Up | KeyCode::Char('k') => self.move_selection(-1),
             KeyCode::Down | KeyCode::Char('j') => self.move_selection(1),
@@ -174,18 +174,18 @@ impl ViewState {
 
     fn sort_by_next_column(&mut self) {
         let columns = PanelTable::column_count(self.panel);
-        let place = self.selected_panel_state_mut();
-        place.is_reversed = false;
-        place.sort = match place.sort {
+        let state = self.selected_panel_state_mut();
+        state.is_reversed = false;
+        state.sort = match state.sort {
             None => (columns > 0).then_some(0),
             Some(column) => Some(column + 1).filter(|next| *next < columns),
         };
     }
 
-    fn move_selection(&mut self, by: isize) {
+    fn move_selection(&mut self, offset: isize) {
         let rows = self.selected_panel_row_count();
-        let place = self.selected_panel_state_mut();
-        place.row = place.row.saturating_add_signed(by).min(rows.saturating_sub(1));
+        let state = self.selected_panel_state_mut();
+        state.row = state.row.saturating_add_signed(offset).min(rows.saturating_sub(1));
     }
 
     /// Clamps the selected row of every panel, because rows can disappear between polls.

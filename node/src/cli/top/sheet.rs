@@ -14,9 +14,9 @@ use crate::telemetry::status::{DownloadProgress, PrefetcherStatus};
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct PanelTable {
     pub(super) columns: &'static [Column],
-    pub(super) lines: Vec<TableRow>,
+    pub(super) rows: Vec<TableRow>,
     /// The message to display if the table has no rows.
-    pub(super) empty: &'static str,
+    pub(super) empty_message: &'static str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,12 +80,12 @@ impl PanelTable {
 
     /// Returns the number of rows in a panel's table.
     pub(super) fn row_count(panel: Panel, snapshot: &StatusSnapshot) -> usize {
-        Self::for_panel(panel, snapshot, Timestamp::default()).lines.len()
+        Self::for_panel(panel, snapshot, Timestamp::default()).rows.len()
     }
 
     /// Builds a panel's table with the rows in their default order.
     pub(super) fn for_panel(panel: Panel, snapshot: &StatusSnapshot, now: Timestamp) -> Self {
-        let (lines, empty) = match panel {
+        let (rows, empty_message) = match panel {
             Panel::Nodes => (node_rows(snapshot), "No nodes are known."),
             Panel::Downloads => (download_rows(snapshot), "No downloads are in progress."),
             Panel::Popular => (popular_package_rows(snapshot), "No packages have been requested yet."),
@@ -97,16 +97,16 @@ impl PanelTable {
             Panel::Errors => (error_rows(snapshot, now), "No recent errors."),
             Panel::Clients => (client_rows(snapshot, now), "No clients have been served yet."),
         };
-        Self { columns: panel_columns(panel), lines, empty }
+        Self { columns: panel_columns(panel), rows, empty_message }
     }
 
-    pub(super) fn sorted(mut self, place: PanelState) -> Self {
-        if let Some(column) = place.sort {
+    pub(super) fn sorted(mut self, state: PanelState) -> Self {
+        if let Some(column) = state.sort {
             // The sort is stable, so rows with equal keys keep their default order.
-            self.lines.sort_by(|a, b| compare_cells(&a.cells[column], &b.cells[column]));
+            self.rows.sort_by(|a, b| compare_cells(&a.cells[column], &b.cells[column]));
         }
-        if place.is_reversed {
-            self.lines.reverse();
+        if state.is_reversed {
+            self.rows.reverse();
         }
         self
     }
@@ -166,7 +166,7 @@ fn node_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     members.sort_by_key(|node| (node.id != *own, &node.name));
     let line = |node: &&crate::telemetry::status::SiteMemberStatus| {
         let is_own = node.id == *own;
-        let tone = match node.state.as_str() {
+        let severity = match node.state.as_str() {
             "alive" => Severity::Good,
             "dead" => Severity::Bad,
             _ => Severity::Warning,
@@ -180,9 +180,9 @@ fn node_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
             Cell::Number(node.load, format!("{:.0} %", node.load * 100.0)),
             node.round_trip_ms.map_or_else(Cell::unknown, |ms| Cell::Number(ms, format!("{ms:.1} ms"))),
         ];
-        let this = if is_own { ", this node" } else { "" };
-        let detail = format!("{} at {}: {}, id {}{this}", node.name, node.address, node.state, node.id);
-        TableRow { cells, severity: tone, detail }
+        let own_marker = if is_own { ", this node" } else { "" };
+        let detail = format!("{} at {}: {}, id {}{own_marker}", node.name, node.address, node.state, node.id);
+        TableRow { cells, severity, detail }
     };
     let down = snapshot.status.site.down.iter().map(|node| TableRow {
         cells: [Cell::Text(node.name.clone()), Cell::Text(node.describe_state()), Cell::Text(node.address.clone())]
@@ -197,7 +197,7 @@ fn node_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
 
 fn download_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
     let line = |(node, download): &(&str, &DownloadProgress)| {
-        let (host, what) = download.source_host_and_role();
+        let (host, role) = download.source_host_and_role();
         let done = match download.total.filter(|total| *total > 0) {
             Some(total) => {
                 let percent = download.bytes as f64 * 100.0 / total as f64;
@@ -215,7 +215,7 @@ fn download_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
             Cell::Text((*node).to_owned()),
         ];
         let total = download.total.map_or_else(String::new, |total| format!(" of {}", format_bytes(total)));
-        let detail = format!("{}{total} from {what} {host} to {node}: {}", format_bytes(download.bytes), download.url);
+        let detail = format!("{}{total} from {role} {host} to {node}: {}", format_bytes(download.bytes), download.url);
         TableRow { cells, severity: Severity::Plain, detail }
     };
     snapshot.status.site_downloads().iter().map(line).collect()
@@ -245,9 +245,9 @@ fn format_copy_count(copies: u64) -> String {
 
 fn repository_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
     let repos = snapshot.status.site_repos().into_iter().map(|repo| {
-        let made = repo.newest_publication_time();
-        let age = made.map_or_else(Cell::unknown, |made| {
-            let age = now.since(made);
+        let published = repo.newest_publication_time();
+        let age = published.map_or_else(Cell::unknown, |published| {
+            let age = now.since(published);
             Cell::Number(age.as_secs_f64(), format_duration(age))
         });
         let from = match (&repo.metalink, repo.upstreams.as_slice()) {
@@ -259,7 +259,7 @@ fn repository_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
         let detail = format!("{} from {from}", repo.name);
         let cells = vec![
             Cell::Text(repo.name.clone()),
-            Cell::Text(made.map_or_else(|| "-".into(), Timestamp::format_local_to_minute)),
+            Cell::Text(published.map_or_else(|| "-".into(), Timestamp::format_local_to_minute)),
             age,
             if repo.roots.is_empty() { Cell::unknown() } else { Cell::count(repo.package_count()) },
             Cell::Text(from),
@@ -270,17 +270,17 @@ fn repository_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
 }
 
 fn site_prefetcher_rows(snapshot: &StatusSnapshot) -> Vec<TableRow> {
-    let helpers = snapshot.status.site_prefetchers();
-    helpers.into_iter().flat_map(|(node, it)| node_prefetcher_rows(node, it)).collect()
+    let prefetchers = snapshot.status.site_prefetchers();
+    prefetchers.into_iter().flat_map(|(node, it)| node_prefetcher_rows(node, it)).collect()
 }
 
 fn node_prefetcher_rows(node: &str, prefetcher: &PrefetcherStatus) -> Vec<TableRow> {
-    let line = |tone: Severity, what: &str, how: String| TableRow {
-        detail: format!("{node}: {what}: {how}"),
-        cells: vec![Cell::Text(node.into()), Cell::Text(what.into()), Cell::Text(how)],
-        severity: tone,
+    let line = |severity: Severity, item: &str, status: String| TableRow {
+        detail: format!("{node}: {item}: {status}"),
+        cells: vec![Cell::Text(node.into()), Cell::Text(item.into()), Cell::Text(status)],
+        severity,
     };
-    let plain = |what: &str, how: String| line(Severity::Plain, what, how);
+    let plain = |item: &str, status: String| line(Severity::Plain, item, status);
     let mut lines = vec![
         plain("state", prefetcher.doing.clone()),
         plain("packages cached", format!("{} of {} selected", prefetcher.present, prefetcher.wanted)),
@@ -296,8 +296,8 @@ fn node_prefetcher_rows(node: &str, prefetcher: &PrefetcherStatus) -> Vec<TableR
         lines.push(plain("time left", format_duration(Duration::from_secs(seconds))));
     }
     if prefetcher.failed > 0 {
-        let how = format!("{} (see `imirror prefetch list`)", prefetcher.failed);
-        lines.push(line(Severity::Bad, "failed", how));
+        let status = format!("{} (see `imirror prefetch list`)", prefetcher.failed);
+        lines.push(line(Severity::Bad, "failed", status));
     }
     if prefetcher.is_cut {
         lines.push(line(Severity::Warning, "over the limit", "low-priority packages are skipped".into()));
@@ -362,13 +362,13 @@ fn error_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
         TableRow { cells, severity: Severity::Bad, detail: format!("at {node}: {}: {}", failure.what, failure.why) }
     });
     let hosts = snapshot.health.unreachable.iter().map(|host| {
-        let (name, why) = host.split_once(": ").unwrap_or((host, ""));
+        let (name, reason) = host.split_once(": ").unwrap_or((host, ""));
         let cells = vec![
             Cell::Number(0.0, "now".into()),
             Cell::unknown(),
             Cell::Text(snapshot.status.node.name.clone()),
             Cell::Text(name.to_owned()),
-            Cell::Text(why.to_owned()),
+            Cell::Text(reason.to_owned()),
         ];
         TableRow { cells, severity: Severity::Warning, detail: format!("currently unreachable: {host}") }
     });

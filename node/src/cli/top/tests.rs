@@ -58,13 +58,13 @@ fn snapshot() -> StatusSnapshot {
     };
     let mut history = TrafficHistory::default();
     for i in 0..180u64 {
-        let sums = TrafficTotals {
+        let totals = TrafficTotals {
             bytes_from_upstream: i * i * 9000,
             bytes_from_disk: i * 5_000_000,
             bytes_from_memory: i / 60 * 400_000_000,
             ..TrafficTotals::default()
         };
-        history.record_counter_sample(Timestamp(NOW.0 - (179 - i) * 10_000), sums);
+        history.record_counter_sample(Timestamp(NOW.0 - (179 - i) * 10_000), totals);
     }
     StatusSnapshot { status, health, span: ChartTimeSpan::Hour, series: history.rate_series(ChartTimeSpan::Hour, NOW) }
 }
@@ -94,12 +94,12 @@ fn screen_text(model: &ViewState, width: u16, height: u16) -> String {
 }
 
 #[test]
-fn the_site_on_a_screen_of_80_by_24() {
+fn default_view_fits_80_by_24() {
     insta::assert_snapshot!(screen_text(&connected_model(), 80, 24));
 }
 
 #[test]
-fn each_panel() {
+fn selected_panel_shows_its_table() {
     let mut model = connected_model();
     for panel in Panel::ALL {
         model.panel = panel;
@@ -110,7 +110,7 @@ fn each_panel() {
 }
 
 #[test]
-fn a_large_screen_and_small_ones() {
+fn layout_adapts_to_the_terminal_size() {
     let mut model = connected_model();
     press(&mut model, &[KeyCode::Char('2')]);
     insta::assert_snapshot!("large", screen_text(&model, 132, 43));
@@ -126,9 +126,9 @@ fn a_large_screen_and_small_ones() {
 fn unresponsive_node_shows_a_warning_and_keeps_the_last_data() {
     let mut model = ViewState::default();
     assert_eq!(screen_text(&model, 80, 24).lines().next(), Some("imirror  connecting"));
-    let gone = || Err(anyhow::anyhow!("no node is running on this machine"));
-    model.apply_poll_result(gone(), Timestamp(NOW.0 - 65_000));
-    model.apply_poll_result(gone(), NOW);
+    let poll_error = || Err(anyhow::anyhow!("no node is running on this machine"));
+    model.apply_poll_result(poll_error(), Timestamp(NOW.0 - 65_000));
+    model.apply_poll_result(poll_error(), NOW);
     insta::assert_snapshot!(screen_text(&model, 80, 24).lines().take(4).collect::<Vec<_>>().join("\n"), @r##"
 imirror  no response
 NO RESPONSE for 1 min 5 s; retrying every second
@@ -136,7 +136,7 @@ no node is running on this machine
 "##);
     model.apply_poll_result(Ok(snapshot()), NOW);
     assert_eq!(screen_text(&model, 80, 24), screen_text(&connected_model(), 80, 24));
-    model.apply_poll_result(gone(), NOW);
+    model.apply_poll_result(poll_error(), NOW);
     let screen = screen_text(&model, 80, 24);
     assert!(
         screen.contains("NO RESPONSE for 0 s; the data below is out of date") && screen.contains("lab2"),
@@ -210,9 +210,9 @@ fn keys_switch_panels_and_quit() {
 fn rows_are_sorted_by_any_column_and_selected() {
     let mut model = connected_model();
     let first = |model: &ViewState| {
-        let sheet = PanelTable::for_panel(model.panel, model.latest.as_ref().unwrap(), NOW)
+        let table = PanelTable::for_panel(model.panel, model.latest.as_ref().unwrap(), NOW)
             .sorted(model.panel_state(model.panel));
-        sheet.lines[0].cells[0].text().to_owned()
+        table.rows[0].cells[0].text().to_owned()
     };
     assert_eq!(first(&model), "lab1", "this node");
     press(&mut model, &[KeyCode::Char('s')]);
@@ -240,12 +240,12 @@ fn rows_are_sorted_by_any_column_and_selected() {
 
 #[test]
 fn repository_row_shows_the_generation_time_and_age() {
-    let mut known = snapshot();
-    let made = NOW.unix_seconds() - 5 * 3600;
-    known.status.repos[0].roots[0].made = Some(made);
-    let sheet = PanelTable::for_panel(Panel::Repositories, &known, NOW);
-    let cells: Vec<&str> = sheet.lines[0].cells.iter().map(super::sheet::Cell::text).collect();
-    assert_eq!(cells[..4], ["fedora", &Timestamp(made * 1000).format_local_to_minute(), "5 h 0 min", "60000"]);
+    let mut data = snapshot();
+    let published = NOW.unix_seconds() - 5 * 3600;
+    data.status.repos[0].roots[0].made = Some(published);
+    let table = PanelTable::for_panel(Panel::Repositories, &data, NOW);
+    let cells: Vec<&str> = table.rows[0].cells.iter().map(super::sheet::Cell::text).collect();
+    assert_eq!(cells[..4], ["fedora", &Timestamp(published * 1000).format_local_to_minute(), "5 h 0 min", "60000"]);
 }
 
 proptest! {

@@ -43,7 +43,7 @@ fn load_from_text(text: &str) -> Result<LoadedConfig, String> {
 }
 
 fn setting_origin(loaded: &LoadedConfig, key: &str) -> String {
-    loaded.settings.iter().find(|shown| shown.key == key).unwrap().origin.clone()
+    loaded.settings.iter().find(|displayed| displayed.key == key).unwrap().origin.clone()
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn empty_configuration_gives_working_defaults() {
     );
     let permits = |address: &str| {
         let address: IpAddr = address.parse().unwrap();
-        // Ignore `ClientNetwork::Neighbours` (the directly connected networks), because the machine that runs the test
+        // Ignore `ClientNetwork::DirectlyConnected`, because the machine that runs the test
         // can be on any network.
         let is_in = |network: &ClientNetwork| matches!(network, ClientNetwork::Net(net) if net.contains(&address));
         config.clients.allow.iter().any(is_in)
@@ -81,7 +81,7 @@ fn empty_configuration_gives_working_defaults() {
     for address in ["192.0.2.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
         assert!(!permits(address), "{address}");
     }
-    assert!(config.clients.allow.contains(&ClientNetwork::Neighbours));
+    assert!(config.clients.allow.contains(&ClientNetwork::DirectlyConnected));
     assert_eq!(config.clients.connect_ports, [443, 8443]);
     assert_eq!((config.replication.max_copies, config.replication.rate_limit), (3, Some(50 << 20)));
     assert!(!config.helper.enabled && config.upstream.proxy.is_none() && config.upstream.rate_limit.is_none());
@@ -249,18 +249,18 @@ fn invalid_values_are_reported_with_file_and_line() {
         let error = load_from_text(text).unwrap_err();
         assert_eq!(error, format!("the configuration is invalid\n  etc/imirror/imirror.toml:{problem}"));
     }
-    let several = load_from_text("listen = \"x\"\n[log]\naccess = \"loud\"").unwrap_err();
-    assert_eq!(several.lines().count(), 3, "{several}");
+    let several_errors = load_from_text("listen = \"x\"\n[log]\naccess = \"loud\"").unwrap_err();
+    assert_eq!(several_errors.lines().count(), 3, "{several_errors}");
 }
 
 #[test]
 fn missing_keyring_gives_a_warning_with_file_and_line() {
     let machine = Machine::new();
-    let there = machine.write("lab.asc", "").display().to_string();
+    let existing = machine.write("lab.asc", "").display().to_string();
     let repo = |name: &str, keyring: &str| {
         format!("[repos.{name}]\nupstreams = [\"https://example.org/x\"]\nkeyring = \"{keyring}\"\n")
     };
-    machine.write("etc/imirror/imirror.toml", &(repo("a", &there) + &repo("b", "/nonexistent/lab.asc")));
+    machine.write("etc/imirror/imirror.toml", &(repo("a", &existing) + &repo("b", "/nonexistent/lab.asc")));
     let warnings: Vec<String> =
         machine.load(&[]).unwrap().warnings.iter().map(|it| machine.strip_temp_dir_prefix(it)).collect();
     let expected = "etc/imirror/imirror.toml:6: `repos.b.keyring` = \"/nonexistent/lab.asc\": No such file";
@@ -298,9 +298,9 @@ fn flags_override_variables_which_override_files() {
     assert_eq!(setting_origin(&loaded, "clients.connect_ports"), "environment IMIRROR_CLIENTS_CONNECT_PORTS");
     assert_eq!(machine.strip_temp_dir_prefix(&setting_origin(&loaded, "log.access")), "etc/imirror/imirror.toml:4");
     assert_eq!(loaded.warnings, ["ignoring the unknown environment variable IMIRROR_PORT"]);
-    let named =
+    let overrides =
         CommandLineOverrides { file: Some(machine.0.path().join("missing.toml")), ..CommandLineOverrides::default() };
-    let error = load(&named, &machine.environment(true, &[])).unwrap_err().to_string();
+    let error = load(&overrides, &machine.environment(true, &[])).unwrap_err().to_string();
     assert!(machine.strip_temp_dir_prefix(&error).contains("missing.toml:1: cannot be read: No such file"), "{error}");
 }
 
@@ -308,23 +308,23 @@ fn flags_override_variables_which_override_files() {
 fn unprivileged_user_gets_xdg_directories() {
     let machine = Machine::new();
     machine.write("etc/imirror/imirror.toml", "name = \"machine\"");
-    let of_user = |variables: &[(&str, &str)]| {
+    let load_as_user = |variables: &[(&str, &str)]| {
         load(&CommandLineOverrides::default(), &machine.environment(false, variables)).unwrap().config
     };
-    let config = of_user(&[]);
-    let shown = |path: &Path| machine.strip_temp_dir_prefix(&path.display().to_string());
+    let config = load_as_user(&[]);
+    let displayed = |path: &Path| machine.strip_temp_dir_prefix(&path.display().to_string());
     assert_eq!(config.name, "machine");
-    assert_eq!(shown(&config.state_dir), "home/.local/state/imirror");
-    assert_eq!(shown(&config.cache_dir), "home/.cache/imirror");
-    assert_eq!(shown(&config.socket), "home/.local/state/imirror/control.sock");
+    assert_eq!(displayed(&config.state_dir), "home/.local/state/imirror");
+    assert_eq!(displayed(&config.cache_dir), "home/.cache/imirror");
+    assert_eq!(displayed(&config.socket), "home/.local/state/imirror/control.sock");
     let config =
-        of_user(&[("XDG_RUNTIME_DIR", "/run/user/7"), ("XDG_CACHE_HOME", "/big"), ("XDG_STATE_HOME", "relative")]);
+        load_as_user(&[("XDG_RUNTIME_DIR", "/run/user/7"), ("XDG_CACHE_HOME", "/big"), ("XDG_STATE_HOME", "relative")]);
     assert_eq!(config.socket, Path::new("/run/user/7/imirror/control.sock"));
     assert_eq!(config.cache_dir, Path::new("/big/imirror"));
-    assert_eq!(shown(&config.state_dir), "home/.local/state/imirror");
+    assert_eq!(displayed(&config.state_dir), "home/.local/state/imirror");
     machine.write("home/.config/imirror/imirror.toml", "name = \"own\"");
-    assert_eq!(of_user(&[]).name, "own");
-    let config = of_user(&[("STATE_DIRECTORY", "/var/lib/a:/var/lib/b"), ("RUNTIME_DIRECTORY", "/run/a")]);
+    assert_eq!(load_as_user(&[]).name, "own");
+    let config = load_as_user(&[("STATE_DIRECTORY", "/var/lib/a:/var/lib/b"), ("RUNTIME_DIRECTORY", "/run/a")]);
     assert_eq!((config.state_dir, config.socket), ("/var/lib/a".into(), "/run/a/control.sock".into()));
 }
 
@@ -346,13 +346,13 @@ fn environment_proxy_applies_only_if_none_is_configured() {
     assert_eq!(loaded.config.upstream.no_proxy, ["localhost", ".example.net"]);
     assert_eq!(setting_origin(&loaded, "upstream.proxy"), "environment http_proxy");
 
-    let set =
+    let variables =
         [env[0], env[1], ("IMIRROR_UPSTREAM_PROXY", "https://u:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@squid:3128")];
-    let loaded = machine.load(&set).unwrap();
+    let loaded = machine.load(&variables).unwrap();
     assert_eq!(loaded.config.upstream.proxy.as_ref().unwrap().host, "squid");
     assert!(loaded.config.upstream.no_proxy.is_empty(), "the environment cannot bypass a configured proxy");
-    let shown = loaded.settings.iter().find(|shown| shown.key == "upstream.proxy").unwrap();
-    assert_eq!(shown.value.as_deref(), Some("\"https://(secret)@squid:3128\""));
+    let displayed = loaded.settings.iter().find(|displayed| displayed.key == "upstream.proxy").unwrap();
+    assert_eq!(displayed.value.as_deref(), Some("\"https://(secret)@squid:3128\""));
 
     let loaded = machine.load(&[env[0], ("IMIRROR_UPSTREAM_PROXY", "")]).unwrap();
     assert!(loaded.config.upstream.proxy.is_none(), "an empty value disables the proxy");

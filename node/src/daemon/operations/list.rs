@@ -65,7 +65,7 @@ impl Components {
             self.scan_cache_index(query.clone()),
             self.query_peers::<NodeSearchResult>(members.clone(), &text, PEER_INDEX_SCAN_TIMEOUT)
         );
-        let (answered, unanswered): (Vec<MemberStatus>, Vec<MemberStatus>) =
+        let (responding, unanswered): (Vec<MemberStatus>, Vec<MemberStatus>) =
             members.into_iter().partition(|member| others.iter().any(|(node, _)| *node == member.node));
         let matches = std::iter::once(own?).chain(others.into_iter().map(|(_, matches)| matches)).collect();
         let (files, total, is_total_exact) = merge_node_search_results(matches, &query);
@@ -74,10 +74,10 @@ impl Components {
         let text = format!("{FILE_HITS_QUERY_PREFIX}{}", serde_json::to_string(&keys).unwrap_or_default());
         let (own, others) = tokio::join!(
             self.look_up_file_usage(keys),
-            self.query_peers::<Vec<HitsAndLastUse>>(answered.clone(), &text, FILE_HITS_QUERY_TIMEOUT)
+            self.query_peers::<Vec<HitsAndLastUse>>(responding.clone(), &text, FILE_HITS_QUERY_TIMEOUT)
         );
-        let silent = answered.iter().filter(|member| others.iter().all(|(node, _)| *node != member.node));
-        let unanswered: Vec<String> = unanswered.iter().chain(silent).map(peers::member_name).collect();
+        let timed_out = responding.iter().filter(|member| others.iter().all(|(node, _)| *node != member.node));
+        let unanswered: Vec<String> = unanswered.iter().chain(timed_out).map(peers::member_name).collect();
         let uses: Vec<Vec<HitsAndLastUse>> =
             std::iter::once(own?).chain(others.into_iter().map(|(_, uses)| uses)).collect();
         let files = with_site_wide_hit_counts(files, &uses, unanswered.is_empty(), &query);
@@ -99,22 +99,22 @@ impl Components {
         // The scan task takes ownership of the lock guard, because the scan keeps running if the requester disconnects.
         let mut recent = self.recent_scans.0.clone().lock_owned().await;
         recent.retain(|(_, at, _)| at.elapsed() < SCAN_RESULT_TTL);
-        if let Some((.., matches)) = recent.iter().find(|(known, ..)| *known == query) {
+        if let Some((.., matches)) = recent.iter().find(|(cached_query, ..)| *cached_query == query) {
             return Ok(matches.clone());
         }
         let (store, site) = (self.proxy.components().store.clone(), self.site.clone());
         run_blocking("list the cached files", move || {
             let copies_of = |key: &KeyHash| 1 + site.copies_on_other_nodes(key) as u64;
-            let (pattern, mut selection) = (SearchPattern::new(&query.pattern), TopNFilesCollector::new(&query));
+            let (pattern, mut collector) = (SearchPattern::new(&query.pattern), TopNFilesCollector::new(&query));
             let add_entry = |entry: EntrySummary<'_>| {
                 // List only packages and repository metadata, because other cached URLs would reveal what people
                 // browse.
                 if entry.class.is_repository_content() {
-                    selection.add(&entry, if query.order == FileSortOrder::Copies { copies_of(&entry.key) } else { 1 });
+                    collector.add(&entry, if query.order == FileSortOrder::Copies { copies_of(&entry.key) } else { 1 });
                 }
             };
             store.for_each_entry_summary(|url| pattern.matches_url(url), add_entry)?;
-            let matches = selection.finish(copies_of);
+            let matches = collector.finish(copies_of);
             if store.usage().objects >= OBJECTS_FOR_SCAN_CACHING_MIN {
                 recent.push_front((query, Instant::now(), matches.clone()));
                 recent.truncate(CACHED_SCAN_RESULTS_MAX);

@@ -46,19 +46,19 @@ impl Components {
     ///
     /// # Errors
     /// Fails if `name` is empty, too long or an invalid URL.
-    pub(super) async fn explain(&self, name: &str) -> Result<WhyCommandResult, Fault> {
+    pub(super) async fn explain_matching_files(&self, name: &str) -> Result<WhyCommandResult, Fault> {
         let name = name.trim();
         if name.is_empty() || name.len() > SEARCH_NAME_LEN_MAX {
             return Err(Fault::bad_request("specify a package name, a file name or a URL"));
         }
-        let (here, elsewhere) = tokio::join!(self.request_histories_matching(name), self.peer_file_histories(name));
-        let mut files = merge_histories(here?, elsewhere);
+        let (local, peer_histories) = tokio::join!(self.request_histories_matching(name), self.peer_file_histories(name));
+        let mut files = merge_histories(local?, peer_histories);
         // A node that has no file with exactly this name reports files whose names contain it. Drop those partial
         // matches if another node has an exact match.
         let pattern = SearchPattern::new(name);
         let is_partial = !name.contains("://") && !files.iter().any(|file| pattern.matches_full_name(&file.url));
         files.retain(|file| is_partial || name.contains("://") || pattern.matches_full_name(&file.url));
-        let mut why = WhyCommandResult {
+        let mut result = WhyCommandResult {
             name: name.into(),
             is_partial,
             more: files.len().saturating_sub(EXPLAINED_FILES_MAX) as u64,
@@ -66,10 +66,10 @@ impl Components {
         };
         for FileRequestHistory { url, requests, reasons } in files.into_iter().take(EXPLAINED_FILES_MAX) {
             // The lookup can fail for a file that a peer reported from a repository that this node does not know.
-            let Ok(now) = self.lookup(url).await else { continue };
-            why.found.push(FileStateAndHistory { now, requests, reasons });
+            let Ok(state) = self.lookup(url).await else { continue };
+            result.found.push(FileStateAndHistory { now: state, requests, reasons });
         }
-        Ok(why.hidden())
+        Ok(result.hidden())
     }
 
     /// Returns this node's logged requests and events for each file that matches `name`, most recently requested file
@@ -79,28 +79,28 @@ impl Components {
         name: &str,
     ) -> Result<Vec<FileRequestHistory>, Fault> {
         // Run one search at a time, because each search reads the cache index, the package indexes and the access log.
-        let _turn = self.why_queries.lock().await;
+        let _guard = self.why_queries.lock().await;
         let files = match name.contains("://") {
             true => self.logged_requests_for_url(self.upstream_url_from_user_input(name).await?).await?,
             false => self.find_files_by_name(name.to_owned()).await?,
         };
-        let mut known: Vec<FileRequestHistory> =
+        let mut histories: Vec<FileRequestHistory> =
             files.into_iter().map(|(url, requests)| self.file_history(&url, requests)).collect();
-        sort_histories(&mut known);
-        known.truncate(MATCHING_FILES_PER_NODE_MAX);
-        Ok(known)
+        sort_histories(&mut histories);
+        histories.truncate(MATCHING_FILES_PER_NODE_MAX);
+        Ok(histories)
     }
 
     /// Combines the requests for a file with its recent log events and failures.
     fn file_history(&self, url: &Url, requests: Vec<LoggedRequest>) -> FileRequestHistory {
         let names = [url_as_logged(self.repos.resolve(url).key.as_str()), url_as_logged(url.as_str())];
-        let is_it = |url: &str| {
+        let is_same_file = |url: &str| {
             let logged = url_as_logged(url);
             names.contains(&logged) || requests.iter().any(|request| request.url == logged)
         };
-        let failures = self.telemetry.recent_failures().into_iter().filter(|failure| is_it(&failure.what));
+        let failures = self.telemetry.recent_failures().into_iter().filter(|failure| is_same_file(&failure.what));
         let failures = failures.map(|failure| UrlLogEvent { at: failure.at, url: failure.what, why: failure.why });
-        let reasons = reasons::recent_log_events_for_urls(is_it).into_iter().chain(failures).collect();
+        let reasons = reasons::recent_log_events_for_urls(is_same_file).into_iter().chain(failures).collect();
         FileRequestHistory { url: url.to_string(), requests, reasons }
     }
 
@@ -144,8 +144,8 @@ impl Components {
             let key = self.repos.resolve(&url).key;
             // The access log omits the secrets in a URL, so also match the logged request against the redacted URLs of
             // the files found so far.
-            let known = if files.contains_key(&key) { None } else { by_logged_url.get(&request.url).cloned() };
-            files.entry(known.unwrap_or(key)).or_default().push(request);
+            let matching_url = if files.contains_key(&key) { None } else { by_logged_url.get(&request.url).cloned() };
+            files.entry(matching_url.unwrap_or(key)).or_default().push(request);
         }
         Ok(files.into_iter().collect())
     }
@@ -164,17 +164,17 @@ fn url_as_logged(url: &str) -> String {
 /// appears once.
 fn merge_histories(
     mut files: Vec<FileRequestHistory>,
-    elsewhere: Vec<(String, Vec<FileRequestHistory>)>,
+    peer_histories: Vec<(String, Vec<FileRequestHistory>)>,
 ) -> Vec<FileRequestHistory> {
-    for (node, known) in elsewhere {
-        for mut theirs in known {
-            theirs.requests.iter_mut().for_each(|request| request.node = Some(node.clone()));
-            match files.iter_mut().find(|file| file.url == theirs.url) {
+    for (node, histories) in peer_histories {
+        for mut peer_history in histories {
+            peer_history.requests.iter_mut().for_each(|request| request.node = Some(node.clone()));
+            match files.iter_mut().find(|file| file.url == peer_history.url) {
                 Some(file) => {
-                    file.requests.append(&mut theirs.requests);
-                    file.reasons.append(&mut theirs.reasons);
+                    file.requests.append(&mut peer_history.requests);
+                    file.reasons.append(&mut peer_history.reasons);
                 }
-                None => files.push(theirs),
+                None => files.push(peer_history),
             }
         }
     }
@@ -193,8 +193,8 @@ fn sort_histories(files: &mut [FileRequestHistory]) {
     });
 }
 
-fn search_access_log(telemetry: &Arc<Telemetry>, part: &str, wanted: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
-    telemetry.access_log().map_or_else(Vec::new, |log| log.search(part, wanted))
+fn search_access_log(telemetry: &Arc<Telemetry>, keyword: &str, is_match: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
+    telemetry.access_log().map_or_else(Vec::new, |log| log.search(keyword, is_match))
 }
 
 fn cached_urls_matching(store: &Store, is_match: impl Fn(&str) -> bool) -> Vec<Url> {
@@ -244,15 +244,15 @@ mod tests {
             from: None,
             node: None,
         };
-        let known = |url: &str, requests| FileRequestHistory { url: url.into(), requests, reasons: Vec::new() };
-        let here = vec![known("a", vec![request(3, "x")])];
-        let there = vec![known("a", vec![request(4, "y"), request(1, "z")]), known("b", vec![request(9, "y")])];
-        let files = merge_histories(here, vec![("lab2".into(), there)]);
-        let said = |file: &FileRequestHistory| -> Vec<String> {
+        let history = |url: &str, requests| FileRequestHistory { url: url.into(), requests, reasons: Vec::new() };
+        let local = vec![history("a", vec![request(3, "x")])];
+        let remote = vec![history("a", vec![request(4, "y"), request(1, "z")]), history("b", vec![request(9, "y")])];
+        let files = merge_histories(local, vec![("lab2".into(), remote)]);
+        let describe_requests = |file: &FileRequestHistory| -> Vec<String> {
             let node = |request: &LoggedRequest| request.node.clone().unwrap_or_default();
             file.requests.iter().map(|request| format!("{} {}", request.client, node(request))).collect()
         };
         assert_eq!(files.iter().map(|file| file.url.as_str()).collect::<Vec<_>>(), ["b", "a"]);
-        assert_eq!(said(&files[1]), ["y lab2", "x ", "z lab2"]);
+        assert_eq!(describe_requests(&files[1]), ["y lab2", "x ", "z lab2"]);
     }
 }

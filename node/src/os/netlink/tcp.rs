@@ -53,17 +53,17 @@ fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSendStats>> {
     request[NETLINK_HEADER_LEN + 8..NETLINK_HEADER_LEN + 10].copy_from_slice(&port.to_be_bytes());
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     send(&socket, &request, SendFlags::empty())?;
-    let (mut response, mut senders) = (vec![0; NETLINK_DATAGRAM_BYTES_MAX], Vec::new());
+    let (mut response, mut connections) = (vec![0; NETLINK_DATAGRAM_BYTES_MAX], Vec::new());
     loop {
         let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
         let mut messages = &response[..length];
         while let Some((message, rest)) =
-            split_first_record(messages, NETLINK_HEADER_LEN, |head| bytes_at(head, 0).map_or(0, u32::from_ne_bytes))
+            split_first_record(messages, NETLINK_HEADER_LEN, |header| bytes_at(header, 0).map_or(0, u32::from_ne_bytes))
         {
             if bytes_at(message, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
-                return Ok(senders);
+                return Ok(connections);
             }
-            senders.extend(parse_send_stats(&message[NETLINK_HEADER_LEN..]));
+            connections.extend(parse_send_stats(&message[NETLINK_HEADER_LEN..]));
             messages = rest;
         }
     }
@@ -73,8 +73,8 @@ fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSendStats>> {
 fn parse_send_stats(message: &[u8]) -> Option<TcpSendStats> {
     let mut attributes = message.get(DIAG_MESSAGE_LEN..)?;
     let info = loop {
-        let (attribute, rest) = split_first_record(attributes, ATTRIBUTE_HEADER_LEN, |head| {
-            bytes_at(head, 0).map_or(0, u16::from_ne_bytes).into()
+        let (attribute, rest) = split_first_record(attributes, ATTRIBUTE_HEADER_LEN, |header| {
+            bytes_at(header, 0).map_or(0, u16::from_ne_bytes).into()
         })?;
         if u16::from_ne_bytes(bytes_at(attribute, 2)?) == INET_DIAG_INFO {
             break &attribute[ATTRIBUTE_HEADER_LEN..];

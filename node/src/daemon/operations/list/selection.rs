@@ -119,19 +119,19 @@ impl TopNFilesCollector {
     pub(super) fn add(&mut self, entry: &EntrySummary<'_>, copies: u64) {
         let usage @ HitsAndLastUse { object, hits, used_at } = HitsAndLastUse::from_entry(entry);
         self.matched_objects.insert(object);
-        let ahead = if self.query.is_reversed { Ordering::Greater } else { Ordering::Less };
+        let sorts_before = if self.query.is_reversed { Ordering::Greater } else { Ordering::Less };
         let value = || SortValue::new(self.query.order, entry.url, entry.size, copies, usage);
-        if self.cutoff.as_ref().is_some_and(|cutoff| value().cmp(cutoff) != ahead) && !self.files.contains_key(&object)
+        if self.cutoff.as_ref().is_some_and(|cutoff| value().cmp(cutoff) != sorts_before) && !self.files.contains_key(&object)
         {
             return;
         }
         let (url, bytes, keys) = (redact_secrets_in_urls(entry.url).into_owned(), entry.size, vec![entry.key]);
         insert_or_merge_file(&mut self.files, MatchedFile { object, url, bytes, keys, copies, hits, used_at });
         if self.files.len() > 2 * self.query.limit {
-            let leading =
+            let first_files =
                 first_files_in_sort_order(std::mem::take(&mut self.files).into_values().collect(), &self.query);
-            self.cutoff = leading.last().map(|last| last.sort_value(self.query.order));
-            self.files = leading.into_iter().map(|file| (file.object, file)).collect();
+            self.cutoff = first_files.last().map(|last| last.sort_value(self.query.order));
+            self.files = first_files.into_iter().map(|file| (file.object, file)).collect();
         }
     }
 
@@ -159,13 +159,13 @@ pub(super) fn merge_node_search_results(
 }
 
 /// Replaces each file's copy count, hit count and last use with the values that the nodes report in `uses`. If
-/// `is_every_node` is false, some nodes did not respond, so the reported copies may be too few. The copy count is then
-/// kept at least as high as its previous value, which was estimated from the peers' announcements of their cached
+/// `have_all_responded` is false, some nodes did not respond, so the reported copies may be too few. The copy count is
+/// then kept at least as high as its previous value, which was estimated from the peers' announcements of their cached
 /// files.
 pub(super) fn with_site_wide_hit_counts(
     mut files: Vec<MatchedFile>,
     uses: &[Vec<HitsAndLastUse>],
-    is_every_node: bool,
+    have_all_responded: bool,
     query: &FileListQuery,
 ) -> Vec<CachedFile> {
     let mut by_object: HashMap<ShortObjectId, (HashSet<usize>, u64, Timestamp)> = HashMap::new();
@@ -175,8 +175,8 @@ pub(super) fn with_site_wide_hit_counts(
         (*hits, *used_at) = (hits.saturating_add(usage.hits), usage.used_at.max(*used_at));
     }
     files.retain_mut(|file| {
-        let Some((nodes, hits, used_at)) = by_object.get(&file.object) else { return !is_every_node };
-        file.copies = (nodes.len() as u64).max(if is_every_node { 0 } else { file.copies });
+        let Some((nodes, hits, used_at)) = by_object.get(&file.object) else { return !have_all_responded };
+        file.copies = (nodes.len() as u64).max(if have_all_responded { 0 } else { file.copies });
         (file.hits, file.used_at) = (*hits, *used_at);
         true
     });
@@ -214,14 +214,14 @@ mod tests {
     use crate::store::ObjectId;
 
     /// Makes up two cache index entries for test file number `i`, one keyed by URL and one by digest, and passes both
-    /// to `each`. The file's size is `i` bytes.
-    fn for_each_example_entry(i: u64, hits: u64, mut each: impl FnMut(&EntrySummary<'_>)) {
+    /// to `visit`. The file's size is `i` bytes.
+    fn for_each_example_entry(i: u64, hits: u64, mut visit: impl FnMut(&EntrySummary<'_>)) {
         let mut object = [0; 32];
         object[..8].copy_from_slice(&i.to_le_bytes());
         let (url, object) = (format!("http://example.org/p{i:06}.deb"), ObjectId(object));
         for (kind, hits) in [(0, hits), (1, 0)] {
             let key = KeyHash((u128::from(i) * 2 + kind).to_le_bytes());
-            each(&EntrySummary {
+            visit(&EntrySummary {
                 url: &url,
                 key,
                 class: ContentClass::Package,
@@ -234,12 +234,12 @@ mod tests {
     }
 
     fn scan_example_files(query: &FileListQuery, files: impl Iterator<Item = (u64, u64)>) -> NodeSearchResult {
-        let mut selection = TopNFilesCollector::new(query);
+        let mut collector = TopNFilesCollector::new(query);
         for (i, hits) in files {
-            for_each_example_entry(i, hits, |entry| selection.add(entry, 1));
-            assert!(selection.files.len() <= 2 * query.limit);
+            for_each_example_entry(i, hits, |entry| collector.add(entry, 1));
+            assert!(collector.files.len() <= 2 * query.limit);
         }
-        selection.finish(|_| 1)
+        collector.finish(|_| 1)
     }
 
     #[test]
