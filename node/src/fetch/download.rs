@@ -86,7 +86,7 @@ impl DownloadSource {
 
 /// The parameters for starting a download.
 pub struct DownloadParameters {
-    pub plan: NewObjectMetadata,
+    pub metadata: NewObjectMetadata,
     /// The server or peer that supplies the content, or only the missing rest if `resumed` is set.
     pub source: DownloadSource,
     /// A partial download to resume.
@@ -113,10 +113,10 @@ pub struct DownloadOptions {
     pub keep: bool,
     /// Whether the download is a replica that no client requested. A replica is copied from a peer, and falls back to
     /// upstream only if a client starts to read it.
-    pub is_copy: bool,
+    pub is_replica: bool,
     /// Whether clients get the last bytes of the file only after it has been committed to the cache. The last bytes are
     /// always withheld if a digest must be verified.
-    pub hold_back: bool,
+    pub withhold_tail: bool,
     /// Called when the download ends, before readers are notified or get the withheld bytes.
     pub on_complete: Option<CompletionCallback>,
     /// Limits the speed of a prefetch for as long as no client reads the download. `None` means full speed.
@@ -131,17 +131,17 @@ pub(super) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
 
 impl DownloadParameters {
     /// Creates the parameters for an unthrottled download that starts from the beginning and is cached.
-    pub fn new(plan: NewObjectMetadata, source: DownloadSource, sources: Vec<Url>, headers: HeaderMap) -> Self {
+    pub fn new(metadata: NewObjectMetadata, source: DownloadSource, sources: Vec<Url>, headers: HeaderMap) -> Self {
         let options = DownloadOptions {
             sources,
             headers,
             keep: true,
-            is_copy: false,
-            hold_back: false,
+            is_replica: false,
+            withhold_tail: false,
             on_complete: None,
             throttle: None,
         };
-        Self { plan, source, resumed: None, lease: None, object: None, peer_key: None, options }
+        Self { metadata, source, resumed: None, lease: None, object: None, peer_key: None, options }
     }
 }
 
@@ -162,7 +162,7 @@ pub struct Download {
     pub(super) is_too_slow: AtomicBool,
     /// Whether any bytes have been requested from an upstream URL other than the first.
     pub(super) has_changed_source: AtomicBool,
-    pub(super) side: Mutex<ParallelRangeRequests>,
+    pub(super) range_requests: Mutex<ParallelRangeRequests>,
     source: Mutex<Arc<str>>,
 }
 
@@ -170,25 +170,25 @@ impl Download {
     /// Creates the partial file and adds the download to the table of running downloads. Blocks on disk I/O.
     pub(super) fn start(
         fetcher: &Fetcher,
-        new: DownloadParameters,
+        parameters: DownloadParameters,
     ) -> Result<(Arc<Self>, DownloadSource), StartFailure> {
-        let (store, plan, mut source, mut options) = (&fetcher.components().store, new.plan, new.source, new.options);
+        let (store, metadata, mut source, mut options) = (&fetcher.components().store, parameters.metadata, parameters.source, parameters.options);
         let is_from_peer = matches!(source, DownloadSource::Peer(_));
         // Do not cache a package that a peer already has if making space for it would evict a file that no other node
         // has.
-        let is_duplicate = is_from_peer && plan.class == ContentClass::Package;
-        options.keep &= !is_duplicate || store.make_space_for_replica(&plan.key, plan.total.unwrap_or(0));
-        if options.is_copy && !options.keep {
+        let is_duplicate = is_from_peer && metadata.class == ContentClass::Package;
+        options.keep &= !is_duplicate || store.make_space_for_replica(&metadata.key, metadata.total.unwrap_or(0));
+        if options.is_replica && !options.keep {
             let detail = "storing a replica of a peer's file would evict files that no other node has".into();
             return Err((Fault::new(Cause::DiskFull { detail }), None));
         }
         // If the content cannot be written to disk, readers can still stream it from the peers that have it.
-        let for_readers = (is_from_peer && !options.is_copy).then(|| plan.clone());
-        let partial = match (new.resumed.map_or_else(|| store.begin_download(plan), Ok), for_readers) {
+        let uncached_metadata = (is_from_peer && !options.is_replica).then(|| metadata.clone());
+        let partial = match (parameters.resumed.map_or_else(|| store.begin_download(metadata), Ok), uncached_metadata) {
             (Ok(partial), _) => partial,
-            (Err(fault), Some(plan)) if is_caching_failure(&fault) => {
+            (Err(fault), Some(metadata)) if is_caching_failure(&fault) => {
                 options.keep = false;
-                store.begin_uncached_download(plan, fault)
+                store.begin_uncached_download(metadata, fault)
             }
             (Err(fault), _) => {
                 let response = match source {
@@ -207,29 +207,29 @@ impl Download {
         if let DownloadSource::Upstream(response) = &mut source {
             response.body.set_stall_timeout(Timeouts::PACKAGE_MANAGER_DEFAULTS.stall);
         }
-        let is_crowded = fetcher.components().downloads.lock_running_downloads().len() >= BACKPRESSURE_DOWNLOAD_COUNT;
-        options.hold_back |= partial.metadata().digest.is_some() || is_crowded;
-        let cluster = DownloadClusterState::for_new_download(&source, new.lease, new.object, new.peer_key);
+        let needs_backpressure = fetcher.components().downloads.lock_running_downloads().len() >= BACKPRESSURE_DOWNLOAD_COUNT;
+        options.withhold_tail |= partial.metadata().digest.is_some() || needs_backpressure;
+        let cluster = DownloadClusterState::for_new_download(&source, parameters.lease, parameters.object, parameters.peer_key);
         let download = Self::new(fetcher, partial, options, cluster, &source);
         fetcher.components().downloads.lock_running_downloads().insert(download.cache_key(), download.clone());
         Ok((download, source))
     }
 
     /// Streams content to a single reader without caching it, and returns that reader. No other request can join.
-    pub(super) fn relay_without_storing(fetcher: &Fetcher, new: DownloadParameters) -> DownloadReader {
+    pub(super) fn stream_without_caching(fetcher: &Fetcher, parameters: DownloadParameters) -> DownloadReader {
         // Mark the download as failed with `TooLarge`. A reader handles that error, like a full disk, by streaming from
         // the source instead of reading the cache file.
         let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
-        let partial = fetcher.components().store.begin_uncached_download(new.plan, not_stored.clone());
+        let partial = fetcher.components().store.begin_uncached_download(parameters.metadata, not_stored.clone());
         let download = Self::new(
             fetcher,
             partial,
-            DownloadOptions { keep: false, ..new.options },
+            DownloadOptions { keep: false, ..parameters.options },
             DownloadClusterState::default(),
-            &new.source,
+            &parameters.source,
         );
         let _ = download.outcome.set(Err(not_stored));
-        DownloadReader::from_response(download, new.source)
+        DownloadReader::from_response(download, parameters.source)
     }
 
     fn new(
@@ -250,7 +250,7 @@ impl Download {
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
             has_changed_source: AtomicBool::new(false),
-            side: Mutex::default(),
+            range_requests: Mutex::default(),
             source: Mutex::new(source.describe_for_log().into()),
             partial,
         })
@@ -265,6 +265,7 @@ impl Download {
         self.partial.metadata().key
     }
 
+    #[deprecated = "RENAME object_metadata"]
     pub fn object_plan(&self) -> &NewObjectMetadata {
         self.partial.metadata()
     }
@@ -297,24 +298,24 @@ impl Download {
         &self,
         url: &Url,
         version: FileVersion<'_>,
-        query: &RangeRequest,
+        range_request: &RangeRequest,
         same_source: bool,
     ) -> Result<(UpstreamResponse, BodyPositionInFile), Fault> {
         self.has_changed_source.fetch_or(self.options.sources.first() != Some(url), Ordering::Relaxed);
         let mut headers = self.options.headers.clone();
-        headers.extend(query.headers.clone());
+        headers.extend(range_request.headers.clone());
         let request = Request::new(Method::GET, url.clone(), headers);
         let response =
             self.fetcher.components().upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
-        let part = resume::locate_response_body_in_file(
+        let position = resume::locate_response_body_in_file(
             version,
-            query,
+            range_request,
             url.host(),
             response.status,
             &response.headers,
             same_source,
         )?;
-        Ok((response, part))
+        Ok((response, position))
     }
 
     pub(super) fn status(&self, now: Timestamp) -> status::DownloadProgress {
@@ -335,21 +336,21 @@ impl Download {
         if let Some(lease) = &mut self.cluster.lock().download_lease {
             lease.report_progress();
         }
-        let time = self.fetcher.components().clock.now().since(self.started);
-        let is_too_slow = time >= SLOW_DOWNLOAD_GRACE_PERIOD
-            && self.partial.received_byte_count() < DOWNLOAD_BYTES_PER_SECOND_MIN * time.as_secs();
+        let elapsed = self.fetcher.components().clock.now().since(self.started);
+        let is_too_slow = elapsed >= SLOW_DOWNLOAD_GRACE_PERIOD
+            && self.partial.received_byte_count() < DOWNLOAD_BYTES_PER_SECOND_MIN * elapsed.as_secs();
         self.is_too_slow.store(is_too_slow, Ordering::Relaxed);
     }
 
     /// Returns the offset up to which a client that is at `offset` may read. This is the end of the received bytes,
     /// except that the last bytes of the file are withheld until its digest has been verified.
     pub(super) fn readable_end_offset(&self, offset: u64) -> u64 {
-        let present = self.partial.end_of_received_data_at(offset);
-        if matches!(self.outcome.get(), Some(Ok(_))) || !self.options.hold_back {
-            return present;
+        let received = self.partial.end_of_received_data_at(offset);
+        if matches!(self.outcome.get(), Some(Ok(_))) || !self.options.withhold_tail {
+            return received;
         }
-        let limit = self.partial.total_length().unwrap_or(present).saturating_sub(WITHHELD_TAIL_BYTES);
-        present.min(limit).max(offset)
+        let limit = self.partial.total_length().unwrap_or(received).saturating_sub(WITHHELD_TAIL_BYTES);
+        received.min(limit).max(offset)
     }
 
     pub(super) fn has_readers(&self) -> bool {
@@ -358,8 +359,8 @@ impl Download {
 
     /// Returns whether the download should continue. A package is normally finished even without readers, because it is
     /// likely to be requested again.
-    pub(super) fn is_worth_finishing(&self) -> bool {
-        let present = self.partial.received_byte_count();
+    pub(super) fn should_continue(&self) -> bool {
+        let received = self.partial.received_byte_count();
         match self.partial.total_length() {
             _ if self.has_readers() => true,
             // Commit a download that has all its bytes even if no client reads it. New requests wait for that commit
@@ -367,16 +368,16 @@ impl Download {
             _ if self.has_all_bytes() => true,
             _ if !self.options.keep || self.is_too_slow.load(Ordering::Relaxed) => false,
             None => false,
-            Some(total) => self.object_plan().class != ContentClass::Other || present >= total / 2,
+            Some(total) => self.object_plan().class != ContentClass::Other || received >= total / 2,
         }
     }
 
     /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether they were
     /// discarded.
     pub(super) fn discard_bytes_if_unread(&self) -> bool {
-        let shown = self.partial.total_length().is_none_or(|total| total > WITHHELD_TAIL_BYTES)
+        let may_have_been_read = self.partial.total_length().is_none_or(|total| total > WITHHELD_TAIL_BYTES)
             && self.had_readers.load(Ordering::Relaxed);
-        !shown && self.partial.reset()
+        !may_have_been_read && self.partial.reset()
     }
 
     /// Returns whether all bytes have been received.
@@ -389,13 +390,13 @@ impl Download {
         self.outcome.get()?.as_ref().ok().cloned()
     }
 
-    /// Waits until `look` returns a value. `look` is called again whenever bytes arrive, readers join or leave, or the
-    /// download ends.
-    pub(super) async fn wait_until<T>(&self, mut look: impl FnMut() -> Option<T>) -> T {
+    /// Waits until `check` returns a value. `check` is called again whenever bytes arrive, readers join or leave, or
+    /// the download ends.
+    pub(super) async fn wait_until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
         loop {
             let mut updated = std::pin::pin!(self.updates.notified());
             updated.as_mut().enable();
-            if let Some(found) = look() {
+            if let Some(found) = check() {
                 return found;
             }
             updated.await;
@@ -419,15 +420,15 @@ impl Download {
         if let Err(fault) = &outcome {
             // Resuming cannot fix these errors. Disk errors are included, because bytes that the disk cannot read now
             // will be unreadable next time too.
-            let worthless = matches!(
+            let cannot_resume = matches!(
                 fault.cause,
                 Cause::Changed { .. } | Cause::WrongDigest { .. } | Cause::TooLarge { .. } | Cause::Disk { .. }
             );
             // An interrupted body of unknown length cannot be resumed, because the missing range is unknown.
-            let worthless = worthless || self.partial.total_length().is_none();
+            let cannot_resume = cannot_resume || self.partial.total_length().is_none();
             let partial = self.partial.clone();
             let _ = tasks::run_blocking("end a download", move || {
-                if worthless || partial.suspend().is_err() {
+                if cannot_resume || partial.suspend().is_err() {
                     partial.discard();
                 }
             })

@@ -46,13 +46,13 @@ impl ActiveDownloads {
     pub fn find_joinable(&self, key: &KeyHash) -> Option<Arc<Download>> {
         // Do not join a long body of unknown length, which may never end, or a download that is so slow that a new
         // connection may overtake it.
-        let endless = |download: &Download| {
+        let may_be_endless = |download: &Download| {
             download.partial.total_length().is_none()
                 && download.partial.end_of_received_data_at(0) > JOINABLE_UNKNOWN_LENGTH_BYTES_MAX
         };
-        let is_worth_it =
-            |download: &&Arc<Download>| !endless(download) && !download.is_too_slow.load(Ordering::Relaxed);
-        self.lock_running_downloads().get(key).filter(is_worth_it).cloned()
+        let is_joinable =
+            |download: &&Arc<Download>| !may_be_endless(download) && !download.is_too_slow.load(Ordering::Relaxed);
+        self.lock_running_downloads().get(key).filter(is_joinable).cloned()
     }
 
     /// Returns the running download for `key`, if a new request may share it. If the download already has all its
@@ -66,9 +66,9 @@ impl ActiveDownloads {
         None
     }
 
-    /// Given the cache key of a package's URL (`alias`), returns the cache key of the package's digest, if this node is
-    /// fetching the package under that digest.
-    fn digest_key_for_url_key(&self, alias: &KeyHash) -> Option<KeyHash> {
+    /// Given the cache key of a package's URL (`url_key`), returns the cache key of the package's digest, if this node
+    /// is fetching the package under that digest.
+    fn digest_key_for_url_key(&self, url_key: &KeyHash) -> Option<KeyHash> {
         // Search `pending` first. A download is added to `in_progress` before its fetch is removed from `pending`, so
         // this order cannot miss both.
         let pending = self
@@ -76,12 +76,12 @@ impl ActiveDownloads {
             .pending
             .lock()
             .values()
-            .find(|it| it.fetch.alternative_cache_key_by_url() == Some(*alias))
+            .find(|it| it.fetch.alternative_cache_key_by_url() == Some(*url_key))
             .map(|it| it.fetch.key);
         let is_match = |it: &&Arc<Download>| {
             it.object_plan().class == ContentClass::Package
-                && it.cache_key() != *alias
-                && it.object_plan().url.key_hash() == *alias
+                && it.cache_key() != *url_key
+                && it.object_plan().url.key_hash() == *url_key
         };
         pending.or_else(|| self.lock_running_downloads().values().find(is_match).map(|download| download.cache_key()))
     }
@@ -111,10 +111,10 @@ impl ActiveDownloads {
     /// Calls [`Self::stop_caching_download`] for all downloads whose URL starts with `prefix`, so that their content is
     /// not cached.
     pub fn stop_caching_url_prefix(&self, prefix: &str) {
-        let is_below = |download: &Download| download.object_plan().url.as_str().starts_with(prefix);
+        let has_prefix = |download: &Download| download.object_plan().url.as_str().starts_with(prefix);
         let running =
             self.lock_running_downloads().iter().map(|(key, download)| (*key, download.clone())).collect::<Vec<_>>();
-        running.iter().filter(|(_, download)| is_below(download)).for_each(|(key, _)| self.stop_caching_download(key));
+        running.iter().filter(|(_, download)| has_prefix(download)).for_each(|(key, _)| self.stop_caching_download(key));
     }
 
     /// Returns whether any download from upstream has a reader.
@@ -151,7 +151,7 @@ impl ActiveDownloads {
         work: impl Future<Output = T>,
     ) -> Option<T> {
         let mut stopping = self.0.stopping.subscribe();
-        let called_off = async {
+        let shutdown = async {
             let _ = stopping.wait_for(|stop| *stop).await;
             if download.has_all_bytes() {
                 std::future::pending::<()>().await;
@@ -160,18 +160,18 @@ impl ActiveDownloads {
         tokio::select! {
             // Check for shutdown first, because timers must not be polled while the runtime shuts down.
             biased;
-            () = called_off => None,
-            done = work => Some(done),
+            () = shutdown => None,
+            result = work => Some(result),
         }
     }
 
     /// Announces that this node is about to download `key`, from upstream or from a peer that is still downloading it.
     /// Peer requests for the key wait until the returned sender is dropped.
     pub(crate) fn announce_upcoming_download(&self, key: KeyHash) -> watch::Sender<()> {
-        let (announcement, end) = watch::channel(());
+        let (announcement, receiver) = watch::channel(());
         let mut announcements = self.0.announcements.lock();
-        announcements.retain(|_, end| end.has_changed().is_ok());
-        announcements.insert(key, end);
+        announcements.retain(|_, receiver| receiver.has_changed().is_ok());
+        announcements.insert(key, receiver);
         announcement
     }
 }
@@ -223,9 +223,9 @@ impl Fetcher {
         known_object: Option<ObjectId>,
     ) -> Result<ContentForPeer, Fault> {
         let announcement = self.components().downloads.0.announcements.lock().get(key).cloned();
-        if let Some(mut end) = announcement {
+        if let Some(mut receiver) = announcement {
             // The sender never sends, so `changed` returns when the sender is dropped.
-            let _ = end.changed().await;
+            let _ = receiver.changed().await;
         }
         if let Some(download) = self.components().downloads.join_or_wait_for_commit(key).await
             && (known_object.is_none() || known_object == download.expected_object_id())

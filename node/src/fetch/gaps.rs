@@ -39,12 +39,12 @@ const QUEUED_RANGE_REQUESTS_MAX: usize = 256;
 pub(super) struct ParallelRangeRequests {
     queued: VecDeque<Range<u64>>,
     /// Whether a range request for the rest of the file has been queued because the source stalled.
-    paused: bool,
+    is_source_stalled: bool,
     pub(super) in_progress: Vec<Range<u64>>,
     /// Whether a parallel range request has failed, after which no more are queued. Typical causes are a server that
     /// ignores `Range` or has no validator for `If-Range`.
-    impossible: bool,
-    call: Arc<Notify>,
+    has_failed: bool,
+    wakeup: Arc<Notify>,
 }
 
 impl Download {
@@ -56,12 +56,12 @@ impl Download {
 
     /// Returns the first part of `gap` that no parallel range request is fetching.
     pub(super) fn first_unrequested_subrange(&self, gap: Range<u64>) -> Option<Range<u64>> {
-        let side = self.side.lock();
+        let range_requests = self.range_requests.lock();
         let mut start = gap.start;
-        while let Some(busy) = side.in_progress.iter().find(|r| r.contains(&start)) {
-            start = busy.end;
+        while let Some(requested) = range_requests.in_progress.iter().find(|r| r.contains(&start)) {
+            start = requested.end;
         }
-        let end = side.in_progress.iter().map(|r| r.start).filter(|s| *s > start).min().unwrap_or(gap.end).min(gap.end);
+        let end = range_requests.in_progress.iter().map(|r| r.start).filter(|s| *s > start).min().unwrap_or(gap.end).min(gap.end);
         (start < end).then_some(start..end)
     }
 
@@ -72,9 +72,9 @@ impl Download {
         let total = self.partial.total_length().unwrap_or(0);
         while let Some(gap) = self.partial.first_missing_range(at..total) {
             match self.first_unrequested_subrange(gap.clone()) {
-                Some(free) => {
-                    at = free.end;
-                    gaps.push(free);
+                Some(unrequested) => {
+                    at = unrequested.end;
+                    gaps.push(unrequested);
                 }
                 None => at = gap.end,
             }
@@ -99,12 +99,12 @@ impl Download {
     /// Pauses a download that no client reads and that is not worth caching otherwise. Returns when the download is
     /// needed again, usually because a client has started to read it. Fails after a timeout.
     pub(super) async fn wait_for_reader(&self) -> Result<(), Fault> {
-        let somebody = self.wait_until(|| self.is_worth_finishing().then_some(()));
+        let needed_again = self.wait_until(|| self.should_continue().then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
-        let endless = self.partial.total_length().is_none() && self.had_readers.load(Ordering::Relaxed);
-        let timeout = if endless { UNREAD_UNKNOWN_LENGTH_TIMEOUT } else { UNREAD_DOWNLOAD_TIMEOUT };
-        tokio::time::timeout(timeout, somebody)
+        let may_be_endless = self.partial.total_length().is_none() && self.had_readers.load(Ordering::Relaxed);
+        let timeout = if may_be_endless { UNREAD_UNKNOWN_LENGTH_TIMEOUT } else { UNREAD_DOWNLOAD_TIMEOUT };
+        tokio::time::timeout(timeout, needed_again)
             .await
             .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
     }
@@ -112,17 +112,17 @@ impl Download {
     /// Queues a parallel range request for a range that a client is waiting for, if the range starts far beyond the
     /// bytes downloaded so far.
     pub(super) fn queue_range_if_far_ahead(&self, range: Range<u64>) {
-        let front = self.partial.end_of_received_data_at(0);
+        let contiguous_end = self.partial.end_of_received_data_at(0);
         let Some(total) = self.partial.total_length() else { return };
-        if range.start < front.saturating_add(PARALLEL_RANGE_DISTANCE_BYTES_MIN) || range.start >= total {
+        if range.start < contiguous_end.saturating_add(PARALLEL_RANGE_DISTANCE_BYTES_MIN) || range.start >= total {
             return;
         }
-        let mut side = self.side.lock();
-        let is_known = side.in_progress.iter().chain(&side.queued).any(|known| known.contains(&range.start));
+        let mut range_requests = self.range_requests.lock();
+        let is_known = range_requests.in_progress.iter().chain(&range_requests.queued).any(|known| known.contains(&range.start));
         // If the queue of range requests is full, the client waits until the sequential download reaches its range.
-        if !side.impossible && !is_known && side.queued.len() < QUEUED_RANGE_REQUESTS_MAX {
-            side.queued.push_back(range.start..range.end.min(total));
-            side.call.notify_one();
+        if !range_requests.has_failed && !is_known && range_requests.queued.len() < QUEUED_RANGE_REQUESTS_MAX {
+            range_requests.queued.push_back(range.start..range.end.min(total));
+            range_requests.wakeup.notify_one();
         }
     }
 
@@ -130,11 +130,11 @@ impl Download {
     /// `at`.
     pub(super) fn queue_request_for_remainder(&self, at: u64) {
         let Some(total) = self.partial.total_length() else { return };
-        let mut side = self.side.lock();
-        if !side.impossible {
-            side.paused = true;
-            side.queued.push_back(at..total);
-            side.call.notify_one();
+        let mut range_requests = self.range_requests.lock();
+        if !range_requests.has_failed {
+            range_requests.is_source_stalled = true;
+            range_requests.queued.push_back(at..total);
+            range_requests.wakeup.notify_one();
         }
     }
 }
@@ -142,23 +142,23 @@ impl Download {
 /// Runs the queued parallel range requests for as long as the download is in progress.
 pub(super) async fn run_parallel_range_requests(download: Arc<Download>) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_RANGE_REQUESTS_MAX));
-    let call = download.side.lock().call.clone();
+    let wakeup = download.range_requests.lock().wakeup.clone();
     loop {
-        let wanted = download.side.lock().queued.pop_front();
-        let Some(wanted) = wanted else {
-            call.notified().await;
+        let range = download.range_requests.lock().queued.pop_front();
+        let Some(range) = range else {
+            wakeup.notified().await;
             continue;
         };
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let Some(gap) =
-            download.partial.first_missing_range(wanted).and_then(|gap| download.first_unrequested_subrange(gap))
+            download.partial.first_missing_range(range).and_then(|gap| download.first_unrequested_subrange(gap))
         else {
             continue;
         };
-        download.side.lock().in_progress.push(gap.clone());
+        download.range_requests.lock().in_progress.push(gap.clone());
         let download = download.clone();
         tasks::spawn("extra range request", async move {
-            let fetched = {
+            let result = {
                 let (download, gap) = (download.clone(), gap.clone());
                 tasks::run_on_own_thread("extra range request", async move {
                     download
@@ -170,9 +170,9 @@ pub(super) async fn run_parallel_range_requests(download: Arc<Download>) {
                 })
                 .await
             };
-            download.side.lock().in_progress.retain(|r| *r != gap);
-            if !matches!(fetched, Ok(Some(Ok(())))) {
-                download.side.lock().impossible = true;
+            download.range_requests.lock().in_progress.retain(|r| *r != gap);
+            if !matches!(result, Ok(Some(Ok(())))) {
+                download.range_requests.lock().has_failed = true;
             }
             download.updates.notify_waiters();
             drop(permit);
@@ -192,14 +192,14 @@ async fn fetch_parallel_range(download: &Download, gap: Range<u64>) -> Result<()
     }
     // Switch to another mirror only if a digest can confirm that it has the same content.
     let sources = &download.options.sources;
-    let elsewhere = download.side.lock().paused && version.digest.is_some();
-    let url = sources.get(usize::from(elsewhere)).or(sources.first());
+    let use_other_mirror = download.range_requests.lock().is_source_stalled && version.digest.is_some();
+    let url = sources.get(usize::from(use_other_mirror)).or(sources.first());
     let Some(url) = url else {
         return Err(Fault::internal("the download has no upstream URL to request the missing range from"));
     };
     let request = resume::build_resume_request(version, gap.start, Some(gap.end), true);
-    let (response, part) = download.request_range(url, version, &request, true).await?;
-    if part.at != gap.start {
+    let (response, position) = download.request_range(url, version, &request, true).await?;
+    if position.at != gap.start {
         return Err(Fault::internal("the upstream server does not support range requests"));
     }
     write_range_to_download(download, DownloadSource::Upstream(Box::new(response)), gap).await
@@ -212,9 +212,9 @@ async fn write_range_to_download(
 ) -> Result<(), Fault> {
     let mut at = gap.start;
     while let Some(chunk) = source.next_chunk(Some(&download.fetcher.components().telemetry)).await? {
-        let fits = chunk.len().min(usize::try_from(gap.end - at).unwrap_or(usize::MAX));
-        let is_new = download.partial.write_at(at, &chunk[..fits])?;
-        at += fits as u64;
+        let write_len = chunk.len().min(usize::try_from(gap.end - at).unwrap_or(usize::MAX));
+        let is_new = download.partial.write_at(at, &chunk[..write_len])?;
+        at += write_len as u64;
         download.updates.notify_waiters();
         if !is_new || download.partial.first_missing_range(at..gap.end).is_none() {
             // The range is complete, or the main transfer has overtaken this parallel range request.

@@ -43,16 +43,16 @@ impl DownloadHasher {
         // Start the hashing thread only at the second chunk, so that starting it does not delay the client's first
         // chunk.
         if is_large && offset > 0 && (has_digest || self.partial.is_journal_update_due()) {
-            let (wake, _) = self.background.get_or_init(|| spawn_hashing_thread(self.partial.clone()));
+            let (wakeup_sender, _) = self.background.get_or_init(|| spawn_hashing_thread(self.partial.clone()));
             // If the channel is full, a wake-up is already pending.
-            let _ = wake.try_send(());
+            let _ = wakeup_sender.try_send(());
         }
         Ok(())
     }
 
     pub(super) async fn finish(self) -> Result<(), Fault> {
-        if let Some((wake, thread)) = self.background.into_inner() {
-            drop(wake);
+        if let Some((wakeup_sender, thread)) = self.background.into_inner() {
+            drop(wakeup_sender);
             thread.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))?;
         }
         self.partial.hash_received_blocks()
@@ -61,9 +61,9 @@ impl DownloadHasher {
 
 /// Starts the background thread that hashes the written bytes and records progress.
 fn spawn_hashing_thread(partial: Arc<PartialObject>) -> BackgroundHasher {
-    let (wake, woken) = mpsc::sync_channel(1);
+    let (wakeup_sender, wakeup_receiver) = mpsc::sync_channel(1);
     let thread = tasks::run_blocking("hash", move || {
-        while woken.recv().is_ok() {
+        while wakeup_receiver.recv().is_ok() {
             partial.hash_received_blocks()?;
             if partial.is_journal_update_due() {
                 partial.update_journal()?;
@@ -71,5 +71,5 @@ fn spawn_hashing_thread(partial: Arc<PartialObject>) -> BackgroundHasher {
         }
         Ok(())
     });
-    (wake, thread)
+    (wakeup_sender, thread)
 }

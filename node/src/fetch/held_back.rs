@@ -60,19 +60,19 @@ impl DelayedUpdates {
     pub(crate) fn should_delay_update(
         &self,
         key: KeyHash,
-        hold_back_reason: UpdateDelayReason,
+        delay_reason: UpdateDelayReason,
         confirmed_at: Timestamp,
         now: Timestamp,
     ) -> bool {
-        let since = self.0.get(&(key, hold_back_reason)).filter(|since| *since >= confirmed_at);
+        let since = self.0.get(&(key, delay_reason)).filter(|since| *since >= confirmed_at);
         if since.is_none() {
-            self.0.insert((key, hold_back_reason), now);
+            self.0.insert((key, delay_reason), now);
         }
-        now.since(since.unwrap_or(now)) < hold_back_reason.longest_delay()
+        now.since(since.unwrap_or(now)) < delay_reason.longest_delay()
     }
 
-    pub(crate) fn reset_delay(&self, key: KeyHash, hold_back_reason: UpdateDelayReason) {
-        self.0.remove(&(key, hold_back_reason));
+    pub(crate) fn reset_delay(&self, key: KeyHash, delay_reason: UpdateDelayReason) {
+        self.0.remove(&(key, delay_reason));
     }
 }
 
@@ -83,25 +83,25 @@ mod tests {
     #[test]
     fn update_delay_ends_at_time_limit_and_restarts_after_revalidation() {
         let key = KeyHash::of(b"a");
-        for hold_back_reason in [
+        for delay_reason in [
             UpdateDelayReason::Older,
             UpdateDelayReason::MissingFiles,
             UpdateDelayReason::Unfinished,
             UpdateDelayReason::Optional,
         ] {
-            let held = DelayedUpdates::new();
-            let limit = u64::try_from(hold_back_reason.longest_delay().as_millis()).unwrap();
-            let goes_on = |confirmed_at, now| {
-                held.should_delay_update(key, hold_back_reason, Timestamp(confirmed_at), Timestamp(now))
+            let delayed_updates = DelayedUpdates::new();
+            let limit = u64::try_from(delay_reason.longest_delay().as_millis()).unwrap();
+            let is_delayed = |confirmed_at, now| {
+                delayed_updates.should_delay_update(key, delay_reason, Timestamp(confirmed_at), Timestamp(now))
             };
-            assert!(goes_on(1, 1000) && goes_on(1, 999 + limit) && !goes_on(1, 1000 + limit), "{hold_back_reason:?}");
-            assert!(!goes_on(1, 1001 + limit), "{hold_back_reason:?}: the limit stays expired until a revalidation");
+            assert!(is_delayed(1, 1000) && is_delayed(1, 999 + limit) && !is_delayed(1, 1000 + limit), "{delay_reason:?}");
+            assert!(!is_delayed(1, 1001 + limit), "{delay_reason:?}: the limit stays expired until a revalidation");
             let confirmed_at = 2000 + limit;
             assert!(
-                goes_on(confirmed_at, confirmed_at + 1) && goes_on(confirmed_at, confirmed_at + limit),
-                "{hold_back_reason:?}"
+                is_delayed(confirmed_at, confirmed_at + 1) && is_delayed(confirmed_at, confirmed_at + limit),
+                "{delay_reason:?}"
             );
-            assert!(!goes_on(confirmed_at, confirmed_at + 1 + limit), "{hold_back_reason:?}");
+            assert!(!is_delayed(confirmed_at, confirmed_at + 1 + limit), "{delay_reason:?}");
         }
     }
 }

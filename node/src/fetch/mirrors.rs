@@ -71,16 +71,16 @@ impl Fetcher {
             let partial = find_resumable_download(&self.components().store, fetch).await;
             let sources = sources_ordered_by_health(&self.components().upstreams, &fetch.sources);
             results.sources_tried = sources.len();
-            let ask = |source: Url| {
+            let request_from = |source: Url| {
                 let partial = partial.clone();
                 async move { (self.fetch_from_mirror(fetch, &source, partial).await, source) }.boxed()
             };
-            let mut responses = HedgedAttempts::new(MIRROR_HEDGE_DELAY, sources.into_iter().map(ask));
+            let mut responses = HedgedAttempts::new(MIRROR_HEDGE_DELAY, sources.into_iter().map(request_from));
             while let Some((received, source)) = responses.next().await {
                 match received {
                     Ok(received) => {
-                        if let Some(fetched) = self.evaluate_mirror_response(fetch, &source, received, results).await {
-                            return fetched;
+                        if let Some(outcome) = self.evaluate_mirror_response(fetch, &source, received, results).await {
+                            return outcome;
                         }
                     }
                     Err(fault) => results.record_failure(fault),
@@ -95,8 +95,8 @@ impl Fetcher {
     /// HEAD request compares length and modification time, which mirrors preserve.
     pub(crate) async fn mirror_has_same_file(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
         let Some((response, length)) = self.send_head_to_first_mirror(fetch).await else { return false };
-        let theirs = FileVersion { headers: &response.headers, total: Some(length), digest: None };
-        entry.version_identifiers().compare(theirs, false) == VersionOrder::Same
+        let their_version = FileVersion { headers: &response.headers, total: Some(length), digest: None };
+        entry.version_identifiers().compare(their_version, false) == VersionOrder::Same
     }
 
     /// Sends a HEAD request to the first mirror of `fetch`. Returns the response and the file's length if it succeeds.
@@ -123,9 +123,9 @@ impl Fetcher {
         {
             return Err(fault);
         }
-        let send = |more: HeaderMap| {
+        let send = |extra_headers: HeaderMap| {
             let mut headers = fetch.request_headers(&self.components().hops);
-            headers.extend(more);
+            headers.extend(extra_headers);
             let mut request = Request::new(Method::GET, source.clone(), headers);
             match fetch.caching {
                 CachingPolicy::Repository { .. } => self
@@ -141,34 +141,34 @@ impl Fetcher {
             }
         };
         let requested_at = self.components().clock.now();
-        let received = |partial, response| {
+        let to_mirror_response = |partial, response| {
             let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
             MirrorResponse { response, partial, exchange }
         };
         if let Some(partial_object) = partial {
-            let rest = resume::build_resume_request(
+            let resume_request = resume::build_resume_request(
                 partial_object.version_identifiers(),
                 partial_object.end_of_received_data_at(0),
                 None,
                 true,
             );
-            let sent = send(rest.headers).await;
-            if is_resume_response_usable(&partial_object, &sent) {
-                let is_rest = |response: &UpstreamResponse| response.status == StatusCode::PARTIAL_CONTENT;
-                return sent.map(|response| received(is_rest(&response).then_some(partial_object), response));
+            let result = send(resume_request.headers).await;
+            if is_resume_response_usable(&partial_object, &result) {
+                let is_partial_content = |response: &UpstreamResponse| response.status == StatusCode::PARTIAL_CONTENT;
+                return result.map(|response| to_mirror_response(is_partial_content(&response).then_some(partial_object), response));
             }
             discard_partial_download(partial_object).await;
         }
-        let stored = fetch.cached_entry_to_revalidate().filter(|entry| fetch.has_reliable_validators(entry));
-        let response = send(stored.map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default()).await?;
-        let is_about_stored =
-            stored.is_some_and(|entry| not_modified_confirms_cached_response(&entry.head.headers, &response.headers));
-        if response.status != StatusCode::NOT_MODIFIED || is_about_stored {
-            return Ok(received(None, response));
+        let cached = fetch.cached_entry_to_revalidate().filter(|entry| fetch.has_reliable_validators(entry));
+        let response = send(cached.map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default()).await?;
+        let confirms_cached =
+            cached.is_some_and(|entry| not_modified_confirms_cached_response(&entry.head.headers, &response.headers));
+        if response.status != StatusCode::NOT_MODIFIED || confirms_cached {
+            return Ok(to_mirror_response(None, response));
         }
         // A 304 for a different version confirms nothing, so repeat the request without conditions (RFC 9111, section
         // 4.3.4).
-        Ok(received(None, send(HeaderMap::new()).await?))
+        Ok(to_mirror_response(None, send(HeaderMap::new()).await?))
     }
 
     /// Returns the first response that is not a server error, from any mirror. The response is not shared with other
@@ -191,25 +191,25 @@ impl Fetcher {
         method: &Method,
     ) -> Result<(UpstreamResponse, Url), Fault> {
         let headers = fetch.request_headers(&self.components().hops);
-        let mut last = Fault::internal("no upstream URL is known for this file");
-        let ask = |url: Url| {
+        let mut last_error = Fault::internal("no upstream URL is known for this file");
+        let request_from = |url: Url| {
             let request = Request::new(method.clone(), url.clone(), headers.clone());
             async move { (self.components().upstreams.fetch(request).await, url) }.boxed()
         };
         let mut responses = HedgedAttempts::new(
             MIRROR_HEDGE_DELAY,
-            sources_ordered_by_health(&self.components().upstreams, &fetch.sources).into_iter().map(ask),
+            sources_ordered_by_health(&self.components().upstreams, &fetch.sources).into_iter().map(request_from),
         );
         while let Some((response, url)) = responses.next().await {
             match response {
                 Ok(response) if response.status.is_server_error() => {
-                    last = Fault::from_http_status(url.authority(), response.status, &response.headers);
+                    last_error = Fault::from_http_status(url.authority(), response.status, &response.headers);
                 }
                 Ok(response) => return Ok((response, url)),
-                Err(fault) => last = fault,
+                Err(fault) => last_error = fault,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
@@ -242,11 +242,11 @@ pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest)
     let store = store.clone();
     let partial = tasks::run_blocking("take up a download", move || store.resume_download(key)).await.ok()??;
     let headers = partial.version_identifiers().headers;
-    let is_nameable = match fetch.caching {
+    let is_version_identified = match fetch.caching {
         CachingPolicy::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
         CachingPolicy::Repository { .. } => digest.is_some() || resume::strong_validator(headers).is_some(),
     };
-    (partial.total_length().is_some() && is_nameable && partial.metadata().digest.as_ref() == digest).then_some(partial)
+    (partial.total_length().is_some() && is_version_identified && partial.metadata().digest.as_ref() == digest).then_some(partial)
 }
 
 /// Returns up to `MIRRORS_TRIED_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes
@@ -272,8 +272,8 @@ pub(crate) fn default_request_headers() -> HeaderMap {
 /// Returns whether the response to a range request that resumes a download can be used. If not, the server may have
 /// rejected only the range, for example because it once announced too large a length, and the whole file must be
 /// requested again.
-fn is_resume_response_usable(partial: &PartialObject, sent: &Result<UpstreamResponse, Fault>) -> bool {
-    match sent {
+fn is_resume_response_usable(partial: &PartialObject, result: &Result<UpstreamResponse, Fault>) -> bool {
+    match result {
         Ok(response) => match response.status.as_u16() {
             206 => resume::continues_same_version(
                 partial.version_identifiers(),
@@ -298,9 +298,9 @@ pub(super) async fn discard_partial_download(partial: Arc<PartialObject>) {
 /// Fails if the body of a successful response is incomplete or too long. The body of any other response is truncated
 /// instead.
 pub(crate) async fn read_small_response(mut response: UpstreamResponse) -> Result<BufferedResponse, Fault> {
-    let (body, end) = response.body.read_up_to(BUFFERED_RESPONSE_BYTES_MAX).await;
+    let (body, read_result) = response.body.read_up_to(BUFFERED_RESPONSE_BYTES_MAX).await;
     if response.status.is_success() {
-        end?;
+        read_result?;
     }
     Ok(BufferedResponse { status: response.status, headers: response.headers, body, via: response.via.to_string() })
 }

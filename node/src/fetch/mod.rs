@@ -99,8 +99,8 @@ impl FetchOptions {
         checksum: Option<&ExpectedChecksum>,
     ) -> (Url, ExpectedContent) {
         let ResolvedUrl { key, .. } = self.repos.resolve(url);
-        let by_name = classify_url(&key).expected_content();
-        let expected = if let Some(checksum) = checksum { by_name.with_checksum(checksum) } else { by_name };
+        let expected_from_url = classify_url(&key).expected_content();
+        let expected = if let Some(checksum) = checksum { expected_from_url.with_checksum(checksum) } else { expected_from_url };
         (key, expected)
     }
 
@@ -117,7 +117,7 @@ impl FetchOptions {
     /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
     pub(crate) fn keyring_for(&self, top_level: &Url) -> Option<&Path> {
         let keyring = self.repos.keyring_for_url(top_level)?;
-        root::locate_top_level_metadata(top_level).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
+        root::locate_top_level_metadata(top_level).is_some_and(|location| location.kind.lists_packages()).then_some(keyring)
     }
 }
 
@@ -134,10 +134,10 @@ pub struct SharedComponents {
     pub(crate) hops: NodeHeaderIdentity,
     /// The files for which the node still serves the cached version although upstream has a different version, for
     /// example because a mirror is still synchronising.
-    pub(crate) held_back: DelayedUpdates,
+    pub(crate) delayed_updates: DelayedUpdates,
     /// The cache keys for which upstream's last response did not match the expected checksum, which may mean that the
     /// checksum is outdated. The value is true if all mirrors have been tried.
-    pub(crate) contradicted: Cache<KeyHash, bool>,
+    pub(crate) checksum_mismatches: Cache<KeyHash, bool>,
 }
 
 impl SharedComponents {
@@ -152,9 +152,9 @@ impl SharedComponents {
         clock: Clock,
     ) -> Result<Self, Fault> {
         let hops = NodeHeaderIdentity::new(&options.name, &site.site_id().to_string())?;
-        let (downloads, held_back) = (ActiveDownloads::default(), DelayedUpdates::new());
-        let contradicted = Cache::new(REMEMBERED_CHECKSUM_MISMATCHES_MAX);
-        Ok(Self { options, store, upstreams, site, telemetry, clock, downloads, hops, held_back, contradicted })
+        let (downloads, delayed_updates) = (ActiveDownloads::default(), DelayedUpdates::new());
+        let checksum_mismatches = Cache::new(REMEMBERED_CHECKSUM_MISMATCHES_MAX);
+        Ok(Self { options, store, upstreams, site, telemetry, clock, downloads, hops, delayed_updates, checksum_mismatches })
     }
 }
 
@@ -163,28 +163,28 @@ impl SharedComponents {
 pub struct Fetcher(Arc<FetcherInner>);
 
 struct FetcherInner {
-    services: SharedComponents,
+    components: SharedComponents,
     /// Cache keys whose responses turned out not to be shareable between clients.
-    unshared: Cache<KeyHash, ()>,
+    unshareable_keys: Cache<KeyHash, ()>,
     /// Held while a response that is cached under RFC 9111 (not repository content) is added to or removed from the
     /// cache.
     rfc9111_lock: tokio::sync::Mutex<()>,
     /// Threads that write small files to disk once they are complete in memory.
-    commits: WorkerPool,
-    copies: Arc<RateLimiter>,
+    commit_pool: WorkerPool,
+    replication_limiter: Arc<RateLimiter>,
 }
 
 impl Fetcher {
     /// Returns the components that handle requests, such as the store and the upstream HTTP client.
     pub fn components(&self) -> &SharedComponents {
-        &self.0.services
+        &self.0.components
     }
 
-    pub fn new(services: SharedComponents) -> Self {
-        let copies = Arc::new(RateLimiter::new(services.options.copy_rate));
-        services.store.set_bytes_used_by_other_modules(services.options.generations.disk_usage_bytes());
-        let (unshared, rfc9111_lock, commit_pool) =
+    pub fn new(components: SharedComponents) -> Self {
+        let replication_limiter = Arc::new(RateLimiter::new(components.options.copy_rate));
+        components.store.set_bytes_used_by_other_modules(components.options.generations.disk_usage_bytes());
+        let (unshareable_keys, rfc9111_lock, commit_pool) =
             (Cache::new(UNSHAREABLE_URLS_MAX), Default::default(), WorkerPool::new(CACHE_COMMIT_THREADS_MAX));
-        Self(Arc::new(FetcherInner { services, unshared, rfc9111_lock, commits: commit_pool, copies }))
+        Self(Arc::new(FetcherInner { components, unshareable_keys, rfc9111_lock, commit_pool, replication_limiter }))
     }
 }

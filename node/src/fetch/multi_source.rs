@@ -33,15 +33,15 @@ const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A download from several peers.
 pub(super) struct MultiPeerDownload<'a> {
     download: &'a Download,
-    sources: RangeScheduler,
+    scheduler: RangeScheduler,
     /// The response from a peer that was already open when this download started. It is reused if it covers the first
     /// range that [`RangeScheduler`] requests.
-    first: Option<PeerDownload>,
+    initial_response: Option<PeerDownload>,
     requests: Vec<PeerRequest>,
-    origin: Instant,
+    started_at: Instant,
     searched_at: Instant,
     /// The most recent error, which is returned if no peer is left.
-    fault: Fault,
+    last_error: Fault,
 }
 
 struct PeerRequest {
@@ -61,14 +61,14 @@ impl<'a> MultiPeerDownload<'a> {
         let now = Instant::now();
         Self {
             download,
-            sources: RangeScheduler::new(
+            scheduler: RangeScheduler::new(
                 download.unrequested_gaps(),
                 download.peers_with_complete_object(first.peer()),
             ),
-            fault: peer_unavailable_error(first.peer()),
-            first: Some(first),
+            last_error: peer_unavailable_error(first.peer()),
+            initial_response: Some(first),
             requests: Vec::new(),
-            origin: now,
+            started_at: now,
             searched_at: now,
         }
     }
@@ -80,34 +80,34 @@ impl<'a> MultiPeerDownload<'a> {
     /// Returns the last peer's error if no peer is left. Also fails if the bytes cannot be written to disk or the
     /// download is abandoned.
     pub(super) async fn run(mut self, hasher: &DownloadHasher) -> Result<(), Fault> {
-        let mut has_begun = false;
+        let mut has_yielded = false;
         loop {
             // Skip the ranges that are already being fetched separately for clients that read far ahead.
             self.download
-                .side
+                .range_requests
                 .lock()
                 .in_progress
                 .iter()
-                .for_each(|range| self.sources.mark_range_obtained_elsewhere(range));
+                .for_each(|range| self.scheduler.mark_range_obtained_elsewhere(range));
             self.find_more_peers();
-            while let Some(action) = self.sources.poll(self.scheduler_time()) {
+            while let Some(action) = self.scheduler.poll(self.scheduler_time()) {
                 match action {
                     RangeAction::Request { request, peer, bytes } => self.request_range(request, peer, bytes),
                     RangeAction::Cancel(request) => self.requests.retain(|each| each.id != request),
                 }
             }
-            if self.sources.missing_ranges().is_empty() {
+            if self.scheduler.missing_ranges().is_empty() {
                 return Ok(());
             }
-            if self.sources.has_run_out_of_peers() {
-                return Err(self.fault);
+            if self.scheduler.has_run_out_of_peers() {
+                return Err(self.last_error);
             }
-            let deadline = self.sources.deadline(self.scheduler_time());
-            let deadline = deadline.map(|deadline| self.origin + Duration::from_micros(deadline.as_micros()));
+            let deadline = self.scheduler.deadline(self.scheduler_time());
+            let deadline = deadline.map(|deadline| self.started_at + Duration::from_micros(deadline.as_micros()));
             let mut next = tokio::select! {
                 biased;
                 event = next_chunk_from_any_peer(&mut self.requests) => Some(event),
-                () = tokio::time::sleep_until(deadline.unwrap_or(self.origin)), if deadline.is_some() => None,
+                () = tokio::time::sleep_until(deadline.unwrap_or(self.started_at)), if deadline.is_some() => None,
             };
             // Poll every request before judging any peer as slow. This thread may itself have been delayed, while the
             // peer's bytes were already waiting to be read.
@@ -118,29 +118,29 @@ impl<'a> MultiPeerDownload<'a> {
                 };
                 self.handle_chunk_or_failure(event, hasher)?;
             }
-            if !std::mem::replace(&mut has_begun, true) {
+            if !std::mem::replace(&mut has_yielded, true) {
                 // Yield to the reader that waits for the first chunk, because that reader may run on this thread.
                 tokio::task::yield_now().await;
             }
-            if !self.download.is_worth_finishing() {
+            if !self.download.should_continue() {
                 self.download.wait_for_reader().await?;
             }
         }
     }
 
     fn scheduler_time(&self) -> protocol::Instant {
-        let micros = self.origin.elapsed().as_micros();
+        let micros = self.started_at.elapsed().as_micros();
         protocol::Instant::from_micros(u64::try_from(micros).unwrap_or(u64::MAX))
     }
 
     fn find_more_peers(&mut self) {
         if let Some(request) = self.requests.first()
-            && self.sources.needs_more_peers()
+            && self.scheduler.needs_more_peers()
             && self.searched_at.elapsed() >= PEER_SEARCH_INTERVAL
         {
             self.searched_at = Instant::now();
             let holders = self.download.peers_with_complete_object(request.peer);
-            holders.into_iter().for_each(|holder| self.sources.add_peer(holder));
+            holders.into_iter().for_each(|holder| self.scheduler.add_peer(holder));
         }
     }
 
@@ -150,27 +150,27 @@ impl<'a> MultiPeerDownload<'a> {
             self.download.set_source_name(SquidHierarchy::Sibling(&site.node_display_name(peer)).to_string());
         }
         let at = bytes.start;
-        let asked = self.first.take().filter(|first| first.peer() == peer && first.will_send_range_next(&bytes));
-        let chunks = match asked {
+        let initial_response = self.initial_response.take().filter(|first| first.peer() == peer && first.will_send_range_next(&bytes));
+        let chunks = match initial_response {
             Some(source) => peer_chunk_stream(source).boxed(),
             None => {
                 tracing::debug!(url = %self.download.object_plan().url, %peer, ?bytes, "requesting a range from a peer");
-                let (site, key, known) =
+                let (site, key, known_hashes) =
                     (site.clone(), self.download.cache_key_at_peer(peer), self.download.begin_request_to_peer(peer));
                 let expected = self.download.expected_object_id();
                 let open = move |slice| {
-                    let (site, known) = (site.clone(), known.clone());
+                    let (site, known_hashes) = (site.clone(), known_hashes.clone());
                     let opened = async move {
-                        let got =
-                            site.request_object_from_peer(peer, &key, known, slice, PEER_FIRST_BYTE_TIMEOUT).await;
+                        let response =
+                            site.request_object_from_peer(peer, &key, known_hashes, slice, PEER_FIRST_BYTE_TIMEOUT).await;
                         // Accept only an object that the peer has completely, because a partial object cannot be
                         // verified as it arrives.
-                        let whole = got.filter(|(_, told)| told.object.is_some() && told.object == expected);
-                        whole.map(|(source, _)| source).ok_or_else(|| peer_unavailable_error(peer))
+                        let complete = response.filter(|(_, info)| info.object.is_some() && info.object == expected);
+                        complete.map(|(source, _)| source).ok_or_else(|| peer_unavailable_error(peer))
                     };
                     opened.map_ok(peer_chunk_stream)
                 };
-                let limiter = self.download.options.is_copy.then(|| self.download.fetcher.0.copies.clone());
+                let limiter = self.download.options.is_replica.then(|| self.download.fetcher.0.replication_limiter.clone());
                 rate_limited_ranges(bytes, limiter).then(open).try_flatten().boxed()
             }
         };
@@ -189,7 +189,7 @@ impl<'a> MultiPeerDownload<'a> {
                 self.download.updates.notify_waiters();
                 hasher.hash_written_bytes(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
                 request.at = bytes.end;
-                self.sources.record_received_range(now, request.id, bytes);
+                self.scheduler.record_received_range(now, request.id, bytes);
                 // Rotate the requests so that they are polled fairly.
                 self.requests.rotate_left(index + 1);
             }
@@ -200,9 +200,9 @@ impl<'a> MultiPeerDownload<'a> {
                 if let Some(Err(fault)) = ended {
                     tracing::info!(url = %self.download.object_plan().url, %fault, "a peer failed during a download");
                     self.download.cluster.lock().peers.insert(peer);
-                    self.fault = fault;
+                    self.last_error = fault;
                 }
-                self.sources.record_failure(id);
+                self.scheduler.record_failure(id);
             }
         }
         Ok(())
@@ -231,15 +231,15 @@ fn rate_limited_ranges(bytes: Range<u64>, limiter: Option<Arc<RateLimiter>>) -> 
         (burst / VERIFICATION_BLOCK_BYTES * VERIFICATION_BLOCK_BYTES)
             .clamp(VERIFICATION_BLOCK_BYTES, REPLICATION_REQUEST_BYTES_MAX)
     });
-    stream::unfold((bytes, limiter), move |(left, limiter)| async move {
-        if left.is_empty() {
+    stream::unfold((bytes, limiter), move |(remaining, limiter)| async move {
+        if remaining.is_empty() {
             return None;
         }
-        let end = left.end.min(left.start.saturating_add(length));
+        let end = remaining.end.min(remaining.start.saturating_add(length));
         if let Some(limiter) = &limiter {
-            tokio::time::sleep(limiter.reserve_bytes(end - left.start, Instant::now())).await;
+            tokio::time::sleep(limiter.reserve_bytes(end - remaining.start, Instant::now())).await;
         }
-        Some((left.start..end, (end..left.end, limiter)))
+        Some((remaining.start..end, (end..remaining.end, limiter)))
     })
 }
 

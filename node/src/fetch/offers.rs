@@ -46,8 +46,8 @@ impl Fetcher {
         }
         let freshness = FreshnessState { unconfirmed_for: offer.confirmed_age, immutable: false, lifetime: None };
         let class = if fetch.expected.may_change() { ContentClass::MutableMetadata } else { ContentClass::Package };
-        let demand = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
-        packages::cache_decision(class, Some(freshness), demand, &self.components().options.freshness)
+        let directives = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
+        packages::cache_decision(class, Some(freshness), directives, &self.components().options.freshness)
             != CacheDecision::Serve
     }
 
@@ -72,11 +72,11 @@ impl Fetcher {
             let request =
                 tokio::time::timeout(WAIT_BEFORE_SERVING_STALE, self.first_mirror_response(&conditional, &Method::GET));
             let Ok(Ok((response, source))) = request.await else { return PeerCopyRevalidation::Unconfirmed };
-            let theirs = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
+            let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
             let is_same = || match has_validators(copy.headers) {
-                true => copy.compare(theirs, response.url == source && fetch.sources.len() == 1) == VersionOrder::Same,
+                true => copy.compare(their_version, response.url == source && fetch.sources.len() == 1) == VersionOrder::Same,
                 // Without validators, a package with the same name and length counts as unchanged.
-                false => !fetch.expected.may_change() && theirs.total == copy.total,
+                false => !fetch.expected.may_change() && their_version.total == copy.total,
             };
             match response.status {
                 StatusCode::NOT_MODIFIED if not_modified_confirms_cached_response(copy.headers, &response.headers) => {

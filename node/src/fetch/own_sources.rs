@@ -51,14 +51,14 @@ impl Fetcher {
     ) -> BoxFuture<'a, (FetchOutcome, bool)> {
         async move {
             let mut joined = std::pin::pin!(joined.fuse());
-            if let Ok(fetched) = tokio::time::timeout(OTHER_CLIENTS_MIRROR_TIMEOUT, &mut joined).await
-                && fetched.has_content()
+            if let Ok(outcome) = tokio::time::timeout(OTHER_CLIENTS_MIRROR_TIMEOUT, &mut joined).await
+                && outcome.has_content()
             {
-                return (fetched, true);
+                return (outcome, true);
             }
             tokio::select! {
-                own = self.fetch_upstream_without_lease(fetch) => own,
-                Some(fetched) = joined.map(|fetched| fetched.has_content().then_some(fetched)) => (fetched, true),
+                own_outcome = self.fetch_upstream_without_lease(fetch) => own_outcome,
+                Some(outcome) = joined.map(|outcome| outcome.has_content().then_some(outcome)) => (outcome, true),
             }
         }
         .boxed()
@@ -67,14 +67,14 @@ impl Fetcher {
     /// Fetches from upstream without coordinating with other nodes, even if one of them is downloading the same
     /// content. Requests on this node for the same URL still share this fetch.
     pub(super) async fn fetch_upstream_without_lease(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
-        let slot = KeyHash::of(&[b"own sources ", &fetch.key.0[..], fetch.url.as_str().as_bytes()].concat());
-        let (waiter, leader) = self.join_or_register_under_key(slot, fetch);
-        let (fetcher, mut own, has_joined) = (self.clone(), fetch.clone(), leader.is_none());
-        let work = leader.map(|leader| {
+        let table_key = KeyHash::of(&[b"own sources ", &fetch.key.0[..], fetch.url.as_str().as_bytes()].concat());
+        let (waiter, owner) = self.join_or_register_under_key(table_key, fetch);
+        let (fetcher, mut request, has_joined) = (self.clone(), fetch.clone(), owner.is_none());
+        let work = owner.map(|owner| {
             async move {
-                own.sources =
-                    fetcher.components().options.append_known_mirrors(&own.url, std::mem::take(&mut own.sources));
-                leader.finish(fetcher.fetch_from_mirrors(&own, &mut MirrorResults::default()).await);
+                request.sources =
+                    fetcher.components().options.append_known_mirrors(&request.url, std::mem::take(&mut request.sources));
+                owner.finish(fetcher.fetch_from_mirrors(&request, &mut MirrorResults::default()).await);
             }
             .boxed()
         });
@@ -87,10 +87,10 @@ impl Fetcher {
         async move {
             tokio::time::sleep(silent_peer_timeout(&fetch.url)).await;
             if fetch.cached.is_none() && !self.components().downloads.is_downloading(&fetch.key) {
-                let fetched = self.fetch_from_mirrors(&fetch, &mut MirrorResults::default()).await;
-                if matches!(fetched, FetchOutcome::Downloading(_) | FetchOutcome::Unshared(..)) && fetched.has_content()
+                let outcome = self.fetch_from_mirrors(&fetch, &mut MirrorResults::default()).await;
+                if matches!(outcome, FetchOutcome::Downloading(_) | FetchOutcome::Unshared(..)) && outcome.has_content()
                 {
-                    return fetched;
+                    return outcome;
                 }
             }
             std::future::pending().await

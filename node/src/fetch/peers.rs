@@ -63,8 +63,8 @@ pub(crate) struct UpstreamAccessLeases {
 impl UpstreamAccessLeases {
     /// Reports upstream's current version of the file to the other nodes, if this node was chosen to revalidate the
     /// file for all of them.
-    pub(crate) fn report_revalidated_version(&mut self, fetch: &FetchRequest, fetched: &FetchOutcome) {
-        let version = match (fetched, &fetch.cached) {
+    pub(crate) fn report_revalidated_version(&mut self, fetch: &FetchRequest, outcome: &FetchOutcome) {
+        let version = match (outcome, &fetch.cached) {
             (FetchOutcome::Revalidated, Some(entry)) | (FetchOutcome::Replaced(entry), _) => {
                 version_id_from_validators(&entry.head.headers)
             }
@@ -90,7 +90,7 @@ impl Fetcher {
         if fetch.cached.is_none() {
             let download = match self.fetch_from_peers(fetch).await? {
                 FetchOutcome::Downloading(download) if is_possibly_outdated_metadata(fetch, &download) => download,
-                fetched => return Ok(fetched),
+                outcome => return Ok(outcome),
             };
             let Some(entry) = download.wait_until_stored().await else {
                 if !download.could_not_be_cached() {
@@ -100,11 +100,11 @@ impl Fetcher {
                     PeerCopyRevalidation::Current | PeerCopyRevalidation::Unconfirmed => {
                         Ok(FetchOutcome::Downloading(download))
                     }
-                    PeerCopyRevalidation::Outdated(fetched) => fetched.ok_or_else(UpstreamAccessLeases::default),
+                    PeerCopyRevalidation::Outdated(outcome) => outcome.ok_or_else(UpstreamAccessLeases::default),
                 };
             };
-            let demand = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
-            let decision = self.components().cache_decision(&fetch.expected, Some(&entry), demand);
+            let directives = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
+            let decision = self.components().cache_decision(&fetch.expected, Some(&entry), directives);
             fetch.cached = Some(entry);
             if decision == CacheDecision::Serve {
                 return Ok(FetchOutcome::Revalidated);
@@ -119,21 +119,21 @@ impl Fetcher {
         // If only one node has the file, do not request it from that node directly, because many nodes may need it at
         // the same time. Let the file's coordinator (the node that decides who downloads it from where) choose the
         // source.
-        let is_sole = self.components().site.peers_to_fetch_from(&fetch.key).has_single_source();
-        let known = if is_sole {
+        let has_single_source = self.components().site.peers_to_fetch_from(&fetch.key).has_single_source();
+        let candidates = if has_single_source {
             VecDeque::new()
         } else {
             candidates_in_own_zone(&self.components().site, fetch.possible_cache_keys())
         };
-        let mut turns = DownloadSourceSelector::new(fetch.key, known, fetch.download_lease_details());
-        let (mut broken, mut announcement) = (None, None);
+        let mut selector = DownloadSourceSelector::new(fetch.key, candidates, fetch.download_lease_details());
+        let (mut failed_peer, mut announcement) = (None, None);
         loop {
-            if turns.candidates.is_empty() {
+            if selector.candidates.is_empty() {
                 announcement.get_or_insert_with(|| self.components().downloads.announce_upcoming_download(fetch.key));
             }
-            match turns.next_source(&self.components().site, broken).await {
+            match selector.next_source(&self.components().site, failed_peer).await {
                 Ok(mut candidate) => {
-                    if matches!(turns.route, Some(protocol::DownloadRoute::Parent(_))) {
+                    if matches!(selector.route, Some(protocol::DownloadRoute::Parent(_))) {
                         candidate.delegation = fetch.to_delegation_message(false);
                     }
                     if let Some((source, mut offer)) = self.request_file_from_peer(fetch, &candidate).await {
@@ -143,25 +143,25 @@ impl Fetcher {
                             match self.revalidate_peer_copy(fetch, copy).await {
                                 PeerCopyRevalidation::Current => offer.confirmed_age = Duration::ZERO,
                                 PeerCopyRevalidation::Unconfirmed => {}
-                                PeerCopyRevalidation::Outdated(fetched) => {
-                                    return fetched.ok_or_else(UpstreamAccessLeases::default);
+                                PeerCopyRevalidation::Outdated(outcome) => {
+                                    return outcome.ok_or_else(UpstreamAccessLeases::default);
                                 }
                             }
                         }
                         if let Some(download) =
                             self.start_download_from_peer(fetch, &mut candidate, source, offer).await
                         {
-                            self.log_source_choice(fetch, turns.route, Some(candidate.peer));
+                            self.log_source_choice(fetch, selector.route, Some(candidate.peer));
                             return Ok(FetchOutcome::Downloading(download));
                         }
                     }
-                    broken = Some(candidate.peer)
-                        .filter(|_| candidate.name == fetch.key || turns.route.is_some())
-                        .or(broken);
+                    failed_peer = Some(candidate.peer)
+                        .filter(|_| candidate.key == fetch.key || selector.route.is_some())
+                        .or(failed_peer);
                 }
                 Err(None) => return Err(UpstreamAccessLeases::default()),
                 Err(lease) => {
-                    self.log_source_choice(fetch, turns.route, None);
+                    self.log_source_choice(fetch, selector.route, None);
                     return Err(UpstreamAccessLeases {
                         download_lease: lease,
                         revalidation_lease: None,
@@ -181,7 +181,7 @@ impl Fetcher {
         let freshness = &self.components().options.freshness;
         let window = if fetch.expected.may_change() { freshness.metadata } else { freshness.package };
         let age = match (&fetch.prefetch, window) {
-            (Some(ahead), _) => ahead.age,
+            (Some(prefetch), _) => prefetch.age,
             (None, FreshnessWindow::For(window)) if !fetch.force_revalidate => window,
             _ => Duration::ZERO,
         };
@@ -227,9 +227,9 @@ impl Fetcher {
             return None;
         }
         for candidate in candidates_in_all_zones(&self.components().site, fetch.possible_cache_keys()) {
-            let got = self.download_from_candidate_peer(fetch, candidate).await;
+            let started = self.download_from_candidate_peer(fetch, candidate).await;
             // Another request may have started the download in the meantime.
-            if let Some(download) = got.or_else(|| self.components().downloads.find_joinable(&fetch.key)) {
+            if let Some(download) = started.or_else(|| self.components().downloads.find_joinable(&fetch.key)) {
                 return Some(download);
             }
         }
@@ -243,9 +243,9 @@ impl Fetcher {
             let offer = self
                 .components()
                 .site
-                .request_metadata_from_peer(candidate.peer, &candidate.name, candidate.timeout)
+                .request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout)
                 .await;
-            if let Some(offer) = offer.filter(|offer| self.is_peer_copy_usable(fetch, &candidate.name, offer)) {
+            if let Some(offer) = offer.filter(|offer| self.is_peer_copy_usable(fetch, &candidate.key, offer)) {
                 return Some((candidate.peer, offer));
             }
         }
@@ -272,9 +272,9 @@ impl Fetcher {
         let ResolvedUrl { sources, .. } = self.components().options.repos.resolve(&url);
         let expected = classify_url(&url).expected_content();
         let fetch = FetchRequest { key, ..FetchRequest::new(ResolvedUrl { key: url, sources }, expected) };
-        let mut copy = self.peer_download_parameters(&fetch, key, source, offer);
-        copy.options.is_copy = true;
-        match self.start_download(copy) {
+        let mut parameters = self.peer_download_parameters(&fetch, key, source, offer);
+        parameters.options.is_replica = true;
+        match self.start_download(parameters) {
             Ok(download) => download.wait_until_stored().await.is_some(),
             Err(_) => false,
         }
@@ -301,16 +301,16 @@ impl Fetcher {
     ) -> Option<Arc<Download>> {
         // The peer's copy may be an earlier build with the same name and length. Unless it is certainly the right
         // build, verify the whole file before serving any bytes.
-        let is_sure = peer_copy_certainly_matches(fetch, &candidate.name, &offer) || offer.object.is_none();
-        let mut download = self.peer_download_parameters(fetch, candidate.name, source, offer);
+        let can_serve_immediately = peer_copy_certainly_matches(fetch, &candidate.key, &offer) || offer.object.is_none();
+        let mut download = self.peer_download_parameters(fetch, candidate.key, source, offer);
         // Always cache metadata, because it is small and every client requests it.
-        download.options.keep = candidate.keep || !is_sure || fetch.expected.class != ContentClass::Package;
+        download.options.keep = candidate.keep || !can_serve_immediately || fetch.expected.class != ContentClass::Package;
         download.lease = candidate.lease.take();
         let download = self.start_download(download).ok()?;
-        if !is_sure && download.wait_until_stored().await.is_none() {
+        if !can_serve_immediately && download.wait_until_stored().await.is_none() {
             // The failed download may have recorded that upstream's file does not match the checksum. Remove that
             // record, because only a peer's copy was checked.
-            self.components().contradicted.remove(&fetch.key);
+            self.components().checksum_mismatches.remove(&fetch.key);
             return None;
         }
         Some(download)
@@ -321,25 +321,25 @@ impl Fetcher {
         fetch: &FetchRequest,
         candidate: &PeerCandidate,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
-        let (site, PeerCandidate { peer, name, timeout, .. }) = (&self.components().site, candidate);
-        let got = match candidate.delegation.clone() {
-            Some(delegation) => site.download_through_peer(*peer, name, delegation, *timeout).await,
+        let (site, PeerCandidate { peer, key: peer_key, timeout, .. }) = (&self.components().site, candidate);
+        let response = match candidate.delegation.clone() {
+            Some(delegation) => site.download_through_peer(*peer, peer_key, delegation, *timeout).await,
             None => {
-                site.request_object_from_peer(*peer, name, KnownContentHashes::Nothing, 0..u64::MAX, *timeout).await
+                site.request_object_from_peer(*peer, peer_key, KnownContentHashes::Nothing, 0..u64::MAX, *timeout).await
             }
         };
-        got.filter(|(_, offer)| self.is_peer_copy_usable(fetch, name, offer))
+        response.filter(|(_, offer)| self.is_peer_copy_usable(fetch, peer_key, offer))
     }
 
     /// Returns whether a peer's copy may be the requested file. A copy of a purged file is rejected, because the purge
     /// may not have reached the peer yet.
-    fn is_peer_copy_usable(&self, fetch: &FetchRequest, name: &KeyHash, offer: &PeerObjectInfo) -> bool {
+    fn is_peer_copy_usable(&self, fetch: &FetchRequest, peer_key: &KeyHash, offer: &PeerObjectInfo) -> bool {
         // Reject a peer's unfinished download that was found only by its digest. Its bytes are not verified yet, and
         // they come from a URL that another client supplied.
-        let is_foreign_download = *name != fetch.key && *name != fetch.url.key_hash() && offer.object.is_none();
-        (peer_copy_certainly_matches(fetch, name, offer) || peer_copy_may_match(fetch, offer))
+        let is_foreign_download = *peer_key != fetch.key && *peer_key != fetch.url.key_hash() && offer.object.is_none();
+        (peer_copy_certainly_matches(fetch, peer_key, offer) || peer_copy_may_match(fetch, offer))
             && !is_foreign_download
-            && !self.is_peer_copy_purged(&fetch.url, *name, &offer.metadata.url, offer.confirmed_age)
+            && !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age)
     }
 
     fn peer_download_parameters(
@@ -352,8 +352,8 @@ impl Fetcher {
         let mut download =
             self.download_parameters(fetch, offer.metadata.head, offer.total, DownloadSource::Peer(Box::new(source)));
         download.options.sources = sources_ordered_by_health(&self.components().upstreams, &fetch.sources);
-        download.plan.digest = download.plan.digest.or(offer.metadata.digest);
-        download.plan.confirmed_at = Some(self.components().clock.now().earlier_by(offer.confirmed_age));
+        download.metadata.digest = download.metadata.digest.or(offer.metadata.digest);
+        download.metadata.confirmed_at = Some(self.components().clock.now().earlier_by(offer.confirmed_age));
         DownloadParameters { object: offer.object, peer_key: Some(peer_key), ..download }
     }
 }
@@ -366,17 +366,17 @@ fn is_possibly_outdated_metadata(fetch: &FetchRequest, download: &Download) -> b
 
 /// Returns whether a peer's copy is certainly the requested file, because it has the same cache key or the peer has
 /// verified the same digest.
-fn peer_copy_certainly_matches(fetch: &FetchRequest, name: &KeyHash, offer: &PeerObjectInfo) -> bool {
-    *name == fetch.key || offer.metadata.digest.as_ref() == fetch.expected.digest()
+fn peer_copy_certainly_matches(fetch: &FetchRequest, peer_key: &KeyHash, offer: &PeerObjectInfo) -> bool {
+    *peer_key == fetch.key || offer.metadata.digest.as_ref() == fetch.expected.digest()
 }
 
 /// Returns whether a peer's copy of a package has the right size and is worth downloading and verifying, although the
 /// digests cannot be compared. A peer that has not parsed the package index has no digest for the package, or a digest
 /// of a different algorithm.
 fn peer_copy_may_match(fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
-    let kind = |digest: &Digest| digest.algorithm();
+    let algorithm = |digest: &Digest| digest.algorithm();
     fetch.expected.class == ContentClass::Package
-        && offer.metadata.digest.as_ref().map(kind) != fetch.expected.digest().map(kind)
+        && offer.metadata.digest.as_ref().map(algorithm) != fetch.expected.digest().map(algorithm)
         && offer.total.is_some_and(|total| {
             Some(total) == fetch.expected.size() && (total <= VERIFY_BEFORE_SERVING_BYTES_MAX || offer.object.is_none())
         })
@@ -386,12 +386,12 @@ fn peer_copy_may_match(fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
 /// `None` if there are no validators.
 fn version_id_from_validators(headers: &HeaderMap) -> Option<protocol::ObjectVersion> {
     let value = |name: HeaderName| headers.get(name).map_or(&b""[..], |value| value.as_bytes());
-    let (tag, date) = (value(ETAG), value(LAST_MODIFIED));
-    if tag.is_empty() && date.is_empty() {
+    let (etag, date) = (value(ETAG), value(LAST_MODIFIED));
+    if etag.is_empty() && date.is_empty() {
         return None;
     }
     let mut name = [0; 16];
-    name.copy_from_slice(&blake3::hash(&[tag, b"\n", date].concat()).as_bytes()[..16]);
+    name.copy_from_slice(&blake3::hash(&[etag, b"\n", date].concat()).as_bytes()[..16]);
     Some(protocol::ObjectVersion(name))
 }
 
@@ -412,7 +412,7 @@ pub(super) struct DownloadClusterState {
     pub(super) peers: BTreeSet<NodeId>,
     last_peer: Option<NodeId>,
     /// The peer that the download started with, and the cache key under which that peer has the content.
-    first: Option<(NodeId, KeyHash)>,
+    first_peer: Option<(NodeId, KeyHash)>,
 }
 
 impl DownloadClusterState {
@@ -427,7 +427,7 @@ impl DownloadClusterState {
             cluster.is_relay = cluster.download_lease.is_some();
             cluster.peers.insert(peer.peer());
             cluster.last_peer = Some(peer.peer());
-            cluster.first = peer_key.map(|key| (peer.peer(), key));
+            cluster.first_peer = peer_key.map(|key| (peer.peer(), key));
             cluster.block_hashes = peer.block_hashes().cloned();
         }
         cluster
@@ -437,7 +437,7 @@ impl DownloadClusterState {
     /// else the hash of the whole file.
     fn expected_hashes(&self) -> KnownContentHashes {
         match (&self.block_hashes, self.object) {
-            (Some(list), _) => KnownContentHashes::GroupList(list.clone()),
+            (Some(block_hashes), _) => KnownContentHashes::GroupList(block_hashes.clone()),
             (None, Some(object)) => KnownContentHashes::Object(object),
             (None, None) => KnownContentHashes::Nothing,
         }
@@ -476,13 +476,13 @@ impl Download {
         let site = &self.fetcher.components().site;
         // A download lease that was granted for reading from a peer ends when the download stops using that peer. The
         // lease is released after `cluster` is unlocked, because releasing it takes the lock of `Site`.
-        let (ended, has_lease) = {
+        let (relay_lease, has_lease) = {
             let mut cluster = self.cluster.lock();
             let was_relay = std::mem::take(&mut cluster.is_relay);
             (cluster.download_lease.take_if(|_| was_relay), cluster.download_lease.is_some())
         };
-        drop(ended);
-        let mut turns = DownloadSourceSelector::new(
+        drop(relay_lease);
+        let mut selector = DownloadSourceSelector::new(
             self.cache_key(),
             candidates_in_own_zone(site, [self.cache_key()]),
             LeaseRequestDetails::default(),
@@ -490,11 +490,11 @@ impl Download {
         // If this node already holds the download lease, other nodes are waiting for its download. It must not request
         // the lease again, which could make it wait for one of them.
         if has_lease {
-            turns.lease_requests_left = 0;
+            selector.lease_requests_left = 0;
         }
         loop {
-            let (last, is_known) = (self.cluster.lock().last_peer, !turns.candidates.is_empty());
-            let candidate = match turns.next_source(site, last).await {
+            let (last_peer, had_candidates) = (self.cluster.lock().last_peer, !selector.candidates.is_empty());
+            let candidate = match selector.next_source(site, last_peer).await {
                 Ok(candidate) => candidate,
                 Err(lease) => {
                     let mut cluster = self.cluster.lock();
@@ -502,7 +502,7 @@ impl Download {
                     return None;
                 }
             };
-            if !is_known {
+            if !had_candidates {
                 // The node that coordinates this file's download has chosen this peer as the source. Try the peer even
                 // if it failed earlier, because that failure may have been temporary.
                 self.cluster.lock().peers.remove(&candidate.peer);
@@ -546,12 +546,12 @@ impl Download {
     pub(super) async fn request_range_from_peer(
         &self,
         peer: NodeId,
-        part: &Range<u64>,
+        range: &Range<u64>,
         timeout: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
         self.request_range_from_candidate(
             &PeerCandidate { timeout, ..PeerCandidate::for_peer(peer, self.cache_key_at_peer(peer)) },
-            part,
+            range,
         )
         .await
     }
@@ -559,21 +559,21 @@ impl Download {
     async fn request_range_from_candidate(
         &self,
         candidate: &PeerCandidate,
-        part: &Range<u64>,
+        range: &Range<u64>,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
-        let known = self.cluster.lock().expected_hashes();
-        let got = self
+        let known_hashes = self.cluster.lock().expected_hashes();
+        let response = self
             .fetcher
             .components()
             .site
-            .request_object_from_peer(candidate.peer, &candidate.name, known, part.clone(), candidate.timeout)
+            .request_object_from_peer(candidate.peer, &candidate.key, known_hashes, range.clone(), candidate.timeout)
             .await;
-        got.filter(|(_, offer)| self.peer_has_same_version(offer))
+        response.filter(|(_, offer)| self.peer_has_same_version(offer))
     }
 
     /// Returns the key under which `peer` is expected to have the content.
     pub(super) fn cache_key_at_peer(&self, peer: NodeId) -> KeyHash {
-        let first = self.cluster.lock().first;
+        let first = self.cluster.lock().first_peer;
         first.filter(|(first, _)| *first == peer).map_or_else(|| self.cache_key(), |(_, key)| key)
     }
 
@@ -581,7 +581,7 @@ impl Download {
     /// the cache. Adds each attempted peer to `tried`.
     pub(super) async fn request_range_from_untried_peer(
         &self,
-        part: Range<u64>,
+        range: Range<u64>,
         tried: &mut BTreeSet<NodeId>,
     ) -> Option<PeerDownload> {
         if !self.object_plan().class.is_repository_content() {
@@ -589,14 +589,14 @@ impl Download {
         }
         // Try the peer that supplies the download first. Gossip may not have reported yet that this peer has the
         // content.
-        let own = self.source_peer().map(|peer| PeerCandidate::for_peer(peer, self.cache_key_at_peer(peer)));
-        for candidate in own.into_iter().chain(candidates_in_all_zones(
+        let current_peer = self.source_peer().map(|peer| PeerCandidate::for_peer(peer, self.cache_key_at_peer(peer)));
+        for candidate in current_peer.into_iter().chain(candidates_in_all_zones(
             &self.fetcher.components().site,
             [self.cache_key(), self.object_plan().url.key_hash()],
         )) {
             if tried.len() < PEERS_PER_DOWNLOAD_MAX
                 && tried.insert(candidate.peer)
-                && let Some((source, _)) = self.request_range_from_candidate(&candidate, &part).await
+                && let Some((source, _)) = self.request_range_from_candidate(&candidate, &range).await
             {
                 return Some(source);
             }
@@ -628,7 +628,7 @@ impl Download {
         let hedge_after = (PEER_FIRST_BYTE_TIMEOUT / 2).max(site.min_timeout_for_peer(first));
         let first = known.unwrap_or(protocol::SourcePeer { peer: first, hedge_after });
         // Replication is not urgent, so it uses only one peer.
-        holders.retain(|holder| holder.peer != first.peer && !self.options.is_copy);
+        holders.retain(|holder| holder.peer != first.peer && !self.options.is_replica);
         let mut cluster = self.cluster.lock();
         cluster.peers.remove(&first.peer);
         holders.retain(|holder| !cluster.peers.contains(&holder.peer));
@@ -652,14 +652,14 @@ mod tests {
 
     #[test]
     fn version_id_depends_only_on_validators() {
-        let of = |headers: &[(&str, &str)]| {
+        let version_id = |headers: &[(&str, &str)]| {
             let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             version_id_from_validators(&headers.collect::<HeaderMap>())
         };
-        assert_eq!(of(&[("content-length", "5")]), None);
+        assert_eq!(version_id(&[("content-length", "5")]), None);
         let (tag, date) = (("etag", "\"a\""), ("last-modified", "Mon, 02 Jan 2023 03:04:05 GMT"));
-        assert_eq!(of(&[tag, ("content-length", "5")]), of(&[tag]));
-        let all = [of(&[tag]), of(&[date]), of(&[tag, date]), of(&[("etag", "\"b\"")])];
+        assert_eq!(version_id(&[tag, ("content-length", "5")]), version_id(&[tag]));
+        let all = [version_id(&[tag]), version_id(&[date]), version_id(&[tag, date]), version_id(&[("etag", "\"b\"")])];
         assert!(all.iter().enumerate().all(|(i, a)| a.is_some() && all[..i].iter().all(|b| a != b)));
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct PendingFetch {
 /// fetch from the table of pending fetches and fails the waiting requests.
 pub(crate) struct SharedFetchOwner {
     fetcher: Fetcher,
-    slot: KeyHash,
+    table_key: KeyHash,
     fetch: Arc<FetchRequest>,
     sender: watch::Sender<Option<FetchOutcome>>,
 }
@@ -59,33 +59,33 @@ impl Fetcher {
         self.join_or_register_fetch_locked(&mut table, fetch.key, fetch)
     }
 
-    /// Joins the pending fetch that is registered under the key `slot`, or else registers `fetch` under that key.
+    /// Joins the pending fetch that is registered under `table_key`, or else registers `fetch` under that key.
     /// Unlike [`Self::join_or_register_fetch`], this never joins a running download.
     pub(crate) fn join_or_register_under_key(
         &self,
-        slot: KeyHash,
+        table_key: KeyHash,
         fetch: &FetchRequest,
     ) -> (SharedFetchWaiter, Option<SharedFetchOwner>) {
-        self.join_or_register_fetch_locked(&mut self.components().downloads.0.pending.lock(), slot, fetch)
+        self.join_or_register_fetch_locked(&mut self.components().downloads.0.pending.lock(), table_key, fetch)
     }
 
     fn join_or_register_fetch_locked(
         &self,
         table: &mut BTreeMap<KeyHash, PendingFetch>,
-        slot: KeyHash,
+        table_key: KeyHash,
         fetch: &FetchRequest,
     ) -> (SharedFetchWaiter, Option<SharedFetchOwner>) {
         let (fetcher, fetch) = (self.clone(), Arc::new(fetch.clone()));
-        if let Some(other) = table.get(&slot) {
+        if let Some(other) = table.get(&table_key) {
             return (
                 SharedFetchWaiter { fetcher, fetch, outcome: other.outcome.clone(), joined: Some(other.fetch.clone()) },
                 None,
             );
         }
         let (sender, outcome) = watch::channel(None);
-        table.insert(slot, PendingFetch { fetch: fetch.clone(), outcome: outcome.clone() });
-        let leader = SharedFetchOwner { fetcher: fetcher.clone(), slot, fetch: fetch.clone(), sender };
-        (SharedFetchWaiter { fetcher, fetch, outcome, joined: None }, Some(leader))
+        table.insert(table_key, PendingFetch { fetch: fetch.clone(), outcome: outcome.clone() });
+        let owner = SharedFetchOwner { fetcher: fetcher.clone(), table_key, fetch: fetch.clone(), sender };
+        (SharedFetchWaiter { fetcher, fetch, outcome, joined: None }, Some(owner))
     }
 }
 
@@ -101,10 +101,10 @@ impl SharedFetchOwner {
     }
 
     /// Removes the fetch from the table of pending fetches and sends the outcome to the waiting requests.
-    pub(crate) fn finish(self, fetched: FetchOutcome) {
+    pub(crate) fn finish(self, outcome: FetchOutcome) {
         let sender = self.sender.clone();
         drop(self);
-        sender.send_replace(Some(fetched));
+        sender.send_replace(Some(outcome));
     }
 
     /// Returns whether another fetch has obtained the content since the caller's cache lookup. A download commits its
@@ -112,10 +112,10 @@ impl SharedFetchOwner {
     async fn is_content_already_obtained(&self) -> bool {
         let (fetcher, fetch) = (&self.fetcher, &self.fetch);
         match &fetch.caching {
-            CachingPolicy::Rfc9111(other) => {
-                let is_growing = fetcher.components().downloads.is_downloading(&fetch.key);
+            CachingPolicy::Rfc9111(state) => {
+                let is_downloading = fetcher.components().downloads.is_downloading(&fetch.key);
                 let stored = fetcher.components().store.lookup(fetch.key).await.unwrap_or_default();
-                is_growing || stored.is_some_and(|entry| Some(entry.revalidated_at()) > other.confirmed_at)
+                is_downloading || stored.is_some_and(|entry| Some(entry.revalidated_at()) > state.confirmed_at)
             }
             CachingPolicy::Repository { checked_at, damaged } => {
                 // Skip the cache lookup if the repository has a keyring. A cached copy is then usable only after its
@@ -136,7 +136,7 @@ impl SharedFetchOwner {
 
 impl Drop for SharedFetchOwner {
     fn drop(&mut self) {
-        self.fetcher.components().downloads.0.pending.lock().remove(&self.slot);
+        self.fetcher.components().downloads.0.pending.lock().remove(&self.table_key);
     }
 }
 
@@ -147,13 +147,13 @@ impl SharedFetchWaiter {
     pub(crate) async fn wait_for_outcome(self) -> (FetchOutcome, bool) {
         let (fetcher, fetch, has_joined) = (self.fetcher.clone(), self.fetch.clone(), self.joined.is_some());
         if fetch.cached.is_some() {
-            let fetched = tokio::time::timeout(WAIT_BEFORE_SERVING_STALE, self.wait_without_timeout())
+            let outcome = tokio::time::timeout(WAIT_BEFORE_SERVING_STALE, self.wait_without_timeout())
                 .await
                 .unwrap_or_else(|_| {
                     let waited_ms = u64::try_from(WAIT_BEFORE_SERVING_STALE.as_millis()).unwrap_or(u64::MAX);
                     FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: fetch.url.host().into(), waited_ms }))
                 });
-            return (fetched, has_joined);
+            return (outcome, has_joined);
         }
         if self.joined.as_ref().is_some_and(|joined| fetcher.joiner_has_different_mirror(&fetch, joined)) {
             return fetcher.await_shared_or_fetch_separately(&fetch, self.wait_without_timeout()).await;
@@ -163,8 +163,8 @@ impl SharedFetchWaiter {
 
     /// Waits for the outcome of the shared fetch, however long that takes.
     pub(crate) async fn wait_without_timeout(mut self) -> FetchOutcome {
-        let fetched = self.outcome.wait_for(Option::is_some).await.ok().and_then(|fetched| fetched.clone());
-        fetched.unwrap_or_else(|| {
+        let outcome = self.outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
+        outcome.unwrap_or_else(|| {
             FetchOutcome::Failed(Fault::internal("the shared upstream request ended without a result"))
         })
     }

@@ -75,11 +75,11 @@ impl Fetcher {
     ) -> Result<(), Fault> {
         let (key, expected) = self.components().options.cache_url_and_expected_content(url, Some(checksum));
         // Use a temporary cache key, because a download of the same content may be in progress.
-        let own_key = KeyHash::of(format!("import {key}").as_bytes());
+        let temporary_key = KeyHash::of(format!("import {key}").as_bytes());
         let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), self.components().clock.now());
-        let plan = NewObjectMetadata::new(key.clone(), own_key, expected.class, head, checksum.size);
-        let plan = NewObjectMetadata { digest: Some(checksum.digest.clone()), ..plan };
-        let entry = copy_into_cache(&self.components().store, plan, file).await?;
+        let metadata = NewObjectMetadata::new(key.clone(), temporary_key, expected.class, head, checksum.size);
+        let metadata = NewObjectMetadata { digest: Some(checksum.digest.clone()), ..metadata };
+        let entry = copy_into_cache(&self.components().store, metadata, file).await?;
         let linked = self.components().store.add_key_for_object(&entry, key.key_hash(), key).await;
         let _ = self.components().store.remove(entry.key).await;
         let linked =
@@ -89,29 +89,29 @@ impl Fetcher {
     }
 }
 
-/// Copies `file` into the cache, under the cache key and with the headers given in `plan`.
+/// Copies `file` into the cache, under the cache key and with the headers given in `metadata`.
 ///
 /// # Errors
 /// Fails if the content does not match the plan's length or digest, or cannot be read or cached.
 pub(crate) async fn copy_into_cache(
     store: &Store,
-    plan: NewObjectMetadata,
+    metadata: NewObjectMetadata,
     mut file: impl Read + Send + 'static,
 ) -> Result<Arc<CacheEntry>, Fault> {
     let store = store.clone();
     run_blocking("import", move || {
-        let partial = store.begin_download(plan)?;
+        let partial = store.begin_download(metadata)?;
         let stored = (|| {
-            let mut piece = vec![0; IMPORT_CHUNK_BYTES];
+            let mut buffer = vec![0; IMPORT_CHUNK_BYTES];
             let mut at = 0;
             loop {
                 let read = file
-                    .read(&mut piece)
+                    .read(&mut buffer)
                     .map_err(|error| Fault::from_disk_error("cannot read the file to import", &error))?;
                 if read == 0 || at >= partial.metadata().total.unwrap_or(u64::MAX) {
                     break;
                 }
-                partial.write_at(at, &piece[..read])?;
+                partial.write_at(at, &buffer[..read])?;
                 at += read as u64;
             }
             partial.hash_received_blocks()?;

@@ -45,22 +45,22 @@ impl Fetcher {
         // Starting a download does not block on disk I/O if the first chunk of a new download stays in memory and
         // nothing has to be evicted.
         let is_new = new_download.resumed.is_none() && matches!(new_download.source, DownloadSource::Upstream(_));
-        let waits_for_no_disk = is_new
+        let is_non_blocking = is_new
             && new_download
-                .plan
+                .metadata
                 .total
                 .is_some_and(|total| self.components().store.can_begin_download_immediately(total));
-        let begin = || {
-            let url = new_download.plan.url.clone();
+        let start = || {
+            let url = new_download.metadata.url.clone();
             // Log only at info level, because the store reports a disk failure itself.
-            let begun = Download::start(self, new_download);
-            let (download, source) = begun.inspect_err(|(fault, _)| tracing::info!(%url, %fault, "not cached"))?;
+            let started = Download::start(self, new_download);
+            let (download, source) = started.inspect_err(|(fault, _)| tracing::info!(%url, %fault, "not cached"))?;
             let mut running = run_download(download.clone(), source).boxed();
             let outcome = running.as_mut().now_or_never();
             Ok((download, running, outcome))
         };
-        let (download, running, outcome) = if waits_for_no_disk { begin() } else { tasks::block_in_place(begin) }?;
-        let begun = download.clone();
+        let (download, running, outcome) = if is_non_blocking { start() } else { tasks::block_in_place(start) }?;
+        let started = download.clone();
         tasks::spawn("download", async move {
             let outcome = match outcome {
                 Some(outcome) => outcome,
@@ -70,14 +70,14 @@ impl Fetcher {
                     if download.partial.received_byte_count() > 0 {
                         tokio::time::sleep(PAUSE_AFTER_FIRST_CHUNK).await;
                     }
-                    let side = tasks::spawn("extra range requests", run_parallel_range_requests(download.clone()));
+                    let range_request_task = tasks::spawn("extra range requests", run_parallel_range_requests(download.clone()));
                     let outcome = match download.has_all_bytes() {
                         // The whole body has arrived and only the disk write remains, so use the bounded pool of commit
                         // threads.
-                        true => download.fetcher.0.commits.run("landing", running).await,
+                        true => download.fetcher.0.commit_pool.run("landing", running).await,
                         false => tasks::run_on_own_thread("download", running).await.ok(),
                     };
-                    side.abort();
+                    range_request_task.abort();
                     outcome.unwrap_or_else(|| {
                         Err(Fault::internal("the download was interrupted because its thread stopped"))
                     })
@@ -92,7 +92,7 @@ impl Fetcher {
             }
             download.finish(outcome).await;
         });
-        Ok(begun)
+        Ok(started)
     }
 }
 
@@ -108,30 +108,30 @@ async fn run_download(download: Arc<Download>, source: DownloadSource) -> Result
 }
 
 async fn fetch_and_commit(download: &Arc<Download>, source: DownloadSource) -> Result<Arc<CacheEntry>, Fault> {
-    let mut attempts = DownloadRetryState::default();
+    let mut retry_state = DownloadRetryState::default();
     let from = download.partial.end_of_received_data_at(0);
     let mut transfer =
-        ResponseBodyReceiver { source, part: BodyPositionInFile { at: from, total: None }, compare_until: from };
+        ResponseBodyReceiver { source, position: BodyPositionInFile { at: from, total: None }, compare_until: from };
     loop {
         let mut hasher = DownloadHasher::new(download);
-        let total = receive_with_retries(download, &mut hasher, transfer, &mut attempts).await?;
+        let total = receive_with_retries(download, &mut hasher, transfer, &mut retry_state).await?;
         let fault = match commit_download(download, hasher, total).await {
             Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => fault,
             completed => return completed,
         };
-        let url = download.options.sources.get(attempts.source);
+        let url = download.options.sources.get(retry_state.source);
         if let Some(url) = url.filter(|_| download.source_peer().is_none()) {
             tracing::warn!(url = %download.object_plan().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
             download.fetcher.components().upstreams.record_wrong_content_from_host(url, &fault);
         }
         // Download the file again from the next mirror, but only if no client has received any of the wrong bytes. Such
         // a client would get a mixture of two versions.
-        attempts.source += 1;
-        if attempts.source >= download.options.sources.len() || !download.discard_bytes_if_unread() {
+        retry_state.source += 1;
+        if retry_state.source >= download.options.sources.len() || !download.discard_bytes_if_unread() {
             return Err(fault);
         }
         let gap = 0..download.partial.total_length().unwrap_or(u64::MAX);
-        transfer = request_missing_range(download, gap, attempts.source).await?;
+        transfer = request_missing_range(download, gap, retry_state.source).await?;
     }
 }
 
@@ -140,11 +140,11 @@ async fn receive_with_retries(
     download: &Download,
     hasher: &mut DownloadHasher,
     mut transfer: ResponseBodyReceiver,
-    attempts: &mut DownloadRetryState,
+    retry_state: &mut DownloadRetryState,
 ) -> Result<u64, Fault> {
     loop {
-        let had = download.partial.received_byte_count();
-        let ended = match transfer.source {
+        let bytes_before = download.partial.received_byte_count();
+        let result = match transfer.source {
             // The hashes of the file's blocks are known, so each range can be verified separately and can come from a
             // different peer.
             DownloadSource::Peer(peer) if peer.block_hashes().is_some() => {
@@ -152,22 +152,22 @@ async fn receive_with_retries(
             }
             _ => transfer.run(download, hasher).await,
         };
-        if download.partial.received_byte_count() > had {
-            *attempts = DownloadRetryState { source: attempts.source, ..DownloadRetryState::default() };
+        if download.partial.received_byte_count() > bytes_before {
+            *retry_state = DownloadRetryState { source: retry_state.source, ..DownloadRetryState::default() };
         }
-        match ended {
+        match result {
             Ok(Some(total)) => return Ok(total),
-            Ok(None) if download.partial.received_byte_count() == had && !download.has_all_bytes() => {
+            Ok(None) if download.partial.received_byte_count() == bytes_before && !download.has_all_bytes() => {
                 let (host, detail) = (
                     SquidHierarchy::extract_host(&download.source_name()).into(),
                     "the response contained none of the missing bytes".into(),
                 );
-                attempts.wait_before_retry(download, Fault::new(Cause::Truncated { host, detail })).await?;
+                retry_state.wait_before_retry(download, Fault::new(Cause::Truncated { host, detail })).await?;
             }
             Ok(None) => {}
-            Err(fault) => attempts.wait_before_retry(download, fault).await?,
+            Err(fault) => retry_state.wait_before_retry(download, fault).await?,
         }
-        match request_next_missing_range(download, attempts).await? {
+        match request_next_missing_range(download, retry_state).await? {
             ControlFlow::Continue(next) => transfer = next,
             ControlFlow::Break(total) => return Ok(total),
         }
@@ -177,7 +177,7 @@ async fn receive_with_retries(
 /// Opens a transfer for the next missing range, or returns the total length if no bytes are missing.
 async fn request_next_missing_range(
     download: &Download,
-    attempts: &mut DownloadRetryState,
+    retry_state: &mut DownloadRetryState,
 ) -> Result<ControlFlow<u64, ResponseBodyReceiver>, Fault> {
     loop {
         let total = download.partial.total_length();
@@ -193,14 +193,14 @@ async fn request_next_missing_range(
         // Wait if parallel range requests are already fetching all missing bytes. Also wait if they are still fetching
         // the bytes just before the gap. The next request repeats those bytes and compares them, to detect that the
         // file has changed upstream.
-        let compared = |gap: &Range<u64>| build_range_request_for_gap(download, gap, attempts.source).from..gap.start;
-        let Some(gap) = gap.filter(|gap| download.partial.first_missing_range(compared(gap)).is_none()) else {
+        let overlap = |gap: &Range<u64>| build_range_request_for_gap(download, gap, retry_state.source).from..gap.start;
+        let Some(gap) = gap.filter(|gap| download.partial.first_missing_range(overlap(gap)).is_none()) else {
             download.wait_for_state_change().await;
             continue;
         };
-        match request_missing_range(download, gap, attempts.source).await {
+        match request_missing_range(download, gap, retry_state.source).await {
             Ok(transfer) => return Ok(ControlFlow::Continue(transfer)),
-            Err(fault) => attempts.wait_before_retry(download, fault).await?,
+            Err(fault) => retry_state.wait_before_retry(download, fault).await?,
         }
     }
 }
@@ -230,7 +230,7 @@ struct DownloadRetryState {
     source: usize,
     without_progress: u32,
     unreachable: u32,
-    peers: u32,
+    peer_failures: u32,
     waited: Duration,
 }
 
@@ -248,15 +248,15 @@ impl DownloadRetryState {
     fn retry_delay(&mut self, fault: &Fault, sources: usize) -> Option<Duration> {
         // A peer's failure says nothing about other peers or upstream, so continue without a delay.
         if fault.error_source == ErrorSource::Peer {
-            self.peers += 1;
-            return (self.peers <= CONSECUTIVE_PEER_FAILURES_MAX).then_some(Duration::ZERO);
+            self.peer_failures += 1;
+            return (self.peer_failures <= CONSECUTIVE_PEER_FAILURES_MAX).then_some(Duration::ZERO);
         }
-        let final_fault = match &fault.cause {
+        let is_permanent = match &fault.cause {
             Cause::Changed { .. } | Cause::WrongDigest { .. } => sources < 2 || self.without_progress > 0,
             Cause::Status { status, .. } => *status < 500 && sources < 2,
             _ => fault.retry == RetryPolicy::Never || fault.error_source == ErrorSource::Disk,
         };
-        if final_fault {
+        if is_permanent {
             return None;
         }
         let connected = matches!(

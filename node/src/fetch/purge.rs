@@ -17,9 +17,9 @@ use crate::store::CacheEntry;
 
 impl Fetcher {
     /// Applies a purge that another node has requested to this node's cache, and returns the number of objects removed.
-    pub async fn apply_purge_from_peer(&self, order: &PeerPurgeRequest) -> u64 {
-        let forgotten = self.purge_locally(&order.target, order.age, order.cause).await;
-        forgotten.unwrap_or_else(|fault| {
+    pub async fn apply_purge_from_peer(&self, request: &PeerPurgeRequest) -> u64 {
+        let removed = self.purge_locally(&request.target, request.age, request.cause).await;
+        removed.unwrap_or_else(|fault| {
             tracing::error!(%fault, "a purge requested by another node could not be completed");
             0
         })
@@ -32,8 +32,8 @@ impl Fetcher {
     }
 
     /// Returns whether the file has been purged since the peer last revalidated its copy, which was `age` ago.
-    pub(super) fn is_peer_copy_purged(&self, url: &Url, name: KeyHash, theirs: &Url, age: Duration) -> bool {
-        match self.components().site.find_recent_purge_cause(&[name, url.key_hash()], theirs.as_str(), age) {
+    pub(super) fn is_peer_copy_purged(&self, url: &Url, key: KeyHash, peer_url: &Url, age: Duration) -> bool {
+        match self.components().site.find_recent_purge_cause(&[key, url.key_hash()], peer_url.as_str(), age) {
             Some(message::PurgeCause::Purged) => true,
             Some(message::PurgeCause::Gone) => {
                 !self.components().options.generations.is_listed_in_retained_metadata(url)
@@ -52,10 +52,10 @@ impl Fetcher {
         age: Duration,
         cause: message::PurgeCause,
     ) -> Result<u64, Fault> {
-        let until = self.components().clock.now().earlier_by(age);
+        let cutoff = self.components().clock.now().earlier_by(age);
         let generations = self.components().options.generations.clone();
-        let goes = move |entry: &CacheEntry| {
-            entry.revalidated_at() <= until
+        let should_remove = move |entry: &CacheEntry| {
+            entry.revalidated_at() <= cutoff
                 && (cause == message::PurgeCause::Purged || !generations.is_listed_in_retained_metadata(&entry.url))
         };
         match target {
@@ -69,14 +69,14 @@ impl Fetcher {
                     keys.iter().for_each(|key| self.components().downloads.stop_caching_download(key));
                 }
                 // Count the object once, however many keys it had.
-                self.components().store.remove_where(keys, goes).await.map(|removed| removed.min(1))
+                self.components().store.remove_where(keys, should_remove).await.map(|removed| removed.min(1))
             }
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
                 if cause == message::PurgeCause::Purged {
                     self.components().downloads.stop_caching_url_prefix(prefix);
                 }
-                self.components().store.remove_by_url_prefix(prefix.to_owned(), goes).await
+                self.components().store.remove_by_url_prefix(prefix.to_owned(), should_remove).await
             }
         }
     }

@@ -19,8 +19,8 @@ use crate::store::run_blocking;
 pub struct DownloadReader {
     pub download: Arc<Download>,
     /// A direct stream from a peer or upstream, which this reader uses once the shared download cannot serve it.
-    relay: Option<Box<UncachedStream>>,
-    own_sources: Option<ClientFallbackSources>,
+    direct_stream: Option<Box<UncachedStream>>,
+    fallback_sources: Option<ClientFallbackSources>,
     /// Whether the reader gets the whole content even if the content does not match its digest.
     accepts_mismatch: bool,
 }
@@ -39,12 +39,12 @@ impl DownloadReader {
         download.had_readers.store(true, Ordering::Relaxed);
         // Wake the download, because some downloads pause while no client reads them.
         download.updates.notify_waiters();
-        Self { download, relay: None, own_sources: None, accepts_mismatch: false }
+        Self { download, direct_stream: None, fallback_sources: None, accepts_mismatch: false }
     }
 
     pub(super) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
         let mut reader = Self::new(download.clone());
-        reader.relay = Some(Box::new(UncachedStream::from_response(download, source)));
+        reader.direct_stream = Some(Box::new(UncachedStream::from_response(download, source)));
         reader
     }
 
@@ -60,7 +60,7 @@ impl DownloadReader {
             }
             _ => return self,
         };
-        self.own_sources = Some(ClientFallbackSources { urls: urls.to_vec(), timeout });
+        self.fallback_sources = Some(ClientFallbackSources { urls: urls.to_vec(), timeout });
         self
     }
 
@@ -69,8 +69,8 @@ impl DownloadReader {
     pub(crate) fn accept_digest_mismatch_from(&mut self, urls: &[Url]) {
         let source = self.download.options.sources.first().filter(|_| self.download.source_peer().is_none());
         self.accepts_mismatch = source.is_some_and(|source| urls.contains(source));
-        if let Some(relay) = self.relay.as_mut().filter(|_| self.accepts_mismatch) {
-            relay.skip_digest_check();
+        if let Some(stream) = self.direct_stream.as_mut().filter(|_| self.accepts_mismatch) {
+            stream.skip_digest_check();
         }
     }
 
@@ -81,7 +81,7 @@ impl DownloadReader {
 
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn bytes_without_waiting(&self, range: Range<u64>) -> Option<Bytes> {
-        if self.relay.is_some() {
+        if self.direct_stream.is_some() {
             return None;
         }
         let end = self.download.readable_end_offset(range.start).min(range.end);
@@ -108,12 +108,12 @@ impl DownloadReader {
     ) -> Result<Option<Bytes>, Fault> {
         // Drop the direct (uncached) stream if the client requests a range before its position, because the stream
         // cannot seek backwards.
-        self.relay.take_if(|relay| range.start < relay.position());
-        if let Some(relay) = &mut self.relay {
-            return relay.next_chunk(range).await;
+        self.direct_stream.take_if(|stream| range.start < stream.position());
+        if let Some(stream) = &mut self.direct_stream {
+            return stream.next_chunk(range).await;
         }
-        let (download, own) = (&self.download, self.own_sources.as_ref());
-        let relay = tokio::select! {
+        let (download, fallback) = (&self.download, self.fallback_sources.as_ref());
+        let stream = tokio::select! {
             biased;
             arrived = wait_for_bytes_and_read(download, range.clone(), needs_memory) => match arrived {
                 Ok(bytes) => return Ok(bytes),
@@ -121,17 +121,17 @@ impl DownloadReader {
                     // The download has switched to another mirror. A client may get mismatching bytes only from the
                     // mirror that it requested, so stream the file from the first mirror again.
                     if download.has_changed_source.load(Ordering::Relaxed) {
-                        let relay = Box::pin(stream_without_digest_check(download, range.start, fault)).await?;
-                        return self.relay.insert(Box::new(relay)).next_chunk(range).await;
+                        let stream = Box::pin(stream_without_digest_check(download, range.start, fault)).await?;
+                        return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await;
                     }
                     let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
                     return if rest.is_empty() { Ok(None) } else { read_received_range(download, rest, needs_memory).await.map(Some) };
                 }
-                Err(fault) => Box::pin(stream_directly_after_failure(download, own, range.start, fault)).await?,
+                Err(fault) => Box::pin(stream_directly_after_failure(download, fallback, range.start, fault)).await?,
             },
-            relay = stream_directly_after_stall(download, own, range.start) => relay,
+            stream = stream_directly_after_stall(download, fallback, range.start) => stream,
         };
-        self.relay.insert(Box::new(relay)).next_chunk(range).await
+        self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
     }
 
     /// Waits for the next bytes of `range` from the shared download and returns them in memory. Unlike
@@ -178,9 +178,9 @@ async fn wait_for_bytes_and_read(
 
 async fn read_received_range(download: &Download, range: Range<u64>, needs_memory: bool) -> Result<Bytes, Fault> {
     let partial = download.partial.clone();
-    let at_hand =
+    let available =
         if needs_memory { partial.bytes_if_in_memory(range.clone()) } else { partial.try_read_bytes(range.clone()) };
-    if let Some(bytes) = at_hand {
+    if let Some(bytes) = available {
         return Ok(bytes);
     }
     run_blocking("read a growing file", move || partial.read_bytes(range)).await
@@ -190,20 +190,20 @@ async fn read_received_range(download: &Download, range: Range<u64>, needs_memor
 /// stream cannot help.
 async fn stream_directly_after_failure(
     download: &Arc<Download>,
-    own: Option<&ClientFallbackSources>,
+    fallback: Option<&ClientFallbackSources>,
     from: u64,
     mut fault: Fault,
 ) -> Result<UncachedStream, Fault> {
     if is_caching_failure(&fault) {
         match UncachedStream::after_caching_failure(download, from, fault).await {
-            Ok(relay) => return Ok(relay),
+            Ok(stream) => return Ok(stream),
             Err(next) => fault = next,
         }
     }
     // After a digest mismatch, any byte that the reader has already received may be wrong.
     let is_tainted = from > 0 && matches!(fault.cause, Cause::WrongDigest { .. });
-    match own.filter(|_| !is_tainted) {
-        Some(own) => UncachedStream::from_fallback_urls(download, &own.urls, from, fault).await,
+    match fallback.filter(|_| !is_tainted) {
+        Some(fallback) => UncachedStream::from_fallback_urls(download, &fallback.urls, from, fault).await,
         None => Err(fault),
     }
 }
@@ -212,20 +212,20 @@ async fn stream_directly_after_failure(
 /// returns if there are no such URLs or none of them responds.
 async fn stream_directly_after_stall(
     download: &Arc<Download>,
-    own: Option<&ClientFallbackSources>,
+    fallback: Option<&ClientFallbackSources>,
     from: u64,
 ) -> UncachedStream {
-    if let Some(own) = own {
+    if let Some(fallback) = fallback {
         loop {
             let before = download.partial.received_byte_count();
             let progress = download.wait_until(|| (download.partial.received_byte_count() != before).then_some(()));
-            if tokio::time::timeout(own.timeout, progress).await.is_err() && !download.has_all_bytes() {
+            if tokio::time::timeout(fallback.timeout, progress).await.is_err() && !download.has_all_bytes() {
                 break;
             }
         }
         let stalled = Fault::internal("the download that this request shares with other clients has stalled");
-        if let Ok(relay) = Box::pin(UncachedStream::from_fallback_urls(download, &own.urls, from, stalled)).await {
-            return relay;
+        if let Ok(stream) = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, from, stalled)).await {
+            return stream;
         }
     }
     std::future::pending().await
@@ -242,7 +242,7 @@ async fn stream_without_digest_check(
         return Err(fault);
     }
     let first = download.options.sources.get(..1).unwrap_or_default();
-    let mut relay = UncachedStream::from_fallback_urls(download, first, from, fault).await?;
-    relay.skip_digest_check();
-    Ok(relay)
+    let mut stream = UncachedStream::from_fallback_urls(download, first, from, fault).await?;
+    stream.skip_digest_check();
+    Ok(stream)
 }

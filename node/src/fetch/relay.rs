@@ -90,11 +90,11 @@ impl UncachedStream {
     /// As for [`Self::after_caching_failure`].
     pub(super) async fn from_fallback_urls(
         download: &Arc<Download>,
-        own: &[Url],
+        urls: &[Url],
         from: u64,
         fault: Fault,
     ) -> Result<Self, Fault> {
-        Self { tried_peers: None, ..Self::new(download.clone(), own.to_vec(), from) }.start(fault).await
+        Self { tried_peers: None, ..Self::new(download.clone(), urls.to_vec(), from) }.start(fault).await
     }
 
     fn new(download: Arc<Download>, upstreams: Vec<Url>, position: u64) -> Self {
@@ -151,9 +151,9 @@ impl UncachedStream {
         }
     }
 
-    /// Removes up to `most` bytes from the front of the buffer.
-    fn take_buffered(&mut self, most: u64) -> Bytes {
-        let taken = self.buffer.split_to(clamp_to_buffer_length(most, self.buffer.len()));
+    /// Removes up to `max_bytes` bytes from the front of the buffer.
+    fn take_buffered(&mut self, max_bytes: u64) -> Bytes {
+        let taken = self.buffer.split_to(clamp_to_buffer_length(max_bytes, self.buffer.len()));
         self.position += taken.len() as u64;
         taken
     }
@@ -192,9 +192,9 @@ impl UncachedStream {
             let Some(mut chunk) = chunk else {
                 return if self.total.is_none() && *offset >= self.position { Ok(None) } else { Err(ended_early) };
             };
-            let repeated = clamp_to_buffer_length(self.position.saturating_sub(*offset), chunk.len());
+            let overlap = clamp_to_buffer_length(self.position.saturating_sub(*offset), chunk.len());
             *offset += chunk.len() as u64;
-            chunk.advance(repeated);
+            chunk.advance(overlap);
             if !chunk.is_empty() {
                 return Ok(Some(chunk));
             }
@@ -233,10 +233,10 @@ impl UncachedStream {
         // If the digest will not be checked and is not part of the URL, the validators must identify the version.
         let is_identified = self.hasher.is_some() || classify_url(url).digest.is_some();
         let version = FileVersion { digest: version.digest.filter(|_| is_identified), ..version };
-        let (response, part) = self.download.request_range(url, version, &request, is_same_source).await?;
-        self.total = self.total.or(part.total);
+        let (response, body_position) = self.download.request_range(url, version, &request, is_same_source).await?;
+        self.total = self.total.or(body_position.total);
         let source = DownloadSource::Upstream(Box::new(response));
-        self.connection = Some(UncachedStreamSource { source, url: Some(url.clone()), offset: part.at });
+        self.connection = Some(UncachedStreamSource { source, url: Some(url.clone()), offset: body_position.at });
         Ok(())
     }
 
@@ -256,15 +256,15 @@ impl UncachedStream {
         let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.object_plan().digest) else {
             return Ok(());
         };
-        let got = hasher.finish();
-        if *got == *expected.bytes() {
+        let actual = hasher.finish();
+        if *actual == *expected.bytes() {
             return Ok(());
         }
-        let got = Digest::new(expected.algorithm(), &got).map(|got| got.to_string()).unwrap_or_default().into();
+        let actual = Digest::new(expected.algorithm(), &actual).map(|actual| actual.to_string()).unwrap_or_default().into();
         let fault = Fault::new(Cause::WrongDigest {
             host: self.host_or_peer_name().into(),
             expected: expected.to_string().into(),
-            got,
+            got: actual,
         });
         if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
             self.download.fetcher.components().upstreams.record_wrong_content_from_host(&url, &fault);
@@ -302,17 +302,17 @@ async fn hash_download_prefix(partial: Arc<PartialObject>, length: u64) -> Optio
     let hash = move || {
         let mut offset = 0;
         while offset < length {
-            let piece = partial.read_bytes(offset..length.min(offset + HASH_READ_CHUNK_BYTES))?;
-            hasher.update(&piece);
-            offset += piece.len() as u64;
+            let chunk = partial.read_bytes(offset..length.min(offset + HASH_READ_CHUNK_BYTES))?;
+            hasher.update(&chunk);
+            offset += chunk.len() as u64;
         }
         Ok(hasher)
     };
     run_blocking("hash the start of a download", hash).await.ok()
 }
 
-fn clamp_to_buffer_length(wanted: u64, available: usize) -> usize {
-    usize::try_from(wanted).map_or(available, |wanted| wanted.min(available))
+fn clamp_to_buffer_length(requested: u64, available: usize) -> usize {
+    usize::try_from(requested).map_or(available, |requested| requested.min(available))
 }
 
 #[cfg(test)]

@@ -54,8 +54,8 @@ pub(crate) struct FetchRequest {
 pub(crate) enum CachingPolicy {
     /// Packages, metadata and other repository content, which the whole site shares.
     Repository {
-        /// The number of files that had been added to the cache (`Store::publish_count`) before the caller's cache
-        /// lookup. If that number has not changed, the lookup need not be repeated.
+        /// The number of files that had been added to the cache (`Store::entry_insertion_count`) before the caller's
+        /// cache lookup. If that number has not changed, the lookup need not be repeated.
         checked_at: Option<u64>,
         /// A stored object that is damaged and therefore does not satisfy the fetch.
         damaged: Option<ObjectId>,
@@ -93,12 +93,12 @@ impl FetchRequest {
 
     /// Creates a prefetch request, which skips revalidation if any node has revalidated the file within `age`.
     pub(crate) fn for_prefetch(
-        named: ResolvedUrl,
+        resolved: ResolvedUrl,
         expected: ExpectedContent,
         age: Duration,
         throttle: &Arc<PrefetchThrottle>,
     ) -> Self {
-        Self { prefetch: Some(PrefetchOptions { age, throttle: throttle.clone() }), ..Self::new(named, expected) }
+        Self { prefetch: Some(PrefetchOptions { age, throttle: throttle.clone() }), ..Self::new(resolved, expected) }
     }
 
     /// Returns the cached version to revalidate, or `None` if there is none or it does not match the expected digest.
@@ -211,15 +211,15 @@ impl Fetcher {
     /// Fetches content, or joins a pending fetch of the same content. Also returns whether a pending fetch was joined.
     /// Top-level metadata must go through `RepositorySnapshots::fetch` instead.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
-        if let CachingPolicy::Rfc9111(other) = &fetch.caching {
-            return self.fetch_non_repository_content(&fetch, other).await;
+        if let CachingPolicy::Rfc9111(state) = &fetch.caching {
+            return self.fetch_non_repository_content(&fetch, state).await;
         }
-        let (waiter, leader) = self.join_or_register_fetch(&fetch);
+        let (waiter, owner) = self.join_or_register_fetch(&fetch);
         let (fetcher, mut fetch) = (self.clone(), fetch);
-        let work = leader.map(|leader| {
+        let work = owner.map(|owner| {
             async move {
-                if let Some(leader) = leader.finish_if_already_stored().await {
-                    leader.finish(fetcher.fetch_without_collapsing(&mut fetch).await);
+                if let Some(owner) = owner.finish_if_already_stored().await {
+                    owner.finish(fetcher.fetch_without_collapsing(&mut fetch).await);
                 }
             }
             .boxed()
@@ -235,26 +235,26 @@ impl Fetcher {
                 fetch.sources =
                     self.components().options.append_known_mirrors(&fetch.url, std::mem::take(&mut fetch.sources));
             }
-            let from_site = if self.components().options.keyring_for(&fetch.url).is_some() {
+            let peer_result = if self.components().options.keyring_for(&fetch.url).is_some() {
                 // Skip the peers, because metadata whose signature is verified must come from the same mirror as that
                 // signature.
                 Err(UpstreamAccessLeases::default())
             } else {
-                let overtaking = self.fetch_upstream_if_peer_is_silent(fetch.clone());
+                let upstream_fallback = self.fetch_upstream_if_peer_is_silent(fetch.clone());
                 tokio::select! {
                     biased;
-                    from_site = self.fetch_or_revalidate_via_peers(fetch) => from_site,
-                    fetched = overtaking => Ok(fetched),
+                    peer_result = self.fetch_or_revalidate_via_peers(fetch) => peer_result,
+                    outcome = upstream_fallback => Ok(outcome),
                 }
             };
-            match from_site {
-                Ok(fetched) => fetched,
-                Err(lease) => {
+            match peer_result {
+                Ok(outcome) => outcome,
+                Err(leases) => {
                     let mut results = MirrorResults::default();
-                    results.lease = lease;
-                    let fetched = self.fetch_from_mirrors_or_other_zone(fetch, &mut results).await;
-                    results.lease.report_revalidated_version(fetch, &fetched);
-                    fetched
+                    results.lease = leases;
+                    let outcome = self.fetch_from_mirrors_or_other_zone(fetch, &mut results).await;
+                    results.lease.report_revalidated_version(fetch, &outcome);
+                    outcome
                 }
             }
         }

@@ -33,41 +33,41 @@ pub(super) struct MirrorResults {
     /// The number of mirrors that will be tried at most.
     pub(super) sources_tried: usize,
     /// The number of mirrors that responded with 404 or 410.
-    gone: usize,
+    not_found_count: usize,
     /// The error response (403, 404, …) to forward if no mirror has the content. The response from the mirror that the
     /// client named is preferred; otherwise the first response received is kept.
-    refusal: Option<BufferedResponse>,
-    /// Whether `refusal` came from the mirror that the client named, so the client would also have got it without the
-    /// node.
-    is_own_refusal: bool,
+    error_response: Option<BufferedResponse>,
+    /// Whether `error_response` came from the mirror that the client named, so the client would also have got it
+    /// without the node.
+    is_error_from_requested_mirror: bool,
     /// The first web page that was sent instead of the file. It is forwarded if no mirror has the content.
-    page: Option<Box<UpstreamResponse>>,
+    web_page: Option<Box<UpstreamResponse>>,
     /// The error from the first unreachable mirror.
-    unreachable: Option<Fault>,
+    unreachable_error: Option<Fault>,
     /// The first error from a mirror that was reachable, or from this node.
-    other: Option<Fault>,
+    other_error: Option<Fault>,
     /// Whether a mirror announced a length that differs from the one in the repository's metadata.
-    is_contradicted: bool,
+    has_size_mismatch: bool,
     /// The first response that is older than the cached version, and the mirror that sent it.
-    older: Option<(Box<MirrorResponse>, Url)>,
+    older_response: Option<(Box<MirrorResponse>, Url)>,
 }
 
 impl MirrorResults {
     pub(super) fn record_failure(&mut self, fault: Fault) {
-        let place = if fault.is_upstream_unreachable() { &mut self.unreachable } else { &mut self.other };
-        place.get_or_insert(fault);
+        let slot = if fault.is_upstream_unreachable() { &mut self.unreachable_error } else { &mut self.other_error };
+        slot.get_or_insert(fault);
     }
 
     /// Returns the error that justifies serving stale content: upstream is unreachable or sent an invalid response.
     fn reason_to_serve_stale(&self) -> Option<Fault> {
-        let broken = self.other.as_ref().filter(|fault| fault.error_source == ErrorSource::Upstream);
-        self.unreachable.as_ref().or(broken).cloned()
+        let invalid_response = self.other_error.as_ref().filter(|fault| fault.error_source == ErrorSource::Upstream);
+        self.unreachable_error.as_ref().or(invalid_response).cloned()
     }
 
-    fn record_error_response(&mut self, response: BufferedResponse, is_own: bool) {
-        self.gone += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
-        if is_own || self.refusal.is_none() {
-            (self.refusal, self.is_own_refusal) = (Some(response), is_own);
+    fn record_error_response(&mut self, response: BufferedResponse, is_requested_mirror: bool) {
+        self.not_found_count += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
+        if is_requested_mirror || self.error_response.is_none() {
+            (self.error_response, self.is_error_from_requested_mirror) = (Some(response), is_requested_mirror);
         }
     }
 }
@@ -81,9 +81,9 @@ impl Fetcher {
         mut received: MirrorResponse,
         results: &mut MirrorResults,
     ) -> Option<FetchOutcome> {
-        let is_page = is_web_page(fetch, &mut received.response).await;
+        let got_web_page = is_web_page(fetch, &mut received.response).await;
         let response = &received.response;
-        self.components().upstreams.record_proxy_block_page(source, response, is_page);
+        self.components().upstreams.record_proxy_block_page(source, response, got_web_page);
         match response.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
@@ -93,13 +93,13 @@ impl Fetcher {
                 );
                 Some(FetchOutcome::Revalidated)
             }
-            StatusCode::OK if is_page => {
+            StatusCode::OK if got_web_page => {
                 match self.should_keep_cached_version(fetch, source, response) {
                     true => results.record_failure(Fault::malformed_response(
                         source.authority(),
                         "a web page instead of the file",
                     )),
-                    false => drop(results.page.get_or_insert(Box::new(received.response))),
+                    false => drop(results.web_page.get_or_insert(Box::new(received.response))),
                 }
                 None
             }
@@ -113,7 +113,7 @@ impl Fetcher {
                 let length = response.body.length().unwrap_or(0);
                 let detail = format!("a file of {length} bytes, but the repository metadata lists a different size");
                 results.record_failure(Fault::malformed_response(source.authority(), detail));
-                results.is_contradicted = true;
+                results.has_size_mismatch = true;
                 None
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
@@ -125,7 +125,7 @@ impl Fetcher {
                         if root::locate_top_level_metadata(&fetch.url).is_none()
                             || self.components().options.generations.has_top_level_metadata(&fetch.url) =>
                     {
-                        results.older.get_or_insert_with(|| (Box::new(received), source.clone()));
+                        results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
                         None
                     }
                     _ => Some(self.download_or_pass_through(fetch, source, received, &mut results.lease).await),
@@ -167,10 +167,10 @@ impl Fetcher {
         response: &UpstreamResponse,
     ) -> Option<VersionOrder> {
         let entry = fetch.cached_entry_to_revalidate()?;
-        let has_others = fetch.trusts_dates && has_several_etags(&entry.head.headers);
-        let one_server = fetch.sources.len() == 1 && response.url == *source && !has_others;
-        let theirs = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
-        let version = entry.version_identifiers().compare(theirs, one_server);
+        let has_multiple_etags = fetch.trusts_dates && has_several_etags(&entry.head.headers);
+        let is_same_server = fetch.sources.len() == 1 && response.url == *source && !has_multiple_etags;
+        let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
+        let version = entry.version_identifiers().compare(their_version, is_same_server);
         if version == VersionOrder::Same && !fetch.has_reliable_validators(entry) {
             return Some(VersionOrder::Newer);
         }
@@ -195,8 +195,8 @@ impl Fetcher {
     ) -> FetchOutcome {
         let MirrorResponse { response, partial, .. } = received;
         let storable = packages::check_storable(&fetch.url, response.status, &response.headers);
-        let has_end = response.body.has_body_framing() || fetch.expected.digest().is_some();
-        if let Err(reason) = storable.and(if has_end { Ok(()) } else { Err(NotCachedReason::WithoutEnd) }) {
+        let has_body_end = response.body.has_body_framing() || fetch.expected.digest().is_some();
+        if let Err(reason) = storable.and(if has_body_end { Ok(()) } else { Err(NotCachedReason::WithoutEnd) }) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             // If this file is top-level metadata (`InRelease`, `repomd.xml`), the client now gets a version that the
             // node has not parsed. Discard the parsed old version, because its checksums do not apply to that client.
@@ -233,9 +233,9 @@ impl Fetcher {
     /// Starts a download. If the cache cannot accept the content, the upstream response is passed through.
     pub(super) fn start_or_join_download(&self, download: DownloadParameters) -> FetchOutcome {
         // Another source may have started to deliver the same digest while the node was waiting for this response.
-        let is_same = |other: &Arc<Download>| other.object_plan().digest == download.plan.digest;
-        if download.plan.has_byte_exact_digest()
-            && let Some(other) = self.components().downloads.find_joinable(&download.plan.key).filter(is_same)
+        let is_same = |other: &Arc<Download>| other.object_plan().digest == download.metadata.digest;
+        if download.metadata.has_byte_exact_digest()
+            && let Some(other) = self.components().downloads.find_joinable(&download.metadata.key).filter(is_same)
         {
             return FetchOutcome::Downloading(other);
         }
@@ -253,7 +253,7 @@ impl Fetcher {
             packages::status_and_headers_to_cache(&response.headers, self.components().clock.now()),
             response.body.length(),
         );
-        Download::relay_without_storing(
+        Download::stream_without_caching(
             self,
             self.download_parameters(fetch, head, total, DownloadSource::Upstream(Box::new(response))),
         )
@@ -268,19 +268,19 @@ impl Fetcher {
         source: DownloadSource,
     ) -> DownloadParameters {
         let (url, digest) = (fetch.url.clone(), fetch.expected.digest().cloned());
-        let plan =
+        let metadata =
             NewObjectMetadata { digest, ..NewObjectMetadata::new(url, fetch.key, fetch.expected.class, head, total) };
         let mut download = DownloadParameters::new(
-            plan,
+            metadata,
             source,
             fetch.sources.clone(),
             fetch.request_headers(&self.components().hops),
         );
         // Withhold the last bytes of top-level metadata (`InRelease`, `repomd.xml`) until the node has started to parse
         // it. The client then requests the files that it lists, and the node needs their checksums.
-        download.options.hold_back = root::locate_top_level_metadata(&fetch.url).is_some();
+        download.options.withhold_tail = root::locate_top_level_metadata(&fetch.url).is_some();
         download.options.on_complete = Some(self.download_completion_callback(fetch));
-        download.options.throttle = fetch.prefetch.as_ref().map(|ahead| ahead.throttle.clone());
+        download.options.throttle = fetch.prefetch.as_ref().map(|prefetch| prefetch.throttle.clone());
         download
     }
 
@@ -290,39 +290,39 @@ impl Fetcher {
         fetch: &FetchRequest,
         results: &mut MirrorResults,
     ) -> FetchOutcome {
-        if let Some((older, source)) = results.older.take() {
-            let is_all = results.reason_to_serve_stale().is_none() && results.refusal.is_none();
+        if let Some((older, source)) = results.older_response.take() {
+            let all_mirrors_are_older = results.reason_to_serve_stale().is_none() && results.error_response.is_none();
             return match &fetch.cached {
-                Some(entry) if !is_all || self.should_ignore_older_version(fetch, entry) => FetchOutcome::UpstreamOlder,
+                Some(entry) if !all_mirrors_are_older || self.should_ignore_older_version(fetch, entry) => FetchOutcome::UpstreamOlder,
                 _ => self.download_or_pass_through(fetch, &source, *older, &mut results.lease).await,
             };
         }
-        if results.is_contradicted {
-            self.components().contradicted.insert(fetch.key, true);
+        if results.has_size_mismatch {
+            self.components().checksum_mismatches.insert(fetch.key, true);
         }
         // Even if all mirrors respond with 404 or 410, keep serving a cached file for as long as the repository's
         // metadata lists it.
-        let is_kept =
+        let is_still_listed =
             fetch.cached.is_some() && self.components().options.generations.is_listed_in_retained_metadata(&fetch.url);
-        let gone = results.gone == results.sources_tried && results.gone > 0 && !is_kept;
-        if fetch.cached.is_some() && !gone {
-            let lacking = || {
-                (results.gone > 0).then(|| Fault::internal("a mirror responded with 404 or 410 for the cached file"))
+        let is_deleted_upstream = results.not_found_count == results.sources_tried && results.not_found_count > 0 && !is_still_listed;
+        if fetch.cached.is_some() && !is_deleted_upstream {
+            let not_found_error = || {
+                (results.not_found_count > 0).then(|| Fault::internal("a mirror responded with 404 or 410 for the cached file"))
             };
-            if let Some(fault) = results.reason_to_serve_stale().or_else(lacking) {
+            if let Some(fault) = results.reason_to_serve_stale().or_else(not_found_error) {
                 return FetchOutcome::Stale(fault);
             }
         }
-        if gone && fetch.cached.is_some() {
+        if is_deleted_upstream && fetch.cached.is_some() {
             // Purge only the cache keys of this request. The same content may still exist under another mirror's URL.
             self.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated(
-                fetch.possible_cache_keys().map(|name| Key(name.0)),
+                fetch.possible_cache_keys().map(|key| Key(key.0)),
             )))
             .await;
         }
-        match (results.refusal.take(), results.page.take(), results.unreachable.take().or(results.other.take())) {
+        match (results.error_response.take(), results.web_page.take(), results.unreachable_error.take().or(results.other_error.take())) {
             (Some(response), _, None) => FetchOutcome::SmallResponse(Arc::new(response)),
-            (Some(response), ..) if results.is_own_refusal => FetchOutcome::SmallResponse(Arc::new(response)),
+            (Some(response), ..) if results.is_error_from_requested_mirror => FetchOutcome::SmallResponse(Arc::new(response)),
             (_, Some(page), _) => FetchOutcome::for_single_client(page),
             // Upstream has failed, but clients can do without this file (for example `InRelease`) and the file that
             // they use instead (`Release`) is cached. Respond with 404, so that they fall back to that file instead of
@@ -355,7 +355,7 @@ impl Fetcher {
         // If a detached signature is cached, new metadata must wait for its new signature too, because each client
         // needs the signature that matches its version of the metadata.
         let signature = MetadataSignature::for_metadata_url(&fetch.url).and_then(|signature| match signature {
-            MetadataSignature::Detached(beside) => Some(beside),
+            MetadataSignature::Detached(signature_url) => Some(signature_url),
             MetadataSignature::Inline => None,
         });
         root::has_separate_package_indexes(&fetch.url) || is_url_cached(&self.components().store, signature).await
@@ -364,7 +364,7 @@ impl Fetcher {
     /// Returns whether to keep serving the cached version although all mirrors have an older version. If the mirrors
     /// serve the older version for long enough, upstream is assumed to have rolled back.
     pub(crate) fn should_ignore_older_version(&self, fetch: &FetchRequest, entry: &CacheEntry) -> bool {
-        self.components().held_back.should_delay_update(
+        self.components().delayed_updates.should_delay_update(
             fetch.key,
             UpdateDelayReason::Older,
             entry.revalidated_at(),
@@ -377,15 +377,15 @@ impl Fetcher {
     /// find out if upstream has retired the repository.
     fn should_keep_cached_version(&self, fetch: &FetchRequest, source: &Url, response: &UpstreamResponse) -> bool {
         let Some(entry) = &fetch.cached else { return false };
-        let hold_back_reason = if came_over_https(source, response) {
+        let delay_reason = if came_over_https(source, response) {
             UpdateDelayReason::OwnServerWebPage
         } else {
             UpdateDelayReason::WebPage
         };
         !fetch.expected.may_change()
-            || self.components().held_back.should_delay_update(
+            || self.components().delayed_updates.should_delay_update(
                 fetch.key,
-                hold_back_reason,
+                delay_reason,
                 entry.revalidated_at(),
                 self.components().clock.now(),
             )
@@ -395,13 +395,13 @@ impl Fetcher {
 /// Returns whether the response is a web page instead of the requested file. If the digest is known and the headers do
 /// not indicate a page, detection is left to the digest check.
 async fn is_web_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> bool {
-    let wanted = &fetch.expected;
-    let is_told = wanted.digest().is_some() && !packages::has_html_content_type(&response.headers);
-    if response.status != StatusCode::OK || !wanted.class.is_repository_content() || is_told {
+    let expected = &fetch.expected;
+    let digest_check_suffices = expected.digest().is_some() && !packages::has_html_content_type(&response.headers);
+    if response.status != StatusCode::OK || !expected.class.is_repository_content() || digest_check_suffices {
         return false;
     }
     match response.body.peek_first_chunk().await {
-        Ok(first) => packages::is_unexpected_web_page(wanted, &fetch.url, &response.headers, &first),
+        Ok(first) => packages::is_unexpected_web_page(expected, &fetch.url, &response.headers, &first),
         // The error is reported later, when the body is read.
         Err(_) => false,
     }

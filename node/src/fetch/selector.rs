@@ -20,7 +20,7 @@ const DOWNLOAD_LEASE_REQUESTS_MAX: usize = 4;
 pub(super) struct PeerCandidate {
     pub(super) peer: NodeId,
     /// The cache key under which the peer has the content.
-    pub(super) name: KeyHash,
+    pub(super) key: KeyHash,
     /// Timeout for the peer's first message.
     pub(super) timeout: Duration,
     /// Whether this node should cache its own copy.
@@ -33,9 +33,9 @@ pub(super) struct PeerCandidate {
 }
 
 impl PeerCandidate {
-    /// Creates a candidate with the default timeout for `peer`, which has the content under the cache key `name`.
-    pub(super) fn for_peer(peer: NodeId, name: KeyHash) -> Self {
-        Self { peer, name, timeout: PEER_FIRST_BYTE_TIMEOUT, keep: true, lease: None, delegation: None }
+    /// Creates a candidate with the default timeout for `peer`, which has the content under `key`.
+    pub(super) fn for_peer(peer: NodeId, key: KeyHash) -> Self {
+        Self { peer, key, timeout: PEER_FIRST_BYTE_TIMEOUT, keep: true, lease: None, delegation: None }
     }
 }
 
@@ -57,19 +57,19 @@ impl DownloadSourceSelector {
     }
 
     /// Returns the next peer to try. `Err` means that upstream is next, and carries the permission to download from
-    /// upstream (the download lease) if it was granted. `broken` is the peer that failed last. The caller must drop the
-    /// previous candidate first, because that candidate may hold a lease.
+    /// upstream (the download lease) if it was granted. `failed_peer` is the peer that failed last. The caller must
+    /// drop the previous candidate first, because that candidate may hold a lease.
     pub(super) async fn next_source(
         &mut self,
         site: &Site,
-        broken: Option<NodeId>,
+        failed_peer: Option<NodeId>,
     ) -> Result<PeerCandidate, Option<DownloadLease>> {
         self.route = None;
         if let Some(candidate) = self.candidates.pop_front() {
             return Ok(candidate);
         }
         self.lease_requests_left = self.lease_requests_left.checked_sub(1).ok_or(None)?;
-        match site.request_download_lease(&self.key, broken, self.details).await {
+        match site.request_download_lease(&self.key, failed_peer, self.details).await {
             DownloadLeaseOutcome::Granted(lease) => Err(Some(lease)),
             DownloadLeaseOutcome::Follow(peer) => Ok(PeerCandidate::for_peer(peer, self.key)),
             DownloadLeaseOutcome::Routed(lease, route) => {
@@ -86,39 +86,39 @@ impl DownloadSourceSelector {
 }
 
 /// Returns the peers of this zone that probably have the content under any of these keys, best first.
-pub(super) fn candidates_in_own_zone(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
-    peer_candidates(site, names, |plan| plan.sources)
+pub(super) fn candidates_in_own_zone(site: &Site, keys: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
+    peer_candidates(site, keys, |plan| plan.sources)
 }
 
 /// Returns the peers of other zones that probably have the content under any of these cache keys, best first.
 pub(super) fn candidates_in_other_zones(
     site: &Site,
-    names: impl IntoIterator<Item = KeyHash>,
+    keys: impl IntoIterator<Item = KeyHash>,
 ) -> VecDeque<PeerCandidate> {
-    peer_candidates(site, names, |plan| plan.far_sources)
+    peer_candidates(site, keys, |plan| plan.far_sources)
 }
 
 /// Returns the peers of all zones that probably have the content under any of these cache keys. Used for requests that
 /// cannot go upstream.
 pub(super) fn candidates_in_all_zones(
     site: &Site,
-    names: impl IntoIterator<Item = KeyHash>,
+    keys: impl IntoIterator<Item = KeyHash>,
 ) -> VecDeque<PeerCandidate> {
-    peer_candidates(site, names, |plan| plan.into_all_sources().collect())
+    peer_candidates(site, keys, |plan| plan.into_all_sources().collect())
 }
 
 fn peer_candidates(
     site: &Site,
-    names: impl IntoIterator<Item = KeyHash>,
+    keys: impl IntoIterator<Item = KeyHash>,
     sources_of: fn(PeerDownloadPlan) -> Vec<SourcePeer>,
 ) -> VecDeque<PeerCandidate> {
-    let of_name = |name| {
-        let plan = site.peers_to_fetch_from(&name);
+    let candidates_for_key = |key| {
+        let plan = site.peers_to_fetch_from(&key);
         let keep = plan.keep;
         sources_of(plan).into_iter().map(move |source| {
             let timeout = source.hedge_after.max(PEER_FIRST_BYTE_TIMEOUT);
-            PeerCandidate { timeout, keep, ..PeerCandidate::for_peer(source.peer, name) }
+            PeerCandidate { timeout, keep, ..PeerCandidate::for_peer(source.peer, key) }
         })
     };
-    names.into_iter().flat_map(of_name).collect()
+    keys.into_iter().flat_map(candidates_for_key).collect()
 }

@@ -34,7 +34,7 @@ pub(crate) struct Rfc9111FetchState {
     /// time in the cache entry can change during the fetch.
     pub(crate) confirmed_at: Option<Timestamp>,
     /// Response headers that are meant only for the client that started the fetch, such as `Set-Cookie`.
-    pub(crate) own_headers: Arc<Mutex<HeaderMap>>,
+    pub(crate) client_headers: Arc<Mutex<HeaderMap>>,
     /// Set when a request with an unsafe method invalidates the URL during the fetch. The response is then not stored.
     pub(crate) is_invalidated: Arc<AtomicBool>,
 }
@@ -46,35 +46,35 @@ impl Fetcher {
     pub(super) async fn fetch_non_repository_content(
         &self,
         fetch: &FetchRequest,
-        other: &Rfc9111FetchState,
+        state: &Rfc9111FetchState,
     ) -> (FetchOutcome, bool) {
-        let alone = || FetchOutcome::Unshared(TakeOnce::default(), StatusCode::OK);
-        let (waiter, leader) = self.join_or_register_under_key(fetch.key, fetch);
+        let not_shareable = || FetchOutcome::Unshared(TakeOnce::default(), StatusCode::OK);
+        let (waiter, owner) = self.join_or_register_under_key(fetch.key, fetch);
         let Some(joined) = &waiter.joined else {
-            let (fetcher, fetch, other) = (self.clone(), fetch.clone(), other.clone());
-            let work = leader.map(|leader| {
+            let (fetcher, fetch, state) = (self.clone(), fetch.clone(), state.clone());
+            let work = owner.map(|owner| {
                 async move {
-                    if let Some(leader) = leader.finish_if_already_stored().await {
-                        leader.finish(fetcher.request_non_repository_content(&fetch, &other).await);
+                    if let Some(owner) = owner.finish_if_already_stored().await {
+                        owner.finish(fetcher.request_non_repository_content(&fetch, &state).await);
                     }
                 }
                 .boxed()
             });
             return (tasks::run_work_while_awaiting("fetch", work, waiter.wait_without_timeout()).await, false);
         };
-        if fetch.cannot_share_response_with(joined) || self.0.unshared.get(&fetch.key).is_some() {
-            return (alone(), true);
+        if fetch.cannot_share_response_with(joined) || self.0.unshareable_keys.get(&fetch.key).is_some() {
+            return (not_shareable(), true);
         }
         if fetch.cached.is_some() {
             return (waiter.wait_without_timeout().await, true);
         }
-        let fetched = tokio::time::timeout(COLLAPSED_REQUEST_TIMEOUT, waiter.wait_without_timeout()).await;
+        let outcome = tokio::time::timeout(COLLAPSED_REQUEST_TIMEOUT, waiter.wait_without_timeout()).await;
         // If the other request's response does not arrive in time, record the URL as unshareable. Later requests for
         // the URL then go upstream without waiting for each other, until a response turns out to be cacheable.
-        (fetched.inspect_err(|_| self.0.unshared.insert(fetch.key, ())).unwrap_or_else(|_| alone()), true)
+        (outcome.inspect_err(|_| self.0.unshareable_keys.insert(fetch.key, ())).unwrap_or_else(|_| not_shareable()), true)
     }
 
-    async fn request_non_repository_content(&self, fetch: &FetchRequest, other: &Rfc9111FetchState) -> FetchOutcome {
+    async fn request_non_repository_content(&self, fetch: &FetchRequest, state: &Rfc9111FetchState) -> FetchOutcome {
         if fetch.cached.is_some() {
             self.components().telemetry.count_revalidation();
         }
@@ -85,7 +85,7 @@ impl Fetcher {
             .fetch_from_mirror(fetch, source, find_resumable_download(&self.components().store, fetch).await)
             .await
         {
-            Ok(received) => self.evaluate_response_by_rfc9111(fetch, other, received).await,
+            Ok(received) => self.evaluate_response_by_rfc9111(fetch, state, received).await,
             Err(fault) => FetchOutcome::Failed(fault),
         }
     }
@@ -96,8 +96,8 @@ impl Fetcher {
         let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
         for pending in self.components().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url)
         {
-            if let CachingPolicy::Rfc9111(other) = &pending.fetch.caching {
-                other.is_invalidated.store(true, Ordering::Relaxed);
+            if let CachingPolicy::Rfc9111(state) = &pending.fetch.caching {
+                state.is_invalidated.store(true, Ordering::Relaxed);
             }
         }
         self.components().downloads.stop_caching_download(&key);
@@ -110,22 +110,22 @@ impl Fetcher {
     async fn evaluate_response_by_rfc9111(
         &self,
         fetch: &FetchRequest,
-        other: &Rfc9111FetchState,
+        state: &Rfc9111FetchState,
         mut received: MirrorResponse,
     ) -> FetchOutcome {
         let MirrorResponse { response, exchange, .. } = &mut received;
         // `Expires` is relative to `Date`, so add that header if it is missing.
         rules::ensure_date_header(&mut response.headers, exchange.responded_at);
-        let fetched = match fetch.cached.as_ref().filter(|_| response.status == StatusCode::NOT_MODIFIED) {
-            Some(entry) => self.apply_not_modified_response(fetch, other, entry, &response.headers, *exchange).await,
-            None => self.download_if_shareable(fetch, other, received).await,
+        let outcome = match fetch.cached.as_ref().filter(|_| response.status == StatusCode::NOT_MODIFIED) {
+            Some(entry) => self.apply_not_modified_response(fetch, state, entry, &response.headers, *exchange).await,
+            None => self.download_if_shareable(fetch, state, received).await,
         };
-        match &fetched {
-            FetchOutcome::Unshared(..) if !fetch.has_credentials() => self.0.unshared.insert(fetch.key, ()),
-            FetchOutcome::Downloading(_) | FetchOutcome::Revalidated => drop(self.0.unshared.remove(&fetch.key)),
+        match &outcome {
+            FetchOutcome::Unshared(..) if !fetch.has_credentials() => self.0.unshareable_keys.insert(fetch.key, ()),
+            FetchOutcome::Downloading(_) | FetchOutcome::Revalidated => drop(self.0.unshareable_keys.remove(&fetch.key)),
             _ => {}
         }
-        fetched
+        outcome
     }
 
     /// Applies a 304 response to the cached entry, and removes the entry if its new headers make it uncacheable. A
@@ -134,23 +134,23 @@ impl Fetcher {
     async fn apply_not_modified_response(
         &self,
         fetch: &FetchRequest,
-        other: &Rfc9111FetchState,
+        state: &Rfc9111FetchState,
         entry: &Arc<CacheEntry>,
         headers: &HeaderMap,
         exchange: RequestResponseTimes,
     ) -> FetchOutcome {
-        let mut own = rules::client_specific_headers(headers);
-        let for_all = match fetch.has_credentials() {
+        let mut client_headers = rules::client_specific_headers(headers);
+        let shared_headers = match fetch.has_credentials() {
             true => {
-                own.extend(rules::headers_for_caching(headers, exchange));
+                client_headers.extend(rules::headers_for_caching(headers, exchange));
                 rules::freshness_headers(headers)
             }
             false => headers.clone(),
         };
-        *other.own_headers.lock() = own;
+        *state.client_headers.lock() = client_headers;
         let head = CachedResponseHead {
             status: entry.head.status,
-            headers: rules::headers_after_revalidation(&entry.head.headers, &for_all, exchange),
+            headers: rules::headers_after_revalidation(&entry.head.headers, &shared_headers, exchange),
         };
         let storable = rules::check_storable(&fetch.headers, head.status, &head.headers);
         if storable.is_err() && fetch.has_credentials() {
@@ -158,7 +158,7 @@ impl Fetcher {
         }
         let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
         let existing = self.components().store.lookup(entry.key).await.unwrap_or_default();
-        if other.is_invalidated.load(Ordering::Relaxed)
+        if state.is_invalidated.load(Ordering::Relaxed)
             || existing.is_none_or(|existing| existing.object != entry.object)
         {
             return FetchOutcome::AlreadyStored;
@@ -176,13 +176,13 @@ impl Fetcher {
     async fn download_if_shareable(
         &self,
         fetch: &FetchRequest,
-        other: &Rfc9111FetchState,
+        state: &Rfc9111FetchState,
         received: MirrorResponse,
     ) -> FetchOutcome {
         let MirrorResponse { response, partial: mut resumed, exchange } = received;
-        let is_rest = resumed.is_some();
-        let status = if is_rest { StatusCode::OK } else { response.status };
-        let unshared = |response| match is_rest {
+        let is_resumed = resumed.is_some();
+        let status = if is_resumed { StatusCode::OK } else { response.status };
+        let unshared = |response| match is_resumed {
             // The node requested this range to resume a download, but the client needs the whole file. `AlreadyStored`
             // makes the caller start again with a cache lookup.
             true => FetchOutcome::AlreadyStored,
@@ -193,8 +193,8 @@ impl Fetcher {
             return unshared(response);
         }
         let storable = rules::check_storable(&fetch.headers, status, &response.headers);
-        let is_whole = if response.body.has_body_framing() { Ok(()) } else { Err(rules::NotCachedReason::WithoutEnd) };
-        if let Err(reason) = storable.and(is_whole) {
+        let framing_check = if response.body.has_body_framing() { Ok(()) } else { Err(rules::NotCachedReason::WithoutEnd) };
+        if let Err(reason) = storable.and(framing_check) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             let replaced = status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
             if fetch.cached.is_some() && replaced && !fetch.has_credentials() {
@@ -206,7 +206,7 @@ impl Fetcher {
             return unshared(response);
         }
         let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
-        if other.is_invalidated.load(Ordering::Relaxed) {
+        if state.is_invalidated.load(Ordering::Relaxed) {
             return unshared(response);
         }
         let key = match self.register_vary_variant(fetch, &response.headers).await {
@@ -224,13 +224,13 @@ impl Fetcher {
             return unshared(response);
         }
         let head = CachedResponseHead { status, headers: rules::headers_for_caching(&response.headers, exchange) };
-        let plan = NewObjectMetadata::new(fetch.url.clone(), key, ContentClass::Other, head, response.body.length());
-        *other.own_headers.lock() = rules::client_specific_headers(&response.headers);
+        let metadata = NewObjectMetadata::new(fetch.url.clone(), key, ContentClass::Other, head, response.body.length());
+        *state.client_headers.lock() = rules::client_specific_headers(&response.headers);
         let (source, headers) =
             (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.components().hops));
         self.start_or_join_download(DownloadParameters {
             resumed,
-            ..DownloadParameters::new(plan, source, fetch.sources.clone(), headers)
+            ..DownloadParameters::new(metadata, source, fetch.sources.clone(), headers)
         })
     }
 
@@ -246,7 +246,7 @@ impl Fetcher {
         }
         let generation = format!("{:032x}", u128::from_be_bytes(entropy::random_bytes()));
         let had_list = existing.is_some();
-        let AddedVariant { variants, key, superfluous } =
+        let AddedVariant { variants, key, superfluous: evicted_keys } =
             Variants::add(existing, &fetch.url, &fetch.headers, &names, generation);
         let head = variants.to_cached_head();
         match list.filter(|_| had_list) {
@@ -256,11 +256,11 @@ impl Fetcher {
                 // of `Vary` variants that is stored under that key.
                 self.components().downloads.stop_caching_download(&url_key);
                 // The variant list is stored in the headers of an empty object.
-                let plan = NewObjectMetadata::new(fetch.url.clone(), url_key, ContentClass::Other, head, Some(0));
-                copy_into_cache(&self.components().store, plan, std::io::empty()).await?;
+                let metadata = NewObjectMetadata::new(fetch.url.clone(), url_key, ContentClass::Other, head, Some(0));
+                copy_into_cache(&self.components().store, metadata, std::io::empty()).await?;
             }
         }
-        for key in superfluous {
+        for key in evicted_keys {
             let _ = self.components().store.remove(key).await;
         }
         Ok(key)

@@ -71,8 +71,8 @@ impl SharedComponents {
         let is_current = || {
             self.options.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref())
         };
-        let is_found_by_content = entry.key != url.key_hash() && expected.digest().is_some();
-        if is_found_by_content && is_current() {
+        let is_found_by_digest = entry.key != url.key_hash() && expected.digest().is_some();
+        if is_found_by_digest && is_current() {
             let linked = self.store.add_key_for_object(&entry, url.key_hash(), url.clone()).await?;
             self.options.generations.recognise_package_index(url, linked.digest.as_ref());
             return matches_digest(&linked, expected).then_some(linked);
@@ -100,41 +100,41 @@ impl Fetcher {
     /// cached under its URL is therefore known to be in use, and is prefetched again when the repository's metadata
     /// changes.
     pub(super) fn download_completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
-        let (fetcher, key, before) = (self.clone(), fetch.key, fetch.cached.clone());
+        let (fetcher, key, previous) = (self.clone(), fetch.key, fetch.cached.clone());
         // Record a checksum mismatch only if the checksum comes from repository metadata, which may be outdated. A
         // checksum that is part of the URL cannot be outdated.
-        let has_checksum = classify_url(&fetch.url).digest.is_none();
-        let has_both_names = fetch.is_for_client || fetch.expected.class == ContentClass::Package;
+        let is_digest_from_metadata = classify_url(&fetch.url).digest.is_none();
+        let links_url_and_digest = fetch.is_for_client || fetch.expected.class == ContentClass::Package;
         Box::new(move |completed| {
             let entry = match completed {
                 Ok(entry) => entry,
                 Err(fault) => {
-                    if has_checksum && matches!(fault.cause, Cause::WrongDigest { .. }) {
-                        fetcher.components().contradicted.insert(key, false);
+                    if is_digest_from_metadata && matches!(fault.cause, Cause::WrongDigest { .. }) {
+                        fetcher.components().checksum_mismatches.insert(key, false);
                     }
                     return;
                 }
             };
-            fetcher.components().contradicted.remove(&key);
-            if let Some(before) = before.as_ref().filter(|before| before.object == entry.object) {
-                merge_etags_and_mark_revalidated(&fetcher.components().store, entry, &before.head);
+            fetcher.components().checksum_mismatches.remove(&key);
+            if let Some(previous) = previous.as_ref().filter(|previous| previous.object == entry.object) {
+                merge_etags_and_mark_revalidated(&fetcher.components().store, entry, &previous.head);
             }
-            let reading = fetcher.components().options.generations.parse_job_for_cached_metadata(
+            let parse_job = fetcher.components().options.generations.parse_job_for_cached_metadata(
                 &entry.url,
                 entry.object.0,
                 entry.digest.as_ref(),
             );
-            let is_found_by_content = entry.digest.as_ref().and_then(Digest::content_cache_key).is_some();
-            if reading.is_none() && !is_found_by_content {
+            let is_found_by_digest = entry.digest.as_ref().and_then(Digest::content_cache_key).is_some();
+            if parse_job.is_none() && !is_found_by_digest {
                 return;
             }
             let (fetcher, entry) = (fetcher.clone(), entry.clone());
             tasks::spawn("landed", async move {
-                if has_both_names {
+                if links_url_and_digest {
                     fetcher.components().store.link_url_and_digest(&entry).await;
                 }
-                if let Some(reading) = reading {
-                    fetcher.run_metadata_parse_job(&entry, reading).await;
+                if let Some(parse_job) = parse_job {
+                    fetcher.run_metadata_parse_job(&entry, parse_job).await;
                 }
             });
         })
@@ -142,12 +142,12 @@ impl Fetcher {
 
     /// Parses a cached object if it is metadata that has not been parsed yet.
     pub(crate) async fn parse_metadata_if_new(&self, url: &Url, entry: &Arc<CacheEntry>) {
-        if let Some(reading) = self.components().options.generations.parse_job_for_cached_metadata(
+        if let Some(parse_job) = self.components().options.generations.parse_job_for_cached_metadata(
             url,
             entry.object.0,
             entry.digest.as_ref(),
         ) {
-            self.run_metadata_parse_job(entry, reading).await;
+            self.run_metadata_parse_job(entry, parse_job).await;
         }
     }
 
@@ -155,20 +155,20 @@ impl Fetcher {
     pub(crate) fn run_metadata_parse_job<'a>(
         &'a self,
         entry: &'a Arc<CacheEntry>,
-        reading: MetadataParseJob,
+        parse_job: MetadataParseJob,
     ) -> BoxFuture<'a, ()> {
         async move {
             let Ok(blob) = self.components().store.open_blob(entry).await else { return };
             let now = self.components().clock.now();
-            let read = tasks::run_blocking("read metadata", move || reading.run(blob.reader(), now)).await;
-            match read.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
+            let parsed = tasks::run_blocking("read metadata", move || parse_job.run(blob.reader(), now)).await;
+            match parsed.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
                     self.components()
                         .store
                         .set_bytes_used_by_other_modules(self.components().options.generations.disk_usage_bytes());
-                    for list in listed {
-                        let expected = classify_url(&list.url).expected_content().with_checksum(&list.checksum);
-                        let Some(entry) = self.components().find_cached_entry(&list.url, &expected).await else {
+                    for index in listed {
+                        let expected = classify_url(&index.url).expected_content().with_checksum(&index.checksum);
+                        let Some(entry) = self.components().find_cached_entry(&index.url, &expected).await else {
                             continue;
                         };
                         // Record the URL under which the package index is cached, which may belong to another mirror.
@@ -176,7 +176,7 @@ impl Fetcher {
                             .options
                             .generations
                             .recognise_package_index(&entry.url, entry.digest.as_ref());
-                        self.parse_metadata_if_new(&list.url, &entry).await;
+                        self.parse_metadata_if_new(&index.url, &entry).await;
                     }
                 }
                 Err(error) => {

@@ -46,8 +46,8 @@ fn fetcher_caching_in(dir: &TempDir) -> Fetcher {
 async fn upstream_response(upstreams: &UpstreamClient, content: &[u8]) -> UpstreamResponse {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let timeout = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
-    let request = Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: timeout };
+    let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
+    let request = Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts };
     let mut message = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", content.len()).into_bytes();
     message.extend_from_slice(content);
     tasks::spawn("server", async move {
@@ -67,12 +67,12 @@ fn bytes_received_with_headers_are_readable_immediately() {
         let (fetcher, content) = (fetcher_caching_in(&dir), vec![7; 300_000]);
         let response = upstream_response(&fetcher.components().upstreams, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
-        let (release, held) = mpsc::channel::<()>();
-        let holding = tasks::run_blocking("hold", move || held.recv());
+        let (release, released) = mpsc::channel::<()>();
+        let blocker = tasks::run_blocking("hold", move || released.recv());
         let (url, total) = (response.url.clone(), response.body.length());
         let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
         let class = ContentClass::Package;
-        let plan = NewObjectMetadata {
+        let metadata = NewObjectMetadata {
             key: url.key_hash(),
             url: url.clone(),
             class,
@@ -82,7 +82,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
             confirmed_at: None,
         };
         let new_download =
-            DownloadParameters::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+            DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
         let first = download.reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
         assert!(
@@ -91,7 +91,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
             first.len()
         );
         drop(release);
-        assert!(holding.await.unwrap().is_err());
+        assert!(blocker.await.unwrap().is_err());
         download.wait_for_completion().await;
         assert_eq!(download.committed_cache_entry().unwrap().size, 300_000);
         assert_eq!(download.reader().bytes_without_waiting(0..300_000).unwrap(), content);
@@ -120,20 +120,20 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     let fetcher = fetcher_caching_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let timeout = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
+    let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
     let request =
-        Request { method: Method::GET, url: url.clone(), headers: HeaderMap::new(), body: None, timeouts: timeout };
+        Request { method: Method::GET, url: url.clone(), headers: HeaderMap::new(), body: None, timeouts };
     let upstreams = fetcher.components().upstreams.clone();
-    let fetched = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
+    let request_task = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
     assert_eq!(read_range_start(&mut main).await, None);
     let head = format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {TOTAL_BYTES}\r\n\r\n");
     main.write_all(head.as_bytes()).await.unwrap();
     main.write_all(&[1; 1000]).await.unwrap();
 
-    let response = fetched.await.unwrap();
+    let response = request_task.await.unwrap();
     let head = CachedResponseHead { status: StatusCode::OK, headers: response.headers.clone() };
-    let plan = NewObjectMetadata {
+    let metadata = NewObjectMetadata {
         key: url.key_hash(),
         url: url.clone(),
         class: ContentClass::Package,
@@ -143,14 +143,14 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
         confirmed_at: None,
     };
     let new_download =
-        DownloadParameters::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+        DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
     let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
     // Reading far beyond the received bytes triggers a parallel range request, to which the server responds late.
-    let mut ahead = download.reader();
+    let mut reader = download.reader();
     let far = SECOND_READER_OFFSET as u64..TOTAL_BYTES as u64;
-    let reading = tasks::spawn("read", async move { ahead.next_chunk(far).await.unwrap().unwrap() });
-    let (mut aside, _) = server.accept().await.unwrap();
-    assert_eq!(read_range_start(&mut aside).await, Some(SECOND_READER_OFFSET as u64));
+    let reading = tasks::spawn("read", async move { reader.next_chunk(far).await.unwrap().unwrap() });
+    let (mut parallel, _) = server.accept().await.unwrap();
+    assert_eq!(read_range_start(&mut parallel).await, Some(SECOND_READER_OFFSET as u64));
     main.write_all(&vec![1; NEAR_END_OFFSET - 1000]).await.unwrap();
     assert!(reading.await.unwrap().iter().all(|byte| *byte == 1));
     wait_until(&download, || download.partial.end_of_received_data_at(0) == NEAR_END_OFFSET as u64).await;
@@ -161,11 +161,11 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
         TOTAL_BYTES - SECOND_READER_OFFSET
     );
     let head = format!("HTTP/1.1 206 Partial Content\r\nETag: \"1\"\r\n{range}\r\n\r\n");
-    aside.write_all(head.as_bytes()).await.unwrap();
+    parallel.write_all(head.as_bytes()).await.unwrap();
     // The node may close the connection as soon as it sees that it already has these bytes.
-    let _ = aside.write_all(&vec![2; NEAR_END_OFFSET - SECOND_READER_OFFSET]).await;
-    drop(aside);
-    wait_until(&download, || download.side.lock().in_progress.is_empty()).await;
+    let _ = parallel.write_all(&vec![2; NEAR_END_OFFSET - SECOND_READER_OFFSET]).await;
+    drop(parallel);
+    wait_until(&download, || download.range_requests.lock().in_progress.is_empty()).await;
     main.write_all(&[1; TOTAL_BYTES - NEAR_END_OFFSET]).await.unwrap();
     download.wait_for_completion().await;
     assert!(download.committed_cache_entry().is_some());
@@ -175,8 +175,8 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     );
 }
 
-async fn wait_until(download: &Download, is_so: impl Fn() -> bool) {
-    while !is_so() {
+async fn wait_until(download: &Download, condition: impl Fn() -> bool) {
+    while !condition() {
         download.wait_for_state_change().await;
     }
 }
@@ -207,15 +207,15 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
     const FILE_COUNT: usize = 3 * BACKPRESSURE_DOWNLOAD_COUNT;
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_caching_in(&dir);
-    let (go_on, wait) = mpsc::channel();
-    fetcher.components().store.set_observer(Arc::new(BusyDisk(Mutex::new(wait))));
-    let mut begun = Vec::new();
+    let (release, released) = mpsc::channel();
+    fetcher.components().store.set_observer(Arc::new(BusyDisk(Mutex::new(released))));
+    let mut downloads = Vec::new();
     for file in 0..FILE_COUNT {
         let response = upstream_response(&fetcher.components().upstreams, format!("file {file}").as_bytes()).await;
         let (url, total) = (response.url.clone(), response.body.length());
         let (class, head) =
             (ContentClass::Package, CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() });
-        let plan = NewObjectMetadata {
+        let metadata = NewObjectMetadata {
             key: url.key_hash(),
             url: url.clone(),
             class,
@@ -225,19 +225,19 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
             confirmed_at: None,
         };
         let new_download =
-            DownloadParameters::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+            DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
         wait_until(&download, || download.has_all_bytes()).await;
-        begun.push(download);
+        downloads.push(download);
     }
-    let readable = begun.iter().filter(|download| download.reader().bytes_without_waiting(0..4).is_some()).count();
+    let readable = downloads.iter().filter(|download| download.reader().bytes_without_waiting(0..4).is_some()).count();
     assert_eq!(readable, BACKPRESSURE_DOWNLOAD_COUNT, "the other downloads are readable only after their commit");
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let threads =
         status.lines().find_map(|line| line.strip_prefix("Threads:")).unwrap().trim().parse::<usize>().unwrap();
     assert!(threads < 2 * CACHE_COMMIT_THREADS_MAX + 32, "{threads}");
-    drop(go_on);
-    for download in begun {
+    drop(release);
+    for download in downloads {
         download.wait_for_completion().await;
         assert!(download.committed_cache_entry().is_some());
     }

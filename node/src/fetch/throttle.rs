@@ -17,31 +17,31 @@ const CLIENT_DOWNLOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub struct PrefetchThrottle {
     limiter: RateLimiter,
-    is_open: watch::Sender<bool>,
+    is_allowed: watch::Sender<bool>,
 }
 
 impl PrefetchThrottle {
     /// Creates a throttle with a combined rate limit. `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
-        Self { limiter: RateLimiter::new(bytes_per_second), is_open: watch::Sender::new(true) }
+        Self { limiter: RateLimiter::new(bytes_per_second), is_allowed: watch::Sender::new(true) }
     }
 
     /// Resumes or pauses all throttled downloads.
-    pub fn set_downloads_allowed(&self, is_open: bool) {
-        self.is_open.send_if_modified(|was| std::mem::replace(was, is_open) != is_open);
+    pub fn set_downloads_allowed(&self, is_allowed: bool) {
+        self.is_allowed.send_if_modified(|current| std::mem::replace(current, is_allowed) != is_allowed);
     }
 
     /// Counts `bytes` against the prefetch rate limit, and waits until the download may continue.
-    async fn wait_until_prefetch_may_continue(&self, bytes: u64, clients_wait: impl Fn() -> bool) {
+    async fn wait_until_prefetch_may_continue(&self, bytes: u64, clients_are_downloading: impl Fn() -> bool) {
         tokio::time::sleep(self.limiter.reserve_bytes(bytes, Instant::now())).await;
-        let yielded = async {
-            while clients_wait() {
+        let clients_finished = async {
+            while clients_are_downloading() {
                 tokio::time::sleep(CLIENT_DOWNLOAD_POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(PREFETCH_PAUSE_MAX, yielded).await;
+        let _ = tokio::time::timeout(PREFETCH_PAUSE_MAX, clients_finished).await;
         // Waiting cannot fail, because `self` owns the sender.
-        let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;
+        let _ = self.is_allowed.subscribe().wait_for(|is_allowed| *is_allowed).await;
     }
 }
 
@@ -69,8 +69,8 @@ mod tests {
         for _ in 0..10 {
             throttle.wait_until_prefetch_may_continue(1000, || false).await;
         }
-        let taken = start.elapsed().as_millis();
-        assert!((9_500..=10_000).contains(&taken), "{taken} ms for 10,000 bytes at 1,000 a second");
+        let elapsed = start.elapsed().as_millis();
+        assert!((9_500..=10_000).contains(&elapsed), "{elapsed} ms for 10,000 bytes at 1,000 a second");
 
         let throttle = PrefetchThrottle::new(None);
         let (start, busy) = (Instant::now(), Cell::new(10));
@@ -90,8 +90,8 @@ mod tests {
             tokio::time::timeout(Duration::from_secs(3600), throttle.wait_until_prefetch_may_continue(1, || false))
                 .await;
         assert!(closed.is_err(), "nothing is downloaded outside the prefetch window");
-        let (opened, kept) =
+        let (opened, waiting) =
             (async { throttle.set_downloads_allowed(true) }, throttle.wait_until_prefetch_may_continue(1, || false));
-        futures_util::future::join(kept, opened).await;
+        futures_util::future::join(waiting, opened).await;
     }
 }

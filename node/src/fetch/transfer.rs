@@ -36,7 +36,7 @@ const RATE_MEASUREMENT_SKIP_BYTES: u64 = 64 * 1024;
 pub(super) struct ResponseBodyReceiver {
     pub(super) source: DownloadSource,
     /// The range of the content that the body covers.
-    pub(super) part: BodyPositionInFile,
+    pub(super) position: BodyPositionInFile,
     /// Up to this offset, the body overlaps bytes that are already in the file. If the overlapping bytes differ,
     /// upstream's version has changed.
     pub(super) compare_until: u64,
@@ -48,8 +48,8 @@ impl ResponseBodyReceiver {
     /// reached, and otherwise `None`.
     pub(super) async fn run(mut self, download: &Download, hasher: &DownloadHasher) -> Result<Option<u64>, Fault> {
         download.set_source_name(self.source.describe_for_log());
-        let at = self.part.at;
-        let mut received = PendingWrites {
+        let at = self.position.at;
+        let mut writes = PendingWrites {
             download,
             hasher,
             buffer: WriteBuffer::starting_at(at),
@@ -57,52 +57,52 @@ impl ResponseBodyReceiver {
             notified_at: Instant::now(),
         };
         let started = Instant::now();
-        let ended = self.receive(&mut received).await;
+        let result = self.receive(&mut writes).await;
         if matches!(self.source, DownloadSource::Upstream(_)) && download.options.throttle.is_none() {
-            let bytes = (received.buffer.end - at).saturating_sub(RATE_MEASUREMENT_SKIP_BYTES);
+            let bytes = (writes.buffer.end - at).saturating_sub(RATE_MEASUREMENT_SKIP_BYTES);
             download.fetcher.components().site.record_download_rate(None, bytes, started.elapsed());
         }
-        received.write_all()?;
-        ended
+        writes.write_all()?;
+        result
     }
 
-    async fn receive(&mut self, received: &mut PendingWrites<'_>) -> Result<Option<u64>, Fault> {
-        let (download, host) = (received.download, self.source.host_or_peer_name());
+    async fn receive(&mut self, writes: &mut PendingWrites<'_>) -> Result<Option<u64>, Fault> {
+        let (download, host) = (writes.download, self.source.host_or_peer_name());
         let total = download.partial.total_length();
-        let mut has_begun = false;
+        let mut has_yielded = false;
         loop {
-            let next = self.next_chunk(download, received.buffer.end);
-            let Some(mut chunk) = received.flush_while_waiting(next).await?? else { break };
+            let next = self.next_chunk(download, writes.buffer.end);
+            let Some(mut chunk) = writes.flush_while_waiting(next).await?? else { break };
             download.report_progress();
-            let buffer = &mut received.buffer;
+            let buffer = &mut writes.buffer;
             buffer.skip(self.verify_and_strip_overlap(&download.partial, buffer.end, &mut chunk, &host)?);
             if chunk.is_empty() {
                 continue;
             }
-            let fits = chunk.len().min(usize::try_from(download.gap_length_at(buffer.end)).unwrap_or(usize::MAX));
-            buffer.push(chunk.split_to(fits));
-            received.write_ready_blocks()?;
-            if !std::mem::replace(&mut has_begun, true) {
+            let write_len = chunk.len().min(usize::try_from(download.gap_length_at(buffer.end)).unwrap_or(usize::MAX));
+            buffer.push(chunk.split_to(write_len));
+            writes.write_ready_blocks()?;
+            if !std::mem::replace(&mut has_yielded, true) {
                 // Yield to the reader that waits for the first chunk, because that reader may run on this thread.
-                received.notify_readers();
+                writes.notify_readers();
                 tokio::task::yield_now().await;
             }
-            received.flush_while_waiting(download.wait_for_prefetch_throttle(fits as u64)).await?;
+            writes.flush_while_waiting(download.wait_for_prefetch_throttle(write_len as u64)).await?;
             match total {
                 _ if chunk.is_empty() => {}
-                Some(total) if received.buffer.end >= total => {
+                Some(total) if writes.buffer.end >= total => {
                     return Err(Fault::malformed_response(host, "received more bytes than announced"));
                 }
                 _ => return Ok(None),
             }
-            if !download.is_worth_finishing() {
-                received.flush_while_waiting(download.wait_for_reader()).await??;
+            if !download.should_continue() {
+                writes.flush_while_waiting(download.wait_for_reader()).await??;
             }
         }
-        let (end, has_end) =
-            (received.buffer.end, self.source.has_body_framing() || download.object_plan().digest.is_some());
-        match (total, self.part.total) {
-            (None, _) if self.part.total.map_or(has_end, |total| end >= total) => Ok(Some(end)),
+        let (end, has_body_end) =
+            (writes.buffer.end, self.source.has_body_framing() || download.object_plan().digest.is_some());
+        match (total, self.position.total) {
+            (None, _) if self.position.total.map_or(has_body_end, |total| end >= total) => Ok(Some(end)),
             (None, None) => {
                 let detail = "the server closed the connection, and the response may be incomplete".into();
                 Err(Fault::new(Cause::Truncated { host: host.into(), detail }))
@@ -111,7 +111,7 @@ impl ResponseBodyReceiver {
         }
     }
 
-    /// Returns the next chunk. If the server stalls, a parallel range request fetches the remainder in parallel. The
+    /// Returns the next chunk. If the server stalls, a parallel range request fetches the remainder. The
     /// stalled connection stays open, because the server may stall for everyone and may not support ranges.
     async fn next_chunk(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
         let is_peer = matches!(self.source, DownloadSource::Peer(_));
@@ -139,8 +139,8 @@ impl ResponseBodyReceiver {
         host: &str,
     ) -> Result<u64, Fault> {
         let overlap = usize::try_from(self.compare_until.saturating_sub(at)).unwrap_or(usize::MAX).min(chunk.len());
-        let theirs = chunk.split_to(overlap);
-        if overlap > 0 && partial.read_bytes(at..at + overlap as u64)? != theirs {
+        let overlapping = chunk.split_to(overlap);
+        if overlap > 0 && partial.read_bytes(at..at + overlap as u64)? != overlapping {
             return Err(Fault::new(Cause::Changed { host: host.into() }));
         }
         Ok(overlap as u64)
@@ -196,8 +196,8 @@ impl PendingWrites<'_> {
     /// Awaits `work`, first flushing the buffer if `work` is not ready immediately.
     async fn flush_while_waiting<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Fault> {
         let mut work = pin!(work);
-        if let Poll::Ready(done) = poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await {
-            return Ok(done);
+        if let Poll::Ready(output) = poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await {
+            return Ok(output);
         }
         self.write_all()?;
         Ok(work.await)
@@ -205,8 +205,8 @@ impl PendingWrites<'_> {
 }
 
 /// Returns whether to notify readers, given the new bytes and the time since the last notification.
-fn should_notify_readers(bytes: u64, pause: Duration) -> bool {
-    bytes >= BYTES_BETWEEN_READER_WAKEUPS || bytes > 0 && pause >= READER_WAKEUP_INTERVAL_MAX
+fn should_notify_readers(bytes: u64, elapsed: Duration) -> bool {
+    bytes >= BYTES_BETWEEN_READER_WAKEUPS || bytes > 0 && elapsed >= READER_WAKEUP_INTERVAL_MAX
 }
 
 /// Requests `gap` from a peer, or else from the upstream URL with index `source`.
@@ -215,13 +215,13 @@ pub(super) async fn request_missing_range(
     gap: Range<u64>,
     source: usize,
 ) -> Result<ResponseBodyReceiver, Fault> {
-    if download.options.is_copy && !download.has_readers() {
+    if download.options.is_replica && !download.has_readers() {
         return Err(Fault::internal("copying a file from another node failed, because that node stopped sending"));
     }
     let from_peer = |peer: PeerDownload| {
         tracing::info!(url = %download.object_plan().url, from = gap.start, peer = %peer.peer(), "resuming a download from a peer");
-        let part = BodyPositionInFile { at: gap.start, total: None };
-        ResponseBodyReceiver { source: DownloadSource::Peer(Box::new(peer)), part, compare_until: gap.start }
+        let position = BodyPositionInFile { at: gap.start, total: None };
+        ResponseBodyReceiver { source: DownloadSource::Peer(Box::new(peer)), position, compare_until: gap.start }
     };
     if let Some(peer) = download.request_gap_from_peers(&gap).await {
         return Ok(from_peer(peer));
@@ -232,14 +232,14 @@ pub(super) async fn request_missing_range(
     };
     let request = build_range_request_for_gap(download, &gap, source);
     let same_source = download.is_first_upstream_url(source);
-    let (response, part) = match download.request_range(url, download.content_version(), &request, same_source).await {
+    let (response, position) = match download.request_range(url, download.content_version(), &request, same_source).await {
         Err(fault) if fault.is_upstream_unreachable() => {
             return download.request_gap_from_other_zones(&gap).await.map(from_peer).ok_or(fault);
         }
         response => response?,
     };
-    tracing::info!(url = %download.object_plan().url, from = part.at, source = %url, "resuming a download");
-    Ok(ResponseBodyReceiver { source: DownloadSource::Upstream(Box::new(response)), part, compare_until: gap.start })
+    tracing::info!(url = %download.object_plan().url, from = position.at, source = %url, "resuming a download");
+    Ok(ResponseBodyReceiver { source: DownloadSource::Upstream(Box::new(response)), position, compare_until: gap.start })
 }
 
 /// Builds the range request for `gap` to the upstream URL with index `source`.

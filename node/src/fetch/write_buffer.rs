@@ -63,9 +63,9 @@ impl WriteBuffer {
         while self.start < end
             && let Some(part) = self.parts.front_mut()
         {
-            let fits = usize::try_from(end - self.start).unwrap_or(usize::MAX).min(part.len());
-            taken.push(part.split_to(fits));
-            self.start += fits as u64;
+            let len = usize::try_from(end - self.start).unwrap_or(usize::MAX).min(part.len());
+            taken.push(part.split_to(len));
+            self.start += len as u64;
             if part.is_empty() {
                 self.parts.pop_front();
             }

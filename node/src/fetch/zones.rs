@@ -41,19 +41,19 @@ impl FetchRequest {
     pub(super) fn download_lease_details(&self) -> LeaseRequestDetails {
         // Never let a node in another zone perform a prefetch, because that node would not apply this node's rate limit
         // for prefetching.
-        let is_urgent = self.prefetch.is_none();
+        let is_not_prefetch = self.prefetch.is_none();
         LeaseRequestDetails {
             alias: self.alternative_cache_key_by_url().map(|alias| Key(alias.0)),
-            size: self.expected.size().filter(|_| is_urgent),
-            can_delegate: is_urgent && self.can_other_zone_download(),
+            size: self.expected.size().filter(|_| is_not_prefetch),
+            can_delegate: is_not_prefetch && self.can_other_zone_download(),
         }
     }
 
     /// Returns whether a node in another zone can perform this fetch on this node's behalf. This requires repository
     /// content that is the same for every node and needs neither credentials nor revalidation.
     fn can_other_zone_download(&self) -> bool {
-        let is_fixed = self.expected.digest().is_some() || !(self.expected.may_change() || self.force_revalidate);
-        is_fixed
+        let is_immutable = self.expected.digest().is_some() || !(self.expected.may_change() || self.force_revalidate);
+        is_immutable
             && self.expected.class.is_repository_content()
             && !self.has_credentials()
             && root::locate_top_level_metadata(&self.url).is_none()
@@ -82,21 +82,21 @@ impl Fetcher {
         delegation: &DelegatedDownload,
     ) -> Result<ContentForPeer, Fault> {
         let Some(fetch) = self.parse_delegated_fetch(key, delegation) else { return Ok(ContentForPeer::Nothing) };
-        let services = self.components();
-        let mut entry = services.find_cached_entry(&fetch.url, &fetch.expected).await;
+        let components = self.components();
+        let mut entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
         if entry.is_none() {
-            let (fetched, _) = match services.downloads.find_joinable(key) {
+            let (outcome, _) = match components.downloads.find_joinable(key) {
                 Some(download) => (FetchOutcome::Downloading(download), true),
                 None if delegation.is_direct => self.fetch_upstream_without_lease(&fetch).await,
                 None => self.fetch(fetch.clone()).await,
             };
-            if let FetchOutcome::Downloading(download) = fetched {
+            if let FetchOutcome::Downloading(download) = outcome {
                 return Ok(ContentForPeer::Partial(Box::new(download.reader())));
             }
-            entry = services.find_cached_entry(&fetch.url, &fetch.expected).await;
+            entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
         }
         let Some(entry) = entry else { return Ok(ContentForPeer::Nothing) };
-        let blob = services.store.open_blob(&entry).await?;
+        let blob = components.store.open_blob(&entry).await?;
         Ok(ContentForPeer::Stored(entry, blob))
     }
 
@@ -127,36 +127,36 @@ impl Fetcher {
         fetch: &'a FetchRequest,
         results: &'a mut MirrorResults,
     ) -> BoxFuture<'a, FetchOutcome> {
-        let services = self.components();
-        let has_alternative = fetch.cached.is_none() && fetch.prefetch.is_none() && services.site.has_multiple_zones();
-        if !has_alternative || services.options.keyring_for(&fetch.url).is_some() {
+        let components = self.components();
+        let has_alternative = fetch.cached.is_none() && fetch.prefetch.is_none() && components.site.has_multiple_zones();
+        if !has_alternative || components.options.keyring_for(&fetch.url).is_some() {
             return self.fetch_from_mirrors(fetch, results);
         }
         async move {
-            let is_down = fetch.sources.iter().all(|source| services.upstreams.known_outage_error(source).is_some());
-            let has_failed = tokio::sync::Notify::new();
-            let detour = async {
-                let _ = tokio::time::timeout(if is_down { Duration::ZERO } else { OTHER_ZONE_FALLBACK_DELAY }, has_failed.notified()).await;
+            let is_down = fetch.sources.iter().all(|source| components.upstreams.known_outage_error(source).is_some());
+            let upstream_failed = tokio::sync::Notify::new();
+            let other_zone = async {
+                let _ = tokio::time::timeout(if is_down { Duration::ZERO } else { OTHER_ZONE_FALLBACK_DELAY }, upstream_failed.notified()).await;
                 self.fetch_from_other_zone(fetch).await
             };
-            let mut detour = std::pin::pin!(detour.fuse());
-            let mut is_detour_over = false;
+            let mut other_zone = std::pin::pin!(other_zone.fuse());
+            let mut has_other_zone_failed = false;
             let mut upstream = self.fetch_from_mirrors(fetch, results);
             let download = loop {
                 tokio::select! {
-                    fetched = &mut upstream => {
-                        if is_detour_over || !matches!(&fetched, FetchOutcome::Failed(fault) if fault.is_upstream_unreachable()) {
-                            return fetched;
+                    outcome = &mut upstream => {
+                        if has_other_zone_failed || !matches!(&outcome, FetchOutcome::Failed(fault) if fault.is_upstream_unreachable()) {
+                            return outcome;
                         }
-                        has_failed.notify_one();
-                        match detour.as_mut().await {
+                        upstream_failed.notify_one();
+                        match other_zone.as_mut().await {
                             Some(download) => break download,
-                            None => return fetched,
+                            None => return outcome,
                         }
                     }
-                    download = &mut detour => match download {
+                    download = &mut other_zone => match download {
                         Some(download) => break download,
-                        None => is_detour_over = true,
+                        None => has_other_zone_failed = true,
                     },
                 }
             };

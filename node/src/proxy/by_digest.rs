@@ -22,8 +22,8 @@ impl Proxy {
     pub async fn handle_by_digest(&self, mut request: ClientRequest) -> ProxyResponse {
         // Remove the client's credentials, because the file will be cached and served to any client that requests its
         // digest.
-        let public = request.headers.iter().filter(|(name, _)| !carries_credentials(name));
-        request.headers = public.map(|(name, value)| (name.clone(), value.clone())).collect::<HeaderMap>();
+        let public_headers = request.headers.iter().filter(|(name, _)| !carries_credentials(name));
+        request.headers = public_headers.map(|(name, value)| (name.clone(), value.clone())).collect::<HeaderMap>();
         let downloads = &self.components().downloads;
         if !downloads.is_downloading(&request.key.key_hash())
             && let Some(other) = classify_url(&request.key).digest.and_then(|digest| downloads.find_by_digest(&digest))

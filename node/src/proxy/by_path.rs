@@ -44,12 +44,12 @@ impl Proxy {
         request: &ClientRequest,
         expected: &ExpectedContent,
     ) -> Option<ExpectedContent> {
-        let is_unknown = expected.class == ContentClass::Package && expected.selector == VersionSelector::Immutable;
-        let client = request.client.filter(|_| is_unknown && request.method == Method::GET)?;
+        let lacks_checksum = expected.class == ContentClass::Package && expected.selector == VersionSelector::Immutable;
+        let client = request.client.filter(|_| lacks_checksum && request.method == Method::GET)?;
         let mut checksums = self.snapshots.checksums_by_path(&request.key, client).into_iter();
         let checksum = checksums.next()?;
-        let is_clear = checksums.all(|other| other.digest == checksum.digest);
-        is_clear.then(|| expected.clone().with_checksum(&checksum))
+        let is_unambiguous = checksums.all(|other| other.digest == checksum.digest);
+        is_unambiguous.then(|| expected.clone().with_checksum(&checksum))
     }
 
     /// Serves a package that was cached from another mirror and has the digest in `by_path`, if a HEAD request shows

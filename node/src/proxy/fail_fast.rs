@@ -18,22 +18,22 @@ const UPSTREAM_OUTAGE_CHECK_DELAY: Duration = Duration::from_secs(6);
 /// gets a 404, which makes it try its next server.
 const CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE: Duration = Duration::from_millis(500);
 
-/// Returns the response from `answering`, or an empty 404 if the request fails or upstream is down.
+/// Returns the response from `handling`, or an empty 404 if the request fails or upstream is down.
 pub(super) async fn fail_fast_for_ostree(
     upstreams: &UpstreamClient,
     url: &Url,
-    answering: impl Future<Output = ProxyResponse>,
+    handling: impl Future<Output = ProxyResponse>,
 ) -> ProxyResponse {
     let is_down = || upstreams.known_outage_error(url).is_some();
-    let mut answering = pin!(answering);
+    let mut handling = pin!(handling);
     let timeout = if is_down() { CACHE_LOOKUP_TIMEOUT_DURING_OUTAGE } else { UPSTREAM_OUTAGE_CHECK_DELAY };
-    let reply = match tokio::time::timeout(timeout, &mut answering).await {
-        Ok(reply) => Some(reply),
+    let response = match tokio::time::timeout(timeout, &mut handling).await {
+        Ok(response) => Some(response),
         Err(_) if is_down() => None,
-        Err(_) => Some(answering.await),
+        Err(_) => Some(handling.await),
     };
-    let is_of_use = |reply: &ProxyResponse| reply.status.is_success() || reply.status == StatusCode::NOT_MODIFIED;
-    reply.filter(is_of_use).unwrap_or_else(|| ProxyResponse {
+    let is_usable = |response: &ProxyResponse| response.status.is_success() || response.status == StatusCode::NOT_MODIFIED;
+    response.filter(is_usable).unwrap_or_else(|| ProxyResponse {
         headers: HeaderMap::new(),
         content: ResponseContent::Empty,
         ..ProxyResponse::text(StatusCode::NOT_FOUND, "", crate::telemetry::Outcome::Pass)

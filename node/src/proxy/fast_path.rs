@@ -85,8 +85,8 @@ impl<'a> RequestLineRef<'a> {
             _ => return None,
         };
         let path = uri.path_and_query()?.as_str();
-        let short = authority.len() + path.len() <= FAST_PATH_TARGET_BYTES_MAX;
-        (short && method == Method::GET).then_some(Self { form, authority, path })
+        let is_short_enough = authority.len() + path.len() <= FAST_PATH_TARGET_BYTES_MAX;
+        (is_short_enough && method == Method::GET).then_some(Self { form, authority, path })
     }
 
     /// Like `from_request`, but for a raw request target that has not been validated. Skipping validation is safe,
@@ -120,17 +120,17 @@ impl<'a> RequestLineRef<'a> {
 /// Returns the `Host` header, provided that no other request header can affect the response.
 fn host_if_fast_path_eligible<'a>(headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<&'a str> {
     let mut host = None;
-    let plain = headers.into_iter().all(|(name, value)| {
-        let is = |other: &&str| name.eq_ignore_ascii_case(other);
-        if is(&"host") {
+    let is_eligible = headers.into_iter().all(|(name, value)| {
+        let has_name = |other: &&str| name.eq_ignore_ascii_case(other);
+        if has_name(&"host") {
             let is_plain = value.iter().all(|b| b.is_ascii_alphanumeric() || b".-:[]".contains(b));
             return is_plain && host.replace(value).is_none();
         }
-        let harmless = ["user-agent", "accept", "accept-encoding", "accept-language", "referer"].iter().any(is);
-        let persistent = || ["connection", "proxy-connection"].iter().any(is);
+        let harmless = ["user-agent", "accept", "accept-encoding", "accept-language", "referer"].iter().any(has_name);
+        let persistent = || ["connection", "proxy-connection"].iter().any(has_name);
         harmless || persistent() && value.eq_ignore_ascii_case(b"keep-alive")
     });
-    std::str::from_utf8(host.filter(|_| plain)?).ok()
+    std::str::from_utf8(host.filter(|_| is_eligible)?).ok()
 }
 
 /// Returns the host name if the port is 80 or absent, and otherwise an empty string.
@@ -157,7 +157,7 @@ pub struct FastPathEntry {
     pub class: ContentClass,
     hot: Weak<HotObject>,
     /// The request counter for this content, used for popularity statistics.
-    tally: Arc<ObjectRequestCounter>,
+    request_counter: Arc<ObjectRequestCounter>,
     /// The value of `MetadataGenerations::checksum_change_count` when this entry was created. That counter increases
     /// whenever the checksum that the metadata lists for any file may have changed, which invalidates this entry.
     epoch: u64,
@@ -170,7 +170,7 @@ pub struct FastPathEntry {
     pub is_dated: bool,
     /// The response's `Age`, in seconds, when the cached file was last marked as recently used. This limits the marking
     /// to once per second.
-    seen_at: AtomicU64,
+    age_when_last_touched: AtomicU64,
     headers: HeaderMap,
     text: OnceLock<Box<[u8]>>,
 }
@@ -210,51 +210,51 @@ impl Proxy {
     }
 
     /// Records that a fast path hit is being served, for eviction and popularity statistics.
-    pub fn record_hit_statistics(&self, at_once: &FastPathHit, now: Timestamp) {
-        let FastPathHit { fast_path_entry: entry, hot, age } = at_once;
-        if entry.seen_at.load(Ordering::Relaxed) != *age {
+    pub fn record_hit_statistics(&self, hit: &FastPathHit, now: Timestamp) {
+        let FastPathHit { fast_path_entry: entry, hot, age } = hit;
+        if entry.age_when_last_touched.load(Ordering::Relaxed) != *age {
             // Look the file up once per second to mark it as recently used, so that the cache keeps it open.
-            entry.seen_at.store(*age, Ordering::Relaxed);
+            entry.age_when_last_touched.store(*age, Ordering::Relaxed);
             self.components().store.lookup_open_object(&hot.entry.key);
         }
         self.components().store.record_repeated_hit(&hot.entry, now);
-        self.components().site.count_client_request(&entry.tally);
+        self.components().site.count_client_request(&entry.request_counter);
     }
 
     /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
     pub(super) fn cache_fast_path_entry(
         &self,
         request: &ClientRequest,
-        wanted: &ExpectedContent,
+        expected: &ExpectedContent,
         hot: &Arc<HotObject>,
-        reply: &ProxyResponse,
+        response: &ProxyResponse,
         epoch: u64,
     ) {
-        let (ResponseContent::Stored(_, segments), Some(line)) = (&reply.content, &request.line) else { return };
-        let whole = *segments == RemainingBodySegments::whole(Some(hot.entry.size)) && reply.status == StatusCode::OK;
+        let (ResponseContent::Stored(_, segments), Some(line)) = (&response.content, &request.line) else { return };
+        let is_whole_file = *segments == RemainingBodySegments::whole(Some(hot.entry.size)) && response.status == StatusCode::OK;
         // Exclude mutable metadata, whose version depends on the client. Also exclude installer files such as kernels,
         // because their checksum file is checked for changes on each request.
-        let is_for_all = matches!(wanted.class, ContentClass::Package | ContentClass::ImmutableMetadata)
+        let is_same_for_all_clients = matches!(expected.class, ContentClass::Package | ContentClass::ImmutableMetadata)
             && !classify_url(&request.key).is_installer
-            && !wanted.may_change();
-        if !whole || !is_for_all || !matches!(reply.outcome, Outcome::Hit | Outcome::MemoryHit) {
+            && !expected.may_change();
+        if !is_whole_file || !is_same_for_all_clients || !matches!(response.outcome, Outcome::Hit | Outcome::MemoryHit) {
             return;
         }
         let now = self.components().clock.now();
         // Count requests by the content's digest, whichever URL they use.
-        let key = wanted.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
+        let key = expected.digest().and_then(Digest::content_cache_key).unwrap_or(hot.entry.key);
         let entry = FastPathEntry {
             url: request.url.clone(),
-            class: wanted.class,
+            class: expected.class,
             hot: Arc::downgrade(hot),
-            tally: ObjectRequestCounter::new(&key, package_name_with_arch(&request.url).map(Into::into)),
+            request_counter: ObjectRequestCounter::new(&key, package_name_with_arch(&request.url).map(Into::into)),
             epoch,
-            freshness: freshness_state(wanted, &hot.entry, now),
+            freshness: freshness_state(expected, &hot.entry, now),
             initial_age: rules::current_age(&hot.entry.head.headers, now, now).as_secs(),
-            outcome: reply.outcome,
-            is_dated: reply.headers.contains_key(DATE),
-            seen_at: AtomicU64::default(),
-            headers: copy_headers_into_one_buffer(&reply.headers),
+            outcome: response.outcome,
+            is_dated: response.headers.contains_key(DATE),
+            age_when_last_touched: AtomicU64::default(),
+            headers: copy_headers_into_one_buffer(&response.headers),
             text: OnceLock::new(),
         };
         self.fast_path_entries.insert(line.clone(), Arc::new(entry));
@@ -412,15 +412,15 @@ mod tests {
                     map.append(name, value);
                     map
                 });
-            let read = RequestLineRef::from_parts("GET", &target, pairs());
+            let from_raw = RequestLineRef::from_parts("GET", &target, pairs());
             let uri = target.parse::<Uri>();
-            let of = uri.as_ref().ok().and_then(|uri| RequestLineRef::from_request(&Method::GET, uri, &map));
-            if let (Some(read), Some(of)) = (read, of) {
-                prop_assert_eq!(read, of);
+            let from_parsed = uri.as_ref().ok().and_then(|uri| RequestLineRef::from_request(&Method::GET, uri, &map));
+            if let (Some(from_raw), Some(from_parsed)) = (from_raw, from_parsed) {
+                prop_assert_eq!(from_raw, from_parsed);
             }
             // Distinct targets must give distinct keys, so a target that hyper rejects can never match a fast path
             // entry.
-            if let Some(RequestLineRef { form, authority, path }) = read {
+            if let Some(RequestLineRef { form, authority, path }) = from_raw {
                 let text = match form {
                     TargetForm::Http => format!("http://{authority}{path}"),
                     TargetForm::Https => format!("https://{authority}{path}"),

@@ -78,7 +78,7 @@ pub struct ClientRequest {
 impl ClientRequest {
     /// Builds the fetch for this request, assuming that nothing is cached.
     fn to_fetch_request(&self, expected: &ExpectedContent) -> FetchRequest {
-        let classification = ResolvedUrl { key: self.key.clone(), sources: self.sources.clone() };
+        let resolved = ResolvedUrl { key: self.key.clone(), sources: self.sources.clone() };
         let mut headers = hops::cdn_loop_headers(&self.headers);
         headers.extend(package_manager_user_agent(&self.headers));
         let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| self.headers.contains_key(name));
@@ -87,7 +87,7 @@ impl ClientRequest {
             headers,
             trusts_dates,
             is_for_client: true,
-            ..FetchRequest::new(classification, expected.clone())
+            ..FetchRequest::new(resolved, expected.clone())
         }
     }
 
@@ -119,8 +119,8 @@ impl Proxy {
         self.fetcher.components()
     }
 
-    pub fn new(services: SharedComponents) -> Self {
-        let fetcher = Fetcher::new(services);
+    pub fn new(components: SharedComponents) -> Self {
+        let fetcher = Fetcher::new(components);
         let fast_path_entries = Arc::new(Cache::new(FAST_PATH_ENTRIES_MAX));
         Self { snapshots: RepositorySnapshots::new(fetcher.clone()), fetcher, fast_path_entries }
     }
@@ -128,14 +128,14 @@ impl Proxy {
     /// Handles a request. Errors are converted into error responses.
     pub async fn handle(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {
         let url = request.url.clone();
-        let has_others = request.headers.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
-        let answering = async {
+        let is_ostree_client = request.headers.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
+        let handling = async {
             self.route_by_content_class(request, body).await.unwrap_or_else(|fault| self.error_response(&fault, &url))
         };
-        if has_others {
-            fail_fast_for_ostree(&self.components().upstreams, &url, answering).await
+        if is_ostree_client {
+            fail_fast_for_ostree(&self.components().upstreams, &url, handling).await
         } else {
-            answering.await
+            handling.await
         }
     }
 
@@ -153,10 +153,10 @@ impl Proxy {
             (classification.class, classification.family) = (ContentClass::Package, Some(Family::Python));
         }
         // A request with credentials bypasses the cache and the peers.
-        let personal = request.headers.keys().any(carries_credentials);
-        let reads = request.method == Method::GET || request.method == Method::HEAD;
+        let has_credentials = request.headers.keys().any(carries_credentials);
+        let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
         match classification.class.is_repository_content() {
-            true if reads && !personal => self.serve_repository_content(&request, &classification).await,
+            true if is_get_or_head && !has_credentials => self.serve_repository_content(&request, &classification).await,
             false if self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 => {
                 self.serve_non_repository_content(request, body).await
             }
@@ -186,20 +186,20 @@ impl Proxy {
         // must therefore not be remembered for other clients' requests (the fast path).
         let without_fast_path = is_inherited.then(|| ClientRequest { line: None, ..request.clone() });
         let request = without_fast_path.as_ref().unwrap_or(request);
-        let mut refused = None;
+        let mut failed_attempt = None;
         if !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
-            let reply = self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await;
-            if reply.is_ok() || !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
-                return reply;
+            let response = self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await;
+            if response.is_ok() || !snapshots.has_upstream_checksum_mismatch(url, &expected).await {
+                return response;
             }
-            refused = Some(reply);
+            failed_attempt = Some(response);
         }
         let current = snapshots
             .decide_checksum_after_mismatch(url, &request.sources, request.client, classification, &expected)
             .await;
-        match (current, refused) {
-            (ChecksumMismatchDecision::Enforced(current), Some(reply)) if current.digest() == expected.digest() => {
-                reply
+        match (current, failed_attempt) {
+            (ChecksumMismatchDecision::Enforced(current), Some(response)) if current.digest() == expected.digest() => {
+                response
             }
             (ChecksumMismatchDecision::Enforced(current), _) => {
                 self.serve_from_cache_or_fetch(request, current, epoch).await
@@ -218,7 +218,7 @@ impl Proxy {
         expected: ExpectedContent,
         epoch: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let mut reply = match self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await {
+        let mut response = match self.serve_from_cache_or_fetch(request, expected.clone(), epoch).await {
             // A response whose length differs from the expected length is rejected before it is downloaded, so request
             // the file again and pass it through.
             Err(fault) if matches!(fault.cause, Cause::Malformed { .. }) => {
@@ -229,12 +229,12 @@ impl Proxy {
                     )
                     .await;
             }
-            reply => reply?,
+            response => response?,
         };
-        if let ResponseContent::Partial(reader, _) = &mut reply.content {
+        if let ResponseContent::Partial(reader, _) = &mut response.content {
             reader.accept_digest_mismatch_from(&request.sources);
         }
-        Ok(reply)
+        Ok(response)
     }
 
     /// Serves the content from the cache or a running download, or else fetches it. `epoch` is the value of
@@ -253,15 +253,15 @@ impl Proxy {
         self.components()
             .site
             .count_client_request(&ObjectRequestCounter::new(&expected.cache_lookup_key(&request.key), name));
-        if let Some(reply) = self.serve_signature(request, &expected, directives).await {
-            return Ok(reply);
+        if let Some(response) = self.serve_signature(request, &expected, directives).await {
+            return Ok(response);
         }
-        if let Some(reply) = self.serve_open_fresh_object(request, &expected, directives, epoch) {
-            return Ok(reply);
+        if let Some(response) = self.serve_open_fresh_object(request, &expected, directives, epoch) {
+            return Ok(response);
         }
         let checked_at = self.components().store.entry_insertion_count();
         let download = self.running_download(&request.key, &expected).await;
-        let cached = self.look_up_cached(request, &expected).await;
+        let cached = self.open_cached_entry(request, &expected).await;
         let is_get = request.method == Method::GET;
         match (
             self.components().cache_decision(&expected, cached.as_ref().map(|(entry, _)| entry), directives),
@@ -288,9 +288,9 @@ impl Proxy {
             (_, cached, _) => {
                 let by_path = if cached.is_none() { self.expected_content_by_path(request, &expected) } else { None };
                 if let Some(by_path) = &by_path
-                    && let Some(reply) = self.serve_if_mirror_has_same_file(request, &expected, by_path).await
+                    && let Some(response) = self.serve_if_mirror_has_same_file(request, &expected, by_path).await
                 {
-                    return Ok(reply);
+                    return Ok(response);
                 }
                 let mut fetch = request.to_fetch_request(&expected);
                 fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
@@ -299,8 +299,8 @@ impl Proxy {
                 if fetch.cached.is_some() {
                     self.components().telemetry.count_revalidation();
                 }
-                let (fetched, has_joined) = self.snapshots.fetch(fetch).await;
-                let served = self.respond_with_fetch_outcome(request, &expected, cached, fetched, has_joined).await;
+                let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
+                let served = self.respond_with_fetch_outcome(request, &expected, cached, outcome, has_joined).await;
                 if let Some(by_path) = by_path {
                     self.compute_digest_after_download(&request.key, &by_path);
                 }
@@ -339,16 +339,16 @@ impl Proxy {
         {
             return None;
         }
-        let reply = self.respond_from_cache(request, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
+        let response = self.respond_from_cache(request, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
         // Do not remember the response for other clients if the right content for this URL depends on which metadata
         // the client has.
         if request.line.is_some()
             && !self.components().options.generations.has_conflicting_checksums(&request.key)
             && !is_above_repository_base(&request.key)
         {
-            self.cache_fast_path_entry(request, expected, &hot, &reply, epoch);
+            self.cache_fast_path_entry(request, expected, &hot, &response, epoch);
         }
-        Some(reply)
+        Some(response)
     }
 
     /// Returns the running download of the expected content, if any.
@@ -364,7 +364,7 @@ impl Proxy {
     }
 
     /// Looks up and opens the cached object. A cache error counts as a miss.
-    async fn look_up_cached(&self, request: &ClientRequest, expected: &ExpectedContent) -> OpenedCacheEntry {
+    async fn open_cached_entry(&self, request: &ClientRequest, expected: &ExpectedContent) -> OpenedCacheEntry {
         let entry = self.components().find_cached_and_link_url(&request.key, expected).await?;
         if !self.snapshots.passes_signature_check(&request.key, &entry).await {
             return None;
@@ -380,26 +380,26 @@ impl Proxy {
         request: &ClientRequest,
         expected: &ExpectedContent,
         cached: OpenedCacheEntry,
-        fetched: FetchOutcome,
+        fetch_outcome: FetchOutcome,
         has_joined: bool,
     ) -> Result<ProxyResponse, Fault> {
-        if self.contradicts_client_metadata(request, expected, &fetched).await {
+        if self.contradicts_client_metadata(request, expected, &fetch_outcome).await {
             return self.fetch_for_client_uncached(request, expected).await;
         }
-        let had = cached.is_some();
-        let stored = async |request: &ClientRequest, cached: OpenedCacheEntry, outcome| {
+        let was_cached = cached.is_some();
+        let respond_with_cached = async |request: &ClientRequest, cached: OpenedCacheEntry, outcome| {
             // If nothing was cached before the fetch, look again. The fetch may have cached the file from a peer, or
             // together with new repository metadata.
-            let found = if cached.is_some() { cached } else { self.look_up_cached(request, expected).await };
+            let found = if cached.is_some() { cached } else { self.open_cached_entry(request, expected).await };
             match found {
                 Some((entry, blob)) => Ok(self.respond_from_cache(request, entry, blob, outcome)),
                 // The object has been evicted or purged since the fetch.
                 None => self.fetch_for_client_uncached(request, expected).await,
             }
         };
-        match fetched {
+        match fetch_outcome {
             FetchOutcome::Downloading(download) => {
-                let outcome = match (has_joined, had) {
+                let outcome = match (has_joined, was_cached) {
                     (true, _) => Outcome::Collapsed,
                     (false, _) if download.source_peer().is_some() => Outcome::PeerHit,
                     (false, true) => Outcome::RefreshModified,
@@ -407,15 +407,15 @@ impl Proxy {
                 };
                 Ok(self.respond_from_running_download(request, &download, outcome))
             }
-            FetchOutcome::Revalidated => stored(request, cached, Outcome::RefreshUnmodified).await,
+            FetchOutcome::Revalidated => respond_with_cached(request, cached, Outcome::RefreshUnmodified).await,
             FetchOutcome::UpstreamOlder => {
-                stored(&request.without_unconditional_range(), cached, Outcome::RefreshUnmodified).await
+                respond_with_cached(&request.without_unconditional_range(), cached, Outcome::RefreshUnmodified).await
             }
-            FetchOutcome::Replaced(_) => stored(request, None, Outcome::RefreshModified).await,
-            FetchOutcome::AlreadyStored => stored(request, None, Outcome::Collapsed).await,
+            FetchOutcome::Replaced(_) => respond_with_cached(request, None, Outcome::RefreshModified).await,
+            FetchOutcome::AlreadyStored => respond_with_cached(request, None, Outcome::Collapsed).await,
             FetchOutcome::Stale(fault) => {
                 tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
-                stored(&request.without_unconditional_range(), cached, Outcome::Stale).await
+                respond_with_cached(&request.without_unconditional_range(), cached, Outcome::Stale).await
             }
             FetchOutcome::SmallResponse(response) => Ok(self.forward_buffered_response(request, &response)),
             FetchOutcome::Unshared(response, _) => {
@@ -433,34 +433,34 @@ impl Proxy {
         }
     }
 
-    /// Returns whether `fetched` would serve a copy that upstream has not revalidated and whose digest differs from the
+    /// Returns whether `outcome` would serve a copy that upstream has not revalidated and whose digest differs from the
     /// digest in the client's metadata.
     async fn contradicts_client_metadata(
         &self,
         request: &ClientRequest,
-        wanted: &ExpectedContent,
-        fetched: &FetchOutcome,
+        expected: &ExpectedContent,
+        outcome: &FetchOutcome,
     ) -> bool {
-        let peer_copy = match fetched {
+        let peer_copy = match outcome {
             FetchOutcome::Stale(_) | FetchOutcome::UpstreamOlder => None,
             FetchOutcome::Downloading(download) if download.expected_object_id().is_some() => Some(download),
             _ => return false,
         };
-        let Some(expected) = self.snapshots.advisory_package_digest(&request.key, wanted, request.client).await else {
+        let Some(listed_digest) = self.snapshots.advisory_package_digest(&request.key, expected, request.client).await else {
             return false;
         };
-        let actual = match (peer_copy, self.components().find_cached_entry(&request.key, wanted).await) {
+        let actual = match (peer_copy, self.components().find_cached_entry(&request.key, expected).await) {
             (Some(download), _) => download.object_plan().digest.clone(),
             (None, Some(entry)) => self
                 .components()
                 .store
-                .entry_with_digest(&entry, expected.algorithm())
+                .entry_with_digest(&entry, listed_digest.algorithm())
                 .await
                 .ok()
                 .and_then(|entry| entry.digest.clone()),
             (None, None) => None,
         };
-        actual.is_some_and(|actual| actual.algorithm() == expected.algorithm() && actual != expected)
+        actual.is_some_and(|actual| actual.algorithm() == listed_digest.algorithm() && actual != listed_digest)
     }
 
     /// Records the top-level metadata that a client receives, because the client's next requests will refer to that

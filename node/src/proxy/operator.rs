@@ -26,23 +26,23 @@ impl Proxy {
     pub async fn explain_cache_decision(&self, key: &Url) -> (ExpectedContent, Option<Arc<CacheEntry>>, &'static str) {
         let classification = classify_url(key);
         let mut expected = classification.expected_content();
-        let is_shared = !expected.class.is_repository_content()
+        let uses_rfc9111 = !expected.class.is_repository_content()
             && self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111;
-        let (entry, reuse) = match is_shared {
+        let (entry, decision) = match uses_rfc9111 {
             true => self.rfc9111_cache_decision(key).await,
             false => {
                 expected = self.snapshots.content_expected_by_client(key, &classification, None).await;
                 let entry = self.components().find_cached_entry(key, &expected).await;
-                let reuse = self.components().cache_decision(&expected, entry.as_ref(), RequestDirectives::default());
-                (entry, reuse)
+                let decision = self.components().cache_decision(&expected, entry.as_ref(), RequestDirectives::default());
+                (entry, decision)
             }
         };
-        let description = match reuse {
-            _ if !is_shared && !expected.class.is_repository_content() => "forward it to upstream without caching it",
+        let description = match decision {
+            _ if !uses_rfc9111 && !expected.class.is_repository_content() => "forward it to upstream without caching it",
             CacheDecision::Serve => "serve it from the cache without contacting upstream",
             CacheDecision::ServeAndValidate => "serve it from the cache and then revalidate it with upstream",
             CacheDecision::Validate => "revalidate it with upstream, then serve it from the cache",
-            _ if is_shared => "fetch it from upstream and cache it if HTTP caching rules allow",
+            _ if uses_rfc9111 => "fetch it from upstream and cache it if HTTP caching rules allow",
             CacheDecision::Fetch | CacheDecision::NotCached => "fetch it from upstream and cache it",
         };
         (expected, entry, description)
@@ -52,14 +52,14 @@ impl Proxy {
     /// not contacted. The summaries of their caches that this node holds are searched instead, which gives a wrong
     /// result about once in a few thousand lookups.
     pub async fn can_serve_without_upstream(&self, key: &Url) -> bool {
-        let classified = classify_url(key);
-        if !classified.class.is_repository_content() {
+        let classification = classify_url(key);
+        if !classification.class.is_repository_content() {
             return matches!(
                 self.rfc9111_cache_decision(key).await.1,
                 CacheDecision::Serve | CacheDecision::ServeAndValidate
             );
         }
-        let expected = self.snapshots.content_expected_by_client(key, &classified, None).await;
+        let expected = self.snapshots.content_expected_by_client(key, &classification, None).await;
         if let Some(entry) = self.components().find_cached_entry(key, &expected).await
             && self.snapshots.passes_signature_check(key, &entry).await
         {
@@ -71,21 +71,21 @@ impl Proxy {
             || may_come_from_peers && keys.iter().any(|key| self.components().site.is_available_from_peers(key))
     }
 
-    /// Purges a URL on all nodes that are up. With `below`, purges all URLs that start with `url`.
+    /// Purges a URL on all nodes that are up. With `is_prefix`, purges all URLs that start with `url`.
     ///
     /// # Errors
     /// Fails if the URL is invalid or too long, or if the cache cannot be updated.
-    pub async fn purge(&self, url: &str, below: bool) -> Result<PurgeSummary, Fault> {
-        let target = if below {
+    pub async fn purge(&self, url: &str, is_prefix: bool) -> Result<PurgeSummary, Fault> {
+        let target = if is_prefix {
             purge_target_for_prefix(&self.components().options.repos, url)?
         } else {
             self.purge_target_for_url(&Url::parse(url).map_err(|e| Fault::bad_request(e.to_string()))?).await?
         };
-        let here = self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
-        let others = self.components().site.purge_on_peers(target, message::PurgeCause::Purged).await;
-        let unanswered = others.silent.iter().map(|node| self.components().site.node_display_name(*node)).collect();
-        let nodes = u64::from(here > 0) + u64::from(others.nodes);
-        Ok(PurgeSummary { forgotten: here + others.objects, here, nodes, unanswered })
+        let removed_locally = self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
+        let peer_results = self.components().site.purge_on_peers(target, message::PurgeCause::Purged).await;
+        let unanswered = peer_results.silent.iter().map(|node| self.components().site.node_display_name(*node)).collect();
+        let nodes = u64::from(removed_locally > 0) + u64::from(peer_results.nodes);
+        Ok(PurgeSummary { forgotten: removed_locally + peer_results.objects, here: removed_locally, nodes, unanswered })
     }
 
     /// Returns the cache keys to purge for a URL: the URL's own key, the keys of entries that the node generated from
@@ -110,15 +110,15 @@ impl Proxy {
 /// Builds the purge target for all URLs that start with `url`. The URL of any mirror of a configured repository is
 /// mapped to that repository's cache keys.
 fn purge_target_for_prefix(repos: &KnownRepositories, url: &str) -> Result<PurgeTarget, Fault> {
-    let bad = |why: &str| Fault::bad_request(format!("{url}: {why}"));
-    let dir = Url::parse(&format!("{}/", url.trim_end_matches('/'))).map_err(|e| bad(&e.to_string()))?;
-    let classification = repos.resolve(&dir);
-    let is_configured = classification.sources[0] != classification.key;
+    let bad_request = |reason: &str| Fault::bad_request(format!("{url}: {reason}"));
+    let dir = Url::parse(&format!("{}/", url.trim_end_matches('/'))).map_err(|e| bad_request(&e.to_string()))?;
+    let resolved = repos.resolve(&dir);
+    let is_configured = resolved.sources[0] != resolved.key;
     // A bare host name keeps its trailing slash, so that it does not match longer host names.
-    let prefix = if is_configured || dir.path() == "/" { classification.key.to_string() } else { url.to_owned() };
+    let prefix = if is_configured || dir.path() == "/" { resolved.key.to_string() } else { url.to_owned() };
     let target = PurgeTarget::Below(BoundedBytes::truncated(prefix.as_bytes()));
     if prefix.len() > PURGE_PREFIX_BYTES_MAX || !target.is_valid() {
-        return Err(bad("specify a host and a directory, such as http://example.org/fedora, in at most 2048 bytes"));
+        return Err(bad_request("specify a host and a directory, such as http://example.org/fedora, in at most 2048 bytes"));
     }
     Ok(target)
 }

@@ -28,22 +28,22 @@ impl Proxy {
         client_request: ClientRequest,
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
-        if let Some(reply) = response_if_not_forwardable(&client_request) {
-            return Ok(reply);
+        if let Some(response) = response_if_not_forwardable(&client_request) {
+            return Ok(response);
         }
         let mut headers = client_request.headers;
         // Remove `X-HTTP-Method-Override`, which would change the method without caches or filters noticing.
         headers.remove("x-http-method-override");
         if client_request.method == Method::OPTIONS
-            && let Some(left) = max_forwards(&headers)
+            && let Some(remaining) = max_forwards(&headers)
         {
-            headers.insert(MAX_FORWARDS, left.saturating_sub(1).into());
+            headers.insert(MAX_FORWARDS, remaining.saturating_sub(1).into());
         }
         self.components().hops.add_via_and_cdn_loop(&mut headers);
-        let timeout =
+        let timeouts =
             Timeouts { head: PASS_THROUGH_TIMEOUT, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
         let request =
-            Request { method: client_request.method, url: client_request.url, headers, body, timeouts: timeout };
+            Request { method: client_request.method, url: client_request.url, headers, body, timeouts };
         Ok(self.pass_through_response(self.components().upstreams.send(request).await?))
     }
 
@@ -52,16 +52,16 @@ impl Proxy {
     pub(crate) fn fetch_for_client_uncached<'a>(
         &'a self,
         request: &'a ClientRequest,
-        wanted: &'a ExpectedContent,
+        expected: &'a ExpectedContent,
     ) -> BoxFuture<'a, Result<ProxyResponse, Fault>> {
         async move {
             let is_condition = |name: &HeaderName| name.as_str().starts_with("if-") || *name == RANGE;
             let conditions = request.headers.iter().filter(|(name, _)| is_condition(name));
-            let mut fetch = request.to_fetch_request(wanted);
+            let mut fetch = request.to_fetch_request(expected);
             fetch.headers.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
             Ok(self.uncached_repository_response(
                 request,
-                wanted,
+                expected,
                 self.fetcher.fetch_for_single_client(&fetch, &request.method).await?,
             ))
         }
@@ -73,7 +73,7 @@ impl Proxy {
     pub(super) fn uncached_repository_response(
         &self,
         request: &ClientRequest,
-        wanted: &ExpectedContent,
+        expected: &ExpectedContent,
         response: UpstreamResponse,
     ) -> ProxyResponse {
         self.record_served_metadata(request, response.status, ServedMetadata::PassedThrough);
@@ -81,11 +81,11 @@ impl Proxy {
             && response.status == StatusCode::OK
             && !response.headers.contains_key(CONTENT_ENCODING)
             && !has_html_content_type(&response.headers);
-        if !is_content || wanted.digest().is_none() {
+        if !is_content || expected.digest().is_none() {
             return self.pass_through_response(response);
         }
         let (headers, from, length) = (response.headers.clone(), response.via.to_string(), response.body.length());
-        let reader = Box::new(self.fetcher.stream_response_uncached(&request.to_fetch_request(wanted), response));
+        let reader = Box::new(self.fetcher.stream_response_uncached(&request.to_fetch_request(expected), response));
         self.build_forwarded_response(
             StatusCode::OK,
             headers,
@@ -149,9 +149,9 @@ fn response_if_not_forwardable(request: &ClientRequest) -> Option<ProxyResponse>
         "OPTIONS" if last_hop => Some(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
         "TRACE" | "PURGE" | "BAN" => {
             let text = format!("This proxy does not allow the {} method.\n", request.method);
-            let mut reply = ProxyResponse::text(StatusCode::METHOD_NOT_ALLOWED, text, Outcome::Denied);
-            reply.headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"));
-            Some(reply)
+            let mut response = ProxyResponse::text(StatusCode::METHOD_NOT_ALLOWED, text, Outcome::Denied);
+            response.headers.insert(ALLOW, HeaderValue::from_static("GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"));
+            Some(response)
         }
         _ => None,
     }

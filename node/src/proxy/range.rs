@@ -78,12 +78,12 @@ pub fn multipart_body(
     seed: &[u8],
 ) -> Option<(String, RemainingBodySegments)> {
     let boundary = format!("imirror{}", &blake3::hash(seed).to_hex()[..20]);
-    let kind = content_type.map(|t| format!("Content-Type: {t}\r\n")).unwrap_or_default();
+    let content_type_line = content_type.map(|t| format!("Content-Type: {t}\r\n")).unwrap_or_default();
     let mut segments = Vec::with_capacity(2 * ranges.len() + 1);
     for (i, range) in ranges.iter().enumerate() {
-        let before = if i == 0 { "" } else { "\r\n" };
+        let separator = if i == 0 { "" } else { "\r\n" };
         let last = range.end.saturating_sub(1);
-        let head = format!("{before}--{boundary}\r\n{kind}Content-Range: bytes {}-{last}/{total}\r\n\r\n", range.start);
+        let head = format!("{separator}--{boundary}\r\n{content_type_line}Content-Range: bytes {}-{last}/{total}\r\n\r\n", range.start);
         segments.push(BodySegment::Text(head.into()));
         segments.push(BodySegment::Data(range.clone()));
     }
@@ -136,8 +136,8 @@ impl RemainingBodySegments {
         }
     }
 
-    /// Returns up to `most` bytes of the next range, or `None` if text comes next or the body is complete.
-    pub fn next_data_range(&mut self, most: u64) -> Option<Range<u64>> {
+    /// Returns up to `max_bytes` bytes of the next range, or `None` if text comes next or the body is complete.
+    pub fn next_data_range(&mut self, max_bytes: u64) -> Option<Range<u64>> {
         while self.current.is_empty() {
             match self.rest.pop_front()? {
                 BodySegment::Data(range) => self.current = range,
@@ -147,7 +147,7 @@ impl RemainingBodySegments {
                 }
             }
         }
-        Some(self.current.start..self.current.end.min(self.current.start.saturating_add(most)))
+        Some(self.current.start..self.current.end.min(self.current.start.saturating_add(max_bytes)))
     }
 
     /// Records that `sent` bytes of the current range have been sent.
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn range_header_selects_valid_ranges_and_ignores_malformed_ones() {
-        for (header, wanted) in [
+        for (header, expected) in [
             ("bytes=0-0", RequestedRanges::One(0..1)),
             ("bytes=5-", RequestedRanges::One(5..100)),
             ("bytes=-1", RequestedRanges::One(99..100)),
@@ -198,7 +198,7 @@ mod tests {
             ("bytes=0-,0-", RequestedRanges::Whole),
             ("bytes=0-5,3-9", RequestedRanges::Whole),
         ] {
-            assert_eq!(parse_range_header(header, 100), wanted, "{header}");
+            assert_eq!(parse_range_header(header, 100), expected, "{header}");
         }
         let many =
             |n: u64| format!("bytes={}", (0..n).map(|i| format!("{}-{}", 2 * i, 2 * i)).collect::<Vec<_>>().join(","));
@@ -211,8 +211,8 @@ mod tests {
     #[test]
     fn multipart_body_has_exact_format_and_length() {
         let content: Vec<u8> = (0..1000).map(|i| b'0' + (i % 10) as u8).collect();
-        let (kind, mut parts) = multipart_body(&[0..2, 5..6], 1000, Some("x/y"), b"seed").unwrap();
-        let (length, boundary) = (parts.remaining_bytes(), kind.split('=').nth(1).unwrap().to_owned());
+        let (content_type, mut parts) = multipart_body(&[0..2, 5..6], 1000, Some("x/y"), b"seed").unwrap();
+        let (length, boundary) = (parts.remaining_bytes(), content_type.split('=').nth(1).unwrap().to_owned());
         assert!(boundary.bytes().all(|b| b.is_ascii_alphanumeric()));
         let mut body = Vec::new();
         loop {

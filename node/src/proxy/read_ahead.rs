@@ -3,7 +3,7 @@
 //!
 //! Read-ahead hides round trips. It gains nothing on a link that is already full, where it would only slow down the
 //! response that the client is waiting for. Each connection therefore has a `ReadAheadWindow` that adapts to the link,
-//! and all connections share a fixed number of `ReadAheadLimiter`.
+//! and all connections share the fixed number of slots in one `ReadAheadLimiter`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

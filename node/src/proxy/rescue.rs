@@ -29,9 +29,9 @@ impl Proxy {
             None => self.fetch_replacement_for_damaged(entry).await?,
         };
         let download = &reader.download;
-        let theirs = FileVersion { total: download.total_len(), ..download.content_version() };
+        let new_version = FileVersion { total: download.total_len(), ..download.content_version() };
         let is_same =
-            entry.version_identifiers().compare(theirs, true) == VersionOrder::Same && theirs.total == Some(entry.size);
+            entry.version_identifiers().compare(new_version, true) == VersionOrder::Same && new_version.total == Some(entry.size);
         let changed = || Fault::new(Cause::Changed { host: entry.url.host().into() });
         if is_same { Ok(reader) } else { Err(changed()) }
     }
@@ -44,7 +44,7 @@ impl Proxy {
         let mut fetch =
             FetchRequest::new(ResolvedUrl { key: entry.url.clone(), sources }, classification.expected_content());
         (fetch.key, fetch.is_for_client) = (entry.key, true);
-        let (fetched, _) = if classification.class.is_repository_content() {
+        let (outcome, _) = if classification.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
             self.snapshots.fetch(fetch.clone()).await
         } else if entry.key == entry.url.key_hash() {
@@ -56,7 +56,7 @@ impl Proxy {
             // selected it are no longer known.
             return Err(unavailable());
         };
-        let response = match fetched {
+        let response = match outcome {
             FetchOutcome::Downloading(download) => return Ok(download.reader()),
             FetchOutcome::Failed(fault) => return Err(fault),
             FetchOutcome::Unshared(response, StatusCode::OK) => response.lock().take(),

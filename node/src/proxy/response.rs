@@ -79,18 +79,18 @@ impl ProxyResponse {
     /// name.
     pub fn from_fault(fault: &Fault, subject: &str, name: &str) -> Self {
         let status = fault.http_status();
-        let first = fault.error_page_title().or(status.canonical_reason()).unwrap_or("Error");
+        let title = fault.error_page_title().or(status.canonical_reason()).unwrap_or("Error");
         let outcome = if status == StatusCode::FORBIDDEN { Outcome::Denied } else { Outcome::Error };
-        let mut reply =
-            Self::text(status, format!("{first}\n\nimirror {name} could not serve {subject}:\n{fault}\n"), outcome);
+        let mut response =
+            Self::text(status, format!("{title}\n\nimirror {name} could not serve {subject}:\n{fault}\n"), outcome);
         if let Ok(value) = HeaderValue::try_from(format!("{name}; fwd=miss; detail={}", fault.cause_label())) {
-            reply.headers.insert(CACHE_STATUS, value);
+            response.headers.insert(CACHE_STATUS, value);
         }
-        reply.headers.extend(proxy_status_header_value(&fault.to_string()).map(|value| (PROXY_STATUS, value)));
-        if let Cause::Status { retry_after: Some(when), .. } = &fault.cause {
-            reply.headers.insert(RETRY_AFTER, when.clone());
+        response.headers.extend(proxy_status_header_value(&fault.to_string()).map(|value| (PROXY_STATUS, value)));
+        if let Cause::Status { retry_after: Some(retry_after), .. } = &fault.cause {
+            response.headers.insert(RETRY_AFTER, retry_after.clone());
         }
-        reply
+        response
     }
 
     /// Replaces an error other than 404 or 410 with a redirect to `url`, because a server that refuses the node may
@@ -100,9 +100,9 @@ impl ProxyResponse {
         let is_final = matches!(self.status, StatusCode::NOT_FOUND | StatusCode::GONE);
         let location = (is_error && !is_final).then(|| HeaderValue::try_from(url.as_str()).ok()).flatten();
         let Some(location) = location else { return self };
-        let why = self.headers.get(PROXY_STATUS).cloned();
-        let why = why.or_else(|| proxy_status_header_value(&format!("{} responded with {}", url.host(), self.status)));
-        let headers = why.map(|why| (PROXY_STATUS, why)).into_iter().chain([(LOCATION, location)]).collect();
+        let proxy_status = self.headers.get(PROXY_STATUS).cloned();
+        let proxy_status = proxy_status.or_else(|| proxy_status_header_value(&format!("{} responded with {}", url.host(), self.status)));
+        let headers = proxy_status.map(|proxy_status| (PROXY_STATUS, proxy_status)).into_iter().chain([(LOCATION, location)]).collect();
         Self { status: StatusCode::FOUND, headers, content: ResponseContent::Text(Bytes::new()), ..self }
     }
 }
@@ -110,8 +110,8 @@ impl ProxyResponse {
 /// Builds a `Proxy-Status` value. Characters that a string cannot contain unescaped become spaces (RFC 8941, section
 /// 3.3.3).
 fn proxy_status_header_value(details: &str) -> Option<HeaderValue> {
-    let plain = |c: char| if matches!(c, ' '..='~') && !matches!(c, '"' | '\\') { c } else { ' ' };
-    let details: String = details.chars().take(PROXY_STATUS_DETAILS_CHARS_MAX).map(plain).collect();
+    let sanitise = |c: char| if matches!(c, ' '..='~') && !matches!(c, '"' | '\\') { c } else { ' ' };
+    let details: String = details.chars().take(PROXY_STATUS_DETAILS_CHARS_MAX).map(sanitise).collect();
     HeaderValue::try_from(format!("imirror; details=\"{details}\"")).ok()
 }
 
@@ -163,7 +163,7 @@ mod tests {
     /// 4.2.3).
     #[test]
     fn date_header_is_backdated_by_age_when_expires_is_present() {
-        let dated = |name: &'static str, age| {
+        let date_header = |name: &'static str, age| {
             let mut headers = HeaderMap::new();
             headers.insert(DATE, HeaderValue::from_static("Mon, 02 Jan 2023 12:00:00 GMT"));
             headers.insert(name, HeaderValue::from_static("Mon, 02 Jan 2023 13:00:00 GMT"));
@@ -177,9 +177,9 @@ mod tests {
             headers.get(DATE).map(|date| date.to_str().unwrap().to_owned())
         };
         let ages_ago = Some(u64::from(u32::MAX));
-        assert_eq!(dated("expires", ages_ago).as_deref(), Some("Thu, 01 Jan 1970 00:00:00 GMT"));
+        assert_eq!(date_header("expires", ages_ago).as_deref(), Some("Thu, 01 Jan 1970 00:00:00 GMT"));
         assert_eq!(
-            (dated("expires", None), dated("last-modified", ages_ago)),
+            (date_header("expires", None), date_header("last-modified", ages_ago)),
             (None, None),
             "the HTTP server adds the date"
         );

@@ -116,20 +116,20 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         // Apply the same rules as for GET. Metadata whose signature must be verified never comes from a peer, and a
         // peer's copy of an immutable file needs no revalidation.
-        let may_be_told = self.components().options.keyring_for(&request.key).is_none();
+        let may_use_peers = self.components().options.keyring_for(&request.key).is_none();
         let is_current = !expected.may_change() && !directives.revalidate;
-        if may_be_told
+        if may_use_peers
             && is_current
-            && let Some(reply) = self.head_response_from_peer(request, expected, Outcome::PeerHit).await
+            && let Some(response) = self.head_response_from_peer(request, expected, Outcome::PeerHit).await
         {
-            return Ok(reply);
+            return Ok(response);
         }
-        let passed = self.fetch_for_client_uncached(request, expected).await;
-        if passed.is_ok() || !may_be_told || is_current {
-            return passed;
+        let upstream_result = self.fetch_for_client_uncached(request, expected).await;
+        if upstream_result.is_ok() || !may_use_peers || is_current {
+            return upstream_result;
         }
         // Upstream is unavailable, so fall back to a peer's possibly stale headers.
-        self.head_response_from_peer(request, expected, Outcome::Stale).await.map_or(passed, Ok)
+        self.head_response_from_peer(request, expected, Outcome::Stale).await.map_or(upstream_result, Ok)
     }
 
     /// Builds the response to a HEAD request from the headers of a peer's copy.
@@ -180,13 +180,13 @@ fn apply_conditions_and_ranges(
     // Ranges apply only to a GET whose response would otherwise be 200 (RFC 9110, section 14.2).
     let ranges = request.method == Method::GET && head.status == StatusCode::OK;
     let range = request.headers.get(RANGE).and_then(|v| v.to_str().ok()).filter(|_| ranges);
-    let expected = match (range, total) {
+    let requested = match (range, total) {
         (Some(range), Some(total)) if conditional::if_range_allows_range(&request.headers, &head.headers) => {
             range::parse_range_header(range, total)
         }
         _ => range::RequestedRanges::Whole,
     };
-    if expected != range::RequestedRanges::Whole {
+    if requested != range::RequestedRanges::Whole {
         // Upstream may have sent a `Content-Range` for the whole content.
         headers.remove(CONTENT_RANGE);
     }
@@ -196,7 +196,7 @@ fn apply_conditions_and_ranges(
         set_content_length(headers, total.filter(|_| head.status != StatusCode::NO_CONTENT));
         (head.status, RemainingBodySegments::whole(total))
     };
-    let (status, segments) = match expected {
+    let (status, segments) = match requested {
         range::RequestedRanges::Whole => whole(&mut headers),
         range::RequestedRanges::One(range) => {
             set_content_length(&mut headers, Some(range.end - range.start));
@@ -205,11 +205,11 @@ fn apply_conditions_and_ranges(
             (StatusCode::PARTIAL_CONTENT, RemainingBodySegments::range(range))
         }
         range::RequestedRanges::Several(ranges) => {
-            let kind = headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
-            match range::multipart_body(&ranges, known_total, kind.as_deref(), request.key.as_str().as_bytes()) {
-                Some((kind, parts)) => {
+            let content_type = headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
+            match range::multipart_body(&ranges, known_total, content_type.as_deref(), request.key.as_str().as_bytes()) {
+                Some((content_type, parts)) => {
                     // The object's own content type moves into the headers of each part.
-                    if let Ok(value) = HeaderValue::try_from(kind) {
+                    if let Ok(value) = HeaderValue::try_from(content_type) {
                         headers.insert(CONTENT_TYPE, value);
                     }
                     set_content_length(&mut headers, parts.remaining_bytes());
@@ -249,7 +249,7 @@ mod tests {
         let head = CachedResponseHead { status: StatusCode::OK, headers: headers.clone() };
         let selected = apply_conditions_and_ranges(&request, &head, Some(1000), headers);
         assert_eq!(selected.status, StatusCode::PARTIAL_CONTENT);
-        let kinds: Vec<_> = selected.headers.get_all(CONTENT_TYPE).iter().map(|kind| kind.to_str().unwrap()).collect();
-        assert!(matches!(kinds[..], [kind] if kind.starts_with("multipart/byteranges")), "{kinds:?}");
+        let content_types: Vec<_> = selected.headers.get_all(CONTENT_TYPE).iter().map(|content_type| content_type.to_str().unwrap()).collect();
+        assert!(matches!(content_types[..], [content_type] if content_type.starts_with("multipart/byteranges")), "{content_types:?}");
     }
 }

@@ -36,16 +36,16 @@ impl Proxy {
         let mut fetch = to_fetch_request(&request);
         for _ in 0..CACHE_LOOKUP_ATTEMPTS_MAX {
             let (cached, download) = self.look_up_non_repository_content(&mut fetch).await;
-            let suiting = cached.clone().filter(|(entry, _)| may_share_response_with(&request, &entry.head.headers));
-            let reuse = |stored: Option<StoredResponse<'_>>| {
+            let usable = cached.clone().filter(|(entry, _)| may_share_response_with(&request, &entry.head.headers));
+            let decide = |stored: Option<StoredResponse<'_>>| {
                 rules::decide_cached_response_use(&request.headers, stored, self.components().clock.now())
             };
             let is_fresh = |download: &Arc<Download>| {
                 let head = &download.object_plan().head;
                 let running = StoredResponse { head, confirmed_at: download.started };
-                may_share_response_with(&request, &head.headers) && reuse(Some(running)) == CacheDecision::Serve
+                may_share_response_with(&request, &head.headers) && decide(Some(running)) == CacheDecision::Serve
             };
-            match (reuse(suiting.as_ref().map(|(entry, _)| as_stored_response(entry))), suiting, &download) {
+            match (decide(usable.as_ref().map(|(entry, _)| as_stored_response(entry))), usable, &download) {
                 (CacheDecision::Serve, Some((entry, blob)), _) => {
                     return Ok(self.respond_from_cache(&request, entry, blob, Outcome::Hit));
                 }
@@ -64,29 +64,29 @@ impl Proxy {
                 _ => {}
             }
             if request.method == Method::HEAD {
-                let reply = self.pass_through(request, None).await?;
-                let total = reply.headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok());
-                let theirs = FileVersion { headers: &reply.headers, total, digest: None };
+                let response = self.pass_through(request, None).await?;
+                let total = response.headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok());
+                let upstream_version = FileVersion { headers: &response.headers, total, digest: None };
                 // A HEAD response that contradicts the cached response invalidates the cached response (RFC 9111,
                 // section 4.3.5).
                 if let Some((entry, _)) = cached
-                    && reply.status == StatusCode::OK
-                    && entry.version_identifiers().definitely_differs_from(theirs, true)
+                    && response.status == StatusCode::OK
+                    && entry.version_identifiers().definitely_differs_from(upstream_version, true)
                 {
                     let _ = self.components().store.remove(entry.key).await;
                 }
-                return Ok(reply);
+                return Ok(response);
             }
             // Pass the request through if its response cannot be shared. Do the same while a download that this request
             // cannot use is running, because a second download could not be cached.
-            let wanted = cached.is_some() || !rules::is_conditional_or_partial(&request.headers);
+            let is_worth_caching = cached.is_some() || !rules::is_conditional_or_partial(&request.headers);
             let may_fetch =
-                !fetch.sources.is_empty() && wanted && !Directives::from_headers(&request.headers).has("no-store");
+                !fetch.sources.is_empty() && is_worth_caching && !Directives::from_headers(&request.headers).has("no-store");
             if !may_fetch || download.is_some() {
                 break;
             }
-            if let Some(reply) = self.fetch_by_rfc9111_and_respond(&request, &mut fetch, cached).await? {
-                return Ok(reply);
+            if let Some(response) = self.fetch_by_rfc9111_and_respond(&request, &mut fetch, cached).await? {
+                return Ok(response);
             }
         }
         self.pass_through(request, None).await
@@ -99,12 +99,12 @@ impl Proxy {
             classify_url(url).expected_content(),
         );
         let entry = self.look_up_non_repository_content(&mut fetch).await.0.map(|(entry, _)| entry);
-        let reuse = rules::decide_cached_response_use(
+        let decision = rules::decide_cached_response_use(
             &fetch.headers,
             entry.as_deref().map(as_stored_response),
             self.components().clock.now(),
         );
-        (entry, reuse)
+        (entry, decision)
     }
 
     /// Looks up the cached response and the running download for a request, and updates `fetch` with the variant's key
@@ -139,12 +139,12 @@ impl Proxy {
         fetch: &mut FetchRequest,
         cached: OpenedCacheEntry,
     ) -> Result<Option<ProxyResponse>, Fault> {
-        let own = match &fetch.caching {
-            CachingPolicy::Rfc9111(other) => other.own_headers.clone(),
+        let client_headers = match &fetch.caching {
+            CachingPolicy::Rfc9111(state) => state.client_headers.clone(),
             CachingPolicy::Repository { .. } => Arc::default(),
         };
-        let (fetched, has_joined) = self.fetcher.fetch(fetch.clone()).await;
-        let failure = match &fetched {
+        let (outcome, has_joined) = self.fetcher.fetch(fetch.clone()).await;
+        let failure = match &outcome {
             FetchOutcome::Unshared(_, status) => Some(RevalidationFailure::Status(*status)),
             FetchOutcome::Failed(fault) if fault.is_upstream_unreachable() => Some(RevalidationFailure::Unreachable),
             _ => None,
@@ -162,7 +162,7 @@ impl Proxy {
             return Ok(Some(self.respond_from_cache(request, entry.clone(), blob.clone(), Outcome::Stale)));
         }
         let mut cached = cached;
-        match &fetched {
+        match &outcome {
             FetchOutcome::AlreadyStored => return Ok(None),
             FetchOutcome::Revalidated => {
                 // Look the cache entry up again, because revalidation has updated its headers.
@@ -183,8 +183,8 @@ impl Proxy {
             FetchOutcome::Unshared(response, _) => {
                 // The uncacheable response was requested without the client's `If-Match` or `If-Unmodified-Since`. If
                 // the client sent either, repeat the request so that upstream can respond with 412.
-                let demanding = [IF_MATCH, IF_UNMODIFIED_SINCE].iter().any(|name| request.headers.contains_key(name));
-                let response = if has_joined || demanding { None } else { response.lock().take() };
+                let has_preconditions = [IF_MATCH, IF_UNMODIFIED_SINCE].iter().any(|name| request.headers.contains_key(name));
+                let response = if has_joined || has_preconditions { None } else { response.lock().take() };
                 return Ok(Some(match response {
                     Some(response) => self.pass_through_response(*response),
                     None => self.pass_through(request.clone(), None).await?,
@@ -192,9 +192,9 @@ impl Proxy {
             }
             _ => {}
         }
-        let reply = self.respond_with_fetch_outcome(request, &fetch.expected, cached, fetched, has_joined).await?;
-        let own = std::mem::take(&mut *own.lock());
-        Ok(Some(add_client_specific_headers(reply, own)))
+        let response = self.respond_with_fetch_outcome(request, &fetch.expected, cached, outcome, has_joined).await?;
+        let client_headers = std::mem::take(&mut *client_headers.lock());
+        Ok(Some(add_client_specific_headers(response, client_headers)))
     }
 
     /// Passes a request through. A successful unsafe method invalidates the affected cache entries (RFC 9111, section
@@ -205,22 +205,22 @@ impl Proxy {
         body: Option<RequestBody>,
     ) -> Result<ProxyResponse, Fault> {
         let (method, url, key) = (request.method.clone(), request.url.clone(), request.key.clone());
-        let reply = self.pass_through(request, body).await?;
-        let mut gone = rules::invalidated_urls(&method, &url, reply.status, &reply.headers, resolve_reference);
-        if !gone.is_empty() {
-            gone.push(key);
+        let response = self.pass_through(request, body).await?;
+        let mut invalidated = rules::invalidated_urls(&method, &url, response.status, &response.headers, resolve_reference);
+        if !invalidated.is_empty() {
+            invalidated.push(key);
         }
-        for url in gone.iter().map(cache_key_url) {
+        for url in invalidated.iter().map(cache_key_url) {
             if !classify_url(&url).class.is_repository_content() {
                 self.fetcher.invalidate_url_variants(&url).await;
-            } else if let Ok(what) = self.purge_target_for_url(&url).await {
+            } else if let Ok(target) = self.purge_target_for_url(&url).await {
                 // Any client can send a request with an unsafe method, so treat the invalidation as an upstream
                 // deletion rather than an operator's purge. Files that a repository still lists are kept, because their
                 // digests prove them correct.
-                self.fetcher.purge_on_all_nodes(what).await;
+                self.fetcher.purge_on_all_nodes(target).await;
             }
         }
-        Ok(reply)
+        Ok(response)
     }
 }
 
@@ -230,8 +230,8 @@ fn to_fetch_request(request: &ClientRequest) -> FetchRequest {
     strip_hop_by_hop(&mut headers);
     let shared = rules::shareable_request_headers(&headers);
     let sources = shared.iter().map(|_| request.url.clone()).collect();
-    let classification = ResolvedUrl { key: request.key.clone(), sources };
-    let mut fetch = FetchRequest::new(classification, classify_url(&request.key).expected_content());
+    let resolved = ResolvedUrl { key: request.key.clone(), sources };
+    let mut fetch = FetchRequest::new(resolved, classify_url(&request.key).expected_content());
     fetch.caching = CachingPolicy::Rfc9111(Rfc9111FetchState::default());
     fetch.force_revalidate = RequestDirectives::from_headers(&request.headers).revalidate;
     fetch.headers = shared.unwrap_or(headers);
@@ -240,11 +240,11 @@ fn to_fetch_request(request: &ClientRequest) -> FetchRequest {
 
 /// Adds the response headers that are meant only for this client. `Date` and `Via` are skipped, because the node sets
 /// them.
-fn add_client_specific_headers(mut reply: ProxyResponse, mut own: HeaderMap) -> ProxyResponse {
-    own.remove(DATE);
-    own.remove(VIA);
-    rules::merge_updated_headers(&mut reply.headers, &own);
-    reply
+fn add_client_specific_headers(mut response: ProxyResponse, mut client_headers: HeaderMap) -> ProxyResponse {
+    client_headers.remove(DATE);
+    client_headers.remove(VIA);
+    rules::merge_updated_headers(&mut response.headers, &client_headers);
+    response
 }
 
 fn may_share_response_with(request: &ClientRequest, headers: &HeaderMap) -> bool {

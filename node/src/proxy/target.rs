@@ -134,8 +134,8 @@ pub fn unknown_path_error(path: &str) -> Fault {
 fn reject_malformed_method(method: &Method) -> Result<(), Fault> {
     const KNOWN_METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH", "CONNECT"];
     let name = method.as_str();
-    let nearly = KNOWN_METHODS.iter().any(|known| name != *known && name.eq_ignore_ascii_case(known));
-    if nearly || name.len() > 32 { Err(Fault::bad_request("unknown request method")) } else { Ok(()) }
+    let has_wrong_case = KNOWN_METHODS.iter().any(|known| name != *known && name.eq_ignore_ascii_case(known));
+    if has_wrong_case || name.len() > 32 { Err(Fault::bad_request("unknown request method")) } else { Ok(()) }
 }
 
 fn parse_absolute_form(uri: &Uri) -> Result<ParsedTarget, Fault> {
@@ -167,22 +167,22 @@ fn parse_mirror_list_path(target: &str) -> Option<Result<ParsedTarget, Fault>> {
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
     // Clients that join a base URL and a path may have two slashes between them.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
-    let ["-", "list", classification @ ..] = &segments[..] else { return None };
+    let ["-", "list", list_path @ ..] = &segments[..] else { return None };
     let malformed = || {
         Fault::bad_request(
             "expected /-/list/https/HOST/PATH-OF-THE-LIST/-/FILE, or the same path with http instead of https",
         )
     };
     // Split at the last `-` segment, because the mirror list's own path may contain one too.
-    let parts = classification
+    let parts = list_path
         .iter()
         .rposition(|segment| *segment == "-")
-        .map(|at| (&classification[..at], &classification[at + 1..]));
+        .map(|at| (&list_path[..at], &list_path[at + 1..]));
     let Some((["http" | "https", host, list @ ..], rest)) = parts else { return Some(Err(malformed())) };
-    let is_countme = |part: &&str| !part.starts_with("countme=");
-    let query = query.map(|query| query.split('&').filter(is_countme).collect::<Vec<_>>().join("&"));
+    let is_not_countme = |part: &&str| !part.starts_with("countme=");
+    let query = query.map(|query| query.split('&').filter(is_not_countme).collect::<Vec<_>>().join("&"));
     let query = query.filter(|query| !query.is_empty()).map(|query| format!("?{query}")).unwrap_or_default();
-    let list = Url::from_parts(classification[0] == "https", host, &format!("/{}{query}", list.join("/")));
+    let list = Url::from_parts(list_path[0] == "https", host, &format!("/{}{query}", list.join("/")));
     let slash = if path.ends_with('/') && !rest.is_empty() { "/" } else { "" };
     Some(
         list.map(|list| ParsedTarget::MirrorList { list, rest: format!("/{}{slash}", rest.join("/")) })

@@ -39,13 +39,13 @@ impl ProxyWithUpstream {
         let proxy = Proxy::new(components_caching_in(&dir, &clock));
         let files = Arc::<Mutex<BTreeMap<String, (u8, String)>>>::default();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (host, has) = (server.local_addr().unwrap().to_string(), files.clone());
+        let (host, served_files) = (server.local_addr().unwrap().to_string(), files.clone());
         tasks::spawn("server", async move {
             while let Ok((mut stream, _)) = server.accept().await {
                 let mut request = vec![0; 4096];
                 let length = stream.read(&mut request).await.unwrap_or(0);
                 let request = String::from_utf8_lossy(&request[..length]).into_owned();
-                let file = request.split(' ').nth(1).and_then(|path| has.lock().get(path).cloned());
+                let file = request.split(' ').nth(1).and_then(|path| served_files.lock().get(path).cloned());
                 let response = match file {
                     Some((_, body)) if body == BODY_THAT_TRIGGERS_503 => {
                         "503 Busy\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".to_owned()
@@ -90,32 +90,32 @@ impl ProxyWithUpstream {
     /// Sends a request with one header, and returns the status and modification day of the response.
     async fn request_with_header(&self, path: &str, header: HeaderName, value: &str) -> (u16, Option<u8>) {
         let headers = HeaderMap::from_iter([(header, value.parse().unwrap())]);
-        let reply = self.proxy.handle(self.client_request(path, headers), None).await;
-        (reply.status.as_u16(), last_modified_day(&reply))
+        let response = self.proxy.handle(self.client_request(path, headers), None).await;
+        (response.status.as_u16(), last_modified_day(&response))
     }
 
     /// Requests a file, waits until the node has downloaded and parsed it, and returns its modification day.
     async fn modification_day_served(&self, path: &str) -> Option<u8> {
         let request = self.client_request(path, HeaderMap::new());
         let url = request.url.clone();
-        let mut read = self.proxy.components().options.generations.subscribe_to_parsed_metadata();
-        let reply = self.proxy.handle(request, None).await;
-        let wanted = self.proxy.snapshots.content_expected_by_client(&url, &classify_url(&url), None).await;
-        if let Some(download) = self.proxy.components().downloads.find_joinable(&wanted.cache_lookup_key(&url)) {
+        let mut parsed = self.proxy.components().options.generations.subscribe_to_parsed_metadata();
+        let response = self.proxy.handle(request, None).await;
+        let expected = self.proxy.snapshots.content_expected_by_client(&url, &classify_url(&url), None).await;
+        if let Some(download) = self.proxy.components().downloads.find_joinable(&expected.cache_lookup_key(&url)) {
             download.wait_for_completion().await;
         }
         while path == RELEASE_PATH
-            && reply.outcome == Outcome::Miss
+            && response.outcome == Outcome::Miss
             && !self.proxy.components().options.generations.has_top_level_metadata(&url)
         {
-            read.changed().await.unwrap();
+            parsed.changed().await.unwrap();
         }
-        last_modified_day(&reply)
+        last_modified_day(&response)
     }
 }
 
-fn last_modified_day(reply: &ProxyResponse) -> Option<u8> {
-    reply.headers.get(LAST_MODIFIED)?.to_str().unwrap()[5..7].parse().ok()
+fn last_modified_day(response: &ProxyResponse) -> Option<u8> {
+    response.headers.get(LAST_MODIFIED)?.to_str().unwrap()[5..7].parse().ok()
 }
 
 fn http_date(day: u8) -> String {
@@ -174,9 +174,9 @@ async fn missing_index_delays_new_metadata_for_limited_time() {
     for path in [RELEASE_PATH, PACKAGES_PATH, TRANSLATION_PATH] {
         assert_eq!(lab.modification_day_served(path).await, Some(1));
     }
-    let lose = |path: &str| lab.files.lock().remove(path);
+    let remove_upstream_file = |path: &str| lab.files.lock().remove(path);
     lab.publish_repository(2, &[PACKAGES_PATH, TRANSLATION_PATH]);
-    lose(TRANSLATION_PATH);
+    remove_upstream_file(TRANSLATION_PATH);
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(1), "the mirror may still be syncing the index");
     lab.clock.advance(UpdateDelayReason::MissingFiles.longest_delay());
     assert_eq!(
@@ -188,7 +188,7 @@ async fn missing_index_delays_new_metadata_for_limited_time() {
         (Some(2), Some(2), None)
     );
     lab.publish_repository(3, &[PACKAGES_PATH, TRANSLATION_PATH]);
-    lose(TRANSLATION_PATH);
+    remove_upstream_file(TRANSLATION_PATH);
     assert_eq!(lab.modification_day_served(RELEASE_PATH).await, Some(3), "the index is known to be missing");
 
     // Upstream has the package index, but its content does not match the checksum in the new `InRelease`.

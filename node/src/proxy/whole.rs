@@ -59,11 +59,11 @@ impl Proxy {
     ///
     /// # Errors
     /// See `read_whole_body`.
-    pub(crate) async fn buffer_body(&self, reply: &mut ProxyResponse, max: u64) -> Result<Bytes, Fault> {
-        let bytes = Bytes::from(self.read_whole_body(&mut reply.content, max).await?.concat());
-        reply.headers.remove(ACCEPT_RANGES);
-        reply.headers.insert(CONTENT_LENGTH, bytes.len().into());
-        reply.content = ResponseContent::Text(bytes.clone());
+    pub(crate) async fn buffer_body(&self, response: &mut ProxyResponse, max: u64) -> Result<Bytes, Fault> {
+        let bytes = Bytes::from(self.read_whole_body(&mut response.content, max).await?.concat());
+        response.headers.remove(ACCEPT_RANGES);
+        response.headers.insert(CONTENT_LENGTH, bytes.len().into());
+        response.content = ResponseContent::Text(bytes.clone());
         Ok(bytes)
     }
 
@@ -87,8 +87,8 @@ impl Proxy {
         outcome: Outcome,
         max: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let mut reply = self.respond_from_running_download(&request.as_unconditional_get(), download, outcome);
-        self.buffer_body(&mut reply, max).await?;
-        Ok(reply)
+        let mut response = self.respond_from_running_download(&request.as_unconditional_get(), download, outcome);
+        self.buffer_body(&mut response, max).await?;
+        Ok(response)
     }
 }

@@ -60,8 +60,8 @@ impl RepositorySnapshots {
         let client = client.filter(|_| !classification.is_installer);
         let (generations, is_package) =
             (&self.components().options.generations, expected.class == ContentClass::Package);
-        let of_client = |top_level: &Url| self.state.client_generations.get(client?, top_level);
-        let of_connection = |top_level: &Url| self.state.client_generations.version_for_connection(client?, top_level);
+        let client_version = |top_level: &Url| self.state.client_generations.get(client?, top_level);
+        let connection_version = |top_level: &Url| self.state.client_generations.version_for_connection(client?, top_level);
         // The checksum that prefixes a file name in `repodata` may be wrong. Only `repomd.xml` is authoritative.
         if expected.class.is_repository_content()
             && (classification.digest.is_none() || classification.may_have_wrong_digest_in_name())
@@ -69,9 +69,9 @@ impl RepositorySnapshots {
             // For a package, prefer the metadata version that was served on this connection. The version that was last
             // served to the client's IP address may have gone to another client at that address, so it is used only if
             // the repository's current metadata does not list the package.
-            let mut checksum = if is_package { generations.expected_checksum(url, of_connection).await } else { None };
+            let mut checksum = if is_package { generations.expected_checksum(url, connection_version).await } else { None };
             if checksum.is_none() && (!is_package || generations.url_of_metadata_listing_file(url).is_none()) {
-                checksum = generations.expected_checksum(url, of_client).await;
+                checksum = generations.expected_checksum(url, client_version).await;
             }
             if let Some(checksum) = checksum
                 && !(is_package && self.must_upstream_resolve_checksum_conflict(url, &checksum).await)
@@ -79,12 +79,12 @@ impl RepositorySnapshots {
                 return expected.with_checksum(&checksum);
             }
         }
-        let is_open = is_package
+        let needs_current_version = is_package
             && classification.digest.is_none()
             && (generations.has_conflicting_checksums(url)
                 || !file_name_has_version(url)
                 || self.is_cached_package_outdated(url, client).await);
-        if is_open { ExpectedContent { selector: VersionSelector::Current, ..expected } } else { expected }
+        if needs_current_version { ExpectedContent { selector: VersionSelector::Current, ..expected } } else { expected }
     }
 
     /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.
@@ -97,8 +97,8 @@ impl RepositorySnapshots {
         };
         let checksums = client.map(|client| self.checksums_by_path(url, client)).unwrap_or_default();
         let Some(first) = checksums.first() else { return false };
-        let known = self.components().store.entry_with_digest(&entry, first.digest.algorithm()).await;
-        known.is_ok_and(|known| checksums.iter().any(|checksum| known.digest.as_ref() != Some(&checksum.digest)))
+        let hashed_entry = self.components().store.entry_with_digest(&entry, first.digest.algorithm()).await;
+        hashed_entry.is_ok_and(|hashed_entry| checksums.iter().any(|checksum| hashed_entry.digest.as_ref() != Some(&checksum.digest)))
     }
 
     /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
@@ -121,7 +121,7 @@ impl RepositorySnapshots {
     pub(crate) async fn has_upstream_checksum_mismatch(&self, url: &Url, expected: &ExpectedContent) -> bool {
         expected.class == ContentClass::Package
             && expected.digest().is_some()
-            && self.components().contradicted.get(&expected.cache_lookup_key(url)).is_some()
+            && self.components().checksum_mismatches.get(&expected.cache_lookup_key(url)).is_some()
             && self.components().find_cached_entry(url, expected).await.is_none()
     }
 
@@ -155,13 +155,13 @@ impl RepositorySnapshots {
                 // A mirror is distrusted if it has recently sent content that did not match the expected checksum.
                 let are_distrusted =
                     || sources.iter().all(|source| self.components().upstreams.has_host_sent_wrong_content(source));
-                let are_all_asked = self.components().contradicted.get(&key).unwrap_or_default();
-                if are_all_asked || are_distrusted() {
+                let all_mirrors_tried = self.components().checksum_mismatches.get(&key).unwrap_or_default();
+                if all_mirrors_tried || are_distrusted() {
                     return ChecksumMismatchDecision::Disputed(newest);
                 }
                 // The revalidated metadata still lists this checksum, and some mirrors have not been tried. Clear the
                 // recorded mismatch so that the file is requested again.
-                self.components().contradicted.remove(&key);
+                self.components().checksum_mismatches.remove(&key);
             }
             current = newest;
         }
@@ -187,8 +187,8 @@ impl RepositorySnapshots {
         if expected.class != ContentClass::Package || expected.digest().is_some() {
             return None;
         }
-        let of_client = |top_level: &Url| self.state.client_generations.get(client?, top_level);
-        self.components().options.generations.expected_checksum(url, of_client).await.map(|checksum| checksum.digest)
+        let client_version = |top_level: &Url| self.state.client_generations.get(client?, top_level);
+        self.components().options.generations.expected_checksum(url, client_version).await.map(|checksum| checksum.digest)
     }
 
     /// Revalidates the metadata that lists the requested file. A client that requests a package without having fetched
@@ -198,73 +198,73 @@ impl RepositorySnapshots {
     pub(crate) async fn refresh_metadata_for_client(
         &self,
         url: &Url,
-        classified: &UrlClassification,
+        classification: &UrlClassification,
         client: Option<ClientConnection>,
         inherited: &PreviousNodeChecksum,
     ) {
-        if classified.is_installer {
-            return self.refresh_installer_checksums(url, classified).await;
+        if classification.is_installer {
+            return self.refresh_installer_checksums(url, classification).await;
         }
-        let is_followed = classified.class == ContentClass::Package;
-        let Some(client) = client.filter(|_| is_followed) else { return };
+        let is_package = classification.class == ContentClass::Package;
+        let Some(client) = client.filter(|_| is_package) else { return };
         let Some(top_level) = self.components().options.generations.url_of_metadata_listing_file(url) else { return };
         let now = self.components().clock.now();
         if self.state.client_generations.version_for_connection(client, &top_level).is_some() {
             return;
         }
-        let Some(_others_wait) = self.state.refreshes.begin_revalidation_if_due(client, &top_level, now).await else {
+        let Some(_revalidation_guard) = self.state.refreshes.begin_revalidation_if_due(client, &top_level, now).await else {
             return;
         };
-        let is_silent = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
+        let is_unresponsive = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
         let snapshots = self.clone();
         let directives =
             RequestDirectives { revalidate: *inherited == PreviousNodeChecksum::Unavailable, ..Default::default() };
-        let following = tasks::spawn("follow", async move {
+        let revalidation_task = tasks::spawn("follow", async move {
             let mut revalidation = pin!(snapshots.revalidate_top_level_metadata(&top_level, directives));
-            let answered = timeout(METADATA_REVALIDATION_TIMEOUT, &mut revalidation).await;
+            let responded = timeout(METADATA_REVALIDATION_TIMEOUT, &mut revalidation).await;
             snapshots.state.refreshes.record_revalidation_result(
                 &top_level,
-                answered == Ok(true),
+                responded == Ok(true),
                 snapshots.components().clock.now(),
             );
-            if answered.is_err() {
+            if responded.is_err() {
                 revalidation.await;
             }
         });
-        if !is_silent {
-            let _ = timeout(METADATA_REVALIDATION_TIMEOUT, following).await;
+        if !is_unresponsive {
+            let _ = timeout(METADATA_REVALIDATION_TIMEOUT, revalidation_task).await;
         }
     }
 
     /// Revalidates the file that lists the checksums of installer files such as kernels and boot images. The node has
     /// to fetch that file itself, because firmware and boot loaders never request it. If no checksum file is known and
     /// the requested file is not cached yet, the usual location of the checksum file is tried.
-    async fn refresh_installer_checksums(&self, url: &Url, classified: &UrlClassification) {
+    async fn refresh_installer_checksums(&self, url: &Url, classification: &UrlClassification) {
         let (fetcher, generations) = (&self.fetcher, &self.components().options.generations);
-        let mut package_index = generations.url_of_metadata_listing_file(url);
-        if package_index.is_none()
-            && fetcher.components().find_cached_entry(url, &classified.expected_content()).await.is_none()
+        let mut checksum_file = generations.url_of_metadata_listing_file(url);
+        if checksum_file.is_none()
+            && fetcher.components().find_cached_entry(url, &classification.expected_content()).await.is_none()
         {
-            package_index = checksum_file_url(url);
+            checksum_file = checksum_file_url(url);
         }
-        let Some(package_index) = package_index else { return };
+        let Some(checksum_file) = checksum_file else { return };
         // After a timeout the fetch continues, so that the next request can use its result.
-        let answered = timeout(
+        let responded = timeout(
             INSTALLER_CHECKSUM_FILE_TIMEOUT,
-            self.revalidate_top_level_metadata(&package_index, RequestDirectives::default()),
+            self.revalidate_top_level_metadata(&checksum_file, RequestDirectives::default()),
         )
         .await
         .is_ok();
         // If upstream has removed the checksum list, its checksums no longer apply.
-        if answered
-            && generations.has_top_level_metadata(&package_index)
+        if responded
+            && generations.has_top_level_metadata(&checksum_file)
             && fetcher
                 .components()
-                .find_cached_entry(&package_index, &classify_url(&package_index).expected_content())
+                .find_cached_entry(&checksum_file, &classify_url(&checksum_file).expected_content())
                 .await
                 .is_none()
         {
-            generations.remove_top_level_metadata(&package_index);
+            generations.remove_top_level_metadata(&checksum_file);
         }
     }
 
@@ -272,10 +272,10 @@ impl RepositorySnapshots {
     pub(crate) fn repository_used_by_client(&self, client: ClientConnection) -> Option<String> {
         let views = self.components().options.generations.repository_views().into_iter();
         let used = views.filter(|view| self.state.client_generations.get(client, &view.url).is_some());
-        let classification = used.filter_map(|used| {
+        let repositories = used.filter_map(|used| {
             Some((used.requested_at, self.components().options.repos.configured_name_for_url(&used.url)?.to_owned()))
         });
-        classification.max().map(|(_, name)| name)
+        repositories.max().map(|(_, name)| name)
     }
 
     /// Records that a client received or revalidated top-level metadata, because the client will next request the files
@@ -290,12 +290,12 @@ impl RepositorySnapshots {
         let now = self.components().clock.now();
         self.components().options.generations.record_metadata_request(url, now);
         self.state.previous_nodes.record_metadata_update(client.address());
-        let note = |object| self.state.client_generations.record(client, url, object, now);
+        let record_version = |object| self.state.client_generations.record(client, url, object, now);
         match top_level {
             ServedMetadata::Stored(entry) => {
-                note(Some(entry.object.0));
+                record_version(Some(entry.object.0));
                 // Parse the metadata again if the stored result of parsing it has been lost from disk.
-                let Some(reading) =
+                let Some(parse_job) =
                     self.components().options.generations.reparse_job_if_parsed_form_lost(url, entry.object.0)
                 else {
                     return;
@@ -303,12 +303,12 @@ impl RepositorySnapshots {
                 let (snapshots, key) = (self.clone(), entry.key);
                 tasks::spawn("relearn", async move {
                     if let Some(entry) = snapshots.components().store.lookup(key).await.unwrap_or_default() {
-                        snapshots.fetcher.run_metadata_parse_job(&entry, reading).await;
+                        snapshots.fetcher.run_metadata_parse_job(&entry, parse_job).await;
                     }
                 });
             }
             ServedMetadata::Partial(download) if !download.could_not_be_cached() => {
-                note(None);
+                record_version(None);
                 // Record which version the client received, identified by its hash, once the download is cached. The
                 // hash is known before the client has received the last byte.
                 let (snapshots, download, top_level) = (self.clone(), download.clone(), url.clone());
@@ -323,7 +323,7 @@ impl RepositorySnapshots {
             // The client gets metadata that the node has not cached and so cannot parse. Discard the parsed older
             // version, because its checksums may be outdated.
             ServedMetadata::Partial(_) | ServedMetadata::PassedThrough => {
-                note(None);
+                record_version(None);
                 self.components().options.generations.remove_top_level_metadata(url);
             }
         }

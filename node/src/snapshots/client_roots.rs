@@ -100,7 +100,7 @@ impl ClientMetadataVersions {
 pub(super) struct MetadataRevalidationLimiter {
     requested_at: Cache<(ClientConnection, KeyHash), Arc<Mutex<LastRefresh>>>,
     /// When the revalidation of each metadata file last failed or timed out.
-    silent: Cache<KeyHash, Timestamp>,
+    failed_at: Cache<KeyHash, Timestamp>,
 }
 
 /// Minimum interval between the revalidations of top-level metadata that one client connection can trigger.
@@ -112,7 +112,7 @@ impl MetadataRevalidationLimiter {
     pub(super) fn new() -> Self {
         Self {
             requested_at: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
-            silent: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
+            failed_at: Cache::new(TRACKED_CLIENT_REPOSITORY_PAIRS_MAX),
         }
     }
 
@@ -137,10 +137,10 @@ impl MetadataRevalidationLimiter {
     }
 
     /// Records whether upstream responded to a revalidation in time.
-    pub(super) fn record_revalidation_result(&self, top_level: &Url, is_answered: bool, now: Timestamp) {
-        match is_answered {
-            true => drop(self.silent.remove(&top_level.key_hash())),
-            false => self.silent.insert(top_level.key_hash(), now),
+    pub(super) fn record_revalidation_result(&self, top_level: &Url, has_responded: bool, now: Timestamp) {
+        match has_responded {
+            true => drop(self.failed_at.remove(&top_level.key_hash())),
+            false => self.failed_at.insert(top_level.key_hash(), now),
         }
     }
 
@@ -148,7 +148,7 @@ impl MetadataRevalidationLimiter {
     /// not wait for the next revalidation. This matters because each new connection triggers one, and debootstrap opens
     /// a connection for each package.
     pub(super) fn is_upstream_unresponsive(&self, top_level: &Url, now: Timestamp) -> bool {
-        self.silent.get(&top_level.key_hash()).is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN)
+        self.failed_at.get(&top_level.key_hash()).is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN)
     }
 }
 
@@ -159,10 +159,10 @@ mod tests {
 
     #[test]
     fn requests_on_one_connection_wait_for_the_same_revalidation() {
-        let (followed, top_level) =
+        let (limiter, top_level) =
             (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let client = ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1]));
-        let begin = || followed.begin_revalidation_if_due(client, &top_level, Timestamp(1000)).now_or_never();
+        let begin = || limiter.begin_revalidation_if_due(client, &top_level, Timestamp(1000)).now_or_never();
         let first = begin().unwrap();
         assert!(first.is_some() && begin().is_none());
         drop(first);
@@ -171,11 +171,11 @@ mod tests {
 
     #[test]
     fn revalidation_is_due_once_a_minute_per_connection() {
-        let (followed, top_level) =
+        let (limiter, top_level) =
             (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let clients = [(); 2].map(|()| ClientConnection::for_new_connection(IpAddr::from([192, 0, 2, 1])));
         let begin = |client: usize, second: u64| {
-            followed
+            limiter
                 .begin_revalidation_if_due(clients[client], &top_level, Timestamp(second * 1000))
                 .now_or_never()
                 .unwrap()
@@ -186,14 +186,14 @@ mod tests {
 
     #[test]
     fn unresponsive_upstream_is_remembered_for_one_minute() {
-        let (followed, top_level) =
+        let (limiter, top_level) =
             (MetadataRevalidationLimiter::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
-        let is_silent = |second: u64| followed.is_upstream_unresponsive(&top_level, Timestamp(second * 1000));
-        assert!(!is_silent(1));
-        followed.record_revalidation_result(&top_level, false, Timestamp(1000));
-        assert!(is_silent(1) && is_silent(60) && !is_silent(61));
-        followed.record_revalidation_result(&top_level, true, Timestamp(2000));
-        assert!(!is_silent(2));
+        let is_unresponsive = |second: u64| limiter.is_upstream_unresponsive(&top_level, Timestamp(second * 1000));
+        assert!(!is_unresponsive(1));
+        limiter.record_revalidation_result(&top_level, false, Timestamp(1000));
+        assert!(is_unresponsive(1) && is_unresponsive(60) && !is_unresponsive(61));
+        limiter.record_revalidation_result(&top_level, true, Timestamp(2000));
+        assert!(!is_unresponsive(2));
     }
 
     #[test]

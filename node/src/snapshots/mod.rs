@@ -85,12 +85,12 @@ impl RepositorySnapshots {
     /// Fetches a file. New top-level metadata (`InRelease`, `repomd.xml`) is served only after the package indexes that
     /// it lists and that clients use are cached. Also returns whether the request joined another request's fetch.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
-        let (waiter, leader) = self.fetcher.join_or_register_fetch(&fetch);
+        let (waiter, owner) = self.fetcher.join_or_register_fetch(&fetch);
         let snapshots = self.clone();
-        let work = leader.map(|leader| {
+        let work = owner.map(|owner| {
             async move {
-                if let Some(leader) = leader.finish_if_already_stored().await {
-                    leader.finish(snapshots.fetch_without_collapsing(fetch).await);
+                if let Some(owner) = owner.finish_if_already_stored().await {
+                    owner.finish(snapshots.fetch_without_collapsing(fetch).await);
                 }
             }
             .boxed()
@@ -119,11 +119,11 @@ impl RepositorySnapshots {
         // Do not revalidate by date alone, because some repositories send the same `Last-Modified` date for every
         // version.
         let fetch = FetchRequest { cached, force_revalidate: directives.revalidate, trusts_dates: false, ..fetch };
-        let fetched = self.fetch(fetch).await.0;
-        if let FetchOutcome::Downloading(download) = &fetched {
+        let outcome = self.fetch(fetch).await.0;
+        if let FetchOutcome::Downloading(download) = &outcome {
             download.wait_for_completion().await;
         }
-        !matches!(fetched, FetchOutcome::Failed(_) | FetchOutcome::Stale(_))
+        !matches!(outcome, FetchOutcome::Failed(_) | FetchOutcome::Stale(_))
     }
 
     /// Returns the digest and size of the package or top-level metadata that clients currently get at `url`, for

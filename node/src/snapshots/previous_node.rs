@@ -41,8 +41,8 @@ pub(super) struct PreviousNodeByClient(Cache<IpAddr, Arc<PreviouslyUsedNode>>);
 struct PreviouslyUsedNode {
     node: NodeId,
     /// When the client last reported `node` as its previous node.
-    named_at: Timestamp,
-    /// Whether the client has received any top-level metadata from this node since `named_at`.
+    reported_at: Timestamp,
+    /// Whether the client has received any top-level metadata from this node since `reported_at`.
     has_updated: AtomicBool,
     /// Whether a query to `node` for a package's checksum has failed. The client's further package requests then do not
     /// wait for that node.
@@ -88,7 +88,7 @@ impl PreviousNodeByClient {
     }
 
     fn get(&self, client: IpAddr, now: Timestamp) -> Option<Arc<PreviouslyUsedNode>> {
-        self.0.get(&client).filter(|previous| now.since(previous.named_at) < PREVIOUS_NODE_RECORD_TTL)
+        self.0.get(&client).filter(|previous| now.since(previous.reported_at) < PREVIOUS_NODE_RECORD_TTL)
     }
 }
 
@@ -96,11 +96,11 @@ impl RepositorySnapshots {
     /// Records that `client` used `node` in the last run of its package manager.
     pub(crate) fn record_previous_node(&self, client: IpAddr, node: NodeId) {
         if node != self.components().site.own_node_id() {
-            let (named_at, has_updated, has_failed) = (self.components().clock.now(), false.into(), false.into());
+            let (reported_at, has_updated, has_failed) = (self.components().clock.now(), false.into(), false.into());
             self.state
                 .previous_nodes
                 .0
-                .insert(client, Arc::new(PreviouslyUsedNode { node, named_at, has_updated, has_failed }));
+                .insert(client, Arc::new(PreviouslyUsedNode { node, reported_at, has_updated, has_failed }));
         }
     }
 
@@ -130,7 +130,7 @@ impl RepositorySnapshots {
         let now = self.components().clock.now();
         let Some(previous) = self.state.previous_nodes.get(client, now) else { return PreviousNodeChecksum::Nothing };
         let updated_at = self.metadata_last_served_at(url, client);
-        if updated_at >= Some(previous.named_at) || forwards > CHECKSUM_QUERY_FORWARDS_MAX {
+        if updated_at >= Some(previous.reported_at) || forwards > CHECKSUM_QUERY_FORWARDS_MAX {
             return PreviousNodeChecksum::Nothing;
         }
         if previous.has_failed.load(Ordering::Relaxed) {
@@ -144,8 +144,8 @@ impl RepositorySnapshots {
             .await;
         match response.and_then(|response| serde_json::from_slice(&response).ok()) {
             Some(report) => {
-                let is_listed_here = self.components().options.generations.url_of_metadata_listing_file(url).is_some();
-                choose_applicable_checksum(report, is_listed_here, updated_at.map(|at| now.since(at)))
+                let is_listed_locally = self.components().options.generations.url_of_metadata_listing_file(url).is_some();
+                choose_applicable_checksum(report, is_listed_locally, updated_at.map(|at| now.since(at)))
             }
             None => {
                 previous.has_failed.store(true, Ordering::Relaxed);
@@ -196,12 +196,12 @@ fn checksum_depends_on_metadata(classification: &UrlClassification) -> bool {
 /// does not list the package. `updated_ago` is the time since the client updated through this node.
 fn choose_applicable_checksum(
     report: ChecksumQueryResponse,
-    is_listed_here: bool,
+    is_listed_locally: bool,
     updated_ago: Option<Duration>,
 ) -> PreviousNodeChecksum {
-    let is_more_recent = report.updated_ago.is_some_and(|there| updated_ago.is_none_or(|here| there < here));
+    let is_more_recent = report.updated_ago.is_some_and(|previous_age| updated_ago.is_none_or(|local_age| previous_age < local_age));
     match report.checksum {
-        Some(checksum) if is_more_recent || !is_listed_here => {
+        Some(checksum) if is_more_recent || !is_listed_locally => {
             PreviousNodeChecksum::Checksum(checksum, report.updated_ago)
         }
         _ => PreviousNodeChecksum::Nothing,
@@ -216,10 +216,10 @@ mod tests {
     #[test]
     fn checksum_comes_from_node_where_client_last_updated_metadata() {
         let checksum = Digest::new(Algorithm::Sha256, &[1; 32]).map(|digest| ExpectedChecksum { digest, size: None });
-        let is_inherited = |there: Option<u64>, is_listed_here, here: Option<u64>| {
+        let is_inherited = |previous_age: Option<u64>, is_listed_locally, local_age: Option<u64>| {
             let report =
-                ChecksumQueryResponse { checksum: checksum.clone(), updated_ago: there.map(Duration::from_secs) };
-            choose_applicable_checksum(report, is_listed_here, here.map(Duration::from_secs))
+                ChecksumQueryResponse { checksum: checksum.clone(), updated_ago: previous_age.map(Duration::from_secs) };
+            choose_applicable_checksum(report, is_listed_locally, local_age.map(Duration::from_secs))
                 != PreviousNodeChecksum::Nothing
         };
         assert!(is_inherited(Some(1), true, Some(2)) && is_inherited(Some(1), true, None));

@@ -38,16 +38,16 @@ impl RepositorySnapshots {
     ) -> Result<(), Fault> {
         let (url, keyring) = (&fetch.url, self.components().options.keyring_for(&fetch.url));
         let mut signature = None;
-        if let Some(MetadataSignature::Detached(beside)) = MetadataSignature::for_metadata_url(url) {
-            let used = self.components().store.lookup(beside.key_hash()).await.unwrap_or_default();
-            if keyring.is_none() && used.is_none() {
+        if let Some(MetadataSignature::Detached(signature_url)) = MetadataSignature::for_metadata_url(url) {
+            let cached_signature = self.components().store.lookup(signature_url.key_hash()).await.unwrap_or_default();
+            if keyring.is_none() && cached_signature.is_none() {
                 return Ok(());
             }
             // Keep the previous signature for clients that still have the previous metadata.
-            if let (Some(used), Some(old)) = (used, self.components().options.generations.current_metadata_hash(url)) {
+            if let (Some(cached_signature), Some(old)) = (cached_signature, self.components().options.generations.current_metadata_hash(url)) {
                 let key = signature_cache_key(&old);
                 if self.components().store.lookup(key).await.unwrap_or_default().is_none() {
-                    self.components().store.add_key_for_object(&used, key, beside.clone()).await;
+                    self.components().store.add_key_for_object(&cached_signature, key, signature_url.clone()).await;
                 }
             }
             signature = match from {
@@ -56,7 +56,7 @@ impl RepositorySnapshots {
                     if signature.is_none() {
                         // The cached signature belongs to older metadata. Remove it so that clients get upstream's
                         // signature.
-                        let _ = self.components().store.remove(beside.key_hash()).await;
+                        let _ = self.components().store.remove(signature_url.key_hash()).await;
                     }
                     signature
                 }
@@ -66,7 +66,7 @@ impl RepositorySnapshots {
                     if self.fetcher.replicate_from_peer(key, *peer).await
                         && let Ok(Some(entry)) = self.components().store.lookup(key).await
                     {
-                        self.components().store.add_key_for_object(&entry, beside.key_hash(), beside.clone()).await;
+                        self.components().store.add_key_for_object(&entry, signature_url.key_hash(), signature_url.clone()).await;
                     }
                     None
                 }
@@ -74,11 +74,11 @@ impl RepositorySnapshots {
         }
         // Metadata that needs verification is never taken from a peer.
         let (Some(keyring), MetadataSource::Mirror(source)) = (keyring, from) else { return Ok(()) };
-        let checked = self.verify_signature(keyring, top_level, signature).await;
-        let checked = checked.map_err(|why| {
-            Fault::malformed_response(source.authority(), format!("cannot verify the signature of {url}: {why}"))
+        let verified = self.verify_signature(keyring, top_level, signature).await;
+        let verified = verified.map_err(|reason| {
+            Fault::malformed_response(source.authority(), format!("cannot verify the signature of {url}: {reason}"))
         });
-        checked.inspect_err(|fault| {
+        verified.inspect_err(|fault| {
             tracing::warn!(%url, %source, %fault, "rejected top-level metadata because its signature cannot be verified");
             self.components().upstreams.record_wrong_content_from_host(source, fault);
         })
@@ -92,28 +92,28 @@ impl RepositorySnapshots {
         source: &Url,
         top_level: &Arc<CacheEntry>,
     ) -> Result<Option<Vec<u8>>, Fault> {
-        let both = (MetadataSignature::for_metadata_url(source), MetadataSignature::for_metadata_url(&fetch.url));
-        let (Some(MetadataSignature::Detached(url)), Some(MetadataSignature::Detached(beside))) = both else {
+        let signatures = (MetadataSignature::for_metadata_url(source), MetadataSignature::for_metadata_url(&fetch.url));
+        let (Some(MetadataSignature::Detached(url)), Some(MetadataSignature::Detached(signature_url))) = signatures else {
             return Ok(None);
         };
         let request = Request::new(Method::GET, url, fetch.request_headers(&self.components().hops));
         let response = self.components().upstreams.fetch(request).await?;
-        let has_end = response.body.has_body_framing() || self.components().options.keyring_for(&fetch.url).is_some();
+        let has_body_end = response.body.has_body_framing() || self.components().options.keyring_for(&fetch.url).is_some();
         let response = read_small_response(response).await?;
-        if response.status != StatusCode::OK || !has_end || is_html(&response.body) {
+        if response.status != StatusCode::OK || !has_body_end || is_html(&response.body) {
             return Ok(None);
         }
         let head = packages::status_and_headers_to_cache(&response.headers, self.components().clock.now());
         let length = Some(response.body.len() as u64);
-        let plan = NewObjectMetadata::new(
-            beside.clone(),
+        let metadata = NewObjectMetadata::new(
+            signature_url.clone(),
             signature_cache_key_for_entry(top_level),
             ContentClass::MutableMetadata,
             head,
             length,
         );
-        let entry = copy_into_cache(&self.components().store, plan, Cursor::new(response.body.clone())).await?;
-        self.components().store.add_key_for_object(&entry, beside.key_hash(), beside).await;
+        let entry = copy_into_cache(&self.components().store, metadata, Cursor::new(response.body.clone())).await?;
+        self.components().store.add_key_for_object(&entry, signature_url.key_hash(), signature_url).await;
         Ok(Some(response.body.to_vec()))
     }
 
@@ -153,11 +153,11 @@ impl RepositorySnapshots {
         }
         let bytes =
             read_metadata_into_memory(&self.components().store, top_level).await.map_err(|fault| fault.to_string())?;
-        let (keyring, _one_of_few) = (keyring.to_owned(), self.state.verification_slots.acquire().await);
-        let checked =
+        let (keyring, _permit) = (keyring.to_owned(), self.state.verification_slots.acquire().await);
+        let verified =
             tasks::run_blocking("verify", move || verify_metadata_signature(&keyring, &bytes, signature.as_deref()))
                 .await;
-        checked.map_err(|panic| panic.to_string())??;
+        verified.map_err(|panic| panic.to_string())??;
         self.state.trusted.insert(top_level.object.0, ());
         Ok(())
     }
@@ -176,34 +176,34 @@ impl RepositorySnapshots {
         let served = client.and_then(|client| self.state.client_generations.get(client, top_level));
         let object = served.or_else(|| self.components().options.generations.current_metadata_hash(top_level))?;
         let key = signature_cache_key(&object);
-        let kept = self.components().store.lookup(key).await.unwrap_or_default();
+        let cached = self.components().store.lookup(key).await.unwrap_or_default();
         if self.components().options.generations.current_metadata_hash(top_level) != Some(object) {
-            return Some((kept?, Outcome::Hit));
+            return Some((cached?, Outcome::Hit));
         }
-        let kept = match kept {
-            Some(kept) => kept,
+        let cached = match cached {
+            Some(cached) => cached,
             None => {
-                let used = self.components().store.lookup(url.key_hash()).await.unwrap_or_default()?;
-                self.components().store.add_key_for_object(&used, key, url.clone()).await?
+                let cached_signature = self.components().store.lookup(url.key_hash()).await.unwrap_or_default()?;
+                self.components().store.add_key_for_object(&cached_signature, key, url.clone()).await?
             }
         };
-        if self.components().cache_decision(&fetch.expected, Some(&kept), directives) == CacheDecision::Serve {
-            return Some((kept, Outcome::Hit));
+        if self.components().cache_decision(&fetch.expected, Some(&cached), directives) == CacheDecision::Serve {
+            return Some((cached, Outcome::Hit));
         }
         self.components().telemetry.count_revalidation();
-        let fetch = FetchRequest { cached: Some(kept.clone()), force_revalidate: directives.revalidate, ..fetch };
+        let fetch = FetchRequest { cached: Some(cached.clone()), force_revalidate: directives.revalidate, ..fetch };
         match self.fetch(fetch).await.0 {
             FetchOutcome::Downloading(download) => match download.wait_until_stored().await {
                 Some(new) if self.signature_belongs_to_metadata(&new, top_level, &object).await => {
                     let linked = self.components().store.add_key_for_object(&new, key, url).await?;
                     Some((linked, Outcome::RefreshModified))
                 }
-                _ => Some((kept, Outcome::RefreshUnmodified)),
+                _ => Some((cached, Outcome::RefreshUnmodified)),
             },
             // The response is uncacheable, so each client has to request the signature from upstream separately.
             FetchOutcome::Unshared(..) => None,
-            FetchOutcome::Stale(_) | FetchOutcome::Failed(_) => Some((kept, Outcome::Stale)),
-            _ => Some((kept, Outcome::RefreshUnmodified)),
+            FetchOutcome::Stale(_) | FetchOutcome::Failed(_) => Some((cached, Outcome::Stale)),
+            _ => Some((cached, Outcome::RefreshUnmodified)),
         }
     }
 

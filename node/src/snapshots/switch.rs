@@ -45,7 +45,7 @@ impl RepositorySnapshots {
         fetch: FetchRequest,
         permitted: &RepomdVersions,
     ) -> FetchOutcome {
-        let mut lacking = None;
+        let mut first_failure = None;
         for (digest, size) in permitted.digests_and_sizes().take(REPOMD_VERSIONS_TRIED_MAX) {
             let expected = fetch.expected.clone().with_checksum(&ExpectedChecksum { digest, size });
             if let Some(entry) = self.components().find_cached_entry(&fetch.url, &expected).await {
@@ -67,7 +67,7 @@ impl RepositorySnapshots {
             }
             // Fetch by digest, because peers may have a different version under the same URL.
             let key = expected.cache_lookup_key(&fetch.url);
-            let fetched = match self.fetch_and_activate_metadata(FetchRequest { key, expected, ..fetch.clone() }).await
+            let outcome = match self.fetch_and_activate_metadata(FetchRequest { key, expected, ..fetch.clone() }).await
             {
                 FetchOutcome::Downloading(download) => {
                     // The file is small, so verify it completely before serving any of it.
@@ -94,13 +94,13 @@ impl RepositorySnapshots {
                 other => other,
             };
             // If upstream is unreachable, stop, because trying an older version would fail too.
-            let is_over = !is_missing_upstream(&fetched);
-            let fetched = lacking.get_or_insert(fetched);
-            if is_over {
-                return fetched.clone();
+            let should_stop = !is_missing_upstream(&outcome);
+            let outcome = first_failure.get_or_insert(outcome);
+            if should_stop {
+                return outcome.clone();
             }
         }
-        lacking.unwrap_or_else(|| {
+        first_failure.unwrap_or_else(|| {
             FetchOutcome::Failed(Fault::internal("the metalink lists no usable version of repomd.xml"))
         })
     }
@@ -108,8 +108,8 @@ impl RepositorySnapshots {
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also fetches the
     /// listed package indexes that clients use, and then starts to serve the new version.
     pub(super) async fn fetch_and_activate_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
-        let fetched = self.fetcher.fetch_without_collapsing(&mut fetch).await;
-        let FetchOutcome::NewTopLevel(next) = &fetched else { return fetched };
+        let outcome = self.fetcher.fetch_without_collapsing(&mut fetch).await;
+        let FetchOutcome::NewTopLevel(next) = &outcome else { return outcome };
         let Some(next) = next.lock().take() else { return FetchOutcome::UpstreamOlder };
         self.switch_to_new_metadata(&fetch, *next).await
     }
@@ -121,25 +121,25 @@ impl RepositorySnapshots {
         // Use a temporary cache key so that the old version stays available. The new version is parsed once the package
         // indexes that it lists are cached.
         let key = KeyHash::of(format!("next {}", fetch.url).as_bytes());
-        download.plan = NewObjectMetadata { key, digest: fetch.expected.digest().cloned(), ..download.plan };
-        (download.options.hold_back, download.options.on_complete, download.options.throttle) = (false, None, None);
+        download.metadata = NewObjectMetadata { key, digest: fetch.expected.digest().cloned(), ..download.metadata };
+        (download.options.withhold_tail, download.options.on_complete, download.options.throttle) = (false, None, None);
         // If another request is already downloading new metadata for this repository, keep serving the cached version.
-        let (waiter, Some(leader)) = self.fetcher.join_or_register_under_key(key, fetch) else {
+        let (waiter, Some(owner)) = self.fetcher.join_or_register_under_key(key, fetch) else {
             return FetchOutcome::UpstreamOlder;
         };
         let (snapshots, old) = (self.clone(), fetch.clone());
-        let work = async move { leader.finish(snapshots.cache_metadata_or_pass_through(&old, &from, download).await) };
-        let brought = tasks::run_work_while_awaiting("fetch", Some(work.boxed()), waiter.wait_without_timeout());
-        let fetched = match fetch.cached {
-            Some(_) => match tokio::time::timeout(NEW_METADATA_WAIT_TIMEOUT, brought).await {
+        let work = async move { owner.finish(snapshots.cache_metadata_or_pass_through(&old, &from, download).await) };
+        let switch = tasks::run_work_while_awaiting("fetch", Some(work.boxed()), waiter.wait_without_timeout());
+        let outcome = match fetch.cached {
+            Some(_) => match tokio::time::timeout(NEW_METADATA_WAIT_TIMEOUT, switch).await {
                 Ok(FetchOutcome::Failed(fault)) => FetchOutcome::Stale(fault),
-                Ok(fetched) => fetched,
+                Ok(outcome) => outcome,
                 Err(_) => FetchOutcome::UpstreamOlder,
             },
-            None => brought.await,
+            None => switch.await,
         };
-        lease.report_revalidated_version(fetch, &fetched);
-        fetched
+        lease.report_revalidated_version(fetch, &outcome);
+        outcome
     }
 
     /// Switches to new top-level metadata. If the store cannot cache the metadata, it is passed through, because
@@ -150,24 +150,24 @@ impl RepositorySnapshots {
         from: &MetadataSource,
         download: DownloadParameters,
     ) -> FetchOutcome {
-        let (fault, unstored) = match self.fetcher.start_download(download) {
+        let (fault, pass_through) = match self.fetcher.start_download(download) {
             Ok(download) => match self.finish_download_and_activate(fetch, from, &download).await {
-                Ok(fetched) => return fetched,
+                Ok(outcome) => return outcome,
                 Err(fault) => {
-                    let is_refused = download.could_not_be_cached() || is_caching_failure(&fault);
-                    (fault, is_refused.then_some(FetchOutcome::Downloading(download)))
+                    let is_uncacheable = download.could_not_be_cached() || is_caching_failure(&fault);
+                    (fault, is_uncacheable.then_some(FetchOutcome::Downloading(download)))
                 }
             },
             Err((fault, response)) => (fault, response.map(FetchOutcome::for_single_client)),
         };
         // Do not pass uncached metadata through if a keyring is configured, because only cached metadata can have its
         // signature verified.
-        match unstored.filter(|_| self.components().options.keyring_for(&fetch.url).is_none()) {
-            Some(fetched) => {
+        match pass_through.filter(|_| self.components().options.keyring_for(&fetch.url).is_none()) {
+            Some(outcome) => {
                 // Discard the parsed old metadata, because clients now request the files that the new metadata lists.
                 // The old checksums may not match those files.
                 self.components().options.generations.remove_top_level_metadata(&fetch.url);
-                fetched
+                outcome
             }
             None => FetchOutcome::Failed(fault),
         }
@@ -202,18 +202,18 @@ impl RepositorySnapshots {
     ) -> Result<FetchOutcome, Fault> {
         let (url, generations) = (&fetch.url, &self.components().options.generations);
         self.fetch_and_verify_signature(fetch, from, entry).await?;
-        let place = root::locate_top_level_metadata(url)
+        let location = root::locate_top_level_metadata(url)
             .ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
         let blob = self.components().store.open_blob(entry).await?;
-        let read = tasks::run_blocking("read top-level metadata", move || {
-            root::parse_top_level_metadata(place.kind, &root::read_top_level_metadata(blob.reader())?)
+        let parsed = tasks::run_blocking("read top-level metadata", move || {
+            root::parse_top_level_metadata(location.kind, &root::read_top_level_metadata(blob.reader())?)
         });
         // Check the new metadata's age and listed files. Metadata that cannot be parsed is served without these checks.
-        if let (Ok(Ok(listing)), Some(cached)) = (read.await, &fetch.cached) {
+        if let (Ok(Ok(listing)), Some(cached)) = (parsed.await, &fetch.cached) {
             // With several mirrors, never accept metadata that is older than the cached version, because one mirror may
             // lag indefinitely. With one mirror, accept it after a time limit as a rollback.
-            let outlasts = || fetch.sources.len() > 1 || self.fetcher.should_ignore_older_version(fetch, cached);
-            if generations.is_older_than_served_metadata(url, &listing) && outlasts() {
+            let should_ignore = || fetch.sources.len() > 1 || self.fetcher.should_ignore_older_version(fetch, cached);
+            if generations.is_older_than_served_metadata(url, &listing) && should_ignore() {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 return Ok(FetchOutcome::UpstreamOlder);
             }
@@ -223,9 +223,9 @@ impl RepositorySnapshots {
         }
         // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.parse_metadata_if_new(url, entry).await;
-        let gone = || Fault::internal("the new top-level metadata was removed from the cache during the update");
+        let removed_error = || Fault::internal("the new top-level metadata was removed from the cache during the update");
         let linked =
-            self.components().store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
+            self.components().store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(removed_error)?;
         Ok(FetchOutcome::Replaced(linked))
     }
 
@@ -239,51 +239,51 @@ impl RepositorySnapshots {
         cached: &CacheEntry,
         next: &MetadataListing,
     ) -> bool {
-        let (url, held_back) = (&fetch.url, &self.components().held_back);
+        let (url, delayed_updates) = (&fetch.url, &self.components().delayed_updates);
         let mut in_use = Vec::new();
         for (old, new) in self.components().options.generations.files_changed_by_new_metadata(url, next) {
             if was_requested_by_client(&self.components().store, &old).await {
                 in_use.push(new);
             }
         }
-        let bringing = in_use.into_iter().map(|new| async move {
-            let is_list = next.package_index_digests().any(|digest| *digest == new.checksum.digest);
+        let downloads = in_use.into_iter().map(|new| async move {
+            let is_package_index = next.package_index_digests().any(|digest| *digest == new.checksum.digest);
             let limit =
-                if is_list { UpdateDelayReason::Unfinished } else { UpdateDelayReason::Optional }.longest_delay();
-            let fetched = tokio::time::timeout(limit, self.fetch_listed_index(&new, next.by_hash, from)).await;
-            (new, is_list, fetched)
+                if is_package_index { UpdateDelayReason::Unfinished } else { UpdateDelayReason::Optional }.longest_delay();
+            let result = tokio::time::timeout(limit, self.fetch_listed_index(&new, next.by_hash, from)).await;
+            (new, is_package_index, result)
         });
-        let mut bringing = stream::iter(bringing).buffer_unordered(CONCURRENT_INDEX_DOWNLOADS_MAX);
-        let mut lacks_any = false;
-        while let Some((new, is_list, fetched)) = bringing.next().await {
-            let is_held_back = match fetched {
+        let mut downloads = stream::iter(downloads).buffer_unordered(CONCURRENT_INDEX_DOWNLOADS_MAX);
+        let mut is_any_missing = false;
+        while let Some((new, is_package_index, result)) = downloads.next().await {
+            let is_delayed = match result {
                 Ok(Ok(())) => continue,
-                Ok(Err(hold_back_reason)) => {
-                    let hold_back_reason = if is_list { hold_back_reason } else { UpdateDelayReason::Optional };
+                Ok(Err(delay_reason)) => {
+                    let delay_reason = if is_package_index { delay_reason } else { UpdateDelayReason::Optional };
                     // New metadata waits for a missing file only for a limited time. A file that is missing once is
                     // likely to be missing from the next update too, so that time limit starts again only after an
                     // update without missing files.
-                    let since = if hold_back_reason == UpdateDelayReason::Unfinished {
+                    let since = if delay_reason == UpdateDelayReason::Unfinished {
                         cached.revalidated_at()
                     } else {
                         Timestamp::default()
                     };
-                    held_back.should_delay_update(fetch.key, hold_back_reason, since, self.components().clock.now())
+                    delayed_updates.should_delay_update(fetch.key, delay_reason, since, self.components().clock.now())
                 }
                 // The download's timeout equals the longest time for which new metadata may be delayed, so serve the
                 // metadata now.
                 Err(_) => false,
             };
-            if is_held_back {
+            if is_delayed {
                 tracing::info!(%url, part = %new.url, "a file that the new repository metadata lists is not available yet; serving the previous metadata");
                 return false;
             }
             tracing::warn!(%url, part = %new.url, "serving the new repository metadata although a file that it lists is missing upstream");
-            lacks_any = true;
+            is_any_missing = true;
         }
-        if !lacks_any {
-            held_back.reset_delay(fetch.key, UpdateDelayReason::MissingFiles);
-            held_back.reset_delay(fetch.key, UpdateDelayReason::Optional);
+        if !is_any_missing {
+            delayed_updates.reset_delay(fetch.key, UpdateDelayReason::MissingFiles);
+            delayed_updates.reset_delay(fetch.key, UpdateDelayReason::Optional);
         }
         true
     }
@@ -304,13 +304,13 @@ impl RepositorySnapshots {
         if fetcher.components().find_cached_entry(&listed.url, &expected).await.is_some() {
             return Ok(());
         }
-        let mut named = self.components().options.repos.resolve(&listed.url);
+        let mut resolved = self.components().options.repos.resolve(&listed.url);
         if let Some(hashed) = by_hash_url(listed).filter(|_| is_by_hash) {
             // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
             // URL.
-            named.sources.splice(0..0, self.components().options.repos.resolve(&hashed).sources);
+            resolved.sources.splice(0..0, self.components().options.repos.resolve(&hashed).sources);
         }
-        let hold_back_reason = match fetcher.fetch(FetchRequest::new(named, expected.clone())).await.0 {
+        let delay_reason = match fetcher.fetch(FetchRequest::new(resolved, expected.clone())).await.0 {
             FetchOutcome::Downloading(download) => {
                 download.wait_for_completion().await;
                 if download.could_not_be_cached() {
@@ -323,7 +323,7 @@ impl RepositorySnapshots {
             FetchOutcome::SmallResponse(_) | FetchOutcome::Unshared(..) => UpdateDelayReason::MissingFiles,
             _ => UpdateDelayReason::Unfinished,
         };
-        fetcher.components().find_cached_entry(&listed.url, &expected).await.map(|_| ()).ok_or(hold_back_reason)
+        fetcher.components().find_cached_entry(&listed.url, &expected).await.map(|_| ()).ok_or(delay_reason)
     }
 }
 
@@ -348,9 +348,9 @@ fn by_hash_url(listed: &ListedFile) -> Option<Url> {
 }
 
 /// Returns whether the mirrors were reachable but did not have the requested version.
-fn is_missing_upstream(fetched: &FetchOutcome) -> bool {
+fn is_missing_upstream(outcome: &FetchOutcome) -> bool {
     use Cause::*;
-    match fetched {
+    match outcome {
         FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => !matches!(
             fault.cause,
             NameNotFound { .. } | Refused { .. } | NoConnection { .. } | Tls { .. } | NoResponse { .. }

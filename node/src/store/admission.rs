@@ -41,8 +41,8 @@ impl Store {
     /// # Errors
     /// Fails with `TooLarge` if the download was requested by digest, has become very large, and could continue only by
     /// evicting other objects.
-    pub(super) fn check_download_may_grow(&self, plan: &NewObjectMetadata, size: u64, more: u64) -> Result<(), Fault> {
-        if !is_requested_by_digest(plan.url.as_str()) {
+    pub(super) fn check_download_may_grow(&self, metadata: &NewObjectMetadata, size: u64, more: u64) -> Result<(), Fault> {
+        if !is_requested_by_digest(metadata.url.as_str()) {
             return Ok(());
         }
         let capacity = self.usage_and_limits()?;
@@ -59,14 +59,14 @@ impl Store {
         usage.filter(|(category, _)| *category == DiskUsageCategory::ByDigest).map(|(_, bytes)| bytes).sum()
     }
 
-    /// If `plan` is a very large file requested by digest, frees space for it by evicting only objects that have not
-    /// been requested for 30 days and other content requested by digest. Does nothing for any other download. Blocks
-    /// the calling thread.
+    /// If `metadata` describes a very large file requested by digest, frees space for it by evicting only objects that
+    /// have not been requested for 30 days and other content requested by digest. Does nothing for any other download.
+    /// Blocks the calling thread.
     ///
     /// # Errors
     /// Fails with `TooLarge`, and evicts nothing, if the objects that may be evicted are too small in total.
-    pub(super) fn make_space_for_large_file(&self, plan: &NewObjectMetadata) -> Result<(), Fault> {
-        let Some(size) = plan.total.filter(|_| is_requested_by_digest(plan.url.as_str())) else { return Ok(()) };
+    pub(super) fn make_space_for_large_file(&self, metadata: &NewObjectMetadata) -> Result<(), Fault> {
+        let Some(size) = metadata.total.filter(|_| is_requested_by_digest(metadata.url.as_str())) else { return Ok(()) };
         let capacity = self.usage_and_limits()?;
         let by_digest_bytes = self.digest_addressed_bytes() + self.bytes_reserved_for_downloads();
         let needed =
@@ -78,14 +78,14 @@ impl Store {
             return Ok(());
         }
         let now = self.0.clock.now();
-        let gives_way = |entry: &CacheEntry| {
+        let may_be_evicted = |entry: &CacheEntry| {
             is_requested_by_digest(entry.url.as_str())
                 || now.since(entry.last_used_at()) > IDLE_TIME_BEFORE_DISPLACEMENT
         };
         // Collecting the eviction candidates may read the whole index, so do it before taking the eviction lock.
         let mut candidates = Vec::new();
         self.0.index.walk_entries_from(KeyHash(entropy::random_bytes()), |entry| {
-            if gives_way(&entry) && self.is_evictable(&entry) {
+            if may_be_evicted(&entry) && self.is_evictable(&entry) {
                 candidates.push((entry.last_used_at(), entry.key, entry.size));
             }
             candidates.len() < EVICTION_CANDIDATES_MAX
@@ -98,7 +98,7 @@ impl Store {
         let mut oldest_first = candidates.into_iter().filter_map(|(_, key, _)| self.0.index.look_up(&key).ok()?);
         let mut freed = 0;
         while freed < needed {
-            let _one_at_a_time = self.lock_eviction();
+            let _guard = self.lock_eviction();
             match self.evict_selected(needed - freed, |_| Ok(oldest_first.next().into_iter().collect()))? {
                 0 => break,
                 bytes => freed += bytes,

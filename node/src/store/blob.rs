@@ -47,7 +47,7 @@ pub struct Blob {
     mapping: Option<Arc<FileMapping>>,
     /// Number of cache keys under which the store keeps this object open, such as its URL and its digest. Each key has
     /// its own `HotObject`.
-    names: AtomicUsize,
+    key_count: AtomicUsize,
     content: BlobContent,
     clock: Clock,
 }
@@ -68,8 +68,8 @@ enum BlobContent {
 impl Blob {
     /// Returns the counter of the cache keys under which the store keeps this object open, such as its URL and its
     /// digest.
-    pub(super) fn sharing_entry_count(&self) -> &AtomicUsize {
-        &self.names
+    pub(super) fn open_key_count(&self) -> &AtomicUsize {
+        &self.key_count
     }
 
     /// Opens the cached file that an index entry refers to. Blocks on the disk.
@@ -90,9 +90,9 @@ impl Blob {
             }
             BlobContent::Memory(bytes.into())
         } else {
-            let values = load_or_compute_block_hashes(files, entry, &file).ok_or_else(corrupt)?;
+            let block_hashes = load_or_compute_block_hashes(files, entry, &file).ok_or_else(corrupt)?;
             let mapping = FileMapping::map_if_possible(file, entry.size).map_err(unreadable)?;
-            BlobContent::File(Box::new(MappedFile::new(mapping, stamp, values)))
+            BlobContent::File(Box::new(MappedFile::new(mapping, stamp, block_hashes)))
         };
         Ok(Self::new(entry.object, entry.size, content, clock))
     }
@@ -101,7 +101,7 @@ impl Blob {
     pub(super) fn from_new_object(
         object: ObjectId,
         mapping: &Arc<FileMapping>,
-        values: Vec<ChainingValue>,
+        block_hashes: Vec<ChainingValue>,
         clock: &Clock,
     ) -> Option<Self> {
         let len = mapping.len();
@@ -110,8 +110,8 @@ impl Blob {
             mapping.file().read_exact_at(&mut bytes, 0).ok()?;
             (blake3::hash(&bytes).as_bytes() == &object.0).then_some(BlobContent::Memory(bytes.into()))?
         } else {
-            let mapped = MappedFile::new(mapping.clone(), SizeAndMtime::from_file(mapping.file()).ok()?, values);
-            mapped.all_checked.store(true, Ordering::Release);
+            let mapped = MappedFile::new(mapping.clone(), SizeAndMtime::from_file(mapping.file()).ok()?, block_hashes);
+            mapped.is_fully_verified.store(true, Ordering::Release);
             mapped.checked_at.store(clock.now().0, Ordering::Relaxed);
             BlobContent::File(Box::new(mapped))
         };
@@ -123,8 +123,8 @@ impl Blob {
             BlobContent::Memory(_) => None,
             BlobContent::File(mapped) => Some(mapped.mapping.clone()),
         };
-        let (resident_until, names) = (AtomicU64::new(0), AtomicUsize::new(0));
-        Self { object, len, resident_until, mapping, names, content, clock: clock.clone() }
+        let (resident_until, key_count) = (AtomicU64::new(0), AtomicUsize::new(0));
+        Self { object, len, resident_until, mapping, key_count, content, clock: clock.clone() }
     }
 
     pub fn len(&self) -> u64 {
@@ -143,7 +143,7 @@ impl Blob {
     /// is built from these values. The result is empty for an object of at most 64 KiB.
     pub fn block_hash_bytes(&self) -> &[u8] {
         match &self.content {
-            BlobContent::File(mapped) if self.len > HASH_BLOCK_BYTES => mapped.values.as_flattened(),
+            BlobContent::File(mapped) if self.len > HASH_BLOCK_BYTES => mapped.block_hashes.as_flattened(),
             _ => &[],
         }
     }
@@ -157,7 +157,7 @@ impl Blob {
     pub(super) fn memory_overhead(&self) -> u64 {
         match &self.content {
             BlobContent::Memory(bytes) => bytes.len() as u64,
-            BlobContent::File(mapped) => (mapped.values.len() * size_of::<ChainingValue>()) as u64,
+            BlobContent::File(mapped) => (mapped.block_hashes.len() * size_of::<ChainingValue>()) as u64,
         }
     }
 
@@ -229,15 +229,15 @@ impl Blob {
     }
 
     fn verify_range_from_file(&self, mapped: &MappedFile, range: Range<u64>) -> Result<Bytes, Fault> {
-        let noted = |fault: Fault| {
+        let record_damage = |fault: Fault| {
             if matches!(fault.cause, Cause::Corrupt { .. }) {
                 mapped.damaged.store(true, Ordering::Relaxed);
                 self.resident_until.store(0, Ordering::Relaxed);
             }
             fault
         };
-        let unreadable = |e| noted(fault_from_read_error(&self.object, &e));
-        let corrupt = || noted(corruption_fault(&self.object));
+        let unreadable = |e| record_damage(fault_from_read_error(&self.object, &e));
+        let corrupt = || record_damage(corruption_fault(&self.object));
         if mapped.damaged.load(Ordering::Relaxed) {
             return Err(corrupt());
         }
@@ -249,7 +249,7 @@ impl Blob {
             let block = index * HASH_BLOCK_BYTES..((index + 1) * HASH_BLOCK_BYTES).min(self.len);
             buffer.resize(usize::try_from(block.end - block.start).unwrap_or(0), 0);
             mapped.mapping.file().read_exact_at(&mut buffer, block.start).map_err(unreadable)?;
-            let value = usize::try_from(index).ok().and_then(|i| mapped.values.get(i));
+            let value = usize::try_from(index).ok().and_then(|i| mapped.block_hashes.get(i));
             if value != Some(&blocks::block_hash(index, &buffer)) {
                 return Err(corrupt());
             }

@@ -34,9 +34,9 @@ pub(super) fn block_hash_of_buffers<'a>(index: u64, parts: impl IntoIterator<Ite
 
 /// Computes an object's BLAKE3 hash from the chaining values of all its 64 KiB blocks. Returns `None` for fewer than
 /// two blocks.
-pub(super) fn object_hash_from_blocks(values: &[ChainingValue]) -> Option<ObjectId> {
-    (values.len() >= 2).then(|| {
-        let (left, right) = values.split_at(left_subtree_len(values.len()));
+pub(super) fn object_hash_from_blocks(block_hashes: &[ChainingValue]) -> Option<ObjectId> {
+    (block_hashes.len() >= 2).then(|| {
+        let (left, right) = block_hashes.split_at(left_subtree_len(block_hashes.len()));
         ObjectId(*merge_subtrees_root(&subtree_hash(left), &subtree_hash(right), Mode::Hash).as_bytes())
     })
 }
@@ -47,20 +47,20 @@ pub(super) fn object_hash_from_blocks(values: &[ChainingValue]) -> Option<Object
 pub struct BlockHashes {
     object: ObjectId,
     size: u64,
-    values: Vec<ChainingValue>,
+    block_hashes: Vec<ChainingValue>,
 }
 
 impl BlockHashes {
     /// Verifies the chaining values against the object's hash, and returns `None` on a mismatch. For an object of at
-    /// most one 64 KiB block, `values` must be empty. The check also confirms the number of blocks that `size` implies.
-    /// The exact length of the last block is verified only when that block arrives.
-    pub fn new(object: ObjectId, size: u64, values: Vec<ChainingValue>) -> Option<Self> {
-        let right = match block_count(size) {
-            0 => values.is_empty() && object.0 == *blake3::hash(&[]).as_bytes(),
-            1 => values.is_empty(),
-            blocks => values.len() as u64 == blocks && object_hash_from_blocks(&values) == Some(object),
+    /// most one 64 KiB block, `block_hashes` must be empty. The check also confirms the number of blocks that `size`
+    /// implies. The exact length of the last block is verified only when that block arrives.
+    pub fn new(object: ObjectId, size: u64, block_hashes: Vec<ChainingValue>) -> Option<Self> {
+        let is_valid = match block_count(size) {
+            0 => block_hashes.is_empty() && object.0 == *blake3::hash(&[]).as_bytes(),
+            1 => block_hashes.is_empty(),
+            blocks => block_hashes.len() as u64 == blocks && object_hash_from_blocks(&block_hashes) == Some(object),
         };
-        right.then_some(Self { object, size, values })
+        is_valid.then_some(Self { object, size, block_hashes })
     }
 
     /// Returns how many BLAKE3 chaining values are listed for an object of `size` bytes: one per 64 KiB block, or none
@@ -89,16 +89,16 @@ impl BlockHashes {
         if self.size <= HASH_BLOCK_BYTES {
             return blake3::hash(bytes).as_bytes() == &self.object.0;
         }
-        let value = usize::try_from(index).ok().and_then(|index| self.values.get(index));
+        let value = usize::try_from(index).ok().and_then(|index| self.block_hashes.get(index));
         value == Some(&block_hash(index, bytes))
     }
 }
 
-fn subtree_hash(values: &[ChainingValue]) -> ChainingValue {
-    match values {
+fn subtree_hash(block_hashes: &[ChainingValue]) -> ChainingValue {
+    match block_hashes {
         [one] => *one,
         _ => {
-            let (left, right) = values.split_at(left_subtree_len(values.len()));
+            let (left, right) = block_hashes.split_at(left_subtree_len(block_hashes.len()));
             merge_subtrees_non_root(&subtree_hash(left), &subtree_hash(right), Mode::Hash)
         }
     }
@@ -118,13 +118,13 @@ mod tests {
     fn combined_block_hashes_equal_the_blake3_hash_of_the_content() {
         for len in [65_537, 100_000, 131_072, 131_073, 196_608, 262_144, 262_145, 1_000_003] {
             let content: Vec<u8> = (0..len).map(|i| (i * 31 % 253) as u8).collect();
-            let values: Vec<_> = content
+            let block_hashes: Vec<_> = content
                 .chunks(HASH_BLOCK_BYTES as usize)
                 .enumerate()
                 .map(|(i, block)| block_hash(i as u64, block))
                 .collect();
-            assert_eq!(values.len() as u64, block_count(len as u64));
-            assert_eq!(object_hash_from_blocks(&values).unwrap().0, *blake3::hash(&content).as_bytes(), "{len}");
+            assert_eq!(block_hashes.len() as u64, block_count(len as u64));
+            assert_eq!(object_hash_from_blocks(&block_hashes).unwrap().0, *blake3::hash(&content).as_bytes(), "{len}");
         }
         assert_eq!(object_hash_from_blocks(&[]), None);
         assert_eq!(object_hash_from_blocks(&[[0; 32]]), None);

@@ -45,8 +45,8 @@ const BYTES_EVICTED_ON_DISK_FULL: u64 = 8 * 1024 * 1024;
 const EVICTION_LOCK_WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Runs the background eviction thread until the store is closed.
-pub(super) fn run_eviction_worker(store: &Weak<StoreInner>, calls: &Receiver<()>) {
-    while calls.recv().is_ok() {
+pub(super) fn run_eviction_worker(store: &Weak<StoreInner>, wakeups: &Receiver<()>) {
+    while wakeups.recv().is_ok() {
         let Some(store) = store.upgrade().map(Store) else { return };
         store.evict_until_within_limits();
     }
@@ -55,43 +55,43 @@ pub(super) fn run_eviction_worker(store: &Weak<StoreInner>, calls: &Receiver<()>
 impl Store {
     /// Returns whether [`Self::begin_download`] could start a download of this size without waiting for the disk.
     pub fn can_begin_download_immediately(&self, bytes: u64) -> bool {
-        let is_free = self.0.evicting.try_lock_for(EVICTION_LOCK_WAIT_MAX).is_some();
-        let is_well = is_free && self.lock_disk_problem().is_none() && self.is_on_original_device();
-        is_well && self.usage_and_limits().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
+        let is_unlocked = self.0.eviction_lock.try_lock_for(EVICTION_LOCK_WAIT_MAX).is_some();
+        let is_healthy = is_unlocked && self.lock_disk_problem().is_none() && self.is_on_original_device();
+        is_healthy && self.usage_and_limits().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
     }
 
     /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit. Blocks
     /// the calling thread.
-    pub fn begin_download(&self, plan: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
+    pub fn begin_download(&self, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
         let begin = || {
             self.reopen_cache_dir_if_replaced()?;
-            let partial = self.reserve_space_and_begin_download(plan)?;
+            let partial = self.reserve_space_and_begin_download(metadata)?;
             partial.create_file_now_if_disk_is_suspect().map(|()| partial)
         };
-        let began = begin();
-        self.record_write_result(began.as_ref().err());
-        began
+        let result = begin();
+        self.record_write_result(result.as_ref().err());
+        result
     }
 
     /// Creates a placeholder for a download that cannot be cached, for example because the disk is full. The
-    /// placeholder stores no data, and every write to it fails with `why`.
-    pub fn begin_uncached_download(&self, plan: NewObjectMetadata, why: Fault) -> Arc<PartialObject> {
-        PartialObject::new_uncached(self, plan, why)
+    /// placeholder stores no data, and every write to it fails with `reason`.
+    pub fn begin_uncached_download(&self, metadata: NewObjectMetadata, reason: Fault) -> Arc<PartialObject> {
+        PartialObject::new_uncached(self, metadata, reason)
     }
 
     /// Frees and reserves disk space for a download.
-    fn reserve_space_and_begin_download(&self, plan: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
-        self.make_space_for_large_file(&plan)?;
-        let _one_at_a_time = self.lock_eviction();
-        let least = plan.total.or_else(|| self.0.oversized.get(&plan.key)).unwrap_or(0);
-        self.evict_to_fit(least, EvictionTier::LAST).map(|()| PartialObject::begin(self, plan))
+    fn reserve_space_and_begin_download(&self, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
+        self.make_space_for_large_file(&metadata)?;
+        let _guard = self.lock_eviction();
+        let min_bytes = metadata.total.or_else(|| self.0.oversized.get(&metadata.key)).unwrap_or(0);
+        self.evict_to_fit(min_bytes, EvictionTier::LAST).map(|()| PartialObject::begin(self, metadata))
     }
 
     /// Frees disk space for a new object that a peer also holds, without evicting anything that only this node holds.
     /// Returns false if that cannot free enough space. Blocks on the disk.
     pub fn make_space_for_replica(&self, key: &KeyHash, bytes: u64) -> bool {
-        let is_duplicate = self.0.watcher.get().is_some_and(|watcher| watcher.copies(key) != ReplicationStatus::Sole);
-        let _one_at_a_time = self.lock_eviction();
+        let is_duplicate = self.0.observer.get().is_some_and(|observer| observer.copies(key) != ReplicationStatus::Sole);
+        let _guard = self.lock_eviction();
         !is_duplicate || self.evict_to_fit(bytes, EvictionTier::Kept(ReplicationStatus::Duplicate)).is_ok()
     }
 
@@ -123,28 +123,29 @@ impl Store {
 
     /// Returns the bytes that are reserved for downloads in progress.
     pub(super) fn bytes_reserved_for_downloads(&self) -> u64 {
-        self.0.growing_bytes.load(Ordering::Relaxed)
+        self.0.reserved_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn add_download_reservation(&self, by: u64) {
-        self.0.growing_bytes.fetch_add(by, Ordering::Relaxed);
+    pub(super) fn add_download_reservation(&self, bytes: u64) {
+        self.0.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn release_download_reservation(&self, by: u64) {
-        self.0.growing_bytes.fetch_sub(by, Ordering::Relaxed);
+    pub(super) fn release_download_reservation(&self, bytes: u64) {
+        self.0.reserved_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Remembers that the download for `key`, whose length is unknown, did not fit and needs at least `least` bytes.
-    pub(super) fn remember_oversized_download(&self, key: KeyHash, least: u64) {
-        self.0.oversized.insert(key, least);
+    /// Remembers that the download for `key`, whose length is unknown, did not fit and needs at least `min_bytes`
+    /// bytes.
+    pub(super) fn remember_oversized_download(&self, key: KeyHash, min_bytes: u64) {
+        self.0.oversized.insert(key, min_bytes);
     }
 
     /// Reserves more disk space for a download of unknown length. Blocks the calling thread.
     pub(super) fn reserve_more_disk_space(&self, bytes: u64) -> Result<(), Fault> {
-        let _one_at_a_time = self.lock_eviction();
-        let made = self.evict_to_fit(bytes, EvictionTier::LAST);
-        self.record_write_result(made.as_ref().err());
-        made.map(|()| self.add_download_reservation(bytes))
+        let _guard = self.lock_eviction();
+        let result = self.evict_to_fit(bytes, EvictionTier::LAST);
+        self.record_write_result(result.as_ref().err());
+        result.map(|()| self.add_download_reservation(bytes))
     }
 
     /// Records whether a write to the cache succeeded (`None`) or failed. Logs only when a disk problem begins or ends.
@@ -174,14 +175,14 @@ impl Store {
         // `CacheFiles::create` also recreates any subdirectory of the cache that is missing.
         let written =
             self.reopen_cache_dir_if_replaced().and_then(|()| CacheFiles::create(self.0.files.cache_dir()).map(drop));
-        let _one_at_a_time = self.lock_eviction();
+        let _guard = self.lock_eviction();
         self.record_write_result(written.and_then(|()| self.evict_to_fit(0, EvictionTier::LAST)).err().as_ref());
     }
 
     pub(super) fn usage_and_limits(&self) -> Result<UsageAndLimits, Fault> {
         Ok(UsageAndLimits {
-            stored: self.evictable_bytes(),
-            unmovable: self.unevictable_bytes(),
+            evictable: self.evictable_bytes(),
+            unevictable: self.unevictable_bytes(),
             limit: self.size_limit_bytes(),
             space: disk::disk_space(self.0.files.cache_dir())
                 .map_err(|e| Fault::from_disk_error("the file system", &e))?,
@@ -190,46 +191,46 @@ impl Store {
 
     /// Evicts objects until `incoming` more bytes fit within the cache size limit and leave enough disk space for other
     /// programs. Objects are evicted in tiers (outdated versions, then objects that peers also hold, then the rest),
-    /// and no tier after `last` is evicted. Nothing is evicted for a download that cannot fit anyway.
+    /// and no tier after `last_tier` is evicted. Nothing is evicted for a download that cannot fit anyway.
     ///
     /// A download is waiting for this call, so the call evicts only as much as that download needs, in a limited number
     /// of steps. The background eviction thread removes any other excess, for example after the size limit was lowered.
-    pub(super) fn evict_to_fit(&self, incoming: u64, last: EvictionTier) -> Result<(), Fault> {
+    pub(super) fn evict_to_fit(&self, incoming: u64, last_tier: EvictionTier) -> Result<(), Fault> {
         let before = self.usage_and_limits()?;
-        let (mut room, mut evicted) = (before, 0);
+        let (mut usage, mut evicted) = (before, 0);
         for step in 0..10_000 {
-            let surplus = room.bytes_to_evict_for(incoming);
-            if surplus == 0 {
+            let excess = usage.bytes_to_evict_for(incoming);
+            if excess == 0 {
                 return Ok(());
             }
-            if surplus > room.stored {
-                return Err(Fault::new(match room.largest_download_that_fits_on_disk() {
+            if excess > usage.evictable {
+                return Err(Fault::new(match usage.largest_download_that_fits_on_disk() {
                     0 => {
-                        let (free, reserve) = (room.space.free >> 20, room.space.bytes_to_keep_free() >> 20);
+                        let (free, reserve) = (usage.space.free >> 20, usage.space.bytes_to_keep_free() >> 20);
                         let detail = format!("{free} MiB are free, and {reserve} MiB are reserved for other programs");
                         Cause::DiskFull { detail: detail.into() }
                     }
-                    _ => Cause::TooLarge { limit: room.largest_download_that_fits() },
+                    _ => Cause::TooLarge { limit: usage.largest_download_that_fits() },
                 }));
             }
-            let needed = surplus.saturating_sub(before.bytes_to_evict_for(0));
-            if needed == 0 || last == EvictionTier::LAST && step == EVICTION_STEPS_PER_DOWNLOAD_MAX {
+            let needed = excess.saturating_sub(before.bytes_to_evict_for(0));
+            if needed == 0 || last_tier == EvictionTier::LAST && step == EVICTION_STEPS_PER_DOWNLOAD_MAX {
                 self.evict_in_background();
                 return Ok(());
             }
-            let mut freed = self.evict(needed, last)?;
+            let mut freed = self.evict(needed, last_tier)?;
             if freed == 0 {
                 // Entries that are not yet in the on-disk index cannot be evicted, so wait until they are written.
                 self.wait_until_entries_written();
-                freed = self.evict(needed, last)?;
+                freed = self.evict(needed, last_tier)?;
             }
             if freed == 0 {
                 let detail = format!("the cache needs {needed} more bytes, but no more cached files can be evicted");
                 return Err(Fault::new(Cause::DiskFull { detail: detail.into() }));
             }
-            tracing::debug!(freed, incoming, ?room, "evicted cached files to free disk space");
+            tracing::debug!(freed, incoming, room = ?usage, "evicted cached files to free disk space");
             evicted += freed;
-            room = self.usage_and_limits()?.with_evicted_bytes_counted_as_free(&before, evicted);
+            usage = self.usage_and_limits()?.with_evicted_bytes_counted_as_free(&before, evicted);
         }
         Ok(())
     }
@@ -255,11 +256,11 @@ impl Store {
     /// evicted.
     fn evict_until_within_limits(&self) {
         while self.0.evictor.lock().is_some() {
-            let _one_at_a_time = self.lock_eviction();
+            let _guard = self.lock_eviction();
             let Ok(capacity) = self.usage_and_limits() else { return };
-            let surplus = capacity.bytes_to_evict_for(0);
-            let is_possible = surplus > 0 && surplus <= capacity.stored;
-            if !is_possible || !self.evict(surplus, EvictionTier::LAST).is_ok_and(|freed| freed > 0) {
+            let excess = capacity.bytes_to_evict_for(0);
+            let is_possible = excess > 0 && excess <= capacity.evictable;
+            if !is_possible || !self.evict(excess, EvictionTier::LAST).is_ok_and(|freed| freed > 0) {
                 return;
             }
         }
@@ -273,22 +274,22 @@ impl Store {
         if !written.as_ref().is_err_and(is_full) {
             return written;
         }
-        let gave_way = {
-            let _one_at_a_time = self.lock_eviction();
+        let has_evicted = {
+            let _guard = self.lock_eviction();
             self.evict(BYTES_EVICTED_ON_DISK_FULL, EvictionTier::LAST).is_ok_and(|freed| freed > 0)
         };
-        if gave_way { write() } else { written }
+        if has_evicted { write() } else { written }
     }
 
     /// Frees disk space and returns the number of bytes freed. Deletes interrupted downloads if there are any.
     /// Otherwise evicts the least valuable objects from random samples of the index, until `needed` bytes are freed or
     /// `KEYS_PER_EVICTION_STEP_MAX` keys are evicted.
-    fn evict(&self, needed: u64, last: EvictionTier) -> Result<u64, Fault> {
-        let left = self.evict_suspended_downloads(needed);
-        if left > 0 {
-            return Ok(left);
+    fn evict(&self, needed: u64, last_tier: EvictionTier) -> Result<u64, Fault> {
+        let freed = self.evict_suspended_downloads(needed);
+        if freed > 0 {
+            return Ok(freed);
         }
-        self.evict_selected(needed, |bytes| self.eviction_candidates(bytes, last))
+        self.evict_selected(needed, |bytes| self.eviction_candidates(bytes, last_tier))
     }
 
     /// Evicts the index entries that `select` returns, and returns the number of bytes freed. `select` is called
@@ -299,24 +300,24 @@ impl Store {
         needed: u64,
         mut select: impl FnMut(u64) -> Result<Vec<Arc<CacheEntry>>, Fault>,
     ) -> Result<u64, Fault> {
-        let (mut batch, mut copies) = (Vec::new(), Vec::new());
+        let (mut batch, mut entry_files) = (Vec::new(), Vec::new());
         let (mut freed, mut evicted) = (0, 0);
         while freed < needed && batch.len() < KEYS_PER_EVICTION_STEP_MAX {
-            let going = match select(needed - freed) {
-                Ok(going) => going,
+            let victims = match select(needed - freed) {
+                Ok(victims) => victims,
                 Err(fault) if batch.is_empty() => return Err(fault),
                 Err(_) => break,
             };
-            if going.is_empty() {
+            if victims.is_empty() {
                 break;
             }
-            freed += going.iter().map(|entry| entry.size.max(1)).sum::<u64>();
-            evicted += going.len() as u64;
-            for entry in going {
+            freed += victims.iter().map(|entry| entry.size.max(1)).sum::<u64>();
+            evicted += victims.len() as u64;
+            for entry in victims {
                 let keys = [Some(entry.key), self.digest_key_to_evict_with(&entry)];
-                let _order = self.lock_entry_changes();
+                let _entry_guard = self.lock_entry_changes();
                 for key in keys.into_iter().flatten() {
-                    copies.push((entry.object, key));
+                    entry_files.push((entry.object, key));
                     // Hide the index entry from lookups and from the next sample of eviction candidates.
                     let removal = IndexChange::Remove(key);
                     self.make_change_visible_to_lookups(&removal);
@@ -329,7 +330,7 @@ impl Store {
             return Ok(0);
         }
         match self.0.commit_index_changes(&batch) {
-            Err(Fault { cause: Cause::DiskFull { .. }, .. }) => self.evict_from_full_disk(&batch, copies)?,
+            Err(Fault { cause: Cause::DiskFull { .. }, .. }) => self.evict_from_full_disk(&batch, entry_files)?,
             // If the index write fails, cancel the pending removals, so that lookups find the entries again.
             committed => committed.inspect_err(|_| self.0.index.clear_pending_changes(&batch))?,
         }
@@ -341,35 +342,35 @@ impl Store {
     /// Evicts objects from a full disk. Their files are deleted before the index is updated, because the index needs
     /// free space even to remove an entry. A crash in between is safe: an index entry without its file is treated as a
     /// miss.
-    fn evict_from_full_disk(&self, batch: &[IndexChange], copies: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
-        let going: HashSet<_> = copies.iter().map(|(object, _)| *object).collect();
-        self.0.delete_unreferenced_files(&UnreferencedFiles { entries: copies, objects: Vec::new() });
+    fn evict_from_full_disk(&self, batch: &[IndexChange], entry_files: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
+        let victims: HashSet<_> = entry_files.iter().map(|(object, _)| *object).collect();
+        self.0.delete_unreferenced_files(&UnreferencedFiles { entries: entry_files, objects: Vec::new() });
         // Delete the evicted objects that no other cache key refers to. Every key has an `.entry` file next to its
         // object, and `remove_orphaned_objects` keeps any object that still has such a file.
         let deleted =
-            self.0.files.remove_orphaned_objects(|| self.lock_object_files(), |object| !going.contains(object));
+            self.0.files.remove_orphaned_objects(|| self.lock_object_files(), |object| !victims.contains(object));
         deleted
             .map_err(|e| Fault::from_disk_error("evicting objects", &e))
             .and_then(|()| self.0.commit_index_changes(batch))
             .inspect_err(|_| {
                 // The index could not be updated, but the evicted objects' files are already deleted. Queue the
                 // removals for the index writer thread, which retries them.
-                let order = self.lock_entry_changes();
-                batch.iter().for_each(|change| self.queue_index_change(&order, change.clone()));
+                let entry_guard = self.lock_entry_changes();
+                batch.iter().for_each(|change| self.queue_index_change(&entry_guard, change.clone()));
             })
     }
 
     /// Selects objects to evict from random samples of the index, until their sizes add up to `needed` bytes. Objects
     /// are evicted in tiers (outdated versions, then objects that peers also hold, then the rest). The selected objects
-    /// are the least valuable ones of a single tier, which is no later than `last`.
-    fn eviction_candidates(&self, needed: u64, last: EvictionTier) -> Result<Vec<Arc<CacheEntry>>, Fault> {
-        let watcher = self.0.watcher.get();
-        let samples = if watcher.is_none_or(|watcher| watcher.is_alone()) { 1 } else { EVICTION_SAMPLES_MAX };
+    /// are the least valuable ones of a single tier, which is no later than `last_tier`.
+    fn eviction_candidates(&self, needed: u64, last_tier: EvictionTier) -> Result<Vec<Arc<CacheEntry>>, Fault> {
+        let observer = self.0.observer.get();
+        let samples = if observer.is_none_or(|observer| observer.is_alone()) { 1 } else { EVICTION_SAMPLES_MAX };
         let mut found = Vec::new();
         for _ in 0..samples {
-            let (tier, least) = self.sample_eviction_candidates(last)?;
+            let (tier, least_valuable) = self.sample_eviction_candidates(last_tier)?;
             if found.is_empty() || tier < EvictionTier::LAST {
-                found = least;
+                found = least_valuable;
             }
             if tier < EvictionTier::LAST {
                 break;
@@ -377,9 +378,9 @@ impl Store {
         }
         let mut bytes = 0;
         found.retain(|entry| {
-            let is_wanted = bytes < needed;
+            let is_needed = bytes < needed;
             bytes += entry.size.max(1);
-            is_wanted
+            is_needed
         });
         Ok(found)
     }
@@ -394,18 +395,18 @@ impl Store {
     }
 
     /// Draws a random sample of index entries. Entries are evicted in tiers (outdated versions, then objects that peers
-    /// also hold, then the rest). Returns the earliest tier in the sample, up to `last`, and the less valuable half of
-    /// the sampled entries in that tier.
-    fn sample_eviction_candidates(&self, last: EvictionTier) -> Result<(EvictionTier, Vec<Arc<CacheEntry>>), Fault> {
-        let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
-        let may_go = |entry: &Arc<CacheEntry>| self.is_evictable(entry);
+    /// also hold, then the rest). Returns the earliest tier in the sample, up to `last_tier`, and the less valuable
+    /// half of the sampled entries in that tier.
+    fn sample_eviction_candidates(&self, last_tier: EvictionTier) -> Result<(EvictionTier, Vec<Arc<CacheEntry>>), Fault> {
+        let (now, observer) = (self.0.clock.now(), self.0.observer.get());
+        let is_evictable = |entry: &Arc<CacheEntry>| self.is_evictable(entry);
         let from = KeyHash(entropy::random_bytes());
         let large = self.0.large.sample_keys(from, LARGE_OBJECTS_PER_EVICTION_SAMPLE);
-        let large = large.iter().filter_map(|key| self.0.index.look_up(key).ok()?).filter(&may_go);
+        let large = large.iter().filter_map(|key| self.0.index.look_up(key).ok()?).filter(&is_evictable);
         let mut sample: Vec<_> = large.collect();
         let drawn = sample.len();
         self.0.index.walk_entries_from(from, |entry| {
-            if may_go(&entry) && sample[..drawn].iter().all(|large| large.key != entry.key) {
+            if is_evictable(&entry) && sample[..drawn].iter().all(|large| large.key != entry.key) {
                 sample.push(entry);
             }
             sample.len() < drawn + EVICTION_SAMPLE_ENTRIES
@@ -417,16 +418,16 @@ impl Store {
                 uses: entry.use_count(),
                 stored_at: entry.stored_at,
                 used_at: entry.last_used_at(),
-                copies: watcher.map_or(ReplicationStatus::Sole, |watcher| watcher.copies(&entry.key)),
-                is_superseded: watcher.is_some_and(|watcher| watcher.is_superseded(&entry)),
+                copies: observer.map_or(ReplicationStatus::Sole, |observer| observer.copies(&entry.key)),
+                is_superseded: observer.is_some_and(|observer| observer.is_superseded(&entry)),
             };
             (candidate, entry)
         };
-        Ok(eviction::select_least_valuable_objects(sample.into_iter().map(candidate), last, now))
+        Ok(eviction::select_least_valuable_objects(sample.into_iter().map(candidate), last_tier, now))
     }
 
     pub(super) fn lock_eviction(&self) -> MutexGuard<'_, ()> {
-        self.0.evicting.lock()
+        self.0.eviction_lock.lock()
     }
 
     /// Returns whether a disk problem currently prevents the store from caching new content.
@@ -435,6 +436,6 @@ impl Store {
     }
 
     pub(super) fn lock_disk_problem(&self) -> MutexGuard<'_, Option<String>> {
-        self.0.degraded.lock()
+        self.0.disk_problem.lock()
     }
 }

@@ -21,7 +21,7 @@ pub(super) const INDEX_CHANGES_PER_BATCH_MAX: usize = 4096;
 pub(super) const UNWRITTEN_INDEX_CHANGES_MAX: usize = 2 * INDEX_CHANGES_PER_BATCH_MAX;
 
 /// Number of objects whose files are deleted in one batch. Batches are small because each one holds the lock on the
-/// object files (`naming`), which finished downloads need in order to enter the cache.
+/// object files (`object_files_lock`), which finished downloads need in order to enter the cache.
 pub(super) const OBJECTS_PER_DELETE_BATCH: usize = 256;
 
 /// Receives notifications of stored and removed index entries, and tells the store which objects other nodes hold. The
@@ -43,8 +43,8 @@ pub trait StoreObserver: Send + Sync {
 impl Store {
     /// Registers the observer that is notified of all future changes to the store. Use
     /// [`Self::report_all_entries_to_observer`] to report the existing index entries to it.
-    pub fn set_observer(&self, watcher: Arc<dyn StoreObserver>) {
-        let _ = self.0.watcher.set(watcher);
+    pub fn set_observer(&self, observer: Arc<dyn StoreObserver>) {
+        let _ = self.0.observer.set(observer);
     }
 
     /// Makes an index change visible to lookups before it is written to disk. The caller must hold the lock from
@@ -53,12 +53,12 @@ impl Store {
         self.0.index.add_pending_change(change);
         self.0.large.apply_index_change(change);
         if matches!(change, IndexChange::Put(_)) {
-            self.0.publish_count.fetch_add(1, Ordering::Release);
+            self.0.insertion_count.fetch_add(1, Ordering::Release);
         }
-        let Some(watcher) = self.0.watcher.get() else { return };
+        let Some(observer) = self.0.observer.get() else { return };
         match change {
-            IndexChange::Put(entry) => watcher.on_stored(entry),
-            IndexChange::Remove(key) => watcher.on_removed(key),
+            IndexChange::Put(entry) => observer.on_stored(entry),
+            IndexChange::Remove(key) => observer.on_removed(key),
             IndexChange::Touch(_) => {}
         }
     }
@@ -66,13 +66,13 @@ impl Store {
     /// Returns how many index entries have been added or replaced since the store was opened. While this count is
     /// unchanged, a key that was missing is still missing, so callers need not repeat the lookup.
     pub fn entry_insertion_count(&self) -> u64 {
-        self.0.publish_count.load(Ordering::Acquire)
+        self.0.insertion_count.load(Ordering::Acquire)
     }
 
     /// Makes an entry visible to lookups before it is written to the index. If `blob` is given, the object is also kept
     /// open in the in-memory cache of hot objects.
     pub(super) fn make_entry_visible_to_lookups(&self, entry: &Arc<CacheEntry>, blob: Option<Blob>) {
-        let _order = self.lock_entry_changes();
+        let _entry_guard = self.lock_entry_changes();
         self.make_change_visible_to_lookups(&IndexChange::Put(entry.clone()));
         match blob {
             Some(blob) => self.0.hot.insert(entry.key, HotObject::new(entry.clone(), Arc::new(blob))),
@@ -81,7 +81,7 @@ impl Store {
     }
 
     /// Makes an index change visible to lookups, and queues it for the index writer thread.
-    pub(super) fn queue_index_change(&self, _order: &MutexGuard<'_, ()>, change: IndexChange) {
+    pub(super) fn queue_index_change(&self, _entry_guard: &MutexGuard<'_, ()>, change: IndexChange) {
         self.make_change_visible_to_lookups(&change);
         if let Some(changes) = &*self.lock_change_queue() {
             let _ = changes.send(change);
@@ -91,11 +91,11 @@ impl Store {
     /// Queues an entry for the index writer thread. The entry must already be visible to lookups. If it has since been
     /// replaced or removed, its files are deleted instead, which blocks on the disk.
     pub(super) fn index_entry_or_delete_if_replaced(&self, entry: &Arc<CacheEntry>) {
-        let order = self.lock_entry_changes();
+        let entry_guard = self.lock_entry_changes();
         if self.0.index.is_entry_still_pending(entry) {
-            return self.queue_index_change(&order, IndexChange::Put(entry.clone()));
+            return self.queue_index_change(&entry_guard, IndexChange::Put(entry.clone()));
         }
-        drop(order);
+        drop(entry_guard);
         self.0.delete_unreferenced_files(&UnreferencedFiles {
             entries: vec![(entry.object, entry.key)],
             objects: vec![entry.object],
@@ -105,7 +105,7 @@ impl Store {
     /// Discards changes that could not be written to the index. At its next start, the node scans the cache directory
     /// and adds the affected objects to the index again.
     pub(super) fn discard_unwritten_changes(&self, changes: &[IndexChange]) {
-        self.0.scanning.store(true, Ordering::Relaxed);
+        self.0.needs_scan.store(true, Ordering::Relaxed);
         self.0.index.clear_pending_changes(changes);
     }
 
@@ -128,12 +128,12 @@ impl Store {
     }
 
     pub(super) fn lock_entry_changes(&self) -> MutexGuard<'_, ()> {
-        self.0.order.lock()
+        self.0.entry_lock.lock()
     }
 
     /// Takes the lock that prevents an object's files from being added to the cache and deleted at the same time.
     pub(super) fn lock_object_files(&self) -> MutexGuard<'_, ()> {
-        self.0.naming.lock()
+        self.0.object_files_lock.lock()
     }
 
     pub(super) fn lock_change_queue(&self) -> MutexGuard<'_, Option<Sender<IndexChange>>> {
@@ -151,21 +151,21 @@ impl StoreInner {
     }
 
     /// Deletes the files of removed entries and objects, unless the index refers to them again. The lock on the object
-    /// files (`naming`) is held for only a few files at a time, because finished downloads need the same lock to enter
-    /// the cache.
-    pub(super) fn delete_unreferenced_files(&self, superfluous: &UnreferencedFiles) {
-        for entries in superfluous.entries.chunks(OBJECTS_PER_DELETE_BATCH) {
-            let _naming = self.naming.lock();
-            let names = |(object, key): &&(ObjectId, KeyHash)| {
-                self.index.look_up(key).map_or(true, |known| known.is_some_and(|known| known.object == *object))
+    /// files (`object_files_lock`) is held for only a few files at a time, because finished downloads need the same
+    /// lock to enter the cache.
+    pub(super) fn delete_unreferenced_files(&self, unreferenced: &UnreferencedFiles) {
+        for entries in unreferenced.entries.chunks(OBJECTS_PER_DELETE_BATCH) {
+            let _files_guard = self.object_files_lock.lock();
+            let is_referenced = |(object, key): &&(ObjectId, KeyHash)| {
+                self.index.look_up(key).map_or(true, |indexed| indexed.is_some_and(|indexed| indexed.object == *object))
             };
-            let unneeded = entries.iter().filter(|entry| !names(entry));
+            let unneeded = entries.iter().filter(|entry| !is_referenced(entry));
             files::remove_files_in_parallel(
                 &unneeded.map(|(object, key)| self.files.entry_file_path(object, key)).collect::<Vec<_>>(),
             );
         }
-        for objects in superfluous.objects.chunks(OBJECTS_PER_DELETE_BATCH) {
-            let _naming = self.naming.lock();
+        for objects in unreferenced.objects.chunks(OBJECTS_PER_DELETE_BATCH) {
+            let _files_guard = self.object_files_lock.lock();
             let is_needed = |object: &ObjectId| {
                 self.index.has_pending_entry_for_object(object) || self.index.references_object(object)
             };

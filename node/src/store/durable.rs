@@ -16,21 +16,21 @@ pub(super) const FSYNC_QUEUE_OBJECTS_MAX: usize = 1024;
 const OBJECTS_PER_FSYNC_BATCH_MAX: usize = 256;
 
 /// A completed download and its index entry. Lookups already see the entry, but the file has not been synced to disk.
-pub(super) type PublishedObject = (Arc<PartialObject>, Arc<CacheEntry>);
+pub(super) type UnsyncedObject = (Arc<PartialObject>, Arc<CacheEntry>);
 
 /// Runs the sync thread, which syncs queued objects to disk until the queue is closed.
-pub(super) fn run_fsync_worker(queue: &Receiver<PublishedObject>) {
+pub(super) fn run_fsync_worker(queue: &Receiver<UnsyncedObject>) {
     while let Ok(first) = queue.recv() {
-        let mut dirs: BTreeMap<PathBuf, Vec<PublishedObject>> = BTreeMap::new();
+        let mut dirs: BTreeMap<PathBuf, Vec<UnsyncedObject>> = BTreeMap::new();
         for (partial, entry) in std::iter::once(first).chain(queue.try_iter().take(OBJECTS_PER_FSYNC_BATCH_MAX - 1)) {
             match partial.sync_data() {
                 Ok(()) => dirs.entry(partial.object_dir(&entry)).or_default().push((partial, entry)),
                 Err(fault) => remove_after_failed_fsync(&partial, &entry, &fault),
             }
         }
-        for (dir, published) in dirs {
+        for (dir, objects) in dirs {
             let synced = files::sync_dir(&dir).map_err(|e| Fault::from_disk_error(dir.display(), &e));
-            for (partial, entry) in published {
+            for (partial, entry) in objects {
                 match &synced {
                     Ok(()) => partial.store().index_entry_or_delete_if_replaced(&entry),
                     Err(fault) => remove_after_failed_fsync(&partial, &entry, fault),

@@ -19,9 +19,9 @@ use crate::os::disk::DiskSpace;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UsageAndLimits {
     /// Bytes that can be evicted: objects and interrupted downloads.
-    pub(super) stored: u64,
+    pub(super) evictable: u64,
     /// Bytes that cannot be evicted: downloads in progress and package indexes.
-    pub(super) unmovable: u64,
+    pub(super) unevictable: u64,
     pub(super) limit: u64,
     pub(super) space: DiskSpace,
 }
@@ -29,19 +29,19 @@ pub(super) struct UsageAndLimits {
 impl UsageAndLimits {
     /// Returns the size of the largest download that fits in the cache if everything else is evicted.
     pub(super) fn largest_download_that_fits(&self) -> u64 {
-        self.limit.saturating_sub(self.unmovable).min(self.largest_download_that_fits_on_disk())
+        self.limit.saturating_sub(self.unevictable).min(self.largest_download_that_fits_on_disk())
     }
 
     /// Returns the size of the largest download that fits on the disk after eviction, ignoring the configured limit.
     pub(super) fn largest_download_that_fits_on_disk(&self) -> u64 {
-        (self.space.free + self.stored).saturating_sub(self.space.bytes_to_keep_free())
+        (self.space.free + self.evictable).saturating_sub(self.space.bytes_to_keep_free())
     }
 
     /// Returns the number of bytes that must be evicted so that `incoming` more bytes fit.
     pub(super) fn bytes_to_evict_for(&self, incoming: u64) -> u64 {
-        let over = (self.stored + self.unmovable).saturating_add(incoming).saturating_sub(self.limit);
-        let short = incoming.saturating_add(self.space.bytes_to_keep_free()).saturating_sub(self.space.free);
-        over.max(short)
+        let over_limit = (self.evictable + self.unevictable).saturating_add(incoming).saturating_sub(self.limit);
+        let disk_shortfall = incoming.saturating_add(self.space.bytes_to_keep_free()).saturating_sub(self.space.free);
+        over_limit.max(disk_shortfall)
     }
 
     /// Returns this snapshot with its free space corrected for `evicted` bytes that were evicted since the snapshot
@@ -49,8 +49,8 @@ impl UsageAndLimits {
     pub(super) fn with_evicted_bytes_counted_as_free(self, before: &Self, evicted: u64) -> Self {
         // Count only the bytes that really left the cache: evicting a key frees nothing if another key refers to the
         // same object.
-        let gone = before.stored.saturating_sub(self.stored).min(evicted);
-        let free = self.space.free.max(before.space.free.saturating_add(gone));
+        let removed = before.evictable.saturating_sub(self.evictable).min(evicted);
+        let free = self.space.free.max(before.space.free.saturating_add(removed));
         Self { space: DiskSpace { free, ..self.space }, ..self }
     }
 }
@@ -106,19 +106,19 @@ impl EvictionCandidate {
 }
 
 /// Chooses the objects to evict from a random sample. Objects are evicted in tiers (outdated versions, then objects
-/// that peers also hold, then the rest). Returns the earliest tier in the sample, ignoring tiers after `last`, and the
-/// less valuable half of that tier's objects, least valuable first.
+/// that peers also hold, then the rest). Returns the earliest tier in the sample, ignoring tiers after `last_tier`, and
+/// the less valuable half of that tier's objects, least valuable first.
 pub(super) fn select_least_valuable_objects<T>(
     sample: impl IntoIterator<Item = (EvictionCandidate, T)>,
-    last: EvictionTier,
+    last_tier: EvictionTier,
     now: Timestamp,
 ) -> (EvictionTier, Vec<T>) {
-    let judged =
+    let scored =
         sample.into_iter().map(|(it, entry)| (it.eviction_tier(), EvictionScore(eviction_score(&it, now)), entry));
-    let mut sample: Vec<_> = judged.filter(|(tier, ..)| *tier <= last).collect();
+    let mut sample: Vec<_> = scored.filter(|(tier, ..)| *tier <= last_tier).collect();
     let first = sample.iter().map(|(tier, ..)| *tier).min().unwrap_or(EvictionTier::LAST);
     sample.retain(|(tier, ..)| *tier == first);
-    sample.sort_by_key(|(_, worth, _)| *worth);
+    sample.sort_by_key(|(_, score, _)| *score);
     sample.truncate(sample.len().div_ceil(2));
     (first, sample.into_iter().map(|(.., entry)| entry).collect())
 }
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn bytes_to_evict_respect_size_limit_and_reserved_disk_space() {
         let space = DiskSpace { total: 1000, free: 300 };
-        let capacity = UsageAndLimits { stored: 200, unmovable: 100, limit: 400, space };
+        let capacity = UsageAndLimits { evictable: 200, unevictable: 100, limit: 400, space };
         assert_eq!(
             (capacity.bytes_to_evict_for(0), capacity.bytes_to_evict_for(100), capacity.bytes_to_evict_for(150)),
             (0, 0, 50),
@@ -178,7 +178,7 @@ mod tests {
         );
         // Other programs have filled the disk. Evicting everything would at best free the space that must be left for
         // other programs, so no download fits.
-        let capacity = UsageAndLimits { space: DiskSpace { total: 1000, free: 0 }, stored: 30, ..capacity };
+        let capacity = UsageAndLimits { space: DiskSpace { total: 1000, free: 0 }, evictable: 30, ..capacity };
         assert_eq!((capacity.bytes_to_evict_for(0), capacity.largest_download_that_fits()), (50, 0));
         assert_eq!(UsageAndLimits { limit: 100, ..capacity }.largest_download_that_fits(), 0);
         assert_eq!(capacity.bytes_to_evict_for(u64::MAX), u64::MAX);
@@ -187,9 +187,9 @@ mod tests {
     #[test]
     fn evicted_bytes_count_as_free_before_file_system_reports_them() {
         let space = DiskSpace { total: 1000, free: 50 };
-        let before = UsageAndLimits { stored: 500, unmovable: 0, limit: 5000, space };
+        let before = UsageAndLimits { evictable: 500, unevictable: 0, limit: 5000, space };
         assert_eq!(before.bytes_to_evict_for(100), 100);
-        let now = UsageAndLimits { stored: 400, ..before };
+        let now = UsageAndLimits { evictable: 400, ..before };
         assert_eq!(
             (now.bytes_to_evict_for(100), now.with_evicted_bytes_counted_as_free(&before, 100).bytes_to_evict_for(100)),
             (100, 0)
@@ -204,9 +204,9 @@ mod tests {
             100,
             "the object is still stored under another key"
         );
-        let said = UsageAndLimits { space: DiskSpace { free: 150, ..space }, ..now };
+        let reported = UsageAndLimits { space: DiskSpace { free: 150, ..space }, ..now };
         assert_eq!(
-            said.with_evicted_bytes_counted_as_free(&before, 100).space.free,
+            reported.with_evicted_bytes_counted_as_free(&before, 100).space.free,
             150,
             "freed space is not counted twice"
         );
@@ -224,30 +224,30 @@ mod tests {
             copies: ReplicationStatus::Sole,
             is_superseded: false,
         };
-        let w = |c: EvictionCandidate| eviction_score(&c, now);
-        assert!(w(EvictionCandidate { size: 2_000_000, ..base }) < w(base));
-        assert!(w(EvictionCandidate { uses: 1, ..base }) < w(base));
-        assert!(w(EvictionCandidate { used_at: Timestamp(1000), ..base }) < w(base));
-        assert!(w(EvictionCandidate { class: ContentClass::Other, ..base }) < w(base));
-        assert!(w(EvictionCandidate { class: ContentClass::MutableMetadata, ..base }) > w(base));
-        assert!(w(EvictionCandidate { uses: 0, size: 0, stored_at: now, used_at: now, ..base }).is_finite());
+        let score = |c: EvictionCandidate| eviction_score(&c, now);
+        assert!(score(EvictionCandidate { size: 2_000_000, ..base }) < score(base));
+        assert!(score(EvictionCandidate { uses: 1, ..base }) < score(base));
+        assert!(score(EvictionCandidate { used_at: Timestamp(1000), ..base }) < score(base));
+        assert!(score(EvictionCandidate { class: ContentClass::Other, ..base }) < score(base));
+        assert!(score(EvictionCandidate { class: ContentClass::MutableMetadata, ..base }) > score(base));
+        assert!(score(EvictionCandidate { uses: 0, size: 0, stored_at: now, used_at: now, ..base }).is_finite());
     }
 
     #[test]
     fn objects_that_peers_also_hold_are_evicted_first() {
-        let of = |class, copies, is_superseded| {
+        let tier_of = |class, copies, is_superseded| {
             let at = Timestamp(0);
             EvictionCandidate { class, size: 1, uses: 1, stored_at: at, used_at: at, copies, is_superseded }
                 .eviction_tier()
         };
-        let order = [
-            of(ContentClass::Package, ReplicationStatus::Sole, true),
-            of(ContentClass::Package, ReplicationStatus::Spare, false),
-            of(ContentClass::Package, ReplicationStatus::Duplicate, false),
-            of(ContentClass::Package, ReplicationStatus::Sole, false),
+        let tiers = [
+            tier_of(ContentClass::Package, ReplicationStatus::Sole, true),
+            tier_of(ContentClass::Package, ReplicationStatus::Spare, false),
+            tier_of(ContentClass::Package, ReplicationStatus::Duplicate, false),
+            tier_of(ContentClass::Package, ReplicationStatus::Sole, false),
         ];
-        assert!(order.is_sorted_by(|a, b| a < b), "{order:?}");
-        assert_eq!(of(ContentClass::MutableMetadata, ReplicationStatus::Spare, false), order[3]);
+        assert!(tiers.is_sorted_by(|a, b| a < b), "{tiers:?}");
+        assert_eq!(tier_of(ContentClass::MutableMetadata, ReplicationStatus::Spare, false), tiers[3]);
     }
 
     /// Simulates several weeks of a small site and returns the hit ratio for packages. Packages with low numbers are
@@ -265,8 +265,8 @@ mod tests {
         for minute in 0..60_000_u64 {
             let now = Timestamp(minute * 60_000);
             let is_image = minute % 50 == 0;
-            let wanted = random(12_000) + 1;
-            let (name, size) = if is_image { (100_000 + minute, 1_000_000_000) } else { (random(wanted), 2_000_000) };
+            let popularity_bound = random(12_000) + 1;
+            let (name, size) = if is_image { (100_000 + minute, 1_000_000_000) } else { (random(popularity_bound), 2_000_000) };
             let key = name.wrapping_mul(0x9E37_79B9_7F4A_7C15);
             requests += u64::from(!is_image);
             if let Some(known) = stored.get_mut(&key) {
@@ -276,11 +276,11 @@ mod tests {
             while used + size > SIMULATED_CACHE_BYTES {
                 let from = random(1 << 31) << 33;
                 let drawn = stored.range(from..).chain(stored.range(..from)).take(64);
-                let beside = large.iter().take(large_sample).map(|key| (key, &stored[key]));
-                let sample = drawn.chain(beside).map(|(key, candidate)| (*candidate, *key));
+                let large_objects = large.iter().take(large_sample).map(|key| (key, &stored[key]));
+                let sample = drawn.chain(large_objects).map(|(key, candidate)| (*candidate, *key));
                 for key in select_least_valuable_objects(sample, EvictionTier::LAST, now).1 {
                     if used + size > SIMULATED_CACHE_BYTES {
-                        used -= stored.remove(&key).map_or(0, |gone| gone.size);
+                        used -= stored.remove(&key).map_or(0, |removed| removed.size);
                         large.remove(&key);
                     }
                 }

@@ -158,15 +158,15 @@ impl CacheFiles {
         self.write_temporary_file(&with_checksum(&bytes))
     }
 
-    /// Calls `each` with the path of every `.entry` file (a copy of an index entry), and returns the number of such
+    /// Calls `visit` with the path of every `.entry` file (a copy of an index entry), and returns the number of such
     /// files.
-    pub(super) fn for_each_entry_file(&self, each: impl Fn(&Path)) -> io::Result<u64> {
+    pub(super) fn for_each_entry_file(&self, visit: impl Fn(&Path)) -> io::Result<u64> {
         let entries = Cell::new(0);
         self.for_each_object_dir(|dir| {
             for file in fs::read_dir(dir)? {
                 let path = file?.path();
                 if path.extension().is_some_and(|extension| extension == "entry") {
-                    each(&path);
+                    visit(&path);
                     entries.set(entries.get() + 1);
                 }
             }
@@ -175,12 +175,12 @@ impl CacheFiles {
         Ok(entries.get())
     }
 
-    /// Calls `each` for all 256 subdirectories of `objects/`, continuing after errors. Returns the last error.
-    fn for_each_object_dir(&self, each: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    /// Calls `visit` for all 256 subdirectories of `objects/`, continuing after errors. Returns the last error.
+    fn for_each_object_dir(&self, visit: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
         let mut outcome = Ok(());
         for first in 0..=255u8 {
             let dir = self.path("objects").join(format!("{first:02x}"));
-            outcome = each(&dir).and(outcome);
+            outcome = visit(&dir).and(outcome);
         }
         outcome
     }
@@ -248,11 +248,11 @@ fn find_orphaned_objects(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let (entries, others): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "entry"));
     // Entry files are named `<blake3>.<key>.entry`.
-    let named: HashSet<_> = entries.iter().filter_map(|path| Path::new(path.file_stem()?).file_stem()).collect();
-    let is_ours = |path: &PathBuf| path.extension().is_none_or(|extension| extension == "groups");
+    let referenced: HashSet<_> = entries.iter().filter_map(|path| Path::new(path.file_stem()?).file_stem()).collect();
+    let is_object_file = |path: &PathBuf| path.extension().is_none_or(|extension| extension == "groups");
     Ok(others
         .into_iter()
-        .filter(|path| is_ours(path) && path.file_stem().is_some_and(|object| !named.contains(object)))
+        .filter(|path| is_object_file(path) && path.file_stem().is_some_and(|object| !referenced.contains(object)))
         .collect())
 }
 
@@ -308,14 +308,14 @@ const FILE_DELETION_THREADS: usize = 8;
 pub(super) fn remove_files_in_parallel(paths: &[PathBuf]) {
     let remove = |paths: &[PathBuf]| paths.iter().for_each(|path| drop(fs::remove_file(path)));
     let mut parts = paths.chunks(paths.len().div_ceil(FILE_DELETION_THREADS).max(1));
-    let own = parts.next().unwrap_or_default();
+    let first_part = parts.next().unwrap_or_default();
     thread::scope(|scope| {
         for part in parts {
             if thread::Builder::new().spawn_scoped(scope, move || remove(part)).is_err() {
                 remove(part);
             }
         }
-        remove(own);
+        remove(first_part);
     });
 }
 

@@ -50,8 +50,8 @@ impl BloomFilter {
 
     fn bit_position(&self, key: &KeyHash) -> (&AtomicU64, u64) {
         let [a, b, c, ..] = key.0;
-        let place = u32::from_le_bytes([a, b, c, 0]) as usize;
-        (&self.words[place / 64], 1 << (place % 64))
+        let position = u32::from_le_bytes([a, b, c, 0]) as usize;
+        (&self.words[position / 64], 1 << (position % 64))
     }
 }
 
@@ -72,7 +72,7 @@ mod tests {
         (0..100_000).for_each(|number| filter.add(&example_key(number)));
         filter.mark_all_keys_added();
         assert!((0..100_000).all(|number| !filter.is_definitely_absent(&example_key(number))));
-        let lacking = (100_000..200_000).filter(|number| filter.is_definitely_absent(&example_key(*number))).count();
-        assert!(lacking > 99_000, "{lacking}");
+        let absent = (100_000..200_000).filter(|number| filter.is_definitely_absent(&example_key(*number))).count();
+        assert!(absent > 99_000, "{absent}");
     }
 }

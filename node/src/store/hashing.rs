@@ -18,7 +18,7 @@ const HASH_BLOCK_LEN: usize = HASH_BLOCK_BYTES as usize;
 /// The hashing state of a download.
 #[derive(Default)]
 pub(super) struct ContentHasher {
-    pub(super) values: Vec<ChainingValue>,
+    pub(super) block_hashes: Vec<ChainingValue>,
     pub(super) digest: Option<DigestHasher>,
     buffer: Vec<u8>,
 }
@@ -30,12 +30,12 @@ impl ContentHasher {
 
     /// Returns the offset up to which the content has been hashed, rounded up to a whole 64 KiB block.
     pub(super) fn hashed_len(&self) -> u64 {
-        self.values.len() as u64 * HASH_BLOCK_BYTES
+        self.block_hashes.len() as u64 * HASH_BLOCK_BYTES
     }
 
     /// Hashes the next 64 KiB block of the download, which is split across the buffers in `parts`.
     fn hash_next_block(&mut self, parts: &[&[u8]]) {
-        self.values.push(blocks::block_hash_of_buffers(self.values.len() as u64, parts.iter().copied()));
+        self.block_hashes.push(blocks::block_hash_of_buffers(self.block_hashes.len() as u64, parts.iter().copied()));
         if let Some(digest) = &mut self.digest {
             parts.iter().for_each(|part| digest.update(part));
         }

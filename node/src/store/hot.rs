@@ -24,20 +24,20 @@ pub struct HotObject {
 
 impl HotObject {
     pub(super) fn new(entry: Arc<CacheEntry>, blob: Arc<Blob>) -> Arc<Self> {
-        blob.sharing_entry_count().fetch_add(1, Ordering::Relaxed);
+        blob.open_key_count().fetch_add(1, Ordering::Relaxed);
         Arc::new(Self { entry, blob })
     }
 
     /// Returns whether anyone is reading the object. The store itself holds one reference to the object for each key
     /// under which it is open, and those references do not count as readers.
     pub(super) fn has_readers(&self) -> bool {
-        Arc::strong_count(&self.blob) > self.blob.sharing_entry_count().load(Ordering::Relaxed)
+        Arc::strong_count(&self.blob) > self.blob.open_key_count().load(Ordering::Relaxed)
     }
 }
 
 impl Drop for HotObject {
     fn drop(&mut self) {
-        self.blob.sharing_entry_count().fetch_sub(1, Ordering::Relaxed);
+        self.blob.open_key_count().fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -68,10 +68,10 @@ pub(super) struct Index {
     /// that reopening failed too.
     db: Mutex<Option<Arc<OpenDatabase>>>,
     /// Number of times that the index file has been lost and replaced.
-    losses: AtomicU64,
-    /// Serialises index commits, so that the totals in memory (`objects`, `bytes` and `shares`) always match the latest
-    /// committed batch.
-    committing: Mutex<()>,
+    replacements: AtomicU64,
+    /// Serialises index commits, so that the totals in memory (`objects`, `bytes` and `category_totals`) always match
+    /// the latest committed batch.
+    commit_lock: Mutex<()>,
     pending: Mutex<PendingChanges>,
     /// A Bloom filter of all keys in the index, including those that have not been written to disk yet.
     filter: BloomFilter,
@@ -80,26 +80,26 @@ pub(super) struct Index {
     objects: AtomicU64,
     bytes: AtomicU64,
     /// Bytes used by container images, Python packages, OSTree content and content requested by digest.
-    shares: Mutex<shares::CategoryTotals>,
+    category_totals: Mutex<shares::CategoryTotals>,
 }
 
 impl Index {
     pub(super) fn open(path: &Path, clock: Clock) -> Result<Self, Fault> {
-        let lacks_room =
+        let is_disk_full =
             |error: &redb::Error| matches!(error, redb::Error::Io(e) if e.kind() == io::ErrorKind::StorageFull);
-        let opened = open_or_replace_database(path, |error| !lacks_room(error));
+        let opened = open_or_replace_database(path, |error| !is_disk_full(error));
         let ((db, objects, bytes), is_lost) = opened.map_err(database_fault)?;
         let index = Self {
             path: path.to_owned(),
             clock,
             db: Mutex::new(Some(db)),
-            losses: u64::from(is_lost).into(),
-            committing: Mutex::default(),
+            replacements: u64::from(is_lost).into(),
+            commit_lock: Mutex::default(),
             pending: Mutex::default(),
             filter: BloomFilter::new(objects == 0),
             objects: objects.into(),
             bytes: bytes.into(),
-            shares: Mutex::default(),
+            category_totals: Mutex::default(),
         };
         index.read_usage_by_category();
         Ok(index)
@@ -108,7 +108,7 @@ impl Index {
     /// Returns how many times the index file has been lost and replaced. A rebuild notes this count when it starts, to
     /// detect whether the index was lost again meanwhile.
     pub(super) fn replacement_count(&self) -> u64 {
-        self.losses.load(Ordering::Relaxed)
+        self.replacements.load(Ordering::Relaxed)
     }
 
     pub(super) fn object_count(&self) -> u64 {
@@ -127,10 +127,10 @@ impl Index {
         match change {
             IndexChange::Put(entry) => {
                 self.filter.add(&entry.key);
-                let is_waiting = self.lock_pending().references_object(&entry.object);
+                let is_pending = self.lock_pending().references_object(&entry.object);
                 // Check whether the index already has this object under another key. If so, the object's size must not
                 // be counted a second time.
-                let is_on_disk = !is_waiting && self.references_object(&entry.object);
+                let is_on_disk = !is_pending && self.references_object(&entry.object);
                 self.lock_pending().put(entry.clone(), is_on_disk);
             }
             IndexChange::Remove(key) => self.lock_pending().remove(*key),
@@ -202,38 +202,39 @@ impl Index {
     }
 
     /// Checks the index for damage, by comparing the stored object count and total size with the object table. With
-    /// `all`, also compares each object's reference count with the entries that refer to it. Blocks on the disk.
-    pub(super) fn check_consistency(&self, all: bool) -> Result<(), Fault> {
+    /// `check_entries`, also compares each object's reference count with the entries that refer to it. Blocks on the
+    /// disk.
+    pub(super) fn check_consistency(&self, check_entries: bool) -> Result<(), Fault> {
         // Compare the two tables by adding up object IDs: once per counted reference in the object table, and once per
         // entry in the entry table. The IDs are hashes, so equal sums mean that no reference is missing.
         let number = |object: &[u8; 32]| object.first_chunk().map_or(0, |half| u128::from_le_bytes(*half));
         self.with_read_transaction(|read| {
-            let (mut count, mut bytes, mut names) = (0, 0_u64, 0u128);
+            let (mut count, mut bytes, mut id_sum) = (0, 0_u64, 0u128);
             for object in read.open_table(OBJECTS_TABLE)?.iter()? {
                 let (object, existing) = object?;
-                let (named, size) = existing.value();
+                let (references, size) = existing.value();
                 (count, bytes) = (count + 1, bytes.saturating_add(size));
-                names = names.wrapping_add(number(object.value()).wrapping_mul(named.into()));
+                id_sum = id_sum.wrapping_add(number(object.value()).wrapping_mul(references.into()));
             }
-            if all {
+            if check_entries {
                 for entry in read.open_table(ENTRIES_TABLE)?.iter()? {
                     let (key, entry) = entry?;
-                    names = names.wrapping_sub(number(&parse_entry(&KeyHash(*key.value()), entry.value())?.object.0));
+                    id_sum = id_sum.wrapping_sub(number(&parse_entry(&KeyHash(*key.value()), entry.value())?.object.0));
                 }
             }
-            match read_object_count_and_bytes(read)? == (count, bytes) && (!all || names == 0) {
+            match read_object_count_and_bytes(read)? == (count, bytes) && (!check_entries || id_sum == 0) {
                 true => Ok(()),
                 false => Err(redb::Error::Corrupted("the index's totals do not match its entries".into())),
             }
         })
     }
 
-    /// Calls `each` for the index entries in key order, starting at `from` and wrapping around, until `each` returns
+    /// Calls `visit` for the index entries in key order, starting at `from` and wrapping around, until `visit` returns
     /// false or all entries have been visited. Keys with unwritten changes are skipped.
     pub(super) fn walk_entries_from(
         &self,
         from: KeyHash,
-        mut each: impl FnMut(Arc<CacheEntry>) -> bool,
+        mut visit: impl FnMut(Arc<CacheEntry>) -> bool,
     ) -> Result<(), Fault> {
         self.with_read_transaction(|read| {
             let entries = read.open_table(ENTRIES_TABLE)?;
@@ -247,7 +248,7 @@ impl Index {
                     continue;
                 }
                 if let Some(entry) = self.decode_entry(&key, value.value())?
-                    && !each(Arc::new(entry))
+                    && !visit(Arc::new(entry))
                 {
                     break;
                 }
@@ -256,36 +257,36 @@ impl Index {
         })
     }
 
-    /// Returns up to `most` entries in key order, starting at `from`.
-    pub(super) fn read_entries_from(&self, from: KeyHash, most: usize) -> Result<Vec<Arc<CacheEntry>>, Fault> {
-        let mut page = Vec::with_capacity(most);
+    /// Returns up to `max_count` entries in key order, starting at `from`.
+    pub(super) fn read_entries_from(&self, from: KeyHash, max_count: usize) -> Result<Vec<Arc<CacheEntry>>, Fault> {
+        let mut page = Vec::with_capacity(max_count);
         self.walk_entries_from(from, |entry| {
             // Stop when the iteration wraps around from the highest key to the lowest.
-            let is_ahead = entry.key.0 >= from.0;
-            if is_ahead {
+            let is_before_wraparound = entry.key.0 >= from.0;
+            if is_before_wraparound {
                 page.push(entry);
             }
-            is_ahead && page.len() < most
+            is_before_wraparound && page.len() < max_count
         })?;
         Ok(page)
     }
 
-    /// Calls `each` with up to `most` serialised index entries in key order, starting at `from`. Returns the key at
-    /// which to continue. Unwritten changes are ignored, and the entries' checksums are not verified.
+    /// Calls `visit` with up to `max_count` serialised index entries in key order, starting at `from`. Returns the key
+    /// at which to continue. Unwritten changes are ignored, and the entries' checksums are not verified.
     pub(super) fn visit_encoded_entries_from(
         &self,
         from: KeyHash,
-        most: usize,
-        mut each: impl FnMut(&[u8]),
+        max_count: usize,
+        mut visit: impl FnMut(&[u8]),
     ) -> Result<Option<KeyHash>, Fault> {
         self.with_read_transaction(|read| {
             let entries = read.open_table(ENTRIES_TABLE)?;
             for (i, item) in entries.range::<&[u8; 16]>(&from.0..)?.enumerate() {
                 let (key, value) = item?;
-                if i == most {
+                if i == max_count {
                     return Ok(Some(KeyHash(*key.value())));
                 }
-                each(value.value());
+                visit(value.value());
             }
             Ok(None)
         })
@@ -305,35 +306,36 @@ impl Index {
         rustix::fs::access(&self.path, Access::WRITE_OK)
             .or_else(|error| if error == Errno::ROFS { Err(error) } else { Ok(()) })
             .map_err(|error| Fault::from_disk_error("the index", &error.into()))?;
-        let mut superfluous = {
-            let _one_at_a_time = self.lock_commits();
+        let mut unreferenced = {
+            let _guard = self.lock_commits();
             let committed = self.with_db(|db| self.write_batch_to_database(db, batch), || ());
             committed.inspect_err(|_| self.reopen_after_failure())?
         };
         // One change in the batch can remove an object that a later change adds again. Do not delete the files of such
         // an object.
         let put = |change: &IndexChange| if let IndexChange::Put(entry) = change { Some(entry.object) } else { None };
-        let again: HashSet<ObjectId> = batch.iter().filter_map(put).collect();
-        superfluous.objects.retain(|object| !again.contains(object) || !self.references_object(object));
+        let added: HashSet<ObjectId> = batch.iter().filter_map(put).collect();
+        unreferenced.objects.retain(|object| !added.contains(object) || !self.references_object(object));
         // Sort the files, so that those in the same directory are deleted together.
-        superfluous.entries.sort_unstable();
-        superfluous.objects.sort_unstable();
-        Ok(superfluous)
+        unreferenced.entries.sort_unstable();
+        unreferenced.objects.sort_unstable();
+        Ok(unreferenced)
     }
 
     fn lock_commits(&self) -> MutexGuard<'_, ()> {
-        self.committing.lock()
+        self.commit_lock.lock()
     }
 
     fn write_batch_to_database(&self, db: &Database, batch: &[IndexChange]) -> Result<UnreferencedFiles, redb::Error> {
-        let mut superfluous = UnreferencedFiles::default();
+        let mut unreferenced = UnreferencedFiles::default();
         let mut write = db.begin_write()?;
         write.set_quick_repair(true);
         let (mut count, mut bytes) = (self.object_count(), self.bytes.load(Ordering::Relaxed));
-        let mut shares = shares::UsageDeltasByCategory::default();
+        let mut deltas = shares::UsageDeltasByCategory::default();
         let sums;
-        // `moved` lists, in order, the objects that this batch adds to the index (true) or removes from it (false).
-        let mut moved = Vec::with_capacity(batch.len());
+        // `presence_changes` lists, in order, the objects that this batch adds to the index (true) or removes from it
+        // (false).
+        let mut presence_changes = Vec::with_capacity(batch.len());
         {
             let mut entries = write.open_table(ENTRIES_TABLE)?;
             let mut objects = write.open_table(OBJECTS_TABLE)?;
@@ -356,13 +358,13 @@ impl Index {
                         self.filter.add(&key);
                         let value = encode_entry(entry)?;
                         let old = old(entries.insert(&key.0, &value[..])?)?;
-                        let named = objects.get(&entry.object.0)?.map(|v| v.value().0);
-                        if named.is_none() {
+                        let references = objects.get(&entry.object.0)?.map(|v| v.value().0);
+                        if references.is_none() {
                             (count, bytes) = (count + 1, bytes + entry.size);
-                            shares.add(entry.url.as_str(), to_i64(entry.size));
+                            deltas.add(entry.url.as_str(), to_i64(entry.size));
                         }
-                        objects.insert(&entry.object.0, (named.unwrap_or(0) + 1, entry.size))?;
-                        moved.push((entry.object, true));
+                        objects.insert(&entry.object.0, (references.unwrap_or(0) + 1, entry.size))?;
+                        presence_changes.push((entry.object, true));
                         old
                     }
                     IndexChange::Remove(_) => old(entries.remove(&key.0)?)?,
@@ -370,31 +372,31 @@ impl Index {
                 let Some(old) = old else { continue };
                 let same_object = matches!(change, IndexChange::Put(entry) if entry.object == old.object);
                 if !same_object {
-                    superfluous.entries.push((old.object, key));
+                    unreferenced.entries.push((old.object, key));
                 }
-                let named = objects.get(&old.object.0)?.map_or(0, |v| v.value().0);
-                if named <= 1 {
+                let references = objects.get(&old.object.0)?.map_or(0, |v| v.value().0);
+                if references <= 1 {
                     objects.remove(&old.object.0)?;
                     (count, bytes) = (count.saturating_sub(1), bytes.saturating_sub(old.size));
-                    shares.add(&old.url, -to_i64(old.size));
-                    superfluous.objects.push(old.object);
-                    moved.push((old.object, false));
+                    deltas.add(&old.url, -to_i64(old.size));
+                    unreferenced.objects.push(old.object);
+                    presence_changes.push((old.object, false));
                 } else {
-                    objects.insert(&old.object.0, (named - 1, old.size))?;
+                    objects.insert(&old.object.0, (references - 1, old.size))?;
                 }
             }
             let mut totals = write.open_table(TOTALS_TABLE)?;
             totals.insert("objects", count)?;
             totals.insert("bytes", bytes)?;
-            sums = shares.write(&mut totals)?;
+            sums = deltas.write(&mut totals)?;
         }
         write.commit()?;
         let mut pending = self.lock_pending();
-        moved.iter().for_each(|(object, has_come)| pending.set_object_is_on_disk(object, *has_come));
+        presence_changes.iter().for_each(|(object, is_present)| pending.set_object_is_on_disk(object, *is_present));
         self.objects.store(count, Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
-        *self.shares.lock() = sums;
-        Ok(superfluous)
+        *self.category_totals.lock() = sums;
+        Ok(unreferenced)
     }
 
     /// Removes the changes in `batch` from the in-memory set of unwritten changes, except for keys that have since
@@ -449,9 +451,9 @@ fn encode_entry(entry: &CacheEntry) -> Result<Vec<u8>, redb::Error> {
 /// imirror write no checksum, and ignore the extra bytes when they read an entry.
 fn parse_entry(key: &KeyHash, bytes: &[u8]) -> Result<EntryOnDisk, redb::Error> {
     let parsed = postcard::take_from_bytes::<EntryOnDisk>(bytes).ok();
-    let is_right = |(entry, rest): &(EntryOnDisk, &[u8])| {
+    let is_valid = |(entry, rest): &(EntryOnDisk, &[u8])| {
         entry.key == *key && (rest.is_empty() || verify_checksum(bytes).is_some())
     };
-    let parsed = parsed.filter(is_right).map(|(entry, _)| entry);
+    let parsed = parsed.filter(is_valid).map(|(entry, _)| entry);
     parsed.ok_or_else(|| redb::Error::Corrupted("an index entry cannot be parsed or has a wrong checksum".into()))
 }

@@ -40,9 +40,9 @@ impl LargeObjects {
         }
     }
 
-    /// Returns up to `most` keys, starting at `from`. Keys are hashes, so a random start yields a random sample.
-    pub(super) fn sample_keys(&self, from: KeyHash, most: usize) -> Vec<KeyHash> {
+    /// Returns up to `max_count` keys, starting at `from`. Keys are hashes, so a random start yields a random sample.
+    pub(super) fn sample_keys(&self, from: KeyHash, max_count: usize) -> Vec<KeyHash> {
         let keys = self.0.lock();
-        keys.range(from..).chain(keys.range(..from)).take(most).copied().collect()
+        keys.range(from..).chain(keys.range(..from)).take(max_count).copied().collect()
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct LazyFile {
     first_bytes: Mutex<Bytes>,
     /// Held while the file is being created, which can be slow. Readers do not take this lock.
     creation_lock: Mutex<()>,
-    made: OnceLock<OpenDownloadFile>,
+    file: OnceLock<OpenDownloadFile>,
 }
 
 /// A download's file after it has been created.
@@ -38,53 +38,53 @@ impl OpenDownloadFile {
 }
 
 impl From<OpenDownloadFile> for LazyFile {
-    fn from(made: OpenDownloadFile) -> Self {
-        Self { made: made.into(), ..Self::default() }
+    fn from(file: OpenDownloadFile) -> Self {
+        Self { file: file.into(), ..Self::default() }
     }
 }
 
 impl LazyFile {
     pub(super) fn get(&self) -> Option<&OpenDownloadFile> {
-        self.made.get()
+        self.file.get()
     }
 
     /// Keeps the first chunk of the download in memory. Returns false if a chunk is already held, or if the file exists
     /// or is being created.
-    pub(super) fn buffer_first_chunk(&self, piece: &Bytes) -> bool {
-        let Some(_nobody_makes_it) = self.creation_lock.try_lock() else { return false };
+    pub(super) fn buffer_first_chunk(&self, chunk: &Bytes) -> bool {
+        let Some(_creation_guard) = self.creation_lock.try_lock() else { return false };
         let mut first = self.lock_first_chunk();
-        let holds = self.made.get().is_none() && first.is_empty();
-        if holds {
-            *first = piece.clone();
+        let can_buffer = self.file.get().is_none() && first.is_empty();
+        if can_buffer {
+            *first = chunk.clone();
         }
-        holds
+        can_buffer
     }
 
-    /// Returns the download's file. If the file does not exist yet, `make` creates it and receives the first chunk that
-    /// was held in memory. Blocks on the disk.
+    /// Returns the download's file. If the file does not exist yet, `create` creates it and receives the first chunk
+    /// that was held in memory. Blocks on the disk.
     pub(super) fn get_or_create(
         &self,
-        make: impl FnOnce(&[u8]) -> io::Result<OpenDownloadFile>,
+        create: impl FnOnce(&[u8]) -> io::Result<OpenDownloadFile>,
     ) -> io::Result<&OpenDownloadFile> {
-        if let Some(made) = self.made.get() {
-            return Ok(made);
+        if let Some(file) = self.file.get() {
+            return Ok(file);
         }
-        let _one_at_a_time = self.lock_file_creation();
-        if let Some(made) = self.made.get() {
-            return Ok(made);
+        let _guard = self.lock_file_creation();
+        if let Some(file) = self.file.get() {
+            return Ok(file);
         }
         let first = self.lock_first_chunk().clone();
-        let made = make(&first)?;
-        let made = self.made.get_or_init(|| made);
+        let file = create(&first)?;
+        let file = self.file.get_or_init(|| file);
         // Drop the in-memory chunk only after the file is available, so that readers always find the data in memory or
         // in the file.
         self.drop_first_chunk();
-        Ok(made)
+        Ok(file)
     }
 
     /// Returns downloaded bytes from memory without blocking, or `None` if they must be read from the file.
     pub(super) fn try_read_bytes(&self, range: Range<u64>) -> Option<Bytes> {
-        if self.made.get().is_none() {
+        if self.file.get().is_none() {
             let first = self.lock_first_chunk();
             if let (Ok(start), Ok(end)) = (usize::try_from(range.start), usize::try_from(range.end))
                 && start <= end
@@ -93,7 +93,7 @@ impl LazyFile {
                 return Some(first.slice(start..end));
             }
         }
-        Some(self.made.get()?.mapping.as_ref()?.bytes(range))
+        Some(self.file.get()?.mapping.as_ref()?.bytes(range))
     }
 
     /// Drops the first chunk of the download, if it is held in memory.
@@ -125,34 +125,34 @@ mod tests {
 
     #[test]
     fn first_chunk_is_readable_before_and_after_file_creation() {
-        let late = LazyFile::default();
-        assert!(late.try_read_bytes(0..1).is_none() && late.get().is_none());
-        let piece = Bytes::from_static(b"01234");
-        assert!(late.buffer_first_chunk(&piece));
-        assert!(!late.buffer_first_chunk(&piece), "a chunk is already buffered");
-        let held = late.try_read_bytes(1..3).unwrap();
-        assert_eq!((&held[..], held.as_ptr()), (&b"12"[..], piece[1..].as_ptr()), "the bytes are not copied");
-        assert!(late.try_read_bytes(1..6).is_none(), "the range has not arrived yet");
-        assert!(late.get_or_create(|_| Err(io::ErrorKind::StorageFull.into())).is_err());
-        assert_eq!(late.try_read_bytes(1..3).unwrap(), "12", "the buffer survives a failed creation");
-        late.get_or_create(|first| {
-            assert_eq!(late.try_read_bytes(1..3).unwrap(), "12", "readers do not wait for the disk");
-            assert!(!late.buffer_first_chunk(&piece), "nothing is buffered while the file is being created");
+        let lazy_file = LazyFile::default();
+        assert!(lazy_file.try_read_bytes(0..1).is_none() && lazy_file.get().is_none());
+        let chunk = Bytes::from_static(b"01234");
+        assert!(lazy_file.buffer_first_chunk(&chunk));
+        assert!(!lazy_file.buffer_first_chunk(&chunk), "a chunk is already buffered");
+        let held = lazy_file.try_read_bytes(1..3).unwrap();
+        assert_eq!((&held[..], held.as_ptr()), (&b"12"[..], chunk[1..].as_ptr()), "the bytes are not copied");
+        assert!(lazy_file.try_read_bytes(1..6).is_none(), "the range has not arrived yet");
+        assert!(lazy_file.get_or_create(|_| Err(io::ErrorKind::StorageFull.into())).is_err());
+        assert_eq!(lazy_file.try_read_bytes(1..3).unwrap(), "12", "the buffer survives a failed creation");
+        lazy_file.get_or_create(|first| {
+            assert_eq!(lazy_file.try_read_bytes(1..3).unwrap(), "12", "readers do not wait for the disk");
+            assert!(!lazy_file.buffer_first_chunk(&chunk), "nothing is buffered while the file is being created");
             create_file(first)
         })
         .unwrap();
-        assert!(!late.buffer_first_chunk(&piece));
-        late.get_or_create(|_| panic!("the file is created only once")).unwrap();
-        assert_eq!(late.try_read_bytes(1..3).unwrap(), "12");
+        assert!(!lazy_file.buffer_first_chunk(&chunk));
+        lazy_file.get_or_create(|_| panic!("the file is created only once")).unwrap();
+        assert_eq!(lazy_file.try_read_bytes(1..3).unwrap(), "12");
         assert_eq!(held, "12");
     }
 
     #[test]
     fn first_chunk_can_be_buffered_again_after_it_was_dropped() {
-        let late = LazyFile::default();
-        assert!(late.buffer_first_chunk(&Bytes::from_static(b"a")));
-        late.drop_first_chunk();
-        assert!(late.buffer_first_chunk(&Bytes::from_static(b"b")));
-        assert_eq!(late.try_read_bytes(0..1).unwrap(), "b");
+        let lazy_file = LazyFile::default();
+        assert!(lazy_file.buffer_first_chunk(&Bytes::from_static(b"a")));
+        lazy_file.drop_first_chunk();
+        assert!(lazy_file.buffer_first_chunk(&Bytes::from_static(b"b")));
+        assert_eq!(lazy_file.try_read_bytes(0..1).unwrap(), "b");
     }
 }

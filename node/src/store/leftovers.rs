@@ -85,7 +85,7 @@ impl PartialDownloadFiles {
         self.suspended
             .iter()
             .min_by_key(|(key, suspended)| (suspended.written_at, key.0))
-            .map(|(key, left)| (*key, *left))
+            .map(|(key, download)| (*key, *download))
     }
 }
 

@@ -15,14 +15,14 @@ pub(super) struct CacheDirDevice {
     device: Option<u64>,
     /// The device that the cache path would be on if the cache's file system were unmounted. `None` if the cache is on
     /// the root file system.
-    beneath: Option<u64>,
+    underlying_device: Option<u64>,
 }
 
 impl CacheDirDevice {
     pub(super) fn of_directory(root: &Path) -> Self {
         let device = device_id(root);
-        let beneath = root.ancestors().map(device_id).find(|above| *above != device).flatten();
-        Self { device, beneath }
+        let underlying_device = root.ancestors().map(device_id).find(|ancestor| *ancestor != device).flatten();
+        Self { device, underlying_device }
     }
 
     fn is_unchanged(&self, files: &CacheFiles) -> bool {
@@ -32,7 +32,7 @@ impl CacheDirDevice {
     /// Returns whether the cache's file system has been unmounted. Files written in that state would fill the
     /// underlying disk, and would be hidden when the file system is mounted again.
     fn is_unmounted(&self, root: &Path) -> bool {
-        self.beneath.is_some() && root.ancestors().find_map(device_id) == self.beneath
+        self.underlying_device.is_some() && root.ancestors().find_map(device_id) == self.underlying_device
     }
 }
 
@@ -44,7 +44,7 @@ impl Store {
     /// Returns whether the cache directory is still on the device where it was opened. If it is not, a missing file
     /// does not mean that the object is damaged.
     pub(super) fn is_on_original_device(&self) -> bool {
-        self.0.location.try_read().is_some_and(|place| place.is_unchanged(&self.0.files))
+        self.0.location.try_read().is_some_and(|location| location.is_unchanged(&self.0.files))
     }
 
     /// If the cache directory has been emptied or replaced, reopens it with its current contents, which blocks briefly.
@@ -56,11 +56,11 @@ impl Store {
             return Ok(());
         }
         let (files, root) = (&self.0.files, self.0.files.cache_dir());
-        let mut place = self.0.location.write();
-        if place.is_unchanged(files) {
+        let mut location = self.0.location.write();
+        if location.is_unchanged(files) {
             return Ok(());
         }
-        if place.is_unmounted(root) {
+        if location.is_unmounted(root) {
             let detail = format!("the file system of {} is no longer mounted", root.display());
             return Err(Fault::new(Cause::Disk { detail: Arc::from(detail) }));
         }
@@ -73,8 +73,8 @@ impl Store {
         *self.lock_partial_files() = PartialDownloadFiles::open(files);
         self.0.hot.clear();
         self.0.index.reopen_in_new_dir();
-        *place = CacheDirDevice::of_directory(root);
-        drop(place);
+        *location = CacheDirDevice::of_directory(root);
+        drop(location);
         self.start_index_rebuild_if_lost();
         Ok(())
     }
@@ -89,15 +89,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("a/cache");
         let files = CacheFiles::create(&root).unwrap();
-        let place = CacheDirDevice::of_directory(&root);
-        assert!(place.is_unchanged(&files) && !place.is_unmounted(&root));
+        let location = CacheDirDevice::of_directory(&root);
+        assert!(location.is_unchanged(&files) && !location.is_unmounted(&root));
         // Simulate a cache on a separate disk that has been unmounted.
-        let own = place.device.map(|device| device + 1);
-        let mounted = CacheDirDevice { device: own, beneath: place.device };
+        let other_device = location.device.map(|device| device + 1);
+        let mounted = CacheDirDevice { device: other_device, underlying_device: location.device };
         assert!(!mounted.is_unchanged(&files) && mounted.is_unmounted(&root));
         std::fs::remove_dir_all(dir.path().join("a")).unwrap();
-        assert!(!place.is_unchanged(&files) && !place.is_unmounted(&root) && mounted.is_unmounted(&root));
+        assert!(!location.is_unchanged(&files) && !location.is_unmounted(&root) && mounted.is_unmounted(&root));
         // Simulate a different disk that has been mounted at the cache's path. This does not count as unmounted.
-        assert!(!CacheDirDevice { device: own, beneath: own }.is_unmounted(&root));
+        assert!(!CacheDirDevice { device: other_device, underlying_device: other_device }.is_unmounted(&root));
     }
 }

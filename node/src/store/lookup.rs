@@ -50,10 +50,10 @@ impl Store {
         {
             return Ok(hot.blob.clone());
         }
-        let (store, wanted) = (self.clone(), entry.clone());
+        let (store, entry_to_open) = (self.clone(), entry.clone());
         let opened = run_blocking("open an object", move || {
-            let blob = Arc::new(Blob::open(&store.0.files, &wanted, &store.0.clock)?);
-            store.keep_object_open(&wanted, &blob);
+            let blob = Arc::new(Blob::open(&store.0.files, &entry_to_open, &store.0.clock)?);
+            store.keep_object_open(&entry_to_open, &blob);
             Ok(blob)
         });
         opened.await.inspect_err(|fault| {
@@ -64,7 +64,7 @@ impl Store {
     /// Keeps an object open for later requests, unless its index entry has since been replaced or removed. Blocks on
     /// the disk.
     pub(super) fn keep_object_open(&self, entry: &Arc<CacheEntry>, blob: &Arc<Blob>) {
-        let _order = self.lock_entry_changes();
+        let _entry_guard = self.lock_entry_changes();
         let existing = self.0.index.look_up(&entry.key);
         if matches!(existing, Ok(Some(existing)) if existing.object == entry.object && existing.head == entry.head) {
             self.0.hot.insert(entry.key, HotObject::new(entry.clone(), blob.clone()));
@@ -75,8 +75,8 @@ impl Store {
     /// likely, but does not count as a hit.
     fn update_last_used_time(&self, entry: &Arc<CacheEntry>, now: Timestamp) {
         let unwritten =
-            self.lock_unwritten_hit_stats().get(&entry.key).filter(|known| known.object == entry.object).cloned();
-        entry.uses.fetch_max(unwritten.map_or(0, |known| known.use_count()), Ordering::Relaxed);
+            self.lock_unwritten_hit_stats().get(&entry.key).filter(|queued| queued.object == entry.object).cloned();
+        entry.uses.fetch_max(unwritten.map_or(0, |queued| queued.use_count()), Ordering::Relaxed);
         if now.since(Timestamp(entry.used_at.swap(now.0, Ordering::Relaxed))) > HIT_STATS_WRITE_INTERVAL {
             self.queue_hit_stats_write(entry);
         }
@@ -99,15 +99,15 @@ impl Store {
     }
 
     pub(super) fn queue_hit_stats_write(&self, entry: &Arc<CacheEntry>) {
-        let mut touched = self.lock_unwritten_hit_stats();
-        if touched.len() < UNWRITTEN_HIT_STATS_MAX {
-            touched.insert(entry.key, entry.clone());
+        let mut unwritten = self.lock_unwritten_hit_stats();
+        if unwritten.len() < UNWRITTEN_HIT_STATS_MAX {
+            unwritten.insert(entry.key, entry.clone());
         }
     }
 
-    /// Records that upstream revalidated an entry at the time `then`.
-    pub fn mark_revalidated_at(&self, entry: &Arc<CacheEntry>, then: Timestamp) {
-        entry.confirmed_at.fetch_max(then.0, Ordering::Relaxed);
+    /// Records that upstream revalidated an entry at the time `revalidated_at`.
+    pub fn mark_revalidated_at(&self, entry: &Arc<CacheEntry>, revalidated_at: Timestamp) {
+        entry.confirmed_at.fetch_max(revalidated_at.0, Ordering::Relaxed);
         self.queue_hit_stats_write(entry);
     }
 
@@ -118,7 +118,7 @@ impl Store {
         entry.confirmed_at.store(now.0, Ordering::Relaxed);
         match head {
             Some(head) if head != entry.head => {
-                let plan = NewObjectMetadata {
+                let metadata = NewObjectMetadata {
                     url: entry.url.clone(),
                     key: entry.key,
                     class: entry.class,
@@ -127,13 +127,13 @@ impl Store {
                     digest: entry.digest.clone(),
                     confirmed_at: None,
                 };
-                let mut updated = CacheEntry::new(&plan, entry.object, entry.size, now);
+                let mut updated = CacheEntry::new(&metadata, entry.object, entry.size, now);
                 updated.stored_at = entry.stored_at;
                 updated.uses = AtomicU64::new(entry.use_count());
-                let order = self.lock_entry_changes();
-                if self.key_refers_to_object(&order, &entry.key, &entry.object).unwrap_or(false) {
+                let entry_guard = self.lock_entry_changes();
+                if self.key_refers_to_object(&entry_guard, &entry.key, &entry.object).unwrap_or(false) {
                     self.0.hot.remove(&entry.key);
-                    self.queue_index_change(&order, IndexChange::Put(Arc::new(updated)));
+                    self.queue_index_change(&entry_guard, IndexChange::Put(Arc::new(updated)));
                 }
             }
             _ => self.queue_hit_stats_write(entry),
@@ -144,7 +144,7 @@ impl Store {
     /// `lock_entry_changes`, so that the entry cannot change meanwhile.
     pub(super) fn key_refers_to_object(
         &self,
-        _order: &MutexGuard<'_, ()>,
+        _entry_guard: &MutexGuard<'_, ()>,
         key: &KeyHash,
         object: &ObjectId,
     ) -> Result<bool, Fault> {
@@ -152,6 +152,6 @@ impl Store {
     }
 
     pub(super) fn lock_unwritten_hit_stats(&self) -> MutexGuard<'_, HashMap<KeyHash, Arc<CacheEntry>>> {
-        self.0.touched.lock()
+        self.0.unwritten_hit_stats.lock()
     }
 }

@@ -7,25 +7,26 @@
 //!
 //! The locks that each step takes are shown in parentheses.
 //!
-//! 1. [`Store::begin_download`] frees and reserves disk space for a download (`evicting`).
+//! 1. [`Store::begin_download`] frees and reserves disk space for a download (`eviction_lock`).
 //! 2. One writer at a time writes the data (`writable`). The file is created when the second chunk arrives
 //!    (`creation_lock`, `partials`).
 //! 3. The content is hashed as it arrives (`hashing`). The final hash becomes the object's name.
 //! 4. [`PartialObject::commit_to_cache`] renames the file. Meanwhile, no other thread can delete an object with that
-//!    hash (`naming`) or start a download of the same key (`partials`). The entry then becomes visible to lookups
-//!    (`order`).
-//! 5. The `durable` thread syncs the file and its directory, and queues the entry for the writer (`order`).
-//! 6. The `writer` thread writes the entry to the index (`committing`) and deletes the replaced files (`naming`).
-//! 7. A requested object is opened, verified and kept open (`order`).
-//! 8. Removal and eviction hide the entry from lookups (`order`), remove it from the index (`committing`), and delete
-//!    its files unless they are in use again (`naming`).
+//!    hash (`object_files_lock`) or start a download of the same key (`partials`). The entry then becomes visible to
+//!    lookups (`entry_lock`).
+//! 5. The `sync` thread syncs the file and its directory, and queues the entry for the writer (`entry_lock`).
+//! 6. The index writer thread writes the entry to the index (`commit_lock`) and deletes the replaced files
+//!    (`object_files_lock`).
+//! 7. A requested object is opened, verified and kept open (`entry_lock`).
+//! 8. Removal and eviction hide the entry from lookups (`entry_lock`), remove it from the index (`commit_lock`), and
+//!    delete its files unless they are in use again (`object_files_lock`).
 //!
 //! # Lock order
 //!
 //! A thread that holds a lock can take only locks that come later in this order:
 //!
-//! `reading` < `writable` < `hashing` < `location` < `evicting` < `creation_lock` < `naming` < `partials` < `order` <
-//! `committing`
+//! `scan_lock` < `writable` < `hashing` < `location` < `eviction_lock` < `creation_lock` < `object_files_lock` <
+//! `partials` < `entry_lock` < `commit_lock`
 //!
 //! All other locks come last. They are held briefly, and no further lock is taken while they are held.
 
@@ -88,7 +89,7 @@ use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::{disk, limits, tasks};
-use durable::PublishedObject;
+use durable::UnsyncedObject;
 use files::CacheFiles;
 use hot::{HotObjectMemoryWeighter, OPEN_FILE_OVERHEAD_BYTES_MIN};
 use index::{Index, IndexChange};
@@ -124,7 +125,7 @@ struct StoreInner {
     files: CacheFiles,
     index: Index,
     hot: quick_cache::sync::Cache<KeyHash, Arc<HotObject>, HotObjectMemoryWeighter>,
-    touched: Mutex<HashMap<KeyHash, Arc<CacheEntry>>>,
+    unwritten_hit_stats: Mutex<HashMap<KeyHash, Arc<CacheEntry>>>,
     /// The queue of changes for the index writer thread. It is unbounded because a sender may hold a lock that the
     /// writer thread needs.
     changes: Mutex<Option<Sender<IndexChange>>>,
@@ -133,11 +134,11 @@ struct StoreInner {
     evictor: Mutex<Option<WorkerThread<()>>>,
     /// Held while an index change is made visible to lookups. It prevents a thread that read an entry earlier from
     /// restoring the entry after it has been removed.
-    order: Mutex<()>,
+    entry_lock: Mutex<()>,
     /// Number of index entries that have been added or replaced since the store was opened.
-    publish_count: AtomicU64,
-    evicting: Mutex<()>,
-    growing_bytes: AtomicU64,
+    insertion_count: AtomicU64,
+    eviction_lock: Mutex<()>,
+    reserved_bytes: AtomicU64,
     /// Bytes that other parts of imirror store under the cache directory, such as parsed package indexes.
     external_bytes_stored: AtomicU64,
     partials: Mutex<PartialDownloadFiles>,
@@ -145,25 +146,25 @@ struct StoreInner {
     oversized: quick_cache::sync::Cache<KeyHash, u64>,
     /// Held while object files are added or deleted. It prevents a new download from being committed to the cache while
     /// the files of an old object with the same hash are being deleted.
-    naming: Mutex<()>,
+    object_files_lock: Mutex<()>,
     /// The thread that syncs the files of completed downloads to disk.
-    published: Mutex<Option<WorkerThread<PublishedObject>>>,
+    fsync_worker: Mutex<Option<WorkerThread<UnsyncedObject>>>,
     size: CacheSize,
     /// Upper bound on the cache size, regardless of the configuration: half of the memory on a tmpfs, and unlimited on
     /// other file systems.
     size_max: u64,
     location: RwLock<CacheDirDevice>,
-    degraded: Mutex<Option<String>>,
+    disk_problem: Mutex<Option<String>>,
     evictions: AtomicU64,
     evicted_bytes: AtomicU64,
     large: LargeObjects,
-    scanning: AtomicBool,
+    needs_scan: AtomicBool,
     /// Held while the cache directory is being scanned.
-    reading: Mutex<()>,
+    scan_lock: Mutex<()>,
     /// How many times the index file had been lost when the last completed index rebuild started. If
     /// `Index::replacement_count` is now different, the index was lost again and needs another rebuild.
-    filled: AtomicU64,
-    watcher: OnceLock<Arc<dyn StoreObserver>>,
+    rebuilt_replacements: AtomicU64,
+    observer: OnceLock<Arc<dyn StoreObserver>>,
     clock: Clock,
     /// The lock file, which keeps other processes from using the cache directory while the store is open.
     lock: Mutex<File>,
@@ -176,8 +177,8 @@ struct WorkerThread<T> {
 }
 
 impl<T: Send + 'static> WorkerThread<T> {
-    fn start(name: &str, most: usize, run: impl FnOnce(&Receiver<T>) + Send + 'static) -> Result<Self, Fault> {
-        let (queue, received) = sync_channel(most);
+    fn start(name: &str, capacity: usize, run: impl FnOnce(&Receiver<T>) + Send + 'static) -> Result<Self, Fault> {
+        let (queue, received) = sync_channel(capacity);
         Ok(Self { queue, thread: start_thread(name, move || run(&received))? })
     }
 
@@ -227,7 +228,7 @@ impl Store {
         let memory = limits::memory_limit();
         let memory_size = options.memory_size.min(memory / RAM_TO_HOT_CACHE_RATIO);
         let open_file = (memory_size / options.open_files.max(1)).max(OPEN_FILE_OVERHEAD_BYTES_MIN);
-        if disk::supports_mmap(files.cache_dir()).is_ok_and(|maps| !maps) {
+        if disk::supports_mmap(files.cache_dir()).is_ok_and(|is_supported| !is_supported) {
             tracing::warn!(
                 "the file system of {} does not support memory mapping; reading files instead, which uses more \
                  CPU time",
@@ -238,31 +239,31 @@ impl Store {
             files,
             index,
             hot: quick_cache::sync::Cache::with_weighter(4096, memory_size, HotObjectMemoryWeighter { open_file }),
-            touched: Mutex::default(),
+            unwritten_hit_stats: Mutex::default(),
             changes: Mutex::new(Some(changes)),
             writer: Mutex::default(),
             scrubber: Mutex::default(),
             evictor: Mutex::default(),
-            order: Mutex::default(),
-            publish_count: AtomicU64::new(0),
-            evicting: Mutex::default(),
-            growing_bytes: AtomicU64::new(0),
+            entry_lock: Mutex::default(),
+            insertion_count: AtomicU64::new(0),
+            eviction_lock: Mutex::default(),
+            reserved_bytes: AtomicU64::new(0),
             external_bytes_stored: AtomicU64::new(0),
             partials: Mutex::new(partials),
             oversized: quick_cache::sync::Cache::new(REMEMBERED_OVERSIZED_DOWNLOADS_MAX),
-            naming: Mutex::default(),
-            published: Mutex::default(),
+            object_files_lock: Mutex::default(),
+            fsync_worker: Mutex::default(),
             size: options.size,
             size_max: if disk::is_on_tmpfs(&options.dir) { memory / 2 } else { u64::MAX },
             location: RwLock::new(CacheDirDevice::of_directory(&options.dir)),
-            degraded: Mutex::default(),
+            disk_problem: Mutex::default(),
             evictions: AtomicU64::new(0),
             evicted_bytes: AtomicU64::new(0),
             large: LargeObjects::default(),
-            scanning: AtomicBool::new(!clean || !had_index),
-            reading: Mutex::default(),
-            filled: AtomicU64::new(0),
-            watcher: OnceLock::new(),
+            needs_scan: AtomicBool::new(!clean || !had_index),
+            scan_lock: Mutex::default(),
+            rebuilt_replacements: AtomicU64::new(0),
+            observer: OnceLock::new(),
             clock: options.clock,
             lock: Mutex::new(lock),
         }));
@@ -270,14 +271,14 @@ impl Store {
         let weak = || Arc::downgrade(&store.0);
         let inner = weak();
         *store.0.writer.lock() = Some(start_thread("index", move || writer::run_index_writer(&inner, &queue))?);
-        *store.0.published.lock() =
+        *store.0.fsync_worker.lock() =
             Some(WorkerThread::start("sync", durable::FSYNC_QUEUE_OBJECTS_MAX, durable::run_fsync_worker)?);
         let inner = weak();
         *store.0.scrubber.lock() =
             Some(WorkerThread::start("scrub", 0, move |stop| scrub::run_scrubber(&inner, stop))?);
         let inner = weak();
         *store.0.evictor.lock() =
-            Some(WorkerThread::start("evict", 1, move |calls| capacity::run_eviction_worker(&inner, calls))?);
+            Some(WorkerThread::start("evict", 1, move |wakeups| capacity::run_eviction_worker(&inner, wakeups))?);
         // Start an eviction, because the cache size limit may have been lowered since the node last ran.
         store.evict_in_background();
         Ok(store)
@@ -323,12 +324,12 @@ impl Store {
         // `evictor` lock to check whether to continue, and would otherwise deadlock.
         let (scrubber, evictor) = (self.0.scrubber.lock().take(), self.0.evictor.lock().take());
         [scrubber, evictor].into_iter().flatten().for_each(WorkerThread::stop);
-        let published = self.0.published.lock().take();
-        published.into_iter().for_each(WorkerThread::stop);
+        let fsync_worker = self.0.fsync_worker.lock().take();
+        fsync_worker.into_iter().for_each(WorkerThread::stop);
         drop(self.lock_change_queue().take());
         let writer = self.0.writer.lock().take();
         let written = writer.is_none_or(|thread| thread.join().unwrap_or(false));
-        if written && !self.0.scanning.load(Ordering::Relaxed) && !self.is_index_lost() {
+        if written && !self.0.needs_scan.load(Ordering::Relaxed) && !self.is_index_lost() {
             let _ = self.0.files.write_atomically(&self.0.files.path("clean"), b"");
         }
     }
@@ -345,14 +346,14 @@ impl Store {
     /// object is indexed without a sync. That is safe, because objects are verified before they are served, which
     /// detects data lost in a power cut.
     fn queue_for_fsync_and_indexing(&self, partial: Arc<PartialObject>, entry: Arc<CacheEntry>) {
-        let published = self.0.published.lock().as_ref().map(|worker| worker.queue.clone());
-        match published.map(|published| published.try_send((partial, entry))) {
+        let fsync_worker = self.0.fsync_worker.lock().as_ref().map(|worker| worker.queue.clone());
+        match fsync_worker.map(|fsync_worker| fsync_worker.try_send((partial, entry))) {
             Some(Err(TrySendError::Full((_, entry)))) => self.index_entry_or_delete_if_replaced(&entry),
             Some(_) => {}
             None => {
                 // The store is already closed, so this object will not reach the index. Remove the clean shutdown
                 // marker, so that the next start scans the cache directory and finds the object.
-                self.0.scanning.store(true, Ordering::Relaxed);
+                self.0.needs_scan.store(true, Ordering::Relaxed);
                 let _ = std::fs::remove_file(self.0.files.path("clean"));
             }
         }

@@ -35,26 +35,26 @@ impl Store {
     ) -> Result<Option<Arc<CacheEntry>>, Fault> {
         self.wait_for_index_writer();
         let now = self.0.clock.now();
-        let mut plan = entry.to_object_metadata();
+        let mut metadata = entry.to_object_metadata();
         if url.authority() != entry.url.authority() {
             // The new URL is on another mirror, so drop the `ETag`, which is specific to one server. `Last-Modified`
             // stays, because mirrors preserve modification dates.
-            plan.head.headers.remove(ETAG);
+            metadata.head.headers.remove(ETAG);
         }
-        (plan.key, plan.url) = (key, url);
-        let linked = Arc::new(CacheEntry::new(&plan, entry.object, entry.size, now));
+        (metadata.key, metadata.url) = (key, url);
+        let linked = Arc::new(CacheEntry::new(&metadata, entry.object, entry.size, now));
         linked.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
         let files = &self.0.files;
         let path = files.entry_file_path(&entry.object, &key);
         let error = |e: std::io::Error| Fault::from_disk_error(path.display(), &e);
         // Prevent the deletion of the object until the new entry is visible to lookups.
-        let _naming = self.lock_object_files();
-        if self.0.index.look_up(&entry.key)?.is_none_or(|known| known.object != entry.object) {
+        let _files_guard = self.lock_object_files();
+        if self.0.index.look_up(&entry.key)?.is_none_or(|indexed| indexed.object != entry.object) {
             return Ok(None);
         }
         files.write_temporary_entry_file(&linked).and_then(|copy| copy.replace(&path)).map_err(error)?;
-        let order = self.lock_entry_changes();
-        self.queue_index_change(&order, IndexChange::Put(linked.clone()));
+        let entry_guard = self.lock_entry_changes();
+        self.queue_index_change(&entry_guard, IndexChange::Put(linked.clone()));
         match self.0.hot.peek(&entry.key).filter(|hot| hot.entry.object == entry.object) {
             Some(hot) => {
                 self.0.hot.insert(key, HotObject::new(linked.clone(), hot.blob.clone()));
@@ -68,23 +68,23 @@ impl Store {
     pub async fn all_keys_of_same_objects(&self, keys: Vec<KeyHash>) -> Result<BTreeSet<KeyHash>, Fault> {
         let store = self.clone();
         run_blocking("look for other names", move || {
-            let mut names: BTreeSet<_> = keys.iter().copied().collect();
+            let mut all_keys: BTreeSet<_> = keys.iter().copied().collect();
             for key in keys {
                 let Some(entry) = store.0.index.look_up(&key)? else { continue };
-                let beside = store
+                let object_keys = store
                     .0
                     .files
                     .keys_of_object(&entry.object)
                     .map_err(|e| Fault::from_disk_error("listing the keys of a cached file", &e))?;
-                for other in beside {
+                for other in object_keys {
                     // Check the index, because an `.entry` file may be stale: its key could now refer to a different
                     // object.
-                    if store.0.index.look_up(&other)?.is_some_and(|known| known.object == entry.object) {
-                        names.insert(other);
+                    if store.0.index.look_up(&other)?.is_some_and(|indexed| indexed.object == entry.object) {
+                        all_keys.insert(other);
                     }
                 }
             }
-            Ok(names)
+            Ok(all_keys)
         })
         .await
     }
@@ -92,8 +92,8 @@ impl Store {
     /// Makes an object that is cached under its URL available under its digest too, and vice versa.
     pub async fn link_url_and_digest(&self, entry: &Arc<CacheEntry>) {
         let Some(other) = entry.counterpart_url_or_digest_key() else { return };
-        let known = self.lookup(other).await.unwrap_or_default();
-        if known.is_none_or(|known| known.object != entry.object) {
+        let indexed = self.lookup(other).await.unwrap_or_default();
+        if indexed.is_none_or(|indexed| indexed.object != entry.object) {
             self.add_key_for_object(entry, other, entry.url.clone()).await;
         }
     }
@@ -112,37 +112,37 @@ impl Store {
         let (store, old) = (self.clone(), entry.clone());
         let hashed =
             run_blocking("hash an object", move || store.set_digest(&old, compute_digest(&blob, algorithm)?)).await;
-        let known = hashed.inspect_err(|fault| {
+        let with_digest = hashed.inspect_err(|fault| {
             self.remove_if_damaged(entry, fault);
         })?;
-        self.link_url_and_digest(&known).await;
-        Ok(known)
+        self.link_url_and_digest(&with_digest).await;
+        Ok(with_digest)
     }
 
     fn set_digest(&self, entry: &Arc<CacheEntry>, digest: Digest) -> Result<Arc<CacheEntry>, Fault> {
-        let known = CacheEntry::new(
+        let with_digest = CacheEntry::new(
             &NewObjectMetadata { digest: Some(digest), ..entry.to_object_metadata() },
             entry.object,
             entry.size,
             entry.stored_at,
         );
-        known.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
-        known.merge_hit_stats(entry);
-        let known = Arc::new(known);
-        let order = self.lock_entry_changes();
+        with_digest.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
+        with_digest.merge_hit_stats(entry);
+        let with_digest = Arc::new(with_digest);
+        let entry_guard = self.lock_entry_changes();
         if self.0.index.look_up(&entry.key)?.is_some_and(|current| current.object == entry.object) {
             self.0.hot.remove(&entry.key);
-            self.queue_index_change(&order, IndexChange::Put(known.clone()));
+            self.queue_index_change(&entry_guard, IndexChange::Put(with_digest.clone()));
         }
-        Ok(known)
+        Ok(with_digest)
     }
 
     /// An object can be cached under both its URL and its digest. Given the entry for one of these two keys, returns
     /// the other key, provided that its entry has the same object and URL.
     pub(super) fn paired_url_or_digest_key(&self, entry: &CacheEntry) -> Option<KeyHash> {
         let other = entry.counterpart_url_or_digest_key()?;
-        let known = self.0.index.look_up(&other).ok()??;
-        (known.object == entry.object && known.url == entry.url).then_some(other)
+        let indexed = self.0.index.look_up(&other).ok()??;
+        (indexed.object == entry.object && indexed.url == entry.url).then_some(other)
     }
 
     /// An object can be cached under both its URL and its digest. Given the URL's `entry`, which is being evicted,
@@ -163,14 +163,14 @@ impl Store {
                 || self.is_cached_under_other_url(&entry.object, &[entry.key]))
     }
 
-    /// Returns whether `object` is cached under a URL whose key is not in `known`. The object's directory is listed
-    /// only if the index counts more keys for the object than `known` contains.
-    fn is_cached_under_other_url(&self, object: &ObjectId, known: &[KeyHash]) -> bool {
+    /// Returns whether `object` is cached under a URL whose key is not in `known_keys`. The object's directory is
+    /// listed only if the index counts more keys for the object than `known_keys` contains.
+    fn is_cached_under_other_url(&self, object: &ObjectId, known_keys: &[KeyHash]) -> bool {
         let is_other_url = |key: &KeyHash| {
             let entry = self.0.index.look_up(key).ok().flatten();
-            !known.contains(key) && entry.is_some_and(|entry| entry.object == *object && !entry.is_content_addressed())
+            !known_keys.contains(key) && entry.is_some_and(|entry| entry.object == *object && !entry.is_content_addressed())
         };
-        self.0.index.count_keys_of_object(object).is_ok_and(|count| count > known.len() as u64)
+        self.0.index.count_keys_of_object(object).is_ok_and(|count| count > known_keys.len() as u64)
             && self.0.files.keys_of_object(object).is_ok_and(|keys| keys.iter().any(is_other_url))
     }
 }
@@ -203,9 +203,9 @@ fn compute_digest(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
     let mut hasher = DigestHasher::new(algorithm);
     let mut at = 0;
     while at < blob.len() {
-        let piece = blob.read_and_verify(at..(at + DIGEST_READ_CHUNK_BYTES).min(blob.len()))?;
-        hasher.update(&piece);
-        at += piece.len() as u64;
+        let chunk = blob.read_and_verify(at..(at + DIGEST_READ_CHUNK_BYTES).min(blob.len()))?;
+        hasher.update(&chunk);
+        at += chunk.len() as u64;
     }
     Digest::new(algorithm, &hasher.finish()).ok_or_else(|| Fault::internal("a digest has the wrong length"))
 }
@@ -227,13 +227,13 @@ mod tests {
         let (store, _) = open_store_in(&dir);
         let entry = cache_content(&store, EXAMPLE_URL, b"content").await;
         assert_eq!(entry.digest, None);
-        let known = store.entry_with_digest(&entry, Algorithm::Sha256).await.unwrap();
-        let digest = known.digest.clone().unwrap();
+        let with_digest = store.entry_with_digest(&entry, Algorithm::Sha256).await.unwrap();
+        let digest = with_digest.digest.clone().unwrap();
         assert_eq!(digest.hex(), "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73");
         assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().digest, Some(digest.clone()));
         let content = store.lookup(digest.content_cache_key().unwrap()).await.unwrap().unwrap();
         assert_eq!(
-            (content.object, content.is_content_addressed(), known.is_content_addressed()),
+            (content.object, content.is_content_addressed(), with_digest.is_content_addressed()),
             (entry.object, true, false)
         );
 
@@ -245,8 +245,8 @@ mod tests {
         assert_eq!((store.usage().objects, store.usage().bytes), (1, 7), "both keys share one object");
         let verified = store.verify_all_objects(|_| {}).await.unwrap();
         assert_eq!((verified.checked, verified.bytes), (1, 7), "a shared object is verified once");
-        let names = store.all_keys_of_same_objects(vec![entry.key]).await.unwrap();
-        assert_eq!(names, [entry.key, content.key, other.key_hash()].into());
+        let all_keys = store.all_keys_of_same_objects(vec![entry.key]).await.unwrap();
+        assert_eq!(all_keys, [entry.key, content.key, other.key_hash()].into());
     }
 
     #[tokio::test]
@@ -254,9 +254,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open_store_in(&dir);
         let entry = cache_content(&store, EXAMPLE_URL, b"content").await;
-        let known = store.entry_with_digest(&entry, Algorithm::Sha256).await.unwrap();
-        let content = known.counterpart_url_or_digest_key().unwrap();
-        assert_eq!(store.paired_url_or_digest_key(&known), Some(content));
+        let with_digest = store.entry_with_digest(&entry, Algorithm::Sha256).await.unwrap();
+        let content = with_digest.counterpart_url_or_digest_key().unwrap();
+        assert_eq!(store.paired_url_or_digest_key(&with_digest), Some(content));
         assert!(store.remove(entry.key).await.unwrap());
         assert!(store.lookup(content).await.unwrap().is_none());
         store.wait_until_entries_written();
@@ -264,7 +264,7 @@ mod tests {
         assert!(
             store
                 .add_key_for_object(
-                    &known,
+                    &with_digest,
                     example_url("http://c.example.org/").key_hash(),
                     example_url("http://c.example.org/")
                 )
@@ -278,9 +278,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open_store_in(&dir);
         let entry = cache_content(&store, EXAMPLE_URL, b"content").await;
-        let known = store.entry_with_digest(&entry, Algorithm::Md5).await.unwrap();
-        assert!(known.digest.is_some() && known.counterpart_url_or_digest_key().is_none());
-        let known = store.entry_with_digest(&known, Algorithm::Sha256).await.unwrap();
-        assert!(known.counterpart_url_or_digest_key().is_some(), "a strong digest replaces a weak one");
+        let with_digest = store.entry_with_digest(&entry, Algorithm::Md5).await.unwrap();
+        assert!(with_digest.digest.is_some() && with_digest.counterpart_url_or_digest_key().is_none());
+        let with_digest = store.entry_with_digest(&with_digest, Algorithm::Sha256).await.unwrap();
+        assert!(with_digest.counterpart_url_or_digest_key().is_some(), "a strong digest replaces a weak one");
     }
 }

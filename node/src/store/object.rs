@@ -81,15 +81,15 @@ pub struct CacheEntry {
 }
 
 impl CacheEntry {
-    pub(super) fn new(plan: &NewObjectMetadata, object: ObjectId, size: u64, now: Timestamp) -> Self {
+    pub(super) fn new(metadata: &NewObjectMetadata, object: ObjectId, size: u64, now: Timestamp) -> Self {
         Self {
-            url: plan.url.clone(),
-            key: plan.key,
-            class: plan.class,
+            url: metadata.url.clone(),
+            key: metadata.key,
+            class: metadata.class,
             object,
             size,
-            head: plan.head.clone(),
-            digest: plan.digest.clone(),
+            head: metadata.head.clone(),
+            digest: metadata.digest.clone(),
             stored_at: now,
             confirmed_at: AtomicU64::new(now.0),
             used_at: AtomicU64::new(now.0),
@@ -170,7 +170,7 @@ impl From<&CacheEntry> for EntryOnDisk {
 }
 
 impl EntryOnDisk {
-    /// Converts the on-disk form into an [`CacheEntry`], or returns `None` if its URL or headers are invalid. A
+    /// Converts the on-disk form into a [`CacheEntry`], or returns `None` if its URL or headers are invalid. A
     /// revalidation time in the future, written by a clock that was ahead, is reset. Otherwise the cached file would
     /// count as fresh until that time.
     pub(super) fn into_entry(self, now: Timestamp) -> Option<CacheEntry> {

@@ -42,14 +42,14 @@ const DISK_RESERVATION_STEP_BYTES: u64 = 8 * 1024 * 1024;
 /// A partially downloaded object that can be read while it is being written.
 pub struct PartialObject {
     store: Store,
-    plan: NewObjectMetadata,
+    metadata: NewObjectMetadata,
     file: LazyFile,
-    present: Mutex<RangeSet>,
+    received: Mutex<RangeSet>,
     /// Held during each write to the download's file, so that a byte range is written only once even if it arrives from
     /// two sources. Contains an error if the download has ended or the store has refused it.
     writable: Mutex<Result<(), Fault>>,
     /// The number of bytes that have been received without a gap from the start of the file.
-    front: AtomicU64,
+    contiguous_len: AtomicU64,
     journalled: AtomicU64,
     /// When the last update of the download's journal began, in milliseconds since the Unix epoch. Before the first
     /// update, this is when the download began.
@@ -57,7 +57,7 @@ pub struct PartialObject {
     /// Bytes reserved for this download, which count towards the cache size.
     reserved: AtomicU64,
     hashing: Mutex<ContentHasher>,
-    sealed: Mutex<Option<(ObjectId, u64)>>,
+    verified: Mutex<Option<(ObjectId, u64)>>,
     ended: AtomicBool,
     /// When upstream confirmed that the version being downloaded is current.
     confirmed_at: Timestamp,
@@ -68,15 +68,15 @@ pub struct PartialObject {
 
 impl PartialObject {
     /// Starts a download. Its file is not created until the second chunk of data arrives.
-    pub(super) fn begin(store: &Store, plan: NewObjectMetadata) -> Arc<Self> {
-        let key_guard = store.mark_partial_file_in_use(plan.key);
-        Self::new(store, plan, LazyFile::default(), RangeSet::default(), key_guard)
+    pub(super) fn begin(store: &Store, metadata: NewObjectMetadata) -> Arc<Self> {
+        let key_guard = store.mark_partial_file_in_use(metadata.key);
+        Self::new(store, metadata, LazyFile::default(), RangeSet::default(), key_guard)
     }
 
-    /// Creates a download that stores nothing. Every write fails with `why`.
-    pub(super) fn new_uncached(store: &Store, plan: NewObjectMetadata, why: Fault) -> Arc<Self> {
-        let partial = Self::begin(store, plan);
-        *partial.writable.lock() = Err(why);
+    /// Creates a download that stores nothing. Every write fails with `reason`.
+    pub(super) fn new_uncached(store: &Store, metadata: NewObjectMetadata, reason: Fault) -> Arc<Self> {
+        let partial = Self::begin(store, metadata);
+        *partial.writable.lock() = Err(reason);
         partial.ended.store(true, Ordering::Relaxed);
         store.release_download_reservation(partial.reserved.swap(0, Ordering::Relaxed));
         partial
@@ -85,25 +85,25 @@ impl PartialObject {
     /// If the disk may be failing, creates the download's file immediately, which blocks. An error is then found early
     /// enough for the caller to forward the response without caching it.
     pub(super) fn create_file_now_if_disk_is_suspect(&self) -> Result<(), Fault> {
-        let is_in_doubt = self.store.lock_disk_problem().is_some() || !self.store.files().is_partial_dir_writable();
-        if is_in_doubt { self.ensure_file().map(drop) } else { Ok(()) }
+        let is_suspect = self.store.lock_disk_problem().is_some() || !self.store.files().is_partial_dir_writable();
+        if is_suspect { self.ensure_file().map(drop) } else { Ok(()) }
     }
 
     /// Returns the file, creating it if necessary. Blocks while the file is being created.
     fn ensure_file(&self) -> Result<&OpenDownloadFile, Fault> {
-        let made =
+        let result =
             self.store.write_evicting_if_full(|| self.file.get_or_create(|first| self.create_mapped_file(first)));
-        made.map_err(|e| Fault::from_disk_error(self.store.files().partial_download_path(&self.plan.key).display(), &e))
+        result.map_err(|e| Fault::from_disk_error(self.store.files().partial_download_path(&self.metadata.key).display(), &e))
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))
     }
 
     /// Creates the download's file, at its final length if that is known, and writes the first chunk to it.
     fn create_mapped_file(&self, first: &[u8]) -> std::io::Result<OpenDownloadFile> {
-        let (file, total) = (self.create_file()?, self.plan.total);
+        let (file, total) = (self.create_file()?, self.metadata.total);
         if let Some(total) = total {
             file.set_len(total)?;
         }
-        let made = OpenDownloadFile::new(file, total)?;
+        let open_file = OpenDownloadFile::new(file, total)?;
         // If the first chunk is the whole file, no disk space needs to be preallocated.
         let reserved = match total.filter(|total| *total > first.len() as u64) {
             // The file will fit only after the eviction thread has freed more space. Preallocation would fail now, so
@@ -115,22 +115,22 @@ impl PartialObject {
             {
                 Ok(())
             }
-            Some(total) => preallocate_file(&made.file, total),
+            Some(total) => preallocate_file(&open_file.file, total),
             None => Ok(()),
         };
-        if let Err(error) = reserved.and_then(|()| made.file.write_all_at(first, 0)) {
-            if self.is_file_at_partial_path(&made.file) {
-                let _ = fs::remove_file(self.store.files().partial_download_path(&self.plan.key));
+        if let Err(error) = reserved.and_then(|()| open_file.file.write_all_at(first, 0)) {
+            if self.is_file_at_partial_path(&open_file.file) {
+                let _ = fs::remove_file(self.store.files().partial_download_path(&self.metadata.key));
             }
             return Err(error);
         }
-        Ok(made)
+        Ok(open_file)
     }
 
     /// Creates a new partial file for this download's key. An older file for the same key may still have readers, so
     /// that file is unlinked rather than truncated.
     fn create_file(&self) -> std::io::Result<File> {
-        let (files, key) = (self.store.files(), &self.plan.key);
+        let (files, key) = (self.store.files(), &self.metadata.key);
         let mut partials = self.store.lock_partial_files();
         if self.ended.load(Ordering::Relaxed) {
             // The download has already ended, so create an anonymous (unlinked) file, which can neither be resumed nor
@@ -162,44 +162,44 @@ impl PartialObject {
 
     fn new(
         store: &Store,
-        plan: NewObjectMetadata,
+        metadata: NewObjectMetadata,
         file: LazyFile,
-        present: RangeSet,
+        received: RangeSet,
         key_guard: ActiveDownloadGuard,
     ) -> Arc<Self> {
-        let reserved = plan.total.unwrap_or_else(|| present.total_bytes());
+        let reserved = metadata.total.unwrap_or_else(|| received.total_bytes());
         store.add_download_reservation(reserved);
-        let hashing = ContentHasher::for_digest(plan.digest.as_ref());
+        let hashing = ContentHasher::for_digest(metadata.digest.as_ref());
         Arc::new(Self {
             store: store.clone(),
-            front: AtomicU64::new(present.end_of_range_containing(0)),
-            journalled: AtomicU64::new(present.total_bytes()),
+            contiguous_len: AtomicU64::new(received.end_of_range_containing(0)),
+            journalled: AtomicU64::new(received.total_bytes()),
             journalled_at: AtomicU64::new(store.clock().now().0),
             reserved: AtomicU64::new(reserved),
-            present: Mutex::new(present),
+            received: Mutex::new(received),
             writable: Mutex::new(Ok(())),
             hashing: Mutex::new(hashing),
-            sealed: Mutex::new(None),
+            verified: Mutex::new(None),
             ended: AtomicBool::new(false),
-            confirmed_at: plan.confirmed_at.unwrap_or_else(|| store.clock().now()),
-            plan,
+            confirmed_at: metadata.confirmed_at.unwrap_or_else(|| store.clock().now()),
+            metadata,
             file,
             _key_guard: key_guard,
         })
     }
 
     pub fn metadata(&self) -> &NewObjectMetadata {
-        &self.plan
+        &self.metadata
     }
 
     pub fn total_length(&self) -> Option<u64> {
-        self.plan.total
+        self.metadata.total
     }
 
     /// Returns the headers, length and digest that identify the version of the file being downloaded.
     pub fn version_identifiers(&self) -> FileVersion<'_> {
-        let digest = self.plan.digest.as_ref().filter(|digest| digest.identifies_exact_bytes());
-        FileVersion { headers: &self.plan.head.headers, total: self.plan.total, digest }
+        let digest = self.metadata.digest.as_ref().filter(|digest| digest.identifies_exact_bytes());
+        FileVersion { headers: &self.metadata.head.headers, total: self.metadata.total, digest }
     }
 
     pub fn mapping(&self) -> Option<&Arc<FileMapping>> {
@@ -211,13 +211,13 @@ impl PartialObject {
     pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<bool, Fault> {
         let (end, mut written) = (offset.saturating_add(bytes.len() as u64), 0);
         loop {
-            let _only_writer = self.lock_writer()?;
+            let _write_guard = self.lock_writer()?;
             let Some(gap) = self.first_missing_range(offset..end) else { return Ok(written == end - offset) };
-            let piece = gap.start..gap.end.min(gap.start + BYTES_PER_WRITE_MAX as u64);
-            // The start and the end of `piece` are converted into offsets within `bytes`.
-            let part = |at: u64| usize::try_from(at - offset).unwrap_or(bytes.len());
-            self.write(piece.start, &[&bytes[part(piece.start)..part(piece.end)]])?;
-            written += piece.end - piece.start;
+            let chunk = gap.start..gap.end.min(gap.start + BYTES_PER_WRITE_MAX as u64);
+            // The start and the end of `chunk` are converted into offsets within `bytes`.
+            let buffer_offset = |at: u64| usize::try_from(at - offset).unwrap_or(bytes.len());
+            self.write_slices_at(chunk.start, &[&bytes[buffer_offset(chunk.start)..buffer_offset(chunk.end)]])?;
+            written += chunk.end - chunk.start;
         }
     }
 
@@ -225,9 +225,9 @@ impl PartialObject {
     /// stays in memory until the next chunk arrives, so that clients do not wait for the disk.
     pub fn write_buffers_at(&self, offset: u64, parts: &[Bytes]) -> Result<bool, Fault> {
         let range = offset..offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
-        let only_writer = self.lock_writer()?;
+        let write_guard = self.lock_writer()?;
         if self.first_missing_range(range.clone()) != Some(range.clone()) {
-            drop(only_writer);
+            drop(write_guard);
             return self.write_at(offset, &parts.concat());
         }
         if let ([first], 0) = (parts, offset) {
@@ -238,7 +238,7 @@ impl PartialObject {
             }
         }
         let parts: Vec<_> = parts.iter().map(|part| &part[..]).collect();
-        self.write(offset, &parts).map(|()| true)
+        self.write_slices_at(offset, &parts).map(|()| true)
     }
 
     /// Takes the exclusive write lock. Fails if the download no longer accepts data.
@@ -247,7 +247,7 @@ impl PartialObject {
         writable.clone().map(|()| writable)
     }
 
-    fn write(&self, offset: u64, parts: &[&[u8]]) -> Result<(), Fault> {
+    fn write_slices_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), Fault> {
         let end = offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
         self.ensure_space_up_to(end)?;
         let file = &self.ensure_file()?.file;
@@ -264,13 +264,13 @@ impl PartialObject {
 
     /// Makes a received range visible to readers.
     fn mark_range_received(&self, range: Range<u64>) {
-        let mut present = self.lock_received_ranges();
-        present.insert(range);
-        self.front.store(present.end_of_range_containing(0), Ordering::Release);
+        let mut received = self.lock_received_ranges();
+        received.insert(range);
+        self.contiguous_len.store(received.end_of_range_containing(0), Ordering::Release);
     }
 
     fn ensure_space_up_to(&self, end: u64) -> Result<(), Fault> {
-        match self.plan.total {
+        match self.metadata.total {
             Some(total) if end > total => Err(Fault::new(Cause::TooLarge { limit: total })),
             Some(_) => Ok(()),
             None => self.reserve_space(end),
@@ -283,16 +283,16 @@ impl PartialObject {
     fn reserve_space(&self, end: u64) -> Result<(), Fault> {
         let reserved = self.reserved.load(Ordering::Relaxed);
         if end > reserved {
-            let wanted = if end < DISK_RESERVATION_STEP_BYTES {
+            let new_reservation = if end < DISK_RESERVATION_STEP_BYTES {
                 end.next_power_of_two()
             } else {
                 end.next_multiple_of(DISK_RESERVATION_STEP_BYTES)
             };
-            let more = wanted - reserved;
-            self.store.check_download_may_grow(&self.plan, wanted, more)?;
+            let more = new_reservation - reserved;
+            self.store.check_download_may_grow(&self.metadata, new_reservation, more)?;
             self.store
                 .reserve_more_disk_space(more)
-                .inspect_err(|_| self.store.remember_oversized_download(self.plan.key, wanted))?;
+                .inspect_err(|_| self.store.remember_oversized_download(self.metadata.key, new_reservation))?;
             self.reserved.fetch_add(more, Ordering::Relaxed);
         }
         Ok(())
@@ -300,8 +300,8 @@ impl PartialObject {
 
     /// Returns the end of the contiguous received data at `offset`, or `offset` itself if that byte is missing.
     pub fn end_of_received_data_at(&self, offset: u64) -> u64 {
-        let front = self.front.load(Ordering::Acquire);
-        if offset < front { front } else { self.lock_received_ranges().end_of_range_containing(offset) }
+        let contiguous_len = self.contiguous_len.load(Ordering::Acquire);
+        if offset < contiguous_len { contiguous_len } else { self.lock_received_ranges().end_of_range_containing(offset) }
     }
 
     pub fn received_byte_count(&self) -> u64 {
@@ -347,14 +347,14 @@ impl PartialObject {
     /// Discards the received data, so that the download can start again from the first byte. Returns false if the
     /// download has ended or its length is unknown. Must not be called during a write or while hashing.
     pub fn reset(&self) -> bool {
-        if self.ended.load(Ordering::Relaxed) || self.plan.total.is_none() {
+        if self.ended.load(Ordering::Relaxed) || self.metadata.total.is_none() {
             return false;
         }
         *self.lock_received_ranges() = RangeSet::default();
         self.file.drop_first_chunk();
-        self.front.store(0, Ordering::Release);
+        self.contiguous_len.store(0, Ordering::Release);
         self.journalled.store(0, Ordering::Relaxed);
-        *self.lock_hasher() = ContentHasher::for_digest(self.plan.digest.as_ref());
+        *self.lock_hasher() = ContentHasher::for_digest(self.metadata.digest.as_ref());
         true
     }
 
@@ -365,27 +365,27 @@ impl PartialObject {
     /// Returns whether the path under `partial/` for this download's key still refers to this download's file. A newer
     /// download of the same key may have replaced the file.
     fn is_own_file_in_place(&self) -> bool {
-        self.file.get().is_some_and(|made| self.is_file_at_partial_path(&made.file))
+        self.file.get().is_some_and(|open_file| self.is_file_at_partial_path(&open_file.file))
     }
 
     fn is_file_at_partial_path(&self, file: &File) -> bool {
-        let named = fs::metadata(self.store.files().partial_download_path(&self.plan.key));
-        matches!((named, file.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino() && a.dev() == b.dev())
+        let at_path = fs::metadata(self.store.files().partial_download_path(&self.metadata.key));
+        matches!((at_path, file.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino() && a.dev() == b.dev())
     }
 
     /// Abandons the download and deletes its files. Existing readers can still read the received data.
     pub fn discard(&self) {
-        let _is_made_or_not = self.file.lock_file_creation();
+        let _creation_guard = self.file.lock_file_creation();
         let mut partials = self.store.lock_partial_files();
         if !self.ended.swap(true, Ordering::Relaxed) && self.is_own_file_in_place() {
-            let _ = fs::remove_file(self.store.files().partial_download_path(&self.plan.key));
-            let _ = fs::remove_file(self.store.files().download_journal_path(&self.plan.key));
-            partials.record_journal_deleted(&self.plan.key);
+            let _ = fs::remove_file(self.store.files().partial_download_path(&self.metadata.key));
+            let _ = fs::remove_file(self.store.files().download_journal_path(&self.metadata.key));
+            partials.record_journal_deleted(&self.metadata.key);
         }
     }
 
     fn lock_received_ranges(&self) -> MutexGuard<'_, RangeSet> {
-        self.present.lock()
+        self.received.lock()
     }
 
     fn lock_hasher(&self) -> MutexGuard<'_, ContentHasher> {

@@ -62,14 +62,14 @@ impl Store {
                 }
                 keys.clear();
             };
-            let mut look = |entry: Arc<CacheEntry>| {
+            let mut visit = |entry: Arc<CacheEntry>| {
                 keys.extend(entry.url.as_str().starts_with(&prefix).then_some(entry.key));
                 if keys.len() >= OBJECTS_PER_DELETE_BATCH {
                     remove(&mut keys);
                 }
             };
-            store.0.index.pending_entries().into_iter().for_each(&mut look);
-            store.for_each_written_entry(look)?;
+            store.0.index.pending_entries().into_iter().for_each(&mut visit);
+            store.for_each_written_entry(visit)?;
             remove(&mut keys);
             store.wait_until_removals_written();
             failed.map_or(Ok(removed), Err)
@@ -85,17 +85,17 @@ impl Store {
     ) -> Result<u64, Fault> {
         // A download holds this lock while it is being committed to the cache. Wait for the lock, so that a newly
         // committed object under one of the `keys` is removed too.
-        let _naming = self.lock_object_files();
-        let (mut removed, mut copies) = (0, Vec::new());
+        let _files_guard = self.lock_object_files();
+        let (mut removed, mut entry_files) = (0, Vec::new());
         for key in keys {
             let Some(entry) = self.0.index.look_up(key)?.filter(|entry| is_selected(entry)) else { continue };
-            let names = [Some(entry.key), self.paired_url_or_digest_key(&entry)];
+            let entry_keys = [Some(entry.key), self.paired_url_or_digest_key(&entry)];
             removed += u64::from(self.remove_entry(&entry));
             // Delete the `.entry` files (on-disk copies of the index entry) now. After a crash, the index is rebuilt
             // from those files, which would otherwise restore the removed entry.
-            copies.extend(names.into_iter().flatten().map(|key| self.0.files.entry_file_path(&entry.object, &key)));
+            entry_files.extend(entry_keys.into_iter().flatten().map(|key| self.0.files.entry_file_path(&entry.object, &key)));
         }
-        files::remove_files_in_parallel(&copies);
+        files::remove_files_in_parallel(&entry_files);
         Ok(removed)
     }
 
@@ -105,12 +105,12 @@ impl Store {
     pub(super) fn remove_entry(&self, entry: &CacheEntry) -> bool {
         let mut removed = false;
         for key in [Some(entry.key), self.paired_url_or_digest_key(entry)].into_iter().flatten() {
-            let order = self.lock_entry_changes();
+            let entry_guard = self.lock_entry_changes();
             // Also remove a key whose index entry cannot be read, because its object may be damaged.
-            if self.key_refers_to_object(&order, &key, &entry.object).unwrap_or(true) {
+            if self.key_refers_to_object(&entry_guard, &key, &entry.object).unwrap_or(true) {
                 self.0.hot.remove(&key);
                 self.lock_unwritten_hit_stats().remove(&key);
-                self.queue_index_change(&order, IndexChange::Remove(key));
+                self.queue_index_change(&entry_guard, IndexChange::Remove(key));
                 removed = true;
             }
         }

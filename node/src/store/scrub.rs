@@ -50,16 +50,16 @@ impl ScrubProgress {
     fn verification_due_time(&self, key: u128) -> Timestamp {
         // The top 16 bits of the key select one of 65,536 time slots in the 30 days over which all objects are
         // verified.
-        let part = u32::try_from(key >> 112).unwrap_or(u32::MAX);
-        self.started + SCRUB_PERIOD / 65_536 * part
+        let slot = u32::try_from(key >> 112).unwrap_or(u32::MAX);
+        self.started + SCRUB_PERIOD / 65_536 * slot
     }
 
     /// Starts a new scrub pass (a verification of all cached objects) if the current pass is complete and began at
     /// least `SCRUB_PERIOD` ago. Otherwise returns the current pass's progress unchanged.
     fn start_new_pass_if_due(self, now: Timestamp) -> Self {
-        let over = self.next.is_none() && now.since(self.started) >= SCRUB_PERIOD;
+        let is_due = self.next.is_none() && now.since(self.started) >= SCRUB_PERIOD;
         // A start time in the future means that the clock is or was wrong, so start a new scrub pass.
-        if over || self.started > now { Self::new(now) } else { self }
+        if is_due || self.started > now { Self::new(now) } else { self }
     }
 }
 
@@ -67,16 +67,16 @@ impl ScrubProgress {
 pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     tasks::set_lowest_thread_priority();
     let mut wait = SCRUB_START_DELAY;
-    let mut round = None;
+    let mut progress = None;
     let mut saved_at = Timestamp::default();
     loop {
         let stopped = !matches!(stop.recv_timeout(wait.min(SCRUB_SLEEP_MAX)), Err(RecvTimeoutError::Timeout));
         let Some(store) = store.upgrade().map(Store) else { return };
         let now = store.0.clock.now();
-        let current = round.get_or_insert_with(|| store.load_scrub_progress());
+        let current = progress.get_or_insert_with(|| store.load_scrub_progress());
         if !stopped {
-            wait = store.verify_next_object_if_due(current, |nap| {
-                !matches!(stop.recv_timeout(nap), Err(RecvTimeoutError::Timeout))
+            wait = store.verify_next_object_if_due(current, |delay| {
+                !matches!(stop.recv_timeout(delay), Err(RecvTimeoutError::Timeout))
             });
         }
         if stopped || now.since(saved_at) >= SCRUB_PROGRESS_SAVE_INTERVAL {
@@ -92,26 +92,26 @@ pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
 impl Store {
     fn load_scrub_progress(&self) -> ScrubProgress {
         let saved = std::fs::read(self.0.files.path("scrub")).ok();
-        let round = saved.and_then(|bytes| postcard::from_bytes(verify_checksum(&bytes)?).ok());
-        round.unwrap_or_else(|| ScrubProgress::new(self.0.clock.now()))
+        let progress = saved.and_then(|bytes| postcard::from_bytes(verify_checksum(&bytes)?).ok());
+        progress.unwrap_or_else(|| ScrubProgress::new(self.0.clock.now()))
     }
 
-    fn save_scrub_progress(&self, round: &ScrubProgress) {
+    fn save_scrub_progress(&self, progress: &ScrubProgress) {
         // Write errors are ignored. If the scrub's progress is lost, some objects are merely verified again.
-        if let Ok(bytes) = postcard::to_allocvec(round) {
+        if let Ok(bytes) = postcard::to_allocvec(progress) {
             let _ = self.0.files.write_atomically(&self.0.files.path("scrub"), &with_checksum(&bytes));
         }
     }
 
     /// Verifies the next cached object if its scheduled time has come, and returns how long to wait before the next
-    /// call. The callback `nap` sleeps to limit the read rate, and returns true if scrubbing should stop.
-    fn verify_next_object_if_due(&self, round: &mut ScrubProgress, mut nap: impl FnMut(Duration) -> bool) -> Duration {
+    /// call. The callback `throttle` sleeps to limit the read rate, and returns true if scrubbing should stop.
+    fn verify_next_object_if_due(&self, progress: &mut ScrubProgress, mut throttle: impl FnMut(Duration) -> bool) -> Duration {
         let now = self.0.clock.now();
-        if *round != round.start_new_pass_if_due(now) {
-            *round = round.start_new_pass_if_due(now);
+        if *progress != progress.start_new_pass_if_due(now) {
+            *progress = progress.start_new_pass_if_due(now);
             self.check_index_for_damage(true);
         }
-        let Some(from) = round.next else { return (round.started + SCRUB_PERIOD).since(now) };
+        let Some(from) = progress.next else { return (progress.started + SCRUB_PERIOD).since(now) };
         let mut found = None;
         let walked = self.0.index.walk_entries_from(KeyHash(from.to_be_bytes()), |entry| {
             found = Some(entry);
@@ -121,10 +121,10 @@ impl Store {
         let Some(entry) = found.filter(|entry| key(entry) >= from) else {
             // No key is left, so the scrub pass is complete. If the index could not be read, keep the position and try
             // again later.
-            round.next = round.next.filter(|_| walked.is_err());
+            progress.next = progress.next.filter(|_| walked.is_err());
             return SCRUB_SLEEP_MAX;
         };
-        let wait = round.verification_due_time(key(&entry)).since(now);
+        let wait = progress.verification_due_time(key(&entry)).since(now);
         if !wait.is_zero() {
             return wait;
         }
@@ -133,7 +133,7 @@ impl Store {
             while at < blob.len() {
                 let len = blob.read_and_verify(at..blob.len())?.len() as u64;
                 at += len.max(1);
-                if nap(Duration::from_millis(len * 1000 / SCRUB_BYTES_PER_SECOND_MAX)) {
+                if throttle(Duration::from_millis(len * 1000 / SCRUB_BYTES_PER_SECOND_MAX)) {
                     return Ok(false);
                 }
             }
@@ -147,7 +147,7 @@ impl Store {
                 self.remove_if_damaged(&entry, &fault);
             }
         }
-        round.next = key(&entry).checked_add(1);
+        progress.next = key(&entry).checked_add(1);
         Duration::ZERO
     }
 }
@@ -159,20 +159,20 @@ mod tests {
 
     #[test]
     fn scrub_times_of_keys_are_spread_evenly_over_the_month() {
-        let round = ScrubProgress::new(Timestamp(1000));
-        assert_eq!(round.verification_due_time(0), Timestamp(1000));
-        let middle = round.verification_due_time(u128::MAX / 2 + 1).since(round.started);
+        let progress = ScrubProgress::new(Timestamp(1000));
+        assert_eq!(progress.verification_due_time(0), Timestamp(1000));
+        let middle = progress.verification_due_time(u128::MAX / 2 + 1).since(progress.started);
         assert!(middle.abs_diff(SCRUB_PERIOD / 2) < Duration::from_secs(60), "{middle:?}");
-        let last = round.verification_due_time(u128::MAX).since(round.started);
+        let last = progress.verification_due_time(u128::MAX).since(progress.started);
         assert!(last < SCRUB_PERIOD && SCRUB_PERIOD - last < Duration::from_secs(60), "{last:?}");
     }
 
     #[test]
     fn scrub_pass_restarts_after_a_month_or_when_clock_goes_back() {
         let (start, late) = (Timestamp(5), Timestamp(5) + SCRUB_PERIOD);
-        let round = ScrubProgress { started: start, next: Some(7) };
-        assert_eq!(round.start_new_pass_if_due(late), round, "a late round continues from its position");
-        let done = ScrubProgress { next: None, ..round };
+        let progress = ScrubProgress { started: start, next: Some(7) };
+        assert_eq!(progress.start_new_pass_if_due(late), progress, "a late round continues from its position");
+        let done = ScrubProgress { next: None, ..progress };
         assert_eq!(done.start_new_pass_if_due(Timestamp(late.0 - 1)), done);
         assert_eq!(done.start_new_pass_if_due(late), ScrubProgress::new(late));
         assert_eq!(ScrubProgress::new(late).start_new_pass_if_due(start), ScrubProgress::new(start));
@@ -189,7 +189,7 @@ mod tests {
         corrupt_cached_byte(&store, "http://example.org/p3", 70_000);
         let start = clock.now();
         store.save_scrub_progress(&ScrubProgress::new(start));
-        let (mut napped, mut hours_with_work) = (Duration::ZERO, 0);
+        let (mut slept, mut hours_with_work) = (Duration::ZERO, 0);
         for hour in 0..=30 * 24 {
             if hour % 100 == 0 {
                 // Simulate a restart.
@@ -197,21 +197,21 @@ mod tests {
                 drop(store);
                 store = Store::open(crate::store::tests::example_store_options(&dir, &clock)).unwrap();
             }
-            let mut round = store.load_scrub_progress();
-            let before = round.next;
-            while store.verify_next_object_if_due(&mut round, |nap| {
-                napped += nap;
+            let mut progress = store.load_scrub_progress();
+            let before = progress.next;
+            while store.verify_next_object_if_due(&mut progress, |delay| {
+                slept += delay;
                 false
             }) == Duration::ZERO
             {}
-            hours_with_work += u32::from(round.next != before);
-            store.save_scrub_progress(&round);
+            hours_with_work += u32::from(progress.next != before);
+            store.save_scrub_progress(&progress);
             clock.advance(Duration::from_secs(3600));
         }
         assert_eq!(store.load_scrub_progress(), ScrubProgress::new(start + SCRUB_PERIOD), "the next round has begun");
         assert!(hours_with_work > 15, "scrubbing was spread over {hours_with_work} hours");
         // The scrub sleeps after each intact object to limit its read rate, and 19 of the objects are intact.
-        assert_eq!(napped, Duration::from_millis(100_000 * 1000 / SCRUB_BYTES_PER_SECOND_MAX) * 19);
+        assert_eq!(slept, Duration::from_millis(100_000 * 1000 / SCRUB_BYTES_PER_SECOND_MAX) * 19);
         store.wait_until_entries_written();
         assert_eq!(store.usage().objects, 19);
     }
@@ -222,12 +222,12 @@ mod tests {
         let (store, clock) = open_store_in(&dir);
         cache_content(&store, "http://example.org/p", &vec![1; 100_000]).await;
         store.wait_until_entries_written();
-        let mut round = ScrubProgress::new(clock.now());
+        let mut progress = ScrubProgress::new(clock.now());
         clock.advance(SCRUB_PERIOD);
-        let before = round;
-        assert_eq!(store.verify_next_object_if_due(&mut round, |_| true), Duration::ZERO);
-        assert_eq!(round, before);
-        assert_eq!(store.verify_next_object_if_due(&mut round, |_| false), Duration::ZERO);
-        assert_ne!(round.next, before.next);
+        let before = progress;
+        assert_eq!(store.verify_next_object_if_due(&mut progress, |_| true), Duration::ZERO);
+        assert_eq!(progress, before);
+        assert_eq!(store.verify_next_object_if_due(&mut progress, |_| false), Duration::ZERO);
+        assert_ne!(progress.next, before.next);
     }
 }

@@ -48,17 +48,17 @@ struct BorrowedEntry<'a> {
 }
 
 impl Store {
-    /// Calls `each` for every entry whose URL satisfies `is_wanted`. Blocks until the whole index has been read.
+    /// Calls `visit` for every entry whose URL satisfies `is_wanted`. Blocks until the whole index has been read.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn for_each_entry_summary(
         &self,
         is_wanted: impl Fn(&str) -> bool,
-        mut each: impl FnMut(EntrySummary<'_>),
+        mut visit: impl FnMut(EntrySummary<'_>),
     ) -> Result<(), Fault> {
         self.wait_until_entries_written();
-        let touched = self.lock_unwritten_hit_stats().clone();
+        let unwritten = self.lock_unwritten_hit_stats().clone();
         let mut next = Some(KeyHash([0; 16]));
         while let Some(from) = next {
             next = self.0.index.visit_encoded_entries_from(from, ENTRIES_PER_READ_TRANSACTION, |bytes| {
@@ -68,23 +68,23 @@ impl Store {
                     let BorrowedEntry { url, key, class, object, size, used_at, uses, .. } = entry;
                     let summary =
                         EntrySummary { url, key, class, object, size, hits: hits_from_use_count(uses), used_at };
-                    each(self.with_unwritten_hits(summary, touched.get(&key)));
+                    visit(self.with_unwritten_hits(summary, unwritten.get(&key)));
                 }
             })?;
         }
         Ok(())
     }
 
-    /// Calls `each` with the summary of every key in `keys` that has an index entry. The entries' usage statistics are
+    /// Calls `visit` with the summary of every key in `keys` that has an index entry. The entries' usage statistics are
     /// not updated. Blocks on the disk.
-    pub fn summarise_entries_for_keys(&self, keys: &[KeyHash], mut each: impl FnMut(EntrySummary<'_>)) {
+    pub fn summarise_entries_for_keys(&self, keys: &[KeyHash], mut visit: impl FnMut(EntrySummary<'_>)) {
         for entry in keys.iter().filter_map(|key| self.0.index.look_up(key).ok().flatten()) {
             let CacheEntry { key, class, object, size, .. } = *entry;
             let (url, hits, used_at) =
                 (entry.url.as_str(), hits_from_use_count(entry.use_count()), entry.last_used_at());
-            let touched = self.lock_unwritten_hit_stats().get(&key).cloned();
+            let unwritten = self.lock_unwritten_hit_stats().get(&key).cloned();
             let summary = EntrySummary { url, key, class, object, size, hits, used_at };
-            each(self.with_unwritten_hits(summary, touched.as_ref()));
+            visit(self.with_unwritten_hits(summary, unwritten.as_ref()));
         }
     }
 
@@ -93,10 +93,10 @@ impl Store {
     fn with_unwritten_hits<'a>(
         &self,
         mut summary: EntrySummary<'a>,
-        touched: Option<&Arc<CacheEntry>>,
+        unwritten: Option<&Arc<CacheEntry>>,
     ) -> EntrySummary<'a> {
         let hot = self.0.hot.peek(&summary.key);
-        for entry in hot.as_ref().map(|hot| &hot.entry).into_iter().chain(touched) {
+        for entry in hot.as_ref().map(|hot| &hot.entry).into_iter().chain(unwritten) {
             if entry.object == summary.object {
                 summary.hits = summary.hits.max(hits_from_use_count(entry.use_count()));
                 summary.used_at = summary.used_at.max(entry.last_used_at());

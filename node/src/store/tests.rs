@@ -36,7 +36,7 @@ pub(super) fn example_metadata(url: &str, total: Option<u64>) -> NewObjectMetada
     }
 }
 
-/// Returns a complete download that has not been published yet.
+/// Returns a complete download that has not been committed to the cache yet.
 fn download_without_committing(store: &Store, url: &str, content: &[u8]) -> Arc<PartialObject> {
     let partial = store.begin_download(example_metadata(url, Some(content.len() as u64))).unwrap();
     partial.write_at(0, content).unwrap();
@@ -73,12 +73,12 @@ const URL_B: &str = "http://example.org/b";
 async fn slow_fsync_does_not_delay_committing_downloads() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let (go_on, wait) = channel::<()>();
-    let hanging = WorkerThread::start("sync", 1, move |queue| {
-        let _ = wait.recv();
+    let (release, released) = channel::<()>();
+    let blocked_worker = WorkerThread::start("sync", 1, move |queue| {
+        let _ = released.recv();
         durable::run_fsync_worker(queue);
     });
-    store.0.published.lock().replace(hanging.unwrap()).unwrap().stop();
+    store.0.fsync_worker.lock().replace(blocked_worker.unwrap()).unwrap().stop();
     let mut written = Vec::new();
     for name in [URL_A, URL_B, "http://example.org/c"] {
         written.push(cache_content(&store, name, name.as_bytes()).await);
@@ -88,7 +88,7 @@ async fn slow_fsync_does_not_delay_committing_downloads() {
         tokio::task::yield_now().await;
     }
     assert_eq!(written.iter().map(is_on_disk).collect::<Vec<_>>(), [false, true, true]);
-    drop(go_on);
+    drop(release);
     store.wait_until_entries_written();
     assert!(written.iter().all(is_on_disk));
 }
@@ -223,10 +223,10 @@ async fn download_reserves_space_before_writing() {
     assert_eq!(too_large.cause, Cause::TooLarge { limit: 24 << 20 });
     // A download of unknown length is allowed to start, and fails only when the cache runs out of space.
     let second = store.begin_download(example_metadata(URL_B, None)).unwrap();
-    let piece = vec![1; 1 << 20];
-    let written = (0..40).find_map(|i| second.write_at(i << 20, &piece).err().map(|fault| (i, fault)));
-    let (pieces, fault) = written.unwrap();
-    assert!((16..=24).contains(&pieces) && matches!(fault.cause, Cause::TooLarge { .. }), "{pieces} {fault}");
+    let chunk = vec![1; 1 << 20];
+    let written = (0..40).find_map(|i| second.write_at(i << 20, &chunk).err().map(|fault| (i, fault)));
+    let (chunks, fault) = written.unwrap();
+    assert!((16..=24).contains(&chunks) && matches!(fault.cause, Cause::TooLarge { .. }), "{chunks} {fault}");
     drop(second);
     assert!(store.begin_download(example_metadata(URL_B, None)).is_err(), "the object is now known to be too large");
     drop(first);
@@ -244,8 +244,8 @@ async fn download_of_unknown_length_evicts_the_same_for_any_chunk_size() {
         // but an eighth would not fit even if the cached object were evicted.
         let _other = store.begin_download(example_metadata("http://example.org/other", Some(4 << 20))).unwrap();
         let partial = store.begin_download(example_metadata(URL_B, None)).unwrap();
-        let piece = vec![1; size as usize];
-        let written = (0..).find(|i| partial.write_at(i * size, &piece).is_err()).unwrap() * size;
+        let chunk = vec![1; size as usize];
+        let written = (0..).find(|i| partial.write_at(i * size, &chunk).is_err()).unwrap() * size;
         assert!(written <= 56 << 20 && written + size > 56 << 20, "{written} in pieces of {size}");
         assert_eq!(store.usage().evictions, 0, "in pieces of {size}");
     }
@@ -290,13 +290,13 @@ async fn object_cached_during_directory_scan_is_kept() {
     let record_path = files.entry_file_path(&entry.object, &entry.key);
     // Simulate a download that is being committed: its `.entry` file exists, and the object file is renamed into place
     // only just before the lock on the object files is released.
-    let aside = dir.path().join("aside");
-    let naming = store.lock_object_files();
-    std::fs::rename(files.object_path(&entry.object), &aside).unwrap();
+    let moved_path = dir.path().join("aside");
+    let files_guard = store.lock_object_files();
+    std::fs::rename(files.object_path(&entry.object), &moved_path).unwrap();
     std::thread::scope(|scope| {
         let scan = scope.spawn(|| files.for_each_entry_file(|path| store.index_entry_file(path)).unwrap());
-        std::fs::rename(&aside, files.object_path(&entry.object)).unwrap();
-        drop(naming);
+        std::fs::rename(&moved_path, files.object_path(&entry.object)).unwrap();
+        drop(files_guard);
         scan.join().unwrap();
     });
     assert!(record_path.exists());
@@ -349,14 +349,14 @@ async fn revalidation_does_not_restore_removed_entry() {
     head.headers.insert("x-served", http::HeaderValue::from_static("2"));
     let old = cache_content(&store, URL_A, b"old").await;
     let new = cache_content(&store, URL_A, b"new").await;
-    let known = || store.0.index.look_up(&key_of_url(URL_A)).unwrap();
+    let indexed = || store.0.index.look_up(&key_of_url(URL_A)).unwrap();
     store.mark_revalidated(&old, Some(head.clone()));
-    assert_eq!(known().unwrap().object, new.object);
+    assert_eq!(indexed().unwrap().object, new.object);
     store.mark_revalidated(&new, Some(head.clone()));
-    assert_eq!(known().unwrap().head, head);
+    assert_eq!(indexed().unwrap().head, head);
     assert!(store.remove(key_of_url(URL_A)).await.unwrap());
     store.mark_revalidated(&new, Some(head));
-    assert!(known().is_none());
+    assert!(indexed().is_none());
 }
 
 #[tokio::test]
@@ -378,13 +378,13 @@ fn removal_also_removes_object_that_is_being_committed() {
     let entry = Arc::new(CacheEntry::new(&example_metadata(URL_A, Some(1)), ObjectId([1; 32]), 1, clock.now()));
     // Simulate a download that is being committed to the cache: its files are in place, but lookups do not see its
     // entry yet.
-    let naming = store.lock_object_files();
+    let files_guard = store.lock_object_files();
     let (done, removal) = channel();
     std::thread::scope(|scope| {
         scope.spawn(|| done.send(store.remove_keys(&[entry.key], |_| true).unwrap() > 0));
         assert!(removal.recv_timeout(Duration::from_millis(50)).is_err(), "the removal waits for the lock");
         store.make_entry_visible_to_lookups(&entry, None);
-        drop(naming);
+        drop(files_guard);
         assert!(removal.recv().unwrap() && store.0.index.look_up(&entry.key).unwrap().is_none());
     });
 }
@@ -394,11 +394,11 @@ async fn purge_is_persisted_before_it_returns() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
     // Cache two objects: one that is already in the on-disk index, and one that is still waiting for its fsync.
-    let known = cache_content(&store, URL_A, b"a").await;
+    let indexed = cache_content(&store, URL_A, b"a").await;
     store.wait_until_entries_written();
     let (waiting, _) = download_without_committing(&store, URL_B, b"b").commit_without_fsync().unwrap();
-    assert_eq!(store.remove_where(vec![known.key, waiting.key], |_| true).await.unwrap(), 2);
-    for entry in [known, waiting] {
+    assert_eq!(store.remove_where(vec![indexed.key, waiting.key], |_| true).await.unwrap(), 2);
+    for entry in [indexed, waiting] {
         assert!(
             store.0.index.has_no_entry_or_pending_change(&entry.key)
                 && !store.0.files.entry_file_path(&entry.object, &entry.key).exists()
@@ -416,18 +416,18 @@ async fn directory_scan_after_crash_keeps_newer_of_two_versions() {
     let copy = std::fs::read(&old_path).unwrap();
     clock.advance(Duration::from_secs(1));
     let (new, _) = download_without_committing(&store, URL_A, b"new").commit_without_fsync().unwrap();
-    let known = || store.0.index.look_up(&key_of_url(URL_A)).unwrap().unwrap().object;
+    let indexed = || store.0.index.look_up(&key_of_url(URL_A)).unwrap().unwrap().object;
     // Simulate a crash before the index was written.
     store.0.index.clear_pending_changes(&[IndexChange::Put(new.clone())]);
-    assert_eq!(known(), old.object);
+    assert_eq!(indexed(), old.object);
     store.index_entry_file(&store.0.files.entry_file_path(&new.object, &new.key));
-    assert_eq!(known(), new.object);
+    assert_eq!(indexed(), new.object);
     store.wait_until_entries_written();
-    assert!(known() == new.object && !old_path.exists());
+    assert!(indexed() == new.object && !old_path.exists());
     // Simulate a crash before the files of the older version were deleted.
     std::fs::write(&old_path, copy).unwrap();
     store.index_entry_file(&old_path);
-    assert!(known() == new.object && !old_path.exists());
+    assert!(indexed() == new.object && !old_path.exists());
 }
 
 #[tokio::test]
@@ -437,7 +437,7 @@ async fn object_removed_before_fsync_leaves_no_files() {
     let publish =
         |content: &[u8]| download_without_committing(&store, URL_A, content).commit_without_fsync().unwrap().0;
     let files = &store.0.files;
-    let left = |entry: &CacheEntry| {
+    let remaining = |entry: &CacheEntry| {
         let all = [
             files.object_path(&entry.object),
             files.block_hashes_path(&entry.object),
@@ -446,23 +446,23 @@ async fn object_removed_before_fsync_leaves_no_files() {
         all.iter().filter(|path| path.exists()).count()
     };
     let (older, newer) = (publish(&[1; 200_000]), publish(&[2; 200_000]));
-    assert_eq!((left(&older), left(&newer)), (3, 3));
+    assert_eq!((remaining(&older), remaining(&newer)), (3, 3));
     store.index_entry_or_delete_if_replaced(&older);
-    assert_eq!((left(&older), left(&newer)), (0, 3));
+    assert_eq!((remaining(&older), remaining(&newer)), (0, 3));
     // An object's files are kept if the next version of the URL has identical content.
     let same = publish(&[2; 200_000]);
     store.index_entry_or_delete_if_replaced(&newer);
     store.index_entry_or_delete_if_replaced(&same);
     store.wait_until_entries_written();
-    assert_eq!((left(&same), store.usage().objects), (3, 1));
+    assert_eq!((remaining(&same), store.usage().objects), (3, 1));
     let removed = publish(&[3; 200_000]);
     store.remove_entry(&removed);
     store.index_entry_or_delete_if_replaced(&removed);
-    assert_eq!(left(&removed), 0);
+    assert_eq!(remaining(&removed), 0);
     while !store.0.index.has_no_entry_or_pending_change(&removed.key) {
         std::thread::yield_now();
     }
-    assert_eq!((left(&same), store.usage().objects), (0, 0));
+    assert_eq!((remaining(&same), store.usage().objects), (0, 0));
 }
 
 #[test]
@@ -479,8 +479,8 @@ fn only_resumable_downloads_survive_restart() {
     store.close();
     drop(store);
     let store = Store::open(example_store_options(&dir, &clock)).unwrap();
-    let began = store.begin_download(example_metadata("http://example.org/new", Some(1000))).unwrap();
-    began.write_at(0, &[2]).unwrap();
+    let download = store.begin_download(example_metadata("http://example.org/new", Some(1000))).unwrap();
+    download.write_at(0, &[2]).unwrap();
     store.reconcile_index_with_files();
     assert_eq!(
         std::fs::read_dir(dir.path().join("partial")).unwrap().count(),
@@ -488,9 +488,9 @@ fn only_resumable_downloads_survive_restart() {
         "one suspended file, its journal and the new file"
     );
     assert!(store.resume_download(key_of_url(URL_A)).is_some() && store.resume_download(key_of_url(URL_B)).is_none());
-    began.write_at(0, &[2; 1000]).unwrap();
-    began.finish_and_verify_hashes(1000).unwrap();
-    assert!(began.commit_to_cache().is_ok());
+    download.write_at(0, &[2; 1000]).unwrap();
+    download.finish_and_verify_hashes(1000).unwrap();
+    assert!(download.commit_to_cache().is_ok());
 }
 
 #[tokio::test]
@@ -499,9 +499,9 @@ async fn interrupted_downloads_count_towards_cache_size_and_are_evicted_first() 
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = open_store_in(&dir);
     let url = |i: u64| format!("http://example.org/{i}");
-    let left =
+    let remaining =
         |store: &Store| (0..5).filter(|i| store.has_resumable_download(&key_of_url(&url(*i)))).collect::<Vec<_>>();
-    let break_off = |i: u64| {
+    let interrupt_download = |i: u64| {
         let partial = store.begin_download(example_metadata(&url(i), Some(CHUNK_BYTES))).unwrap();
         partial.write_at(0, &[1; 1000]).unwrap();
         partial.suspend().unwrap();
@@ -510,7 +510,7 @@ async fn interrupted_downloads_count_towards_cache_size_and_are_evicted_first() 
         clock.advance(Duration::from_secs(86_400));
     };
     cache_content(&store, URL_A, &[7; 1_000_000]).await;
-    (0..5).for_each(break_off);
+    (0..5).for_each(interrupt_download);
     store.wait_until_entries_written();
     let used = 5 * CHUNK_BYTES + 1_000_000;
     assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
@@ -525,7 +525,7 @@ async fn interrupted_downloads_count_towards_cache_size_and_are_evicted_first() 
     assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
     let new = store.begin_download(example_metadata(URL_B, Some(2 * CHUNK_BYTES))).unwrap();
     assert_eq!(
-        (left(&store), store.usage().evictions),
+        (remaining(&store), store.usage().evictions),
         (vec![0, 2, 3, 4], 0),
         "the oldest unused partial file is deleted"
     );
@@ -533,7 +533,7 @@ async fn interrupted_downloads_count_towards_cache_size_and_are_evicted_first() 
     // Advance the clock until the older suspended downloads have been unused for more than a week.
     clock.advance(Duration::from_secs(4 * 86_400 + 1));
     store.delete_expired_suspended_downloads();
-    assert_eq!(left(&store), [3, 4]);
+    assert_eq!(remaining(&store), [3, 4]);
     assert_eq!(std::fs::read_dir(dir.path().join("partial")).unwrap().count(), 4);
 }
 
@@ -543,8 +543,8 @@ async fn bulk_changes_keep_the_index_write_queue_bounded_and_do_not_deadlock() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = open_store_in(&dir);
     let put = |i: usize, object: u8| {
-        let plan = example_metadata(&format!("http://example.org/many/{i}"), Some(1000));
-        let entry = CacheEntry::new(&plan, ObjectId([object; 32]), 1000, clock.now());
+        let metadata = example_metadata(&format!("http://example.org/many/{i}"), Some(1000));
+        let entry = CacheEntry::new(&metadata, ObjectId([object; 32]), 1000, clock.now());
         store.queue_index_change(&store.lock_entry_changes(), IndexChange::Put(Arc::new(entry)));
     };
     put(0, 2);
@@ -552,10 +552,10 @@ async fn bulk_changes_keep_the_index_write_queue_bounded_and_do_not_deadlock() {
     // Stall the index writer thread by holding the lock on the object files. The first index change leaves an
     // unreferenced object, and the writer thread needs that lock to delete the object. All later changes therefore stay
     // unwritten.
-    let naming = store.lock_object_files();
+    let files_guard = store.lock_object_files();
     (0..QUEUE_OVERFLOW_CHANGE_COUNT).for_each(|i| put(i, 1));
     assert_eq!(store.0.index.pending_change_count(), QUEUE_OVERFLOW_CHANGE_COUNT);
-    drop(naming);
+    drop(files_guard);
     store.wait_for_index_writer();
     assert!(store.0.index.pending_change_count() < UNWRITTEN_INDEX_CHANGES_MAX);
     // Removal by prefix covers both the entries in the on-disk index and those that are still unwritten.
@@ -610,8 +610,8 @@ async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
     const CHUNK_BYTES: usize = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = open_store_in(&dir);
-    let others = Arc::new(FakePeers::default());
-    store.set_observer(others.clone());
+    let peers = Arc::new(FakePeers::default());
+    store.set_observer(peers.clone());
     let url = |kind: &str, i: u64| format!("http://example.org/{kind}{i}");
     let kinds = ["sole", "duplicate", "spare"];
     let content = |kind: &str, i: u64| format!("{kind:>16}{i:>16}").repeat(CHUNK_BYTES / 32).into_bytes();
@@ -621,13 +621,13 @@ async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
         kinds.into_iter().zip([ReplicationStatus::Sole, ReplicationStatus::Duplicate, ReplicationStatus::Spare])
     {
         for i in 0..20 {
-            others.0.lock().insert(key_of_url(&url(kind, i)), copies);
+            peers.0.lock().insert(key_of_url(&url(kind, i)), copies);
             let entry = cache_content(&store, &url(kind, i), &content(kind, i)).await;
             (0..u64::from(kind != "sole") * 9).for_each(|_| store.record_repeated_hit(&entry, clock.now()));
         }
         clock.advance(Duration::from_secs(86_400));
     }
-    let gone = || {
+    let evicted_counts = || {
         kinds.map(|kind| {
             (0..20).filter(|i| store.0.index.has_no_entry_or_pending_change(&key_of_url(&url(kind, *i)))).count()
         })
@@ -639,14 +639,14 @@ async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
             cache_content(&store, &url(&format!("{more}-"), i), &content(&more.to_string(), i)).await;
         }
         store.wait_until_entries_written();
-        assert_eq!(gone(), expected, "{more} more");
+        assert_eq!(evicted_counts(), expected, "{more} more");
     }
     let (size, copy) = (CHUNK_BYTES as u64, key_of_url(&url("spare", 0)));
     assert!(store.make_space_for_replica(&copy, size), "a spare copy can be evicted");
     assert!(!store.make_space_for_replica(&copy, 2 * size));
     assert!(store.make_space_for_replica(&key_of_url(URL_A), 2 * size), "the site has no other copy");
     store.wait_until_entries_written();
-    assert_eq!(gone(), [0, 20, 20]);
+    assert_eq!(evicted_counts(), [0, 20, 20]);
     cache_content(&store, URL_A, &content("a", 0)).await;
     cache_content(&store, URL_B, &content("b", 0)).await;
     store.wait_until_entries_written();

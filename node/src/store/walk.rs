@@ -22,21 +22,21 @@ pub struct VerifyReport {
 }
 
 impl Store {
-    /// Calls `each` for every entry, in key order. Blocks until all entries have been read.
-    pub fn for_each_entry(&self, each: impl FnMut(Arc<CacheEntry>)) -> Result<(), Fault> {
+    /// Calls `visit` for every entry, in key order. Blocks until all entries have been read.
+    pub fn for_each_entry(&self, visit: impl FnMut(Arc<CacheEntry>)) -> Result<(), Fault> {
         self.wait_until_entries_written();
-        self.for_each_written_entry(each)
+        self.for_each_written_entry(visit)
     }
 
     /// Reports every index entry to the registered `StoreObserver`. Blocks until all entries have been read.
     pub fn report_all_entries_to_observer(&self) -> Result<(), Fault> {
-        let Some(watcher) = self.0.watcher.get() else { return Ok(()) };
+        let Some(observer) = self.0.observer.get() else { return Ok(()) };
         self.for_each_written_entry(|entry| {
             // The entry may have been removed since it was read from the index, so look it up again while holding the
             // lock that serialises changes to entries.
-            let _order = self.lock_entry_changes();
-            if self.0.index.look_up(&entry.key).is_ok_and(|known| known.is_some()) {
-                watcher.on_stored(&entry);
+            let _entry_guard = self.lock_entry_changes();
+            if self.0.index.look_up(&entry.key).is_ok_and(|indexed| indexed.is_some()) {
+                observer.on_stored(&entry);
                 self.0.large.track_if_large(&entry);
             }
         })
@@ -50,10 +50,10 @@ impl Store {
         let store = self.clone();
         run_blocking("verify", move || {
             store.wait_until_entries_written();
-            let (mut report, mut whole) = (VerifyReport::default(), HashSet::new());
+            let (mut report, mut intact) = (VerifyReport::default(), HashSet::new());
             store.for_each_written_entry(|entry| {
                 // Most objects have two keys, a URL and a digest, but need to be verified only once.
-                if whole.contains(&entry.object) {
+                if intact.contains(&entry.object) {
                     return;
                 }
                 report.checked += 1;
@@ -61,7 +61,7 @@ impl Store {
                 let checked =
                     Blob::open(&store.0.files, &entry, &store.0.clock).and_then(|blob| blob.verify_whole_file());
                 match checked {
-                    Ok(_) => drop(whole.insert(entry.object)),
+                    Ok(_) => drop(intact.insert(entry.object)),
                     Err(fault) if store.remove_if_damaged(&entry, &fault) => report.damaged.push(entry.url.to_string()),
                     Err(_) => {}
                 }
@@ -72,16 +72,16 @@ impl Store {
         .await
     }
 
-    /// Calls `each` for every entry in the on-disk index that has no unwritten change. No transaction is open during
+    /// Calls `visit` for every entry in the on-disk index that has no unwritten change. No transaction is open during
     /// the calls, so redb can reuse freed pages. Blocks on the disk.
-    pub(super) fn for_each_written_entry(&self, mut each: impl FnMut(Arc<CacheEntry>)) -> Result<(), Fault> {
+    pub(super) fn for_each_written_entry(&self, mut visit: impl FnMut(Arc<CacheEntry>)) -> Result<(), Fault> {
         let mut next = Some(0u128);
         while let Some(from) = next {
             let page = self.0.index.read_entries_from(KeyHash(from.to_be_bytes()), ENTRIES_PER_READ_TRANSACTION)?;
             next = page.last().and_then(|last| u128::from_be_bytes(last.key.0).checked_add(1));
             for entry in page {
                 self.wait_for_index_writer();
-                each(entry);
+                visit(entry);
             }
         }
         self.0.index.mark_bloom_filter_complete();

@@ -38,9 +38,9 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
         if written {
             batch.clear();
         } else {
-            let surplus = batch.len().saturating_sub(INDEX_CHANGES_PER_BATCH_MAX);
-            store.discard_unwritten_changes(&batch[..surplus]);
-            batch.drain(..surplus);
+            let excess = batch.len().saturating_sub(INDEX_CHANGES_PER_BATCH_MAX);
+            store.discard_unwritten_changes(&batch[..excess]);
+            batch.drain(..excess);
         }
         if failing == written {
             failing = !written;
@@ -84,15 +84,15 @@ impl Store {
     /// minute, so a crash loses at most a minute of these statistics.
     pub(super) fn write_hit_stats(&self) {
         let now = self.0.clock.now();
-        let touched: Vec<_> = {
-            let mut touched = self.lock_unwritten_hit_stats();
-            let all = touched.values().cloned().map(IndexChange::Touch).collect();
+        let unwritten: Vec<_> = {
+            let mut unwritten = self.lock_unwritten_hit_stats();
+            let all = unwritten.values().cloned().map(IndexChange::Touch).collect();
             // Keep recently used entries queued, so that their statistics are written next time too. To avoid taking a
             // lock, `record_repeated_hit` assumes that an entry used within the last interval is still queued.
-            touched.retain(|_, entry| now.since(entry.last_used_at()) <= HIT_STATS_WRITE_INTERVAL);
+            unwritten.retain(|_, entry| now.since(entry.last_used_at()) <= HIT_STATS_WRITE_INTERVAL);
             all
         };
-        for batch in touched.chunks(INDEX_CHANGES_PER_BATCH_MAX) {
+        for batch in unwritten.chunks(INDEX_CHANGES_PER_BATCH_MAX) {
             self.write_index_batch(batch);
         }
     }

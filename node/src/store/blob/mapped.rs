@@ -32,10 +32,10 @@ pub(super) struct MappedFile {
     pub(super) mapping: Arc<FileMapping>,
     pub(super) stamp: SizeAndMtime,
     /// The hash (BLAKE3 chaining value) of each 64 KiB block of the file.
-    pub(super) values: Vec<ChainingValue>,
-    pub(super) read: Mutex<VerifiedRanges>,
+    pub(super) block_hashes: Vec<ChainingValue>,
+    pub(super) verified: Mutex<VerifiedRanges>,
     /// Whether the whole file has been verified, either while it was written or while it was read.
-    pub(super) all_checked: AtomicBool,
+    pub(super) is_fully_verified: AtomicBool,
     pub(super) checked_at: AtomicU64,
     pub(super) damaged: AtomicBool,
 }
@@ -63,13 +63,13 @@ impl SizeAndMtime {
 }
 
 impl MappedFile {
-    pub(super) fn new(mapping: Arc<FileMapping>, stamp: SizeAndMtime, values: Vec<ChainingValue>) -> Self {
+    pub(super) fn new(mapping: Arc<FileMapping>, stamp: SizeAndMtime, block_hashes: Vec<ChainingValue>) -> Self {
         Self {
             mapping,
             stamp,
-            values,
-            read: Mutex::default(),
-            all_checked: AtomicBool::new(false),
+            block_hashes,
+            verified: Mutex::default(),
+            is_fully_verified: AtomicBool::new(false),
             checked_at: AtomicU64::new(0),
             damaged: AtomicBool::new(false),
         }
@@ -82,16 +82,16 @@ impl MappedFile {
             return None;
         }
         let checked_at = Timestamp(self.checked_at.load(Ordering::Relaxed));
-        let recent = now.since(checked_at) < FILE_RECHECK_INTERVAL;
-        if recent && self.len() <= ASSUMED_RESIDENT_FILE_BYTES_MAX {
+        let is_recent = now.since(checked_at) < FILE_RECHECK_INTERVAL;
+        if is_recent && self.len() <= ASSUMED_RESIDENT_FILE_BYTES_MAX {
             return Some(checked_at);
         }
-        let same = recent || SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
-        let ready = same && self.mapping.is_in_page_cache(range.clone());
-        if ready {
+        let is_unmodified = is_recent || SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        let is_sendable = is_unmodified && self.mapping.is_in_page_cache(range.clone());
+        if is_sendable {
             self.checked_at.store(now.0, Ordering::Relaxed);
         }
-        ready.then_some(now)
+        is_sendable.then_some(now)
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -99,22 +99,22 @@ impl MappedFile {
     }
 
     pub(super) fn is_range_verified(&self, range: &Range<u64>) -> bool {
-        self.all_checked.load(Ordering::Acquire)
+        self.is_fully_verified.load(Ordering::Acquire)
             || self.lock_verified_ranges().ranges.first_gap(range.clone()).is_none()
     }
 
     pub(super) fn lock_verified_ranges(&self) -> MutexGuard<'_, VerifiedRanges> {
-        self.read.lock()
+        self.verified.lock()
     }
 
     pub(super) fn mark_verified(&self, block: Range<u64>, now: Timestamp) {
-        let mut read = self.lock_verified_ranges();
-        if read.ranges.total_bytes() == 0 {
-            read.since = now;
+        let mut verified = self.lock_verified_ranges();
+        if verified.ranges.total_bytes() == 0 {
+            verified.since = now;
         }
-        read.ranges.insert(block);
-        if read.ranges.first_gap(0..self.len()).is_none() {
-            self.all_checked.store(true, Ordering::Release);
+        verified.ranges.insert(block);
+        if verified.ranges.first_gap(0..self.len()).is_none() {
+            self.is_fully_verified.store(true, Ordering::Release);
         }
     }
 
@@ -125,16 +125,16 @@ impl MappedFile {
         {
             return false;
         }
-        let same = SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
-        same && self.mapping.load_into_page_cache(range.clone()).is_ok()
+        let is_unmodified = SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        is_unmodified && self.mapping.load_into_page_cache(range.clone()).is_ok()
     }
 
     pub(super) fn was_verified_recently(&self, range: &Range<u64>, now: Timestamp) -> bool {
-        let mut read = self.lock_verified_ranges();
-        if now.since(read.since) >= HASH_VERIFICATION_TTL && read.ranges.total_bytes() > 0 {
-            read.ranges = RangeSet::default();
-            self.all_checked.store(false, Ordering::Release);
+        let mut verified = self.lock_verified_ranges();
+        if now.since(verified.since) >= HASH_VERIFICATION_TTL && verified.ranges.total_bytes() > 0 {
+            verified.ranges = RangeSet::default();
+            self.is_fully_verified.store(false, Ordering::Release);
         }
-        read.ranges.first_gap(range.clone()).is_none()
+        verified.ranges.first_gap(range.clone()).is_none()
     }
 }

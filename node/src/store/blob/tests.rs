@@ -144,9 +144,9 @@ async fn new_object_is_verified_on_first_read_from_disk() {
     let entry = cache_content(&store, EXAMPLE_URL, &example_content(3 * HASH_BLOCK_LEN)).await;
     let path = store.files().object_path(&entry.object);
     let mapping = FileMapping::new(File::open(&path).unwrap(), entry.size).unwrap();
-    let values = read_block_hash_file(&store.files().block_hashes_path(&entry.object)).unwrap();
+    let block_hashes = read_block_hash_file(&store.files().block_hashes_path(&entry.object)).unwrap();
     let modified = mapping.file().metadata().unwrap().modified().unwrap();
-    let blob = Blob::from_new_object(entry.object, &mapping, values, store.clock()).unwrap();
+    let blob = Blob::from_new_object(entry.object, &mapping, block_hashes, store.clock()).unwrap();
     assert!(blob.try_read_bytes(0..10, blob.clock.now()).is_some());
     corrupt_cached_byte(&store, EXAMPLE_URL, 5);
     File::options().write(true).open(&path).unwrap().set_modified(modified).unwrap();
@@ -187,18 +187,18 @@ async fn damaged_block_hashes_are_rebuilt_only_from_intact_content() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
     let (entry, _) = store_and_open_unverified(&store, &example_content(3 * HASH_BLOCK_LEN)).await;
-    let list = store.files().block_hashes_path(&entry.object);
-    let right = std::fs::read(&list).unwrap();
-    assert_eq!(right.len(), 3 * 32);
-    let mut tampered = right.clone();
+    let hash_file = store.files().block_hashes_path(&entry.object);
+    let original = std::fs::read(&hash_file).unwrap();
+    assert_eq!(original.len(), 3 * 32);
+    let mut tampered = original.clone();
     tampered[40] ^= 1;
-    for wrong in [&right[..0], &right[..64], &right[..95], &tampered] {
-        std::fs::write(&list, wrong).unwrap();
+    for wrong in [&original[..0], &original[..64], &original[..95], &tampered] {
+        std::fs::write(&hash_file, wrong).unwrap();
         Blob::open(store.files(), &entry, store.clock()).unwrap().verify_whole_file().unwrap();
-        assert_eq!(std::fs::read(&list).unwrap(), right);
+        assert_eq!(std::fs::read(&hash_file).unwrap(), original);
     }
-    std::fs::remove_file(&list).unwrap();
+    std::fs::remove_file(&hash_file).unwrap();
     corrupt_cached_byte(&store, EXAMPLE_URL, 70_000);
     assert!(Blob::open(store.files(), &entry, store.clock()).is_err());
-    assert!(!list.exists());
+    assert!(!hash_file.exists());
 }

@@ -26,22 +26,22 @@ pub(super) fn load_or_compute_block_hashes(
         file.read_exact_at(&mut bytes, 0).ok()?;
         return (blake3::hash(&bytes).as_bytes() == &entry.object.0).then(|| vec![blocks::block_hash(0, &bytes)]);
     }
-    let right = |values: &Vec<ChainingValue>| {
-        values.len() == count && blocks::object_hash_from_blocks(values) == Some(entry.object)
+    let matches_object = |block_hashes: &Vec<ChainingValue>| {
+        block_hashes.len() == count && blocks::object_hash_from_blocks(block_hashes) == Some(entry.object)
     };
-    read_block_hash_file(&files.block_hashes_path(&entry.object)).filter(right).or_else(|| {
-        let values = compute_block_hashes(file, entry.size)?;
-        right(&values).then(|| {
-            let _ = files.write_atomically(&files.block_hashes_path(&entry.object), values.as_flattened());
-            values
+    read_block_hash_file(&files.block_hashes_path(&entry.object)).filter(matches_object).or_else(|| {
+        let block_hashes = compute_block_hashes(file, entry.size)?;
+        matches_object(&block_hashes).then(|| {
+            let _ = files.write_atomically(&files.block_hashes_path(&entry.object), block_hashes.as_flattened());
+            block_hashes
         })
     })
 }
 
 pub(super) fn read_block_hash_file(path: &Path) -> Option<Vec<ChainingValue>> {
     let bytes = std::fs::read(path).ok()?;
-    let (values, rest) = bytes.as_chunks::<32>();
-    rest.is_empty().then(|| values.to_vec())
+    let (block_hashes, rest) = bytes.as_chunks::<32>();
+    rest.is_empty().then(|| block_hashes.to_vec())
 }
 
 /// Computes the hash (BLAKE3 chaining value) of every 64 KiB block in the first `len` bytes of the file. Blocks on the
@@ -50,9 +50,9 @@ pub(in crate::store) fn compute_block_hashes(file: &File, len: u64) -> Option<Ve
     let mut buffer = vec![0; usize::try_from(HASH_BLOCK_BYTES).ok()?];
     (0..blocks::block_count(len))
         .map(|index| {
-            let part = usize::try_from((len - index * HASH_BLOCK_BYTES).min(HASH_BLOCK_BYTES)).ok()?;
-            file.read_exact_at(&mut buffer[..part], index * HASH_BLOCK_BYTES).ok()?;
-            Some(blocks::block_hash(index, &buffer[..part]))
+            let block_len = usize::try_from((len - index * HASH_BLOCK_BYTES).min(HASH_BLOCK_BYTES)).ok()?;
+            file.read_exact_at(&mut buffer[..block_len], index * HASH_BLOCK_BYTES).ok()?;
+            Some(blocks::block_hash(index, &buffer[..block_len]))
         })
         .collect()
 }

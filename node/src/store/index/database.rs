@@ -48,20 +48,20 @@ impl Drop for OpenDatabase {
 
 impl Index {
     /// Runs `work` on the index database. If the database file is damaged, replaces it with an empty one and runs
-    /// `work` again. `held` must return a lock guard that keeps writers out during the replacement.
+    /// `work` again. `lock_writers` must return a lock guard that keeps writers out during the replacement.
     pub(super) fn with_db<T, G>(
         &self,
         mut work: impl FnMut(&Database) -> Result<T, redb::Error>,
-        held: impl FnOnce() -> G,
+        lock_writers: impl FnOnce() -> G,
     ) -> Result<T, Fault> {
         let not_open = || Fault::new(Cause::Disk { detail: "the cache index could not be reopened".into() });
         let db = self.lock_database().clone().ok_or_else(not_open)?;
         let error = match catch_panic(|| work(db.database()?)) {
             Err(error) if is_corruption(&error) => error,
-            done => return done.map_err(database_fault),
+            result => return result.map_err(database_fault),
         };
         {
-            let _held = held();
+            let _guard = lock_writers();
             self.replace_database(db, &error);
         }
         let db = self.lock_database().clone().ok_or_else(not_open)?;
@@ -69,22 +69,22 @@ impl Index {
     }
 
     /// Replaces a damaged index file with an empty one, unless another thread has already done so.
-    pub(super) fn replace_database(&self, damaged: Arc<OpenDatabase>, why: &redb::Error) {
+    pub(super) fn replace_database(&self, damaged: Arc<OpenDatabase>, reason: &redb::Error) {
         let mut db = self.lock_database();
         if db.take_if(|db| Arc::ptr_eq(db, &damaged)).is_some() {
-            rename_damaged_index(&self.path, why);
-            self.losses.fetch_add(1, Ordering::Relaxed);
+            rename_damaged_index(&self.path, reason);
+            self.replacements.fetch_add(1, Ordering::Relaxed);
             self.reopen_database(&mut db);
         }
     }
 
     /// Reopens the index after the cache directory has been replaced.
     pub(in crate::store) fn reopen_in_new_dir(&self) {
-        let _nobody_writes = self.lock_commits();
+        let _commit_guard = self.lock_commits();
         let mut db = self.lock_database();
         *db = None;
         self.filter.mark_keys_missing();
-        self.losses.fetch_add(1, Ordering::Relaxed);
+        self.replacements.fetch_add(1, Ordering::Relaxed);
         self.reopen_database(&mut db);
     }
 
@@ -104,7 +104,7 @@ impl Index {
     pub(super) fn reopen_database(&self, db: &mut Option<Arc<OpenDatabase>>) {
         match open_or_replace_database(&self.path, is_corruption) {
             Ok(((opened, objects, bytes), is_lost)) => {
-                self.losses.fetch_add(u64::from(is_lost), Ordering::Relaxed);
+                self.replacements.fetch_add(u64::from(is_lost), Ordering::Relaxed);
                 *db = Some(opened);
                 self.objects.store(objects, Ordering::Relaxed);
                 self.bytes.store(bytes, Ordering::Relaxed);
@@ -143,18 +143,18 @@ pub(super) fn is_corruption(error: &redb::Error) -> bool {
 
 /// Runs `work` and converts a panic, which redb raises on an invalid page, into an error.
 pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> Result<T, redb::Error> {
-    let done = catch_unwind(AssertUnwindSafe(work));
-    done.unwrap_or_else(|_| Err(redb::Error::Corrupted("a database page is invalid".into())))
+    let result = catch_unwind(AssertUnwindSafe(work));
+    result.unwrap_or_else(|_| Err(redb::Error::Corrupted("a database page is invalid".into())))
 }
 
 /// Moves a damaged index file aside, replacing any file that was moved aside earlier.
-pub(super) fn rename_damaged_index(path: &Path, why: &redb::Error) {
-    let aside = path.with_extension("redb.unusable");
-    let renamed = std::fs::rename(path, &aside);
+pub(super) fn rename_damaged_index(path: &Path, reason: &redb::Error) {
+    let new_path = path.with_extension("redb.unusable");
+    let renamed = std::fs::rename(path, &new_path);
     tracing::error!(
-        "the index is damaged ({why}); moving it to {} and rebuilding it from the metadata stored with the \
+        "the index is damaged ({reason}); moving it to {} and rebuilding it from the metadata stored with the \
          cached objects",
-        aside.display()
+        new_path.display()
     );
     if let Err(error) = renamed {
         tracing::error!("the damaged index file cannot be renamed ({error}). Remove {}", path.display());
@@ -164,10 +164,10 @@ pub(super) fn rename_damaged_index(path: &Path, why: &redb::Error) {
 /// Opens the database, replacing an unusable file with an empty one. Also returns whether the file was replaced.
 pub(super) fn open_or_replace_database(
     path: &Path,
-    is_of_no_use: impl Fn(&redb::Error) -> bool,
+    is_unusable: impl Fn(&redb::Error) -> bool,
 ) -> Result<(DatabaseWithTotals, bool), redb::Error> {
     match open_database(path) {
-        Err(error) if is_of_no_use(&error) => {
+        Err(error) if is_unusable(&error) => {
             rename_damaged_index(path, &error);
             Ok((open_database(path)?, true))
         }

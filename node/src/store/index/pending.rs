@@ -32,11 +32,11 @@ impl PendingChanges {
     /// Adds an entry that is waiting to be written. `is_on_disk` states whether the on-disk index already has the
     /// entry's object, and is ignored if another waiting entry refers to that object.
     pub(super) fn put(&mut self, entry: Arc<CacheEntry>, is_on_disk: bool) {
-        let waiting = self.objects.entry(entry.object).or_insert_with(|| {
+        let pending = self.objects.entry(entry.object).or_insert_with(|| {
             self.new_bytes += if is_on_disk { 0 } else { entry.size };
             PendingObject { references: 0, size: entry.size, is_on_disk }
         });
-        waiting.references += 1;
+        pending.references += 1;
         let old = self.changes.insert(entry.key, Some(entry));
         self.release_object_reference(old.flatten());
     }
@@ -54,22 +54,22 @@ impl PendingChanges {
 
     /// Records that an object was added to or removed from the on-disk index.
     pub(super) fn set_object_is_on_disk(&mut self, object: &ObjectId, is_on_disk: bool) {
-        if let Some(waiting) = self.objects.get_mut(object)
-            && std::mem::replace(&mut waiting.is_on_disk, is_on_disk) != is_on_disk
+        if let Some(pending) = self.objects.get_mut(object)
+            && std::mem::replace(&mut pending.is_on_disk, is_on_disk) != is_on_disk
         {
             match is_on_disk {
-                true => self.new_bytes -= waiting.size,
-                false => self.new_bytes += waiting.size,
+                true => self.new_bytes -= pending.size,
+                false => self.new_bytes += pending.size,
             }
         }
     }
 
     fn release_object_reference(&mut self, entry: Option<Arc<CacheEntry>>) {
         let Some(entry) = entry else { return };
-        let Some(waiting) = self.objects.get_mut(&entry.object) else { return };
-        waiting.references -= 1;
-        if waiting.references == 0 {
-            self.new_bytes -= if waiting.is_on_disk { 0 } else { waiting.size };
+        let Some(pending) = self.objects.get_mut(&entry.object) else { return };
+        pending.references -= 1;
+        if pending.references == 0 {
+            self.new_bytes -= if pending.is_on_disk { 0 } else { pending.size };
             self.objects.remove(&entry.object);
         }
     }

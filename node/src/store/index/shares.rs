@@ -60,9 +60,9 @@ pub(super) struct UsageDeltasByCategory([i64; CATEGORIES_WITH_STORED_TOTALS.len(
 
 impl UsageDeltasByCategory {
     pub(super) fn add(&mut self, url: &str, bytes: i64) {
-        let share = DiskUsageCategory::from_url(url);
-        if let Some(place) = CATEGORIES_WITH_STORED_TOTALS.iter().position(|(counted, _)| *counted == share) {
-            self.0[place] = self.0[place].saturating_add(bytes);
+        let category = DiskUsageCategory::from_url(url);
+        if let Some(index) = CATEGORIES_WITH_STORED_TOTALS.iter().position(|(counted, _)| *counted == category) {
+            self.0[index] = self.0[index].saturating_add(bytes);
         }
     }
 
@@ -92,15 +92,15 @@ impl Index {
     /// Loads the disk usage of each content category from the index file.
     pub(super) fn read_usage_by_category(&self) {
         if let Ok(sums) = self.with_read_transaction(|read| read_bytes_per_category(&read.open_table(TOTALS_TABLE)?)) {
-            *self.shares.lock() = sums;
+            *self.category_totals.lock() = sums;
         }
     }
 
     /// Returns the disk usage of each content type, in bytes.
     pub(in crate::store) fn usage_by_category(&self) -> Vec<(DiskUsageCategory, u64)> {
-        let sums = *self.shares.lock();
+        let sums = *self.category_totals.lock();
         let rest = self.total_bytes().saturating_sub(sums.iter().sum());
-        let counted = CATEGORIES_WITH_STORED_TOTALS.iter().zip(sums).map(|((share, _), bytes)| (*share, bytes));
+        let counted = CATEGORIES_WITH_STORED_TOTALS.iter().zip(sums).map(|((category, _), bytes)| (*category, bytes));
         std::iter::once((DiskUsageCategory::Distributions, rest)).chain(counted).collect()
     }
 }

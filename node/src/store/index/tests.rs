@@ -8,7 +8,7 @@ fn example_entry(url: &str, object: u8, size: u64) -> Arc<CacheEntry> {
     let url = Url::parse(url).unwrap();
     let head = CachedResponseHead { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
     let key = url.key_hash();
-    let plan = NewObjectMetadata {
+    let metadata = NewObjectMetadata {
         url,
         key,
         class: ContentClass::Package,
@@ -17,7 +17,7 @@ fn example_entry(url: &str, object: u8, size: u64) -> Arc<CacheEntry> {
         digest: None,
         confirmed_at: None,
     };
-    Arc::new(CacheEntry::new(&plan, ObjectId([object; 32]), size, Timestamp(1)))
+    Arc::new(CacheEntry::new(&metadata, ObjectId([object; 32]), size, Timestamp(1)))
 }
 
 #[test]
@@ -31,13 +31,13 @@ fn object_is_counted_once_and_removed_with_its_last_key() {
     assert_eq!((index.object_count(), index.total_bytes()), (1, 10));
     // The URLs `a` and `b` share one object. Store a new version under `a`, while `b` still refers to the old object.
     let newer = example_entry("http://example.org/a", 2, 7);
-    let left = index.commit(&[IndexChange::Put(newer.clone())]).unwrap();
-    assert_eq!((left.entries, left.objects.len()), (vec![(a.object, a.key)], 0));
+    let unreferenced = index.commit(&[IndexChange::Put(newer.clone())]).unwrap();
+    assert_eq!((unreferenced.entries, unreferenced.objects.len()), (vec![(a.object, a.key)], 0));
     assert_eq!((index.object_count(), index.total_bytes()), (2, 17));
     assert_eq!(index.commit(&[IndexChange::Remove(b.key)]).unwrap().objects, vec![b.object]);
     // Storing the same object again leaves no files to delete.
-    let left = index.commit(&[IndexChange::Put(newer.clone())]).unwrap();
-    assert_eq!((left.entries.len(), left.objects.len(), index.object_count()), (0, 0, 1));
+    let unreferenced = index.commit(&[IndexChange::Put(newer.clone())]).unwrap();
+    assert_eq!((unreferenced.entries.len(), unreferenced.objects.len(), index.object_count()), (0, 0, 1));
     drop(index);
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
     assert_eq!((index.object_count(), index.total_bytes()), (1, 7));
@@ -162,11 +162,11 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
     drop(index);
     let mut tampered = encode_entry(&a).unwrap();
     tampered[60] ^= 1;
-    for (value, is_seen_at_a_look) in [(Some(&tampered[..]), true), (None, false)] {
+    for (value, is_detected_by_lookup) in [(Some(&tampered[..]), true), (None, false)] {
         write(&path, &a.key, value);
         let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
         assert!(index.look_up(&a.key).unwrap().is_none());
-        assert_eq!(index.replacement_count() == 1, is_seen_at_a_look);
+        assert_eq!(index.replacement_count() == 1, is_detected_by_lookup);
         index.check_consistency(true).unwrap();
         assert_eq!(
             (index.replacement_count(), index.object_count()),

@@ -19,16 +19,16 @@ use crate::store::{CacheEntry, ObjectId};
 impl PartialObject {
     /// Hashes the complete 64 KiB blocks that have arrived since the last call. Blocks on the disk.
     pub fn hash_received_blocks(&self) -> Result<(), Fault> {
-        self.hash_blocks_up_to(&mut self.lock_hasher(), self.front.load(Ordering::Acquire))
+        self.hash_blocks_up_to(&mut self.lock_hasher(), self.contiguous_len.load(Ordering::Acquire))
     }
 
     /// Hashes the complete 64 KiB blocks that are available after `parts` have been written at `offset`. Hashes `parts`
     /// directly where possible, to avoid reading the data back from the file. Blocks on the disk.
     pub fn hash_written_buffers(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
-        let mut hashing = self.lock_hasher();
-        self.hash_blocks_up_to(&mut hashing, self.front.load(Ordering::Acquire).min(offset))?;
-        if hashing.hashed_len() == offset {
-            hashing.hash_complete_blocks(parts);
+        let mut hasher = self.lock_hasher();
+        self.hash_blocks_up_to(&mut hasher, self.contiguous_len.load(Ordering::Acquire).min(offset))?;
+        if hasher.hashed_len() == offset {
+            hasher.hash_complete_blocks(parts);
         }
         Ok(())
     }
@@ -39,43 +39,43 @@ impl PartialObject {
         if self.first_missing_range(0..total).is_some() {
             return Err(Fault::internal("a download was finalised before all of its bytes had arrived"));
         }
-        let mut hashing = self.lock_hasher();
-        self.hash_blocks_up_to(&mut hashing, total)?;
-        let rest = total.saturating_sub(hashing.hashed_len());
+        let mut hasher = self.lock_hasher();
+        self.hash_blocks_up_to(&mut hasher, total)?;
+        let rest = total.saturating_sub(hasher.hashed_len());
         if rest > 0 {
-            self.hash_next_block(&mut hashing, rest)?;
+            self.hash_next_block(&mut hasher, rest)?;
         }
         debug_assert_eq!(
             blob::compute_block_hashes(&self.ensure_file()?.file, total).as_ref(),
-            Some(&hashing.values),
+            Some(&hasher.block_hashes),
             "the file must match the hashes computed while writing"
         );
-        let object = match blocks::object_hash_from_blocks(&hashing.values) {
+        let object = match blocks::object_hash_from_blocks(&hasher.block_hashes) {
             Some(object) => object,
             None => ObjectId(*blake3::hash(&self.read_bytes(0..total)?).as_bytes()),
         };
-        if let (Some(expected), Some(digest)) = (&self.plan.digest, hashing.digest.take())
-            && let got = digest.finish()
-            && *got != *expected.bytes()
+        if let (Some(expected), Some(digest)) = (&self.metadata.digest, hasher.digest.take())
+            && let actual = digest.finish()
+            && *actual != *expected.bytes()
         {
-            let got = Digest::new(expected.algorithm(), &got).map_or_else(String::new, |d| d.to_string());
+            let actual = Digest::new(expected.algorithm(), &actual).map_or_else(String::new, |d| d.to_string());
             let expected = expected.to_string().into();
-            return Err(Fault::new(Cause::WrongDigest { host: "".into(), expected, got: got.into() }));
+            return Err(Fault::new(Cause::WrongDigest { host: "".into(), expected, got: actual.into() }));
         }
-        *self.sealed.lock() = Some((object, total));
+        *self.verified.lock() = Some((object, total));
         Ok(object)
     }
 
     /// Reads back from the file, and hashes, the complete 64 KiB blocks that end at or before `end`.
-    fn hash_blocks_up_to(&self, hashing: &mut ContentHasher, end: u64) -> Result<(), Fault> {
-        while hashing.hashed_len() + HASH_BLOCK_BYTES <= end {
-            self.hash_next_block(hashing, HASH_BLOCK_BYTES)?;
+    fn hash_blocks_up_to(&self, hasher: &mut ContentHasher, end: u64) -> Result<(), Fault> {
+        while hasher.hashed_len() + HASH_BLOCK_BYTES <= end {
+            self.hash_next_block(hasher, HASH_BLOCK_BYTES)?;
         }
         Ok(())
     }
 
-    fn hash_next_block(&self, hashing: &mut ContentHasher, len: u64) -> Result<(), Fault> {
-        let read = hashing.read_and_hash_next_block(&self.ensure_file()?.file, len);
+    fn hash_next_block(&self, hasher: &mut ContentHasher, len: u64) -> Result<(), Fault> {
+        let read = hasher.read_and_hash_next_block(&self.ensure_file()?.file, len);
         read.map_err(|e| Fault::from_disk_error("reading a download", &e))
     }
 
@@ -89,9 +89,9 @@ impl PartialObject {
     /// If the download was discarded or replaced by a newer one, its content is still valid, but the returned entry is
     /// not visible to lookups.
     pub fn commit_to_cache(self: &Arc<Self>) -> Result<Arc<CacheEntry>, Fault> {
-        let (entry, named) =
+        let (entry, is_visible) =
             self.commit_without_fsync().inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
-        if named {
+        if is_visible {
             self.store.queue_for_fsync_and_indexing(self.clone(), entry.clone());
         }
         Ok(entry)
@@ -100,13 +100,13 @@ impl PartialObject {
     /// Commits the download to the cache without syncing it to disk. Returns its index entry, and whether that entry is
     /// visible to lookups.
     pub(in crate::store) fn commit_without_fsync(&self) -> Result<(Arc<CacheEntry>, bool), Fault> {
-        let sealed = *self.sealed.lock();
+        let verified = *self.verified.lock();
         let (object, total) =
-            sealed.ok_or_else(|| Fault::internal("a download was committed to the cache before it was verified"))?;
+            verified.ok_or_else(|| Fault::internal("a download was committed to the cache before it was verified"))?;
         let files = self.store.files();
         let path = files.object_path(&object);
         let error = |e: std::io::Error| Fault::from_disk_error(path.display(), &e);
-        let entry = CacheEntry::new(&self.plan, object, total, self.store.clock().now());
+        let entry = CacheEntry::new(&self.metadata, object, total, self.store.clock().now());
         entry.confirmed_at.store(self.confirmed_at.0, Ordering::Relaxed);
         let entry = Arc::new(entry);
         let mapping = self.ensure_file()?.mapping.as_ref();
@@ -114,33 +114,33 @@ impl PartialObject {
             return Ok((entry, false));
         }
         // Free the hasher's memory now, because the download may wait a long time to be synced to disk.
-        let values = std::mem::take(&mut *self.lock_hasher()).values;
-        if values.len() > 1 {
-            let write = || files.write_atomically(&files.block_hashes_path(&object), values.as_flattened());
+        let block_hashes = std::mem::take(&mut *self.lock_hasher()).block_hashes;
+        if block_hashes.len() > 1 {
+            let write = || files.write_atomically(&files.block_hashes_path(&object), block_hashes.as_flattened());
             self.store.write_evicting_if_full(write).map_err(error)?;
         }
-        let copy = self.store.write_evicting_if_full(|| files.write_temporary_entry_file(&entry)).map_err(error)?;
+        let entry_file = self.store.write_evicting_if_full(|| files.write_temporary_entry_file(&entry)).map_err(error)?;
         // Prevent the deletion of an object with this hash until the entry is visible to lookups.
-        let naming = self.store.lock_object_files();
+        let files_guard = self.store.lock_object_files();
         let mut partials = self.store.lock_partial_files();
         if !self.is_own_file_in_place() {
-            copy.remove();
+            entry_file.remove();
             return Ok((entry, false));
         }
-        copy.replace(&files.entry_file_path(&object, &entry.key)).map_err(error)?;
+        entry_file.replace(&files.entry_file_path(&object, &entry.key)).map_err(error)?;
         // Replace any existing object with this hash. That file could be corrupt, whereas this data has just been
         // hashed.
-        fs::rename(files.partial_download_path(&self.plan.key), &path).map_err(error)?;
-        let _ = fs::remove_file(files.download_journal_path(&self.plan.key));
-        partials.record_journal_deleted(&self.plan.key);
+        fs::rename(files.partial_download_path(&self.metadata.key), &path).map_err(error)?;
+        let _ = fs::remove_file(files.download_journal_path(&self.metadata.key));
+        partials.record_journal_deleted(&self.metadata.key);
         drop(partials);
         self.ended.store(true, Ordering::Relaxed);
-        let blob = mapping.and_then(|m| Blob::from_new_object(object, m, values, self.store.clock()));
+        let blob = mapping.and_then(|m| Blob::from_new_object(object, m, block_hashes, self.store.clock()));
         // Release the download's reserved disk space before the new object counts towards the cache size. Counting its
         // size twice, even briefly, could cause a needless eviction.
         self.store.release_download_reservation(self.reserved.swap(0, Ordering::Relaxed));
         self.store.make_entry_visible_to_lookups(&entry, blob);
-        drop(naming);
+        drop(files_guard);
         Ok((entry, true))
     }
 

@@ -54,12 +54,12 @@ struct ReceivedDataChecksum {
 }
 
 impl ReceivedDataChecksum {
-    /// Computes the checksum of a partial file. It covers `values`, the chaining values of the first 64 KiB blocks,
-    /// followed by all received bytes after those blocks.
-    fn compute(file: &File, values: &[ChainingValue], present: &RangeSet) -> io::Result<Self> {
+    /// Computes the checksum of a partial file. It covers `block_hashes`, the chaining values of the first 64 KiB
+    /// blocks, followed by all received bytes after those blocks.
+    fn compute(file: &File, block_hashes: &[ChainingValue], present: &RangeSet) -> io::Result<Self> {
         let mut hasher = blake3::Hasher::new();
-        hasher.update(values.as_flattened());
-        let (mut at, mut buffer) = (values.len() as u64 * HASH_BLOCK_BYTES, Vec::new());
+        hasher.update(block_hashes.as_flattened());
+        let (mut at, mut buffer) = (block_hashes.len() as u64 * HASH_BLOCK_BYTES, Vec::new());
         while let Some(part) = present.next_range(at) {
             // Read at most 64 KiB at a time.
             buffer.resize(usize::try_from((part.end - part.start).min(HASH_BLOCK_BYTES)).unwrap_or(0), 0);
@@ -67,13 +67,13 @@ impl ReceivedDataChecksum {
             hasher.update(&buffer);
             at = part.start + buffer.len() as u64;
         }
-        Ok(Self { groups: values.len(), hash: *hasher.finalize().as_bytes() })
+        Ok(Self { groups: block_hashes.len(), hash: *hasher.finalize().as_bytes() })
     }
 
     fn matches(&self, file: &File, present: &RangeSet) -> bool {
         let len = self.groups as u64 * HASH_BLOCK_BYTES;
-        let values = if len <= present.end_of_range_containing(0) { compute_block_hashes(file, len) } else { None };
-        values.is_some_and(|values| Self::compute(file, &values, present).is_ok_and(|found| found == *self))
+        let block_hashes = if len <= present.end_of_range_containing(0) { compute_block_hashes(file, len) } else { None };
+        block_hashes.is_some_and(|block_hashes| Self::compute(file, &block_hashes, present).is_ok_and(|found| found == *self))
     }
 }
 
@@ -82,8 +82,8 @@ impl PartialObject {
     pub(in crate::store) fn resume(store: &Store, key: KeyHash) -> Option<Arc<Self>> {
         let key_guard = store.mark_partial_file_in_use(key);
         let bytes = fs::read(store.files().download_journal_path(&key)).ok()?;
-        let (journal, check_sum) = postcard::take_from_bytes::<ResumeJournal>(verify_checksum(&bytes)?).ok()?;
-        let plan = NewObjectMetadata {
+        let (journal, checksum) = postcard::take_from_bytes::<ResumeJournal>(verify_checksum(&bytes)?).ok()?;
+        let metadata = NewObjectMetadata {
             url: Url::parse(&journal.url).ok()?,
             key: journal.key,
             class: journal.class,
@@ -94,16 +94,16 @@ impl PartialObject {
         };
         let file = files::open_for_writing(&store.files().partial_download_path(&key)).ok()?;
         let len = file.metadata().ok()?.len();
-        let sound = plan.key == key && journal.present.is_valid(len) && plan.total.is_none_or(|total| total == len);
-        let is_as_it_came = || {
-            let check_sum = postcard::from_bytes::<ReceivedDataChecksum>(check_sum);
-            check_sum.is_ok_and(|check_sum| check_sum.matches(&file, &journal.present))
+        let is_consistent = metadata.key == key && journal.present.is_valid(len) && metadata.total.is_none_or(|total| total == len);
+        let is_data_intact = || {
+            let checksum = postcard::from_bytes::<ReceivedDataChecksum>(checksum);
+            checksum.is_ok_and(|checksum| checksum.matches(&file, &journal.present))
         };
-        if !sound || !check_sum.is_empty() && !is_as_it_came() {
+        if !is_consistent || !checksum.is_empty() && !is_data_intact() {
             return None;
         }
-        let made = OpenDownloadFile::new(file, plan.total).ok()?;
-        Some(Self::new(store, plan, made.into(), journal.present, key_guard))
+        let open_file = OpenDownloadFile::new(file, metadata.total).ok()?;
+        Some(Self::new(store, metadata, open_file.into(), journal.present, key_guard))
     }
 
     /// Returns whether enough data has arrived, and enough time has passed, to justify updating the download's journal.
@@ -154,26 +154,26 @@ impl PartialObject {
     pub(super) fn write_journal(&self, present: RangeSet) -> Result<(), Fault> {
         let bytes_present = present.total_bytes();
         let error = |e: io::Error| Fault::from_disk_error("writing the resume journal of a download", &e);
-        let check_sum = {
+        let checksum = {
             let hashing = self.lock_hasher();
-            let whole = usize::try_from(present.end_of_range_containing(0) / HASH_BLOCK_BYTES)
+            let hashed_blocks = usize::try_from(present.end_of_range_containing(0) / HASH_BLOCK_BYTES)
                 .unwrap_or(0)
-                .min(hashing.values.len());
-            ReceivedDataChecksum::compute(&self.ensure_file()?.file, &hashing.values[..whole], &present)
+                .min(hashing.block_hashes.len());
+            ReceivedDataChecksum::compute(&self.ensure_file()?.file, &hashing.block_hashes[..hashed_blocks], &present)
                 .map_err(error)?
         };
-        let (status, headers) = encode_status_and_headers(&self.plan.head);
+        let (status, headers) = encode_status_and_headers(&self.metadata.head);
         let journal = ResumeJournal {
-            url: self.plan.url.to_string(),
-            key: self.plan.key,
-            class: self.plan.class,
+            url: self.metadata.url.to_string(),
+            key: self.metadata.key,
+            class: self.metadata.class,
             status,
             fields: headers,
-            total: self.plan.total,
-            digest: self.plan.digest.clone(),
+            total: self.metadata.total,
+            digest: self.metadata.digest.clone(),
             present,
         };
-        let bytes = postcard::to_allocvec(&(journal, check_sum)).map_err(|e| Fault::internal(e.to_string()))?;
+        let bytes = postcard::to_allocvec(&(journal, checksum)).map_err(|e| Fault::internal(e.to_string()))?;
         let journal = self.store.files().write_temporary_file(&with_checksum(&bytes)).map_err(error)?;
         // Hold the `partials` lock until the journal file is renamed into place, so that no other download of this key
         // can start in between.
@@ -182,9 +182,9 @@ impl PartialObject {
             journal.remove();
             return Ok(());
         }
-        journal.replace(&self.store.files().download_journal_path(&self.plan.key)).map_err(error)?;
+        journal.replace(&self.store.files().download_journal_path(&self.metadata.key)).map_err(error)?;
         self.journalled.store(bytes_present, Ordering::Relaxed);
-        partials.record_journal_written(self.plan.key);
+        partials.record_journal_written(self.metadata.key);
         Ok(())
     }
 }

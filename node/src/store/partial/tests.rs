@@ -30,27 +30,27 @@ proptest! {
     #[test]
     fn object_id_is_blake3_of_content_for_any_write_order(
         len in prop_oneof![Just(0), Just(1), Just(HASH_BLOCK_LEN - 1), Just(HASH_BLOCK_LEN), Just(HASH_BLOCK_LEN + 1), Just(2 * HASH_BLOCK_LEN), 1..5 * HASH_BLOCK_LEN],
-        known: bool,
-        order in any::<u64>(),
+        is_length_known: bool,
+        seed in any::<u64>(),
         in_order: bool,
         size in prop_oneof![Just(30_011), Just(HASH_BLOCK_LEN), Just(2 * HASH_BLOCK_LEN), 1000..3 * HASH_BLOCK_LEN],
     ) {
         let dir = tempfile::tempdir().unwrap();
         let content = example_content(len);
-        let partial = begin_example_download(&dir, known.then_some(len as u64), Some(sha256(&content)));
-        let mut pieces: Vec<_> = content.chunks(size).enumerate().collect();
-        let rng = |i: &usize| blake3::hash(&(order ^ *i as u64).to_le_bytes()).as_bytes().to_vec();
-        pieces.sort_by_key(|(i, _)| if in_order { Vec::new() } else { rng(i) });
-        for (i, piece) in pieces {
+        let partial = begin_example_download(&dir, is_length_known.then_some(len as u64), Some(sha256(&content)));
+        let mut chunks: Vec<_> = content.chunks(size).enumerate().collect();
+        let rng = |i: &usize| blake3::hash(&(seed ^ *i as u64).to_le_bytes()).as_bytes().to_vec();
+        chunks.sort_by_key(|(i, _)| if in_order { Vec::new() } else { rng(i) });
+        for (i, chunk) in chunks {
             match rng(&i)[2] % 2 {
-                0 => partial.write_at((i * size) as u64, piece).unwrap(),
-                _ => partial.write_buffers_at((i * size) as u64, &[Bytes::copy_from_slice(piece)]).unwrap(),
+                0 => partial.write_at((i * size) as u64, chunk).unwrap(),
+                _ => partial.write_buffers_at((i * size) as u64, &[Bytes::copy_from_slice(chunk)]).unwrap(),
             };
             match rng(&i)[0] % 4 {
                 0 => {}
                 1 => partial.hash_received_blocks().unwrap(),
                 _ => {
-                    let (a, b) = piece.split_at(piece.len() * usize::from(rng(&i)[1]) / 256);
+                    let (a, b) = chunk.split_at(chunk.len() * usize::from(rng(&i)[1]) / 256);
                     let parts = [a, &[], b].map(Bytes::copy_from_slice);
                     partial.hash_written_buffers((i * size) as u64, &parts).unwrap();
                 }
@@ -129,9 +129,9 @@ fn received_bytes_are_never_overwritten() {
 
 #[test]
 fn missing_bytes_are_not_served() {
-    for known in [true, false] {
+    for is_length_known in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let partial = begin_example_download(&dir, known.then_some(1000), None);
+        let partial = begin_example_download(&dir, is_length_known.then_some(1000), None);
         partial.write_at(100, &[1; 100]).unwrap();
         partial.write_at(300, &[2; 100]).unwrap();
         assert_eq!(
@@ -149,7 +149,7 @@ fn missing_bytes_are_not_served() {
         assert!(partial.read_bytes(0..150).is_err() && partial.read_bytes(150..201).is_err());
         assert_eq!(partial.read_bytes(150..200).unwrap(), vec![1; 50]);
         assert!(partial.finish_and_verify_hashes(1000).is_err(), "there are gaps");
-        assert_eq!(partial.write_at(950, &[0; 51]).is_err(), known, "the write extends past the end");
+        assert_eq!(partial.write_at(950, &[0; 51]).is_err(), is_length_known, "the write extends past the end");
     }
 }
 
@@ -204,13 +204,13 @@ async fn unverified_download_is_not_cached_and_leaves_no_files() {
 #[test]
 fn a_reader_on_another_thread_sees_only_what_was_written() {
     let content = example_content(5 * HASH_BLOCK_LEN + 17);
-    for known in [true, false] {
+    for is_length_known in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let partial = begin_example_download(&dir, known.then_some(content.len() as u64), None);
+        let partial = begin_example_download(&dir, is_length_known.then_some(content.len() as u64), None);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                for (i, piece) in content.chunks(4099).enumerate() {
-                    partial.write_at(i as u64 * 4099, piece).unwrap();
+                for (i, chunk) in content.chunks(4099).enumerate() {
+                    partial.write_at(i as u64 * 4099, chunk).unwrap();
                 }
             });
             let mut at = 0;
@@ -266,15 +266,15 @@ fn journal_is_not_replaced_by_one_that_covers_fewer_bytes() {
     let (store, _) = open_store_in(&dir);
     let partial = store.begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES))).unwrap();
     partial.write_at(0, &example_content(HASH_BLOCK_LEN)).unwrap();
-    let less = partial.fsync_received_ranges().unwrap();
+    let earlier_ranges = partial.fsync_received_ranges().unwrap();
     partial.write_at(HASH_BLOCK_BYTES, &example_content(HASH_BLOCK_LEN)).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..2 {
-            scope.spawn(|| (0..200).for_each(|_| partial.write_journal(less.clone()).unwrap()));
+            scope.spawn(|| (0..200).for_each(|_| partial.write_journal(earlier_ranges.clone()).unwrap()));
             scope.spawn(|| (0..20).for_each(|_| partial.suspend().unwrap()));
         }
     });
-    partial.write_journal(less).unwrap();
+    partial.write_journal(earlier_ranges).unwrap();
     let resumed = store.resume_download(partial.metadata().key).unwrap();
     assert_eq!(resumed.first_missing_range(0..4 * HASH_BLOCK_BYTES), Some(2 * HASH_BLOCK_BYTES..4 * HASH_BLOCK_BYTES));
     assert_eq!(
@@ -290,15 +290,15 @@ fn journal_update_is_due_after_enough_bytes_and_time() {
     let (store, clock) = open_store_in(&dir);
     let partial =
         store.begin_download(example_metadata(EXAMPLE_URL, Some(3 * BYTES_BETWEEN_JOURNAL_UPDATES_MIN))).unwrap();
-    let piece = vec![1; usize::try_from(BYTES_BETWEEN_JOURNAL_UPDATES_MIN).unwrap()];
-    partial.write_at(0, &piece).unwrap();
+    let chunk = vec![1; usize::try_from(BYTES_BETWEEN_JOURNAL_UPDATES_MIN).unwrap()];
+    partial.write_at(0, &chunk).unwrap();
     assert!(!partial.is_journal_update_due(), "the journal interval has not passed yet");
     clock.advance(JOURNAL_UPDATE_INTERVAL_MIN);
     assert!(partial.is_journal_update_due());
     partial.update_journal().unwrap();
     clock.advance(JOURNAL_UPDATE_INTERVAL_MIN);
     assert!(!partial.is_journal_update_due(), "no new data has arrived");
-    partial.write_at(BYTES_BETWEEN_JOURNAL_UPDATES_MIN, &piece).unwrap();
+    partial.write_at(BYTES_BETWEEN_JOURNAL_UPDATES_MIN, &chunk).unwrap();
     assert!(partial.is_journal_update_due());
     let key = partial.metadata().key;
     drop(partial);
@@ -361,7 +361,7 @@ fn corrupted_partial_file_is_not_resumed() {
     };
     // Damage is detected in a complete 64 KiB block, in the bytes after that block, and in a range that arrived out of
     // order. Ranges that were never received are not checked.
-    for (at, is_there) in [
+    for (at, was_received) in [
         (70, true),
         (HASH_BLOCK_BYTES + 4, true),
         (3 * HASH_BLOCK_BYTES + 6, true),
@@ -370,7 +370,7 @@ fn corrupted_partial_file_is_not_resumed() {
     ] {
         suspended();
         flip(at);
-        assert_eq!(store.resume_download(key).is_none(), is_there, "{at}");
+        assert_eq!(store.resume_download(key).is_none(), was_received, "{at}");
     }
     // A journal written by an earlier version of imirror has no checksum of the data, and is still accepted.
     suspended();
