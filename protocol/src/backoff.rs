@@ -29,12 +29,12 @@ impl UpstreamBackoffs {
     pub(crate) fn start_and_announce(
         &mut self,
         now: Instant,
-        (upstream, time): (Key, Duration),
+        (upstream, duration): (Key, Duration),
         peers: impl Iterator<Item = NodeId>,
         out: &mut Outbox,
     ) {
-        if self.extend_backoff(now, upstream, time) {
-            peers.for_each(|peer| out.send(peer, Message::BackOff(upstream, seconds_rounded_up(time))));
+        if self.extend_backoff(now, upstream, duration) {
+            peers.for_each(|peer| out.send(peer, Message::BackOff(upstream, seconds_rounded_up(duration))));
         }
     }
 
@@ -58,20 +58,20 @@ impl UpstreamBackoffs {
     }
 
     /// Records a backoff period. Returns whether it ends significantly later than the upstream's current backoff.
-    fn extend_backoff(&mut self, now: Instant, upstream: Key, time: Duration) -> bool {
+    fn extend_backoff(&mut self, now: Instant, upstream: Key, duration: Duration) -> bool {
         self.0.retain(|_, until| *until > now);
-        let is_news = time > self.remaining_backoff(now, upstream) + BACKOFF_EXTENSION_MIN;
-        if is_news && (self.0.len() < RATE_LIMITING_UPSTREAMS_MAX || self.0.contains_key(&upstream)) {
-            self.0.insert(upstream, now + time);
+        let is_extended = duration > self.remaining_backoff(now, upstream) + BACKOFF_EXTENSION_MIN;
+        if is_extended && (self.0.len() < RATE_LIMITING_UPSTREAMS_MAX || self.0.contains_key(&upstream)) {
+            self.0.insert(upstream, now + duration);
         }
-        is_news
+        is_extended
     }
 }
 
 /// Converts the length of a backoff to whole seconds. It is rounded up, because pausing requests slightly too long is
 /// harmless.
-fn seconds_rounded_up(time: Duration) -> u32 {
-    u32::try_from(time.as_micros().div_ceil(1_000_000)).unwrap_or(u32::MAX)
+fn seconds_rounded_up(duration: Duration) -> u32 {
+    u32::try_from(duration.as_micros().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
@@ -86,27 +86,27 @@ mod tests {
 
     #[test]
     fn backoff_is_announced_once_and_new_peers_get_the_remaining_time() {
-        let (mut left_alone, mut out) = (UpstreamBackoffs::default(), Outbox::default());
+        let (mut backoffs, mut out) = (UpstreamBackoffs::default(), Outbox::default());
         let node = |number| NodeId([number; 16]);
         let peers = || [node(2), node(3)].into_iter();
-        let told = |peer, seconds| (node(peer), Message::BackOff(UPSTREAM, seconds));
-        left_alone.start_and_announce(instant_at(0), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
-        left_alone.start_and_announce(instant_at(1), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
-        assert_eq!(out.take_messages(), [told(2, 60), told(3, 60)]);
-        left_alone.announce_to_new_peer(instant_at(20), node(4), &mut out);
-        left_alone.announce_to_new_peer(instant_at(60), node(5), &mut out);
-        assert_eq!(out.take_messages(), [told(4, 40)]);
-        assert_eq!(left_alone.remaining_backoff(instant_at(59), UPSTREAM), Duration::from_secs(1));
-        assert_eq!(left_alone.remaining_backoff(instant_at(61), UPSTREAM), Duration::ZERO);
+        let announcement = |peer, seconds| (node(peer), Message::BackOff(UPSTREAM, seconds));
+        backoffs.start_and_announce(instant_at(0), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
+        backoffs.start_and_announce(instant_at(1), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
+        assert_eq!(out.take_messages(), [announcement(2, 60), announcement(3, 60)]);
+        backoffs.announce_to_new_peer(instant_at(20), node(4), &mut out);
+        backoffs.announce_to_new_peer(instant_at(60), node(5), &mut out);
+        assert_eq!(out.take_messages(), [announcement(4, 40)]);
+        assert_eq!(backoffs.remaining_backoff(instant_at(59), UPSTREAM), Duration::from_secs(1));
+        assert_eq!(backoffs.remaining_backoff(instant_at(61), UPSTREAM), Duration::ZERO);
     }
 
     #[test]
     fn longest_reported_backoff_wins_and_the_table_is_bounded() {
-        let mut left_alone = UpstreamBackoffs::default();
-        left_alone.record_peer_backoff(instant_at(0), UPSTREAM, 30);
-        left_alone.record_peer_backoff(instant_at(0), UPSTREAM, 10);
-        assert_eq!(left_alone.remaining_backoff(instant_at(0), UPSTREAM), Duration::from_secs(30));
-        (0..200).for_each(|number| left_alone.record_peer_backoff(instant_at(0), Key([number; 16]), 9));
-        assert_eq!(left_alone.0.len(), RATE_LIMITING_UPSTREAMS_MAX);
+        let mut backoffs = UpstreamBackoffs::default();
+        backoffs.record_peer_backoff(instant_at(0), UPSTREAM, 30);
+        backoffs.record_peer_backoff(instant_at(0), UPSTREAM, 10);
+        assert_eq!(backoffs.remaining_backoff(instant_at(0), UPSTREAM), Duration::from_secs(30));
+        (0..200).for_each(|number| backoffs.record_peer_backoff(instant_at(0), Key([number; 16]), 9));
+        assert_eq!(backoffs.0.len(), RATE_LIMITING_UPSTREAMS_MAX);
     }
 }

@@ -135,13 +135,13 @@ pub struct Cluster {
     out: Outbox,
     /// The protocol violations that were found in peers' responses about their cached objects. They are queued here,
     /// rather than reported at once, so that each violation is first counted towards a ban of the peer.
-    suspicions: Outbox,
+    inventory_violations: Outbox,
 
     peers: PeerConnections,
-    dialling: Dialler,
-    dial_at: Instant,
+    dialler: Dialler,
+    dial_check_at: Instant,
     /// When this node last checked whether any peer address must be dialled.
-    dialled_at: Instant,
+    dial_checked_at: Instant,
     membership: Membership,
     /// The nodes that can act as coordinators, which grant download leases, sorted by ID. These are this node and all
     /// live, connected members, except the nodes that are draining.
@@ -152,28 +152,28 @@ pub struct Cluster {
     /// Names of the other nodes, and the addresses at which they serve clients.
     profiles: BTreeMap<NodeId, AdvertisedProfile>,
     /// The node assigned to each client that was set up through this node.
-    placements: ClientAssignments,
+    client_assignments: ClientAssignments,
     /// The connections on which the peer presented this node's own certificate, because this node dialled itself or
     /// another node has a copy of its private key.
     self_connections: SelfConnections,
     /// Counts how often peers have reported a higher incarnation (run number) for this node than its current one.
     /// Frequent reports mean that another node has the same identity.
-    usurped: DecayingCounter,
+    incarnation_conflicts: DecayingCounter,
     /// The remaining allowance, in bytes, of the rate limit for sending member lists to peers.
-    lists: usize,
+    member_list_budget: usize,
 
     inventory: Inventory,
     /// The summary of its load, free space and cache contents that this node gossips to its peers.
-    head: NodeStatusSummary,
+    own_status: NodeStatusSummary,
     /// When to publish this node's next status summary, or `None` if nothing has changed since the last summary.
-    head_at: Option<Instant>,
+    status_due_at: Option<Instant>,
     /// When this node last published its status summary.
-    head_sent_at: Instant,
-    heads: NodeStatusTable,
+    status_sent_at: Instant,
+    statuses: NodeStatusTable,
     replicas: InventoryReplicas,
-    request_at: Instant,
+    inventory_check_at: Instant,
     /// When this node last checked whether any peer's inventory of cached keys must be requested.
-    requested_at: Instant,
+    inventory_checked_at: Instant,
     health: PeerHealth,
 
     zones: Zones,
@@ -192,28 +192,28 @@ pub struct Cluster {
     zone_leases: DownloadLeases,
     lease_requests: BTreeMap<Key, LeaseRequest>,
     /// The download lease requests that are delayed because this node has just started or resumed from a suspension.
-    /// They are sent at `starting_until` at the latest.
-    held: Vec<(Key, Option<NodeId>, LeaseRequestDetails)>,
-    starting_until: Instant,
+    /// They are sent at `delay_leases_until` at the latest.
+    delayed_lease_requests: Vec<(Key, Option<NodeId>, LeaseRequestDetails)>,
+    delay_leases_until: Instant,
     /// Whether this node knows the site's members: it has received a peer's member list, or has found that its own
     /// member list matches a peer's.
-    introduced: bool,
+    has_member_list: bool,
     revalidations: SharedRevalidations,
     purges: PurgeTracker,
     uplink: UplinkUsers,
     backoffs: UpstreamBackoffs,
     replication: Replication,
     /// The objects that this node is copying, each with the node that requested the copy.
-    copying: BTreeMap<Key, NodeId>,
+    running_copies: BTreeMap<Key, NodeId>,
     /// The objects that this node has asked other nodes to take over, because this node is draining.
-    offers: BTreeMap<Key, copies::PendingHandover>,
-    names: RequestCounters<Vec<u8>>,
+    pending_handovers: BTreeMap<Key, copies::PendingHandover>,
+    package_requests: RequestCounters<Vec<u8>>,
     /// The most requested packages on other nodes, with the time of each report.
-    top_requests: BTreeMap<NodeId, (PopularityReport, Instant)>,
+    popularity_reports: BTreeMap<NodeId, (PopularityReport, Instant)>,
 
-    tick_at: Instant,
+    housekeeping_at: Instant,
     ticks: u64,
-    left: bool,
+    has_left: bool,
 }
 
 impl Cluster {
@@ -224,11 +224,11 @@ impl Cluster {
         config.seeds.truncate(256);
         let incarnation = incarnation.min(Incarnation::MAX);
         let mut random = Random::seeded(seed);
-        let contact = SwimIdentity { node: own, incarnation, address: config.addresses.first().copied() };
-        let membership = Membership::new(contact, Random::seeded(random.next()));
-        let mut dialling = Dialler::default();
-        config.seeds.iter().for_each(|seed| dialling.add_seed_address(now, *seed));
-        let head = NodeStatusSummary {
+        let identity = SwimIdentity { node: own, incarnation, address: config.addresses.first().copied() };
+        let membership = Membership::new(identity, Random::seeded(random.next()));
+        let mut dialler = Dialler::default();
+        config.seeds.iter().for_each(|seed| dialler.add_seed_address(now, *seed));
+        let own_status = NodeStatusSummary {
             node: own,
             epoch: incarnation,
             beat: 0,
@@ -241,34 +241,34 @@ impl Cluster {
         };
         // This node sends its first status summary to each peer when the peer connects, so only later summaries need to
         // be gossiped.
-        let mut heads = NodeStatusTable::default();
-        heads.record_if_newer(now, head, 0);
-        let tick_at = now + random.jitter(HOUSEKEEPING_INTERVAL / 2);
+        let mut statuses = NodeStatusTable::default();
+        statuses.record_if_newer(now, own_status, 0);
+        let housekeeping_at = now + random.jitter(HOUSEKEEPING_INTERVAL / 2);
         let mut cluster = Self {
             own,
             now,
             out: Outbox::default(),
-            suspicions: Outbox::default(),
+            inventory_violations: Outbox::default(),
             peers: PeerConnections::default(),
-            dialling,
-            dial_at: now,
-            dialled_at: Instant::default(),
+            dialler,
+            dial_check_at: now,
+            dial_checked_at: Instant::default(),
             membership,
             coordinators: alloc::vec![own],
             departed: BTreeMap::new(),
             profiles: BTreeMap::new(),
-            placements: ClientAssignments::default(),
+            client_assignments: ClientAssignments::default(),
             self_connections: SelfConnections::default(),
-            usurped: DecayingCounter::new(now),
-            lists: members::MEMBER_LIST_BURST_BYTES,
+            incarnation_conflicts: DecayingCounter::new(now),
+            member_list_budget: members::MEMBER_LIST_BURST_BYTES,
             inventory: Inventory::new(incarnation),
-            head,
-            head_at: None,
-            head_sent_at: now,
-            heads,
+            own_status,
+            status_due_at: None,
+            status_sent_at: now,
+            statuses,
             replicas: InventoryReplicas::new(config.mirrors_bytes_max),
-            request_at: now,
-            requested_at: Instant::default(),
+            inventory_check_at: now,
+            inventory_checked_at: Instant::default(),
             health: PeerHealth::new(own),
             zones: Zones::new(own, config.zone.clone()),
             zones_due_at: Some(now),
@@ -278,21 +278,21 @@ impl Cluster {
             site_leases: DownloadLeases::new(LeaseScope::Site),
             zone_leases: DownloadLeases::new(LeaseScope::Zone),
             lease_requests: BTreeMap::new(),
-            held: Vec::new(),
-            starting_until: now + STARTUP_WAIT_FOR_PEERS,
-            introduced: false,
+            delayed_lease_requests: Vec::new(),
+            delay_leases_until: now + STARTUP_WAIT_FOR_PEERS,
+            has_member_list: false,
             revalidations: SharedRevalidations::default(),
             purges: PurgeTracker::default(),
             uplink: UplinkUsers::default(),
             backoffs: UpstreamBackoffs::default(),
             replication: Replication::new(config.copies_max),
-            copying: BTreeMap::new(),
-            offers: BTreeMap::new(),
-            names: RequestCounters::new(COUNTED_PACKAGE_NAMES_MAX, PACKAGE_COUNTER_HALF_LIFE),
-            top_requests: BTreeMap::new(),
-            tick_at,
+            running_copies: BTreeMap::new(),
+            pending_handovers: BTreeMap::new(),
+            package_requests: RequestCounters::new(COUNTED_PACKAGE_NAMES_MAX, PACKAGE_COUNTER_HALF_LIFE),
+            popularity_reports: BTreeMap::new(),
+            housekeeping_at,
             ticks: 0,
-            left: false,
+            has_left: false,
             config,
             random,
         };
@@ -304,12 +304,12 @@ impl Cluster {
     /// time is used.
     pub fn handle(&mut self, now: Instant, input: Input) {
         self.now = now.max(self.now);
-        if self.left {
+        if self.has_left {
             return;
         }
-        if self.now.since(self.tick_at) > SUSPEND_TIMER_LAG_MIN {
-            self.starting_until = self.now + DOWNLOAD_DELAY_AFTER_SUSPEND;
-            self.introduced = false;
+        if self.now.since(self.housekeeping_at) > SUSPEND_TIMER_LAG_MIN {
+            self.delay_leases_until = self.now + DOWNLOAD_DELAY_AFTER_SUSPEND;
+            self.has_member_list = false;
         }
         self.handle_input(input);
         self.run_due_timers();
@@ -325,13 +325,13 @@ impl Cluster {
     /// once the node has left the site.
     pub fn poll_deadline(&self) -> Option<Instant> {
         let deadlines = [
-            Some(self.tick_at),
-            Some(self.dial_at),
-            Some(self.request_at),
-            self.head_at,
-            (!self.held.is_empty()).then_some(self.starting_until),
+            Some(self.housekeeping_at),
+            Some(self.dial_check_at),
+            Some(self.inventory_check_at),
+            self.status_due_at,
+            (!self.delayed_lease_requests.is_empty()).then_some(self.delay_leases_until),
             self.membership.deadline(),
-            self.heads.deadline(),
+            self.statuses.deadline(),
             self.zones_due_at,
             self.site_leases.deadline(),
             self.zone_leases.deadline(),
@@ -340,7 +340,7 @@ impl Cluster {
             self.purges.deadline(),
             self.replication.deadline(),
         ];
-        deadlines.into_iter().flatten().min().filter(|_| !self.left)
+        deadlines.into_iter().flatten().min().filter(|_| !self.has_left)
     }
 
     fn handle_input(&mut self, input: Input) {
@@ -351,7 +351,7 @@ impl Cluster {
                 // Dial the discovered address even if it was announced with this node's own ID. The announcement may
                 // come from another node that has a copy of this node's private key, and connecting detects that.
                 if !self.config.addresses.contains(&address) {
-                    self.dialling.add_discovered_address(now, self.own, address, peer);
+                    self.dialler.add_discovered_address(now, self.own, address, peer);
                 }
                 self.schedule_dial_check();
             }
@@ -388,7 +388,7 @@ impl Cluster {
             Input::Requested(key) => self.replication.record_requests(now, key, 1),
             Input::RequestedOften { key, times } => self.replication.record_requests(now, key, times),
             Input::RequestedName { name, amount } => self.count_package_requests(&name, amount),
-            Input::RequestLease { key, broken, details } => self.held.push((key, broken, details)),
+            Input::RequestLease { key, broken, details } => self.delayed_lease_requests.push((key, broken, details)),
             Input::Progress(key) => {
                 self.update_leases_in_both_scopes(|leases, _, _| leases.record_download_progress(now, key))
             }
@@ -404,10 +404,10 @@ impl Cluster {
                     revalidations.report_revalidation(context, key, version, ago, out)
                 });
             }
-            Input::Purge { id, target: what, cause, response } => {
+            Input::Purge { id, target, cause, response } => {
                 let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
                 let members = peers.iter().copied().filter(|peer| self.is_live_member(*peer)).collect();
-                self.purges.send_to_peers(now, (id, what, cause), response, (peers, members), &mut self.out);
+                self.purges.send_to_peers(now, (id, target, cause), response, (peers, members), &mut self.out);
             }
             Input::Purged { id, objects } => self.purges.report_purge_applied(id, objects, &mut self.out),
             Input::RequestStarted(peer) => self.health.request_started(now, peer),
@@ -438,13 +438,13 @@ impl Cluster {
         let coordinator = |key| crate::rendezvous::coordinator_for_key(key, coordinators.iter().copied());
         self.replication.report_request_counts(now, self.own, coordinator, &mut self.out);
         self.gossip_status_if_due();
-        if now >= self.tick_at {
+        if now >= self.housekeeping_at {
             self.run_housekeeping();
         }
-        if now >= self.dial_at {
+        if now >= self.dial_check_at {
             self.dial_due_addresses();
         }
-        if now >= self.request_at {
+        if now >= self.inventory_check_at {
             self.request_peer_inventories();
         }
     }
@@ -452,10 +452,10 @@ impl Cluster {
     /// Sends the delayed download lease requests to the nodes that grant the leases. The requests stay queued while
     /// this node is still waiting for its peers after a start or a suspension, unless the queue is full.
     fn send_delayed_lease_requests(&mut self) {
-        if self.held.is_empty() || (self.is_awaiting_peer_state() && self.held.len() < DELAYED_LEASE_REQUESTS_MAX) {
+        if self.delayed_lease_requests.is_empty() || (self.is_awaiting_peer_state() && self.delayed_lease_requests.len() < DELAYED_LEASE_REQUESTS_MAX) {
             return;
         }
-        for (key, broken, details) in core::mem::take(&mut self.held) {
+        for (key, broken, details) in core::mem::take(&mut self.delayed_lease_requests) {
             self.request_lease(key, broken, details);
         }
     }
@@ -473,19 +473,19 @@ impl Cluster {
     /// Returns whether this node has just started or resumed from a suspension, and is still waiting for the site's
     /// member list or for a peer's inventory of cached keys.
     fn is_awaiting_peer_state(&self) -> bool {
-        if self.now >= self.starting_until || !self.dialling.has_untried_address() {
+        if self.now >= self.delay_leases_until || !self.dialler.has_untried_address() {
             return false;
         }
-        let unknown = |member: &NodeId| !self.peers.has_sent_status(*member) || !self.replicas.is_up_to_date(*member);
-        !self.introduced || self.membership.live_members().keys().any(unknown)
+        let lacks_peer_state = |member: &NodeId| !self.peers.has_sent_status(*member) || !self.replicas.is_up_to_date(*member);
+        !self.has_member_list || self.membership.live_members().keys().any(lacks_peer_state)
     }
 
     /// Runs the periodic tasks, such as dropping expired state and replicating popular objects. Called once per second.
     fn run_housekeeping(&mut self) {
         let now = self.now;
-        self.tick_at = now + HOUSEKEEPING_INTERVAL;
+        self.housekeeping_at = now + HOUSEKEEPING_INTERVAL;
         self.ticks += 1;
-        self.dial_at = now;
+        self.dial_check_at = now;
         self.update_leases_in_both_scopes(|leases, _, _| leases.expire_leases(now));
         self.run_zone_housekeeping();
         self.revalidations.expire_revalidation_results(now);
@@ -503,7 +503,7 @@ impl Cluster {
     }
 
     fn is_draining(&self) -> bool {
-        self.head.draining
+        self.own_status.draining
     }
 }
 

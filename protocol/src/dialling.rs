@@ -52,11 +52,11 @@ pub(crate) struct Dialler {
     peer_addresses: BTreeMap<NodeId, BTreeSet<SocketAddr>>,
     /// The addresses from discovery (such as mDNS) that are not yet confirmed by another node of the site or by a
     /// successful connection, ordered by when they were last announced.
-    unknown: TimerQueue<SocketAddr>,
+    unverified: TimerQueue<SocketAddr>,
     /// When each peer address is next considered for a connection attempt.
     due: TimerQueue<SocketAddr>,
     /// The dials that are in progress, each with the time at which it counts as failed.
-    open: BTreeMap<SocketAddr, Instant>,
+    in_progress: BTreeMap<SocketAddr, Instant>,
     own: BTreeSet<SocketAddr>,
 }
 
@@ -70,8 +70,8 @@ struct DialCandidate {
     /// Whether the address is a seed, that is, a peer address from the configuration. Seeds never expire.
     seed: bool,
     failures: u32,
-    next: Instant,
-    heard: Instant,
+    next_dial_at: Instant,
+    last_reported_at: Instant,
 }
 
 impl Dialler {
@@ -94,22 +94,22 @@ impl Dialler {
         }
         let peer = peer.filter(|peer| *peer != own);
         if let Some(mut candidate) = self.candidates.get(&address).copied() {
-            candidate.heard = now;
+            candidate.last_reported_at = now;
             if !candidate.verified && peer.is_some() {
                 candidate.peer = peer;
             }
             // The address was announced again, so the node may be back. Retry soon.
-            candidate.next = candidate.next.min(now + FIRST_REDIAL_DELAY);
+            candidate.next_dial_at = candidate.next_dial_at.min(now + FIRST_REDIAL_DELAY);
             self.set_dial_candidate(address, Some(candidate));
             return;
         }
-        if self.unknown.len() >= UNVERIFIED_ADDRESSES_MAX
-            && let Some(stalest) = self.unknown.earliest_key()
+        if self.unverified.len() >= UNVERIFIED_ADDRESSES_MAX
+            && let Some(oldest) = self.unverified.earliest_key()
         {
-            self.set_dial_candidate(stalest, None);
+            self.set_dial_candidate(oldest, None);
         }
         let next = now + peer.map_or(Duration::ZERO, |peer| initial_dial_delay(own, peer));
-        self.set_dial_candidate(address, Some(DialCandidate { next, ..DialCandidate::new(now, peer) }));
+        self.set_dial_candidate(address, Some(DialCandidate { next_dial_at: next, ..DialCandidate::new(now, peer) }));
     }
 
     /// Adds an address of `peer` that another node of the site has reported. Unlike an mDNS announcement, such a report
@@ -120,16 +120,16 @@ impl Dialler {
         }
         let next = now + initial_dial_delay(own, peer);
         let existing = self.candidates.get(&address).copied();
-        let candidate = existing.unwrap_or(DialCandidate { next, ..DialCandidate::new(now, None) });
+        let candidate = existing.unwrap_or(DialCandidate { next_dial_at: next, ..DialCandidate::new(now, None) });
         self.set_dial_candidate(
             address,
-            Some(DialCandidate { peer: Some(peer), verified: true, heard: now, ..candidate }),
+            Some(DialCandidate { peer: Some(peer), verified: true, last_reported_at: now, ..candidate }),
         );
     }
 
     /// Records a successful dial to `peer` at `address`.
     pub(crate) fn record_successful_dial(&mut self, now: Instant, peer: NodeId, address: SocketAddr) {
-        self.open.remove(&address);
+        self.in_progress.remove(&address);
         if self.has_space_for_address(address) {
             let seed = self.candidates.get(&address).is_some_and(|candidate| candidate.seed);
             self.set_dial_candidate(
@@ -145,7 +145,7 @@ impl Dialler {
 
     /// Schedules a quick retry of all known addresses of a peer whose connection was lost.
     pub(crate) fn schedule_redial(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
-        self.update_dial_state_of(peer, |candidate| candidate.next = now + random.jitter(FIRST_REDIAL_DELAY / 4));
+        self.update_dial_state_of(peer, |candidate| candidate.next_dial_at = now + random.jitter(FIRST_REDIAL_DELAY / 4));
     }
 
     /// Records a failed dial and schedules a retry. Returns the peer that was expected at `address`.
@@ -156,13 +156,13 @@ impl Dialler {
         random: &mut Random,
     ) -> Option<NodeId> {
         let candidate = *self.candidates.get(&address)?;
-        self.open.remove(&address);
+        self.in_progress.remove(&address);
         let failures = candidate.failures.saturating_add(1);
-        let pause = (FIRST_REDIAL_DELAY * (1 << failures.min(8)) / 2).min(FAST_REDIAL_DELAY_MAX);
-        let pause = if failures > FAST_REDIAL_ATTEMPTS_MAX { SLOW_REDIAL_DELAY } else { pause };
+        let delay = (FIRST_REDIAL_DELAY * (1 << failures.min(8)) / 2).min(FAST_REDIAL_DELAY_MAX);
+        let delay = if failures > FAST_REDIAL_ATTEMPTS_MAX { SLOW_REDIAL_DELAY } else { delay };
         self.set_dial_candidate(
             address,
-            Some(DialCandidate { failures, next: now + random.jitter(pause), ..candidate }),
+            Some(DialCandidate { failures, next_dial_at: now + random.jitter(delay), ..candidate }),
         );
         candidate.peer
     }
@@ -172,13 +172,13 @@ impl Dialler {
         let next = now + initial_dial_delay(own, peer);
         self.update_dial_state_of(peer, |candidate| {
             candidate.failures = 0;
-            candidate.next = candidate.next.min(next);
+            candidate.next_dial_at = candidate.next_dial_at.min(next);
         });
     }
 
     /// Prevents dials to `peer` before `until`.
     pub(crate) fn postpone_dials(&mut self, peer: NodeId, until: Instant) {
-        self.update_dial_state_of(peer, |candidate| candidate.next = candidate.next.max(until));
+        self.update_dial_state_of(peer, |candidate| candidate.next_dial_at = candidate.next_dial_at.max(until));
     }
 
     /// Records that `address` belongs to this node, so that it is not dialled again.
@@ -193,7 +193,7 @@ impl Dialler {
     /// connected peers. Calling this occasionally is enough.
     pub(crate) fn expire_stale_addresses(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
         let stale = |candidate: &DialCandidate| {
-            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.heard) >= PEER_ADDRESS_TTL
+            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.last_reported_at) >= PEER_ADDRESS_TTL
         };
         let stale = self.candidates.iter().filter(|(_, candidate)| stale(candidate)).map(|(address, _)| *address);
         stale.collect::<Vec<_>>().into_iter().for_each(|address| self.set_dial_candidate(address, None));
@@ -211,23 +211,23 @@ impl Dialler {
 
     /// Returns the addresses to dial now, and records those dials as in progress.
     pub(crate) fn start_due_dials(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) -> Vec<SocketAddr> {
-        let late: Vec<SocketAddr> =
-            self.open.iter().filter(|(_, until)| **until <= now).map(|(address, _)| *address).collect();
-        for address in late {
-            self.open.remove(&address);
+        let timed_out: Vec<SocketAddr> =
+            self.in_progress.iter().filter(|(_, until)| **until <= now).map(|(address, _)| *address).collect();
+        for address in timed_out {
+            self.in_progress.remove(&address);
             self.due.set(address, self.candidates.contains_key(&address).then_some(now));
         }
         let mut dials = Vec::new();
-        while self.open.len() < CONCURRENT_DIALS_MAX
+        while self.in_progress.len() < CONCURRENT_DIALS_MAX
             && let Some(address) = self.due.pop_due(now)
         {
             let peer = self.candidates.get(&address).and_then(|candidate| candidate.peer);
             if peer.is_some_and(&connected) {
                 self.due.set(address, Some(now + CONNECTED_ADDRESS_RECHECK_DELAY));
-            } else if let Some(turn) = peer.and_then(|peer| self.next_dial_time(now, peer)) {
-                self.due.set(address, Some(turn));
+            } else if let Some(dial_at) = peer.and_then(|peer| self.next_dial_time(now, peer)) {
+                self.due.set(address, Some(dial_at));
             } else {
-                self.open.insert(address, now + DIAL_TIMEOUT);
+                self.in_progress.insert(address, now + DIAL_TIMEOUT);
                 dials.push(address);
             }
         }
@@ -236,17 +236,17 @@ impl Dialler {
 
     /// Returns when the next address of `peer` can be dialled, or `None` if no delay is needed.
     fn next_dial_time(&self, now: Instant, peer: NodeId) -> Option<Instant> {
-        let is_its =
+        let belongs_to_peer =
             |address: &SocketAddr| self.candidates.get(address).is_some_and(|existing| existing.peer == Some(peer));
-        let left = self.open.iter().filter(|(address, _)| is_its(address)).map(|(_, until)| until.since(now)).max()?;
-        let wait = (left + NEXT_ADDRESS_DIAL_DELAY).saturating_sub(DIAL_TIMEOUT);
+        let remaining = self.in_progress.iter().filter(|(address, _)| belongs_to_peer(address)).map(|(_, until)| until.since(now)).max()?;
+        let wait = (remaining + NEXT_ADDRESS_DIAL_DELAY).saturating_sub(DIAL_TIMEOUT);
         (!wait.is_zero()).then(|| now + wait)
     }
 
     /// Returns when `start_due_dials` should be called again.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let due = self.due.next_due_time().filter(|_| self.open.len() < CONCURRENT_DIALS_MAX);
-        self.open.values().copied().chain(due).min()
+        let due = self.due.next_due_time().filter(|_| self.in_progress.len() < CONCURRENT_DIALS_MAX);
+        self.in_progress.values().copied().chain(due).min()
     }
 
     fn update_dial_state_of(&mut self, peer: NodeId, mut change: impl FnMut(&mut DialCandidate)) {
@@ -259,36 +259,36 @@ impl Dialler {
     }
 
     /// Replaces the entry for `address` in `candidates`, or removes the entry if `candidate` is `None`. All changes to
-    /// `candidates` must use this function, which also updates `peer_addresses`, `unknown` and `due`.
+    /// `candidates` must use this function, which also updates `peer_addresses`, `unverified` and `due`.
     fn set_dial_candidate(&mut self, address: SocketAddr, candidate: Option<DialCandidate>) {
-        let before = match candidate {
+        let previous = match candidate {
             Some(candidate) => self.candidates.insert(address, candidate),
             None => self.candidates.remove(&address),
         };
-        let (before, peer) = (before.and_then(|before| before.peer), candidate.and_then(|candidate| candidate.peer));
-        if before != peer {
-            if let Some(before) = before
-                && let Some(addresses) = self.peer_addresses.get_mut(&before)
+        let (previous, peer) = (previous.and_then(|previous| previous.peer), candidate.and_then(|candidate| candidate.peer));
+        if previous != peer {
+            if let Some(previous) = previous
+                && let Some(addresses) = self.peer_addresses.get_mut(&previous)
             {
                 addresses.remove(&address);
                 if addresses.is_empty() {
-                    self.peer_addresses.remove(&before);
+                    self.peer_addresses.remove(&previous);
                 }
             }
             if let Some(peer) = peer {
                 self.peer_addresses.entry(peer).or_default().insert(address);
             }
         }
-        let unknown = candidate.filter(|candidate| !candidate.verified && !candidate.seed);
-        self.unknown.set(address, unknown.map(|candidate| candidate.heard));
-        let is_open = self.open.contains_key(&address);
-        self.due.set(address, candidate.filter(|_| !is_open).map(|candidate| candidate.next));
+        let unverified = candidate.filter(|candidate| !candidate.verified && !candidate.seed);
+        self.unverified.set(address, unverified.map(|candidate| candidate.last_reported_at));
+        let is_open = self.in_progress.contains_key(&address);
+        self.due.set(address, candidate.filter(|_| !is_open).map(|candidate| candidate.next_dial_at));
     }
 }
 
 impl DialCandidate {
     const fn new(now: Instant, peer: Option<NodeId>) -> Self {
-        Self { peer, verified: false, seed: false, failures: 0, next: now, heard: now }
+        Self { peer, verified: false, seed: false, failures: 0, next_dial_at: now, last_reported_at: now }
     }
 }
 
@@ -312,24 +312,24 @@ mod tests {
 
     #[test]
     fn a_flood_of_addresses_is_bounded_and_dialled_few_at_a_time() {
-        let mut dialling = Dialler::default();
+        let mut dialler = Dialler::default();
         (0..5000).for_each(|number| {
-            dialling.add_discovered_address(instant_at(u64::from(number)), OWN_NODE_ID, address(number), None)
+            dialler.add_discovered_address(instant_at(u64::from(number)), OWN_NODE_ID, address(number), None)
         });
-        assert_eq!(dialling.candidates.len(), UNVERIFIED_ADDRESSES_MAX);
-        assert_eq!(dialling.start_due_dials(instant_at(5000), |_| false).len(), CONCURRENT_DIALS_MAX);
-        assert_eq!(dialling.start_due_dials(instant_at(5000), |_| false).len(), 0);
+        assert_eq!(dialler.candidates.len(), UNVERIFIED_ADDRESSES_MAX);
+        assert_eq!(dialler.start_due_dials(instant_at(5000), |_| false).len(), CONCURRENT_DIALS_MAX);
+        assert_eq!(dialler.start_due_dials(instant_at(5000), |_| false).len(), 0);
     }
 
     #[test]
     fn failed_dials_are_retried_indefinitely_with_bounded_delay() {
-        let (mut dialling, mut random) = (Dialler::default(), Random::seeded(1));
-        dialling.add_discovered_address(instant_at(0), OWN_NODE_ID, address(1), None);
+        let (mut dialler, mut random) = (Dialler::default(), Random::seeded(1));
+        dialler.add_discovered_address(instant_at(0), OWN_NODE_ID, address(1), None);
         let mut now = instant_at(0);
         for _ in 0..100 {
-            assert_eq!(dialling.start_due_dials(now, |_| false), [address(1)]);
-            dialling.record_failed_dial(now, address(1), &mut random);
-            let next = dialling.deadline().unwrap();
+            assert_eq!(dialler.start_due_dials(now, |_| false), [address(1)]);
+            dialler.record_failed_dial(now, address(1), &mut random);
+            let next = dialler.deadline().unwrap();
             assert!(next > now && next.since(now) <= SLOW_REDIAL_DELAY * 3 / 2);
             now = next;
         }
@@ -337,74 +337,74 @@ mod tests {
 
     #[test]
     fn connected_peers_are_not_dialled() {
-        let (mut dialling, mut random) = (Dialler::default(), Random::seeded(1));
+        let (mut dialler, mut random) = (Dialler::default(), Random::seeded(1));
         let peer = NodeId([1; 16]);
-        dialling.add_member_address(instant_at(0), OWN_NODE_ID, peer, address(1));
-        assert!(dialling.addresses_of(peer).eq([address(1)]));
-        assert!(dialling.start_due_dials(instant_at(0), |_| true).is_empty());
-        assert!(dialling.start_due_dials(instant_at(9000), |_| false).is_empty(), "no disconnection was reported");
-        dialling.schedule_redial(instant_at(9000), peer, &mut random);
-        assert_eq!(dialling.start_due_dials(instant_at(9200), |_| false), [address(1)]);
+        dialler.add_member_address(instant_at(0), OWN_NODE_ID, peer, address(1));
+        assert!(dialler.addresses_of(peer).eq([address(1)]));
+        assert!(dialler.start_due_dials(instant_at(0), |_| true).is_empty());
+        assert!(dialler.start_due_dials(instant_at(9000), |_| false).is_empty(), "no disconnection was reported");
+        dialler.schedule_redial(instant_at(9000), peer, &mut random);
+        assert_eq!(dialler.start_due_dials(instant_at(9200), |_| false), [address(1)]);
         // The address is eventually dialled again even if the disconnection is never reported.
-        dialling.record_successful_dial(instant_at(9300), peer, address(1));
-        assert!(dialling.start_due_dials(instant_at(9300), |_| true).is_empty());
-        assert_eq!(dialling.start_due_dials(instant_at(69_300), |_| false), [address(1)]);
+        dialler.record_successful_dial(instant_at(9300), peer, address(1));
+        assert!(dialler.start_due_dials(instant_at(9300), |_| true).is_empty());
+        assert_eq!(dialler.start_due_dials(instant_at(69_300), |_| false), [address(1)]);
     }
 
     #[test]
     fn dial_without_a_result_is_repeated() {
-        let mut dialling = Dialler::default();
-        (0..40).for_each(|number| dialling.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), None));
-        let first = dialling.start_due_dials(instant_at(0), |_| false);
-        assert_eq!((first.len(), dialling.deadline()), (CONCURRENT_DIALS_MAX, Some(instant_at(10_000))));
+        let mut dialler = Dialler::default();
+        (0..40).for_each(|number| dialler.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), None));
+        let first = dialler.start_due_dials(instant_at(0), |_| false);
+        assert_eq!((first.len(), dialler.deadline()), (CONCURRENT_DIALS_MAX, Some(instant_at(10_000))));
         let more: BTreeSet<SocketAddr> = [10_000, 20_000]
             .into_iter()
-            .flat_map(|time| dialling.start_due_dials(instant_at(time), |_| false))
+            .flat_map(|time| dialler.start_due_dials(instant_at(time), |_| false))
             .collect();
         assert_eq!(more.len(), 24 + 8, "untried addresses are dialled before retries");
     }
 
     #[test]
     fn expired_address_is_removed_from_all_tables() {
-        let mut dialling = Dialler::default();
+        let mut dialler = Dialler::default();
         let peers = [1, 2].map(|peer| NodeId([peer; 16]));
-        dialling.add_member_address(instant_at(0), OWN_NODE_ID, peers[0], address(1));
-        dialling.add_member_address(instant_at(0), OWN_NODE_ID, peers[1], address(1));
-        assert_eq!(dialling.addresses_of(peers[0]).count(), 0, "the address now belongs to another peer");
-        dialling.expire_stale_addresses(instant_at(0) + PEER_ADDRESS_TTL, |_| false);
-        assert!(dialling.peer_addresses.is_empty() && dialling.deadline().is_none());
+        dialler.add_member_address(instant_at(0), OWN_NODE_ID, peers[0], address(1));
+        dialler.add_member_address(instant_at(0), OWN_NODE_ID, peers[1], address(1));
+        assert_eq!(dialler.addresses_of(peers[0]).count(), 0, "the address now belongs to another peer");
+        dialler.expire_stale_addresses(instant_at(0) + PEER_ADDRESS_TTL, |_| false);
+        assert!(dialler.peer_addresses.is_empty() && dialler.deadline().is_none());
     }
 
     #[test]
     fn address_flood_keeps_seeds_and_skips_own_addresses() {
-        let mut dialling = Dialler::default();
-        dialling.add_seed_address(instant_at(0), address(9999));
-        dialling.mark_as_own_address(address(7));
+        let mut dialler = Dialler::default();
+        dialler.add_seed_address(instant_at(0), address(9999));
+        dialler.mark_as_own_address(address(7));
         (0..5000).for_each(|number| {
-            dialling.add_discovered_address(
+            dialler.add_discovered_address(
                 instant_at(1),
                 OWN_NODE_ID,
                 address(number),
                 Some(NodeId([(number % 250) as u8 + 1; 16])),
             );
         });
-        assert_eq!(dialling.candidates.len(), UNVERIFIED_ADDRESSES_MAX + 1);
-        assert!(dialling.candidates.contains_key(&address(9999)) && !dialling.candidates.contains_key(&address(7)));
-        dialling.expire_stale_addresses(instant_at(0) + PEER_ADDRESS_TTL * 2, |_| false);
-        assert_eq!(dialling.candidates.len(), 1);
+        assert_eq!(dialler.candidates.len(), UNVERIFIED_ADDRESSES_MAX + 1);
+        assert!(dialler.candidates.contains_key(&address(9999)) && !dialler.candidates.contains_key(&address(7)));
+        dialler.expire_stale_addresses(instant_at(0) + PEER_ADDRESS_TTL * 2, |_| false);
+        assert_eq!(dialler.candidates.len(), 1);
     }
 
     #[test]
     fn addresses_of_one_peer_are_staggered_until_one_connects() {
-        let (mut dialling, peer) = (Dialler::default(), NodeId([9; 16]));
+        let (mut dialler, peer) = (Dialler::default(), NodeId([9; 16]));
         (1..=3).for_each(|number| {
-            dialling.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), Some(peer))
+            dialler.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), Some(peer))
         });
-        assert_eq!(dialling.start_due_dials(instant_at(0), |_| false).len(), 1);
-        assert_eq!(dialling.deadline(), Some(instant_at(0) + NEXT_ADDRESS_DIAL_DELAY));
-        let second = dialling.start_due_dials(instant_at(250), |_| false);
+        assert_eq!(dialler.start_due_dials(instant_at(0), |_| false).len(), 1);
+        assert_eq!(dialler.deadline(), Some(instant_at(0) + NEXT_ADDRESS_DIAL_DELAY));
+        let second = dialler.start_due_dials(instant_at(250), |_| false);
         assert_eq!(second.len(), 1, "the second address is tried in case the first is dead");
-        dialling.record_successful_dial(instant_at(260), peer, second[0]);
-        assert_eq!(dialling.start_due_dials(instant_at(500), |_| true), []);
+        dialler.record_successful_dial(instant_at(260), peer, second[0]);
+        assert_eq!(dialler.start_due_dials(instant_at(500), |_| true), []);
     }
 }

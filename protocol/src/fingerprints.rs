@@ -16,7 +16,7 @@ use crate::random::scramble_bits;
 /// lookups can give false positives. The same hash can be inserted more than once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FingerprintTable {
-    geometry: TableDimensions,
+    dimensions: TableDimensions,
     pages: Vec<Page>,
     len: usize,
 }
@@ -40,8 +40,8 @@ pub struct Page {
     counts: Box<[u8]>,
     /// The 16-bit fingerprints of all buckets in bucket order, sorted within each bucket.
     remainders: Vec<u16>,
-    /// The page's checksum: the XOR of `mix(hash)` over all hashes in this page.
-    sum: u64,
+    /// The page's checksum: the XOR of `scramble_bits(hash)` over all hashes in this page.
+    checksum: u64,
 }
 
 /// The average number of entries (16-bit fingerprints of cached keys) per bucket in a newly created hash table.
@@ -93,51 +93,51 @@ impl TableDimensions {
     }
 
     fn bucket_index_for_hash(self, hash: u64) -> usize {
-        let within = hash << self.page_bits;
-        ((u128::from(within) * u128::from(self.buckets)) >> 64) as usize
+        let hash_within_page = hash << self.page_bits;
+        ((u128::from(hash_within_page) * u128::from(self.buckets)) >> 64) as usize
     }
 }
 
 impl FingerprintTable {
-    /// Creates an empty table. `geometry` must be valid.
-    pub fn new(geometry: TableDimensions) -> Self {
-        debug_assert!(geometry.is_valid(), "a geometry from a peer must be validated when it is decoded");
-        Self { geometry, pages: vec![Page::default(); geometry.page_count()], len: 0 }
+    /// Creates an empty table. `dimensions` must be valid.
+    pub fn new(dimensions: TableDimensions) -> Self {
+        debug_assert!(dimensions.is_valid(), "a geometry from a peer must be validated when it is decoded");
+        Self { dimensions, pages: vec![Page::default(); dimensions.page_count()], len: 0 }
     }
 
     /// Adds one occurrence of `hash`. Returns false if its bucket is full, which does not happen with random hashes.
     pub fn insert(&mut self, hash: u64) -> bool {
-        let inserted = self.pages[self.geometry.page_index_for_hash(hash)].insert(self.geometry, hash);
+        let inserted = self.pages[self.dimensions.page_index_for_hash(hash)].insert(self.dimensions, hash);
         self.len += usize::from(inserted);
         inserted
     }
 
     /// Removes one occurrence of `hash`. Returns false if the table does not contain it.
     pub fn remove(&mut self, hash: u64) -> bool {
-        let removed = self.pages[self.geometry.page_index_for_hash(hash)].remove(self.geometry, hash);
+        let removed = self.pages[self.dimensions.page_index_for_hash(hash)].remove(self.dimensions, hash);
         self.len -= usize::from(removed);
         removed
     }
 
     /// Replaces the page at `index` with a page received from the peer. Returns false if `index` is out of range.
     pub fn replace_page(&mut self, index: usize, page: Page) -> bool {
-        let Some(place) = self.pages.get_mut(index) else {
+        let Some(slot) = self.pages.get_mut(index) else {
             return false;
         };
-        self.len = self.len - place.remainders.len() + page.remainders.len();
-        *place = page;
+        self.len = self.len - slot.remainders.len() + page.remainders.len();
+        *slot = page;
         true
     }
 
     /// Returns whether the table contains `hash`. There are no false negatives, and at most 2 false positives in 10,000
     /// lookups.
     pub fn contains(&self, hash: u64) -> bool {
-        self.pages[self.geometry.page_index_for_hash(hash)].contains(self.geometry, hash)
+        self.pages[self.dimensions.page_index_for_hash(hash)].contains(self.dimensions, hash)
     }
 
     /// Returns the checksum of the page at `index`, or zero if `index` is out of range.
     pub fn page_checksum(&self, index: usize) -> u64 {
-        self.pages.get(index).map_or(0, |page| page.sum)
+        self.pages.get(index).map_or(0, |page| page.checksum)
     }
 
     /// Returns the number of hashes in the table.
@@ -152,12 +152,12 @@ impl FingerprintTable {
 
     /// Returns the dimensions of the table.
     pub const fn dimensions(&self) -> TableDimensions {
-        self.geometry
+        self.dimensions
     }
 
     /// Returns whether the table is too full to keep its false positive rate and should be replaced by a larger one.
     pub const fn is_overfull(&self) -> bool {
-        self.len > self.geometry.page_count() * self.geometry.buckets as usize * FINGERPRINTS_PER_BUCKET_MAX
+        self.len > self.dimensions.page_count() * self.dimensions.buckets as usize * FINGERPRINTS_PER_BUCKET_MAX
     }
 
     /// Returns the memory used by the table, in bytes.
@@ -169,21 +169,21 @@ impl FingerprintTable {
 
 impl Page {
     /// Builds a page from `hashes`, which must all belong to the same page.
-    pub fn from_hashes(geometry: TableDimensions, hashes: impl IntoIterator<Item = u64>) -> Self {
+    pub fn from_hashes(dimensions: TableDimensions, hashes: impl IntoIterator<Item = u64>) -> Self {
         let mut page = Self::default();
         for hash in hashes {
-            page.insert(geometry, hash);
+            page.insert(dimensions, hash);
         }
         page
     }
 
     /// Builds a page from the form in which peers send it. `counts` has the number of fingerprints in each bucket, and
     /// `remainders` has the fingerprints as little-endian 16-bit values. Returns `None` if the parts are inconsistent
-    /// with each other or with `geometry`.
-    pub fn from_wire_fields(geometry: TableDimensions, counts: &[u8], remainders: &[u8], sum: u64) -> Option<Self> {
+    /// with each other or with `dimensions`.
+    pub fn from_wire_fields(dimensions: TableDimensions, counts: &[u8], remainders: &[u8], checksum: u64) -> Option<Self> {
         let total: usize = counts.iter().map(|count| usize::from(*count)).sum();
-        let bucketed = counts.len() == usize::from(geometry.buckets) || counts.is_empty();
-        if !bucketed || total * 2 != remainders.len() {
+        let has_valid_bucket_count = counts.len() == usize::from(dimensions.buckets) || counts.is_empty();
+        if !has_valid_bucket_count || total * 2 != remainders.len() {
             return None;
         }
         let remainders: Vec<u16> =
@@ -196,20 +196,20 @@ impl Page {
             }
             from += bucket.len();
         }
-        Some(Self { counts: counts.into(), remainders, sum })
+        Some(Self { counts: counts.into(), remainders, checksum })
     }
 
     /// Returns the page's bucket sizes, fingerprints and checksum in the form that [`Self::from_wire_fields`] accepts.
     pub fn to_wire_fields(&self) -> (&[u8], Vec<u8>, u64) {
         let remainders = self.remainders.iter().flat_map(|remainder| remainder.to_le_bytes()).collect();
-        (&self.counts, remainders, self.sum)
+        (&self.counts, remainders, self.checksum)
     }
 
-    fn insert(&mut self, geometry: TableDimensions, hash: u64) -> bool {
+    fn insert(&mut self, dimensions: TableDimensions, hash: u64) -> bool {
         if self.counts.is_empty() {
-            self.counts = vec![0; usize::from(geometry.buckets)].into();
+            self.counts = vec![0; usize::from(dimensions.buckets)].into();
         }
-        let (bucket, start, end) = self.locate_bucket(geometry, hash);
+        let (bucket, start, end) = self.locate_bucket(dimensions, hash);
         if self.counts[bucket] == u8::MAX {
             return false;
         }
@@ -218,32 +218,32 @@ impl Page {
             self.remainders.reserve_exact(self.remainders.len() / 8 + 8);
         }
         let remainder = hash as u16;
-        let place = start + self.remainders[start..end].partition_point(|other| *other < remainder);
-        self.remainders.insert(place, remainder);
+        let index = start + self.remainders[start..end].partition_point(|other| *other < remainder);
+        self.remainders.insert(index, remainder);
         self.counts[bucket] += 1;
-        self.sum ^= scramble_bits(hash);
+        self.checksum ^= scramble_bits(hash);
         true
     }
 
-    fn remove(&mut self, geometry: TableDimensions, hash: u64) -> bool {
-        let (bucket, start, end) = self.locate_bucket(geometry, hash);
-        let Ok(place) = self.remainders[start..end].binary_search(&(hash as u16)) else {
+    fn remove(&mut self, dimensions: TableDimensions, hash: u64) -> bool {
+        let (bucket, start, end) = self.locate_bucket(dimensions, hash);
+        let Ok(index) = self.remainders[start..end].binary_search(&(hash as u16)) else {
             return false;
         };
-        self.remainders.remove(start + place);
+        self.remainders.remove(start + index);
         self.counts[bucket] -= 1;
-        self.sum ^= scramble_bits(hash);
+        self.checksum ^= scramble_bits(hash);
         true
     }
 
-    fn contains(&self, geometry: TableDimensions, hash: u64) -> bool {
-        let (_, start, end) = self.locate_bucket(geometry, hash);
+    fn contains(&self, dimensions: TableDimensions, hash: u64) -> bool {
+        let (_, start, end) = self.locate_bucket(dimensions, hash);
         self.remainders[start..end].contains(&(hash as u16))
     }
 
     /// Returns the bucket of `hash`, and the start and end of that bucket in `remainders`.
-    fn locate_bucket(&self, geometry: TableDimensions, hash: u64) -> (usize, usize, usize) {
-        let bucket = geometry.bucket_index_for_hash(hash);
+    fn locate_bucket(&self, dimensions: TableDimensions, hash: u64) -> (usize, usize, usize) {
+        let bucket = dimensions.bucket_index_for_hash(hash);
         let Some(count) = self.counts.get(bucket) else {
             return (bucket, 0, 0);
         };
@@ -285,17 +285,17 @@ mod tests {
         while !table.is_overfull() {
             table.insert(random.next());
         }
-        let wrong = (0..1_000_000).filter(|_| table.contains(random.next())).count();
-        assert!(wrong < 220, "{wrong} false positives in a million at full load");
+        let false_positives = (0..1_000_000).filter(|_| table.contains(random.next())).count();
+        assert!(false_positives < 220, "{false_positives} false positives in a million at full load");
     }
 
     #[test]
     fn new_table_has_fifty_percent_headroom() {
         for count in [0, 1, 63, 64, 1000, 1024, 5000, 1_000_000] {
-            let geometry = TableDimensions::for_key_count(count);
-            assert!(geometry.is_valid());
-            let free_space = geometry.page_count() * usize::from(geometry.buckets) * FINGERPRINTS_PER_BUCKET_MAX;
-            assert!(free_space as u64 >= count + count / 2, "{count}: {free_space}");
+            let dimensions = TableDimensions::for_key_count(count);
+            assert!(dimensions.is_valid());
+            let capacity = dimensions.page_count() * usize::from(dimensions.buckets) * FINGERPRINTS_PER_BUCKET_MAX;
+            assert!(capacity as u64 >= count + count / 2, "{count}: {capacity}");
         }
         assert!(TableDimensions::for_key_count(u64::MAX).is_valid());
     }
@@ -303,12 +303,12 @@ mod tests {
     #[test]
     fn pages_cover_all_hashes_once() {
         for page_bits in 0..=8 {
-            let geometry = TableDimensions { page_bits, buckets: 9 };
+            let dimensions = TableDimensions { page_bits, buckets: 9 };
             let mut next = 0u64;
-            for page in 0..geometry.page_count() {
-                let (first, last) = geometry.hash_range_of_page(page);
+            for page in 0..dimensions.page_count() {
+                let (first, last) = dimensions.hash_range_of_page(page);
                 assert_eq!(first, next);
-                assert_eq!((geometry.page_index_for_hash(first), geometry.page_index_for_hash(last)), (page, page));
+                assert_eq!((dimensions.page_index_for_hash(first), dimensions.page_index_for_hash(last)), (page, page));
                 next = last.wrapping_add(1);
             }
             assert_eq!(next, 0);
@@ -345,22 +345,22 @@ mod tests {
             for (hash, count) in model.iter().rev() {
                 (0..*count).for_each(|_| { other.insert(*hash); });
             }
-            prop_assert!(table.pages.iter().zip(&other.pages).all(|(a, b)| a.remainders == b.remainders && a.sum == b.sum));
+            prop_assert!(table.pages.iter().zip(&other.pages).all(|(a, b)| a.remainders == b.remainders && a.checksum == b.checksum));
         }
 
         #[test]
         fn pages_round_trip_through_the_wire_form(hashes in prop::collection::vec(any::<u64>(), 0..200)) {
-            let geometry = TableDimensions { page_bits: 0, buckets: 20 };
-            let page = Page::from_hashes(geometry, hashes);
-            let (counts, remainders, sum) = page.to_wire_fields();
-            prop_assert_eq!(Page::from_wire_fields(geometry, counts, &remainders, sum), Some(page.clone()));
+            let dimensions = TableDimensions { page_bits: 0, buckets: 20 };
+            let page = Page::from_hashes(dimensions, hashes);
+            let (counts, remainders, checksum) = page.to_wire_fields();
+            prop_assert_eq!(Page::from_wire_fields(dimensions, counts, &remainders, checksum), Some(page.clone()));
         }
 
         #[test]
         fn arbitrary_page_parts_do_not_panic(counts: Vec<u8>, remainders: Vec<u8>, hash: u64) {
-            let geometry = TableDimensions { page_bits: 0, buckets: 4 };
-            if let Some(page) = Page::from_wire_fields(geometry, &counts, &remainders, 0) {
-                let mut table = FingerprintTable::new(geometry);
+            let dimensions = TableDimensions { page_bits: 0, buckets: 4 };
+            if let Some(page) = Page::from_wire_fields(dimensions, &counts, &remainders, 0) {
+                let mut table = FingerprintTable::new(dimensions);
                 table.replace_page(0, page);
                 table.insert(hash);
                 table.remove(hash);

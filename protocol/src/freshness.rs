@@ -44,7 +44,7 @@ pub(crate) struct SharedRevalidations {
 
 #[derive(Clone, Debug, Default)]
 struct RevalidationState {
-    confirmed: Option<(ObjectVersion, Instant, NodeId)>,
+    last_result: Option<(ObjectVersion, Instant, NodeId)>,
     /// The node that is revalidating, and the deadline for its result.
     revalidator: Option<(NodeId, Instant)>,
     waiting: Vec<NodeId>,
@@ -135,10 +135,10 @@ impl SharedRevalidations {
         state.revalidator = state.revalidator.filter(|(node, _)| *node != from);
         let waiting = core::mem::take(&mut state.waiting);
         if let Some(version) = version {
-            let before = Duration::from_millis(u64::from(ago));
-            let requested_at = Instant::from_micros(now.as_micros().saturating_sub(before.as_micros() as u64));
-            if state.confirmed.is_none_or(|(_, at, _)| at <= requested_at) {
-                state.confirmed = Some((version, requested_at, from));
+            let elapsed = Duration::from_millis(u64::from(ago));
+            let requested_at = Instant::from_micros(now.as_micros().saturating_sub(elapsed.as_micros() as u64));
+            if state.last_result.is_none_or(|(_, at, _)| at <= requested_at) {
+                state.last_result = Some((version, requested_at, from));
             }
         }
         for node in waiting {
@@ -164,8 +164,8 @@ impl SharedRevalidations {
     /// Handles the timeouts of this node's queries whether another node has recently revalidated an object. This node
     /// then revalidates each such object with upstream itself.
     pub(crate) fn handle_query_timeouts(&mut self, now: Instant, out: &mut Outbox) {
-        let late: Vec<Key> = self.pending.iter().filter(|(_, (_, until))| *until <= now).map(|(key, _)| *key).collect();
-        for key in late {
+        let timed_out: Vec<Key> = self.pending.iter().filter(|(_, (_, until))| *until <= now).map(|(key, _)| *key).collect();
+        for key in timed_out {
             self.pending.remove(&key);
             out.push(Output::Revalidate(key));
         }
@@ -174,7 +174,7 @@ impl SharedRevalidations {
     /// Drops the shared revalidation results that are too old to keep. Calling this once per second is enough.
     pub(crate) fn expire_revalidation_results(&mut self, now: Instant) {
         self.states.retain(|_, state| {
-            let remembered = state.confirmed.is_some_and(|(_, at, _)| now.since(at) < REVALIDATION_RESULT_TTL);
+            let remembered = state.last_result.is_some_and(|(_, at, _)| now.since(at) < REVALIDATION_RESULT_TTL);
             remembered || state.revalidator.is_some_and(|(_, until)| now < until)
         });
     }
@@ -209,11 +209,11 @@ impl SharedRevalidations {
             return FreshnessResponse::Revalidate;
         }
         let state = self.states.entry(key).or_default();
-        if let Some((version, at, by)) = state.confirmed.filter(|(_, at, _)| now.since(*at) <= age) {
+        if let Some((version, at, by)) = state.last_result.filter(|(_, at, _)| now.since(*at) <= age) {
             return FreshnessResponse::Known { version, age: millis_rounded_up(now.since(at)), by };
         }
-        let others = state.revalidator.is_some_and(|(node, until)| node != requester && now < until);
-        if others && state.waiting.len() < WAITERS_PER_REVALIDATION_MAX {
+        let is_other_node_revalidating = state.revalidator.is_some_and(|(node, until)| node != requester && now < until);
+        if is_other_node_revalidating && state.waiting.len() < WAITERS_PER_REVALIDATION_MAX {
             if !state.waiting.contains(&requester) {
                 state.waiting.push(requester);
             }

@@ -26,30 +26,30 @@ pub(crate) struct NodeStatusTable {
     newest: BTreeMap<NodeId, NodeStatusSummary>,
     /// For each node whose status summary has changed, the number of gossip rounds in which the summary will still be
     /// sent.
-    rumours: BTreeMap<NodeId, u8>,
+    gossip_rounds_left: BTreeMap<NodeId, u8>,
     next_round: Instant,
 }
 
 impl NodeStatusTable {
-    /// Records the status summary `head`, and returns whether it is newer than the last known summary of the same node.
-    /// A newer summary is gossiped for a number of rounds that grows with the site's size, `members`.
+    /// Records a status summary, and returns whether it is newer than the last known summary of the same node.
+    /// A newer summary is gossiped for a number of rounds that grows with the site's size, `member_count`.
     ///
     /// The first summary of a node is not gossiped, because the node sends it directly to every peer. When a whole site
     /// starts at once, gossiping first summaries would add one update for every pair of nodes.
-    pub(crate) fn record_if_newer(&mut self, now: Instant, head: NodeStatusSummary, members: usize) -> bool {
-        let known = self.newest.get(&head.node).map(|known| (known.epoch, known.beat));
-        let news = known.is_none_or(|known| (head.epoch, head.beat) > known);
-        if news {
-            self.newest.insert(head.node, head);
+    pub(crate) fn record_if_newer(&mut self, now: Instant, status: NodeStatusSummary, member_count: usize) -> bool {
+        let known = self.newest.get(&status.node).map(|known| (known.epoch, known.beat));
+        let is_newer = known.is_none_or(|known| (status.epoch, status.beat) > known);
+        if is_newer {
+            self.newest.insert(status.node, status);
         }
-        if news && known.is_some() {
-            if self.rumours.is_empty() {
+        if is_newer && known.is_some() {
+            if self.gossip_rounds_left.is_empty() {
                 self.next_round = self.next_round.max(now);
             }
-            let rounds = (members + 1).ilog2() / 2 + 2;
-            self.rumours.insert(head.node, rounds as u8);
+            let rounds = (member_count + 1).ilog2() / 2 + 2;
+            self.gossip_rounds_left.insert(status.node, rounds as u8);
         }
-        news
+        is_newer
     }
 
     pub(crate) fn get(&self, node: NodeId) -> Option<&NodeStatusSummary> {
@@ -59,20 +59,20 @@ impl NodeStatusTable {
     /// Drops the status summary of a node that has left the site. If the node returns, it sends a new summary.
     pub(crate) fn remove(&mut self, node: NodeId) {
         self.newest.remove(&node);
-        self.rumours.remove(&node);
+        self.gossip_rounds_left.remove(&node);
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        (!self.rumours.is_empty()).then_some(self.next_round)
+        (!self.gossip_rounds_left.is_empty()).then_some(self.next_round)
     }
 
     /// If a gossip round is due, sends the most recently updated status summaries to a few random peers.
     pub(crate) fn gossip_if_due(&mut self, now: Instant, connected: &[NodeId], random: &mut Random, out: &mut Outbox) {
-        if self.rumours.is_empty() || now < self.next_round {
+        if self.gossip_rounds_left.is_empty() || now < self.next_round {
             return;
         }
         self.next_round = now + GOSSIP_ROUND_INTERVAL;
-        let mut freshest: Vec<(u8, NodeId)> = self.rumours.iter().map(|(node, rounds)| (*rounds, *node)).collect();
+        let mut freshest: Vec<(u8, NodeId)> = self.gossip_rounds_left.iter().map(|(node, rounds)| (*rounds, *node)).collect();
         freshest.sort_unstable_by_key(|(rounds, node)| (core::cmp::Reverse(*rounds), *node));
         freshest.truncate(NODE_STATUSES_PER_DATAGRAM_MAX);
         let message = Message::Heads(VecWithAppendedFields::truncated(
@@ -83,9 +83,9 @@ impl NodeStatusTable {
         }
         for (rounds, node) in freshest {
             if rounds > 1 {
-                self.rumours.insert(node, rounds - 1);
+                self.gossip_rounds_left.insert(node, rounds - 1);
             } else {
-                self.rumours.remove(&node);
+                self.gossip_rounds_left.remove(&node);
             }
         }
     }
@@ -98,10 +98,10 @@ mod tests {
 
     #[test]
     fn only_updates_after_the_first_status_summary_are_gossiped() {
-        let (mut heads, mut out, mut random) = (NodeStatusTable::default(), Outbox::default(), Random::seeded(1));
+        let (mut table, mut out, mut random) = (NodeStatusTable::default(), Outbox::default(), Random::seeded(1));
         let now = Instant::from_micros(1_000_000);
         let node = NodeId([1; 16]);
-        let head = NodeStatusSummary {
+        let status = NodeStatusSummary {
             node,
             epoch: Incarnation(1),
             beat: 1,
@@ -112,13 +112,13 @@ mod tests {
             draining: false,
             bytes: 0,
         };
-        assert!(heads.record_if_newer(now, head, 9));
-        assert_eq!(heads.deadline(), None, "the owner has already sent its head to all peers");
-        assert!(!heads.record_if_newer(now, head, 9));
-        assert!(heads.record_if_newer(now, NodeStatusSummary { beat: 2, ..head }, 9));
+        assert!(table.record_if_newer(now, status, 9));
+        assert_eq!(table.deadline(), None, "the owner has already sent its head to all peers");
+        assert!(!table.record_if_newer(now, status, 9));
+        assert!(table.record_if_newer(now, NodeStatusSummary { beat: 2, ..status }, 9));
         let mut rounds = 0;
-        while let Some(at) = heads.deadline() {
-            heads.gossip_if_due(at, &[NodeId([2; 16])], &mut random, &mut out);
+        while let Some(at) = table.deadline() {
+            table.gossip_if_due(at, &[NodeId([2; 16])], &mut random, &mut out);
             rounds += 1;
         }
         assert_eq!((rounds, out.take_messages().len()), (3, 3));

@@ -91,7 +91,7 @@ pub(crate) struct PeerHealth {
 struct PeerStats {
     penalty: DecayingCounter,
     /// The number of this node's open requests to the peer.
-    open: u32,
+    open_requests: u32,
     busy_until: Instant,
     banned_until: Instant,
     /// The smoothed time to first byte, and when it was last measured.
@@ -106,7 +106,7 @@ impl PeerHealth {
     fn stats_mut(&mut self, now: Instant, peer: NodeId) -> &mut PeerStats {
         let default = || PeerStats {
             penalty: DecayingCounter::new(now),
-            open: 0,
+            open_requests: 0,
             busy_until: now,
             banned_until: now,
             first_byte: None,
@@ -115,16 +115,16 @@ impl PeerHealth {
     }
 
     pub(crate) fn request_started(&mut self, now: Instant, peer: NodeId) {
-        self.stats_mut(now, peer).open += 1;
+        self.stats_mut(now, peer).open_requests += 1;
     }
 
     pub(crate) fn request_finished(&mut self, now: Instant, peer: NodeId, outcome: PeerRequestOutcome) {
         let stats = self.stats_mut(now, peer);
-        stats.open = stats.open.saturating_sub(1);
+        stats.open_requests = stats.open_requests.saturating_sub(1);
         match outcome {
             PeerRequestOutcome::Served(first) => {
-                let smooth = stats.recent_time_to_first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
-                stats.first_byte = Some((smooth, now));
+                let smoothed = stats.recent_time_to_first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
+                stats.first_byte = Some((smoothed, now));
             }
             // The peer did not have the object. The penalty is small, because this node's compact copy of the peer's
             // list of cached keys occasionally gives false positives.
@@ -140,7 +140,7 @@ impl PeerHealth {
     /// Lowers a peer's rank as a download source after a failed connection attempt or a lost connection.
     pub(crate) fn mark_unreachable(&mut self, now: Instant, peer: NodeId) {
         let stats = self.stats_mut(now, peer);
-        stats.open = 0;
+        stats.open_requests = 0;
         stats.penalty.add(now, 8 * COUNTER_UNITS_PER_REQUEST);
     }
 
@@ -149,7 +149,7 @@ impl PeerHealth {
         self.stats_mut(now, peer).penalty = DecayingCounter::new(now);
     }
 
-    pub(crate) fn forget_unless_banned(&mut self, now: Instant, peer: NodeId) {
+    pub(crate) fn remove_peer_unless_banned(&mut self, now: Instant, peer: NodeId) {
         self.peers.retain(|id, stats| *id != peer || stats.banned_until > now);
     }
 
@@ -161,20 +161,20 @@ impl PeerHealth {
     /// the others are ordered by expected response time. The tie-breaker depends on this node and `key`.
     pub(crate) fn source_sort_key(&self, now: Instant, peer: NodeId, load: u8, key: Key) -> (bool, u32, u64) {
         let stats = self.peers.get(&peer);
-        let doubtful = stats.is_some_and(|stats| stats.penalty.amount(now) > UNRELIABLE_PENALTY_THRESHOLD);
+        let is_unreliable = stats.is_some_and(|stats| stats.penalty.amount(now) > UNRELIABLE_PENALTY_THRESHOLD);
         let busy = stats.is_some_and(|stats| stats.busy_until > now);
-        let open = stats.map_or(0, |stats| stats.open);
-        let slow = stats.and_then(|stats| stats.recent_time_to_first_byte(now)).map_or(0, latency_penalty);
+        let open_requests = stats.map_or(0, |stats| stats.open_requests);
+        let latency_cost = stats.and_then(|stats| stats.recent_time_to_first_byte(now)).map_or(0, latency_penalty);
         // Load counts in coarse steps, so that a tiny difference does not send every node to the same peer.
-        let cost = u32::from(load) / 32 + open + slow + if busy { 8 } else { 0 };
-        (doubtful, cost, rendezvous_hash(peer, self.tie_breaker_key(key)))
+        let cost = u32::from(load) / 32 + open_requests + latency_cost + if busy { 8 } else { 0 };
+        (is_unreliable, cost, rendezvous_hash(peer, self.tie_breaker_key(key)))
     }
 
     /// Mixes this node's ID into `key`, so that each node breaks ties between peers differently.
     fn tie_breaker_key(&self, key: Key) -> Key {
-        let mut order = key.0;
-        order.iter_mut().zip(self.own.0).for_each(|(byte, own)| *byte ^= own);
-        Key(order)
+        let mut mixed = key.0;
+        mixed.iter_mut().zip(self.own.0).for_each(|(byte, own)| *byte ^= own);
+        Key(mixed)
     }
 
     /// Returns the best sources among `holders`, which yields each peer with its load.
@@ -192,20 +192,20 @@ impl PeerHealth {
         ranked.truncate(SOURCES_PER_DOWNLOAD_MAX);
         ranked
             .into_iter()
-            .map(|((doubtful, ..), peer)| SourcePeer { peer, hedge_after: self.hedge_delay(now, peer, doubtful) })
+            .map(|((is_unreliable, ..), peer)| SourcePeer { peer, hedge_after: self.hedge_delay(now, peer, is_unreliable) })
             .collect()
     }
 
-    fn hedge_delay(&self, now: Instant, peer: NodeId, doubtful: bool) -> Duration {
-        if doubtful {
+    fn hedge_delay(&self, now: Instant, peer: NodeId, is_unreliable: bool) -> Duration {
+        if is_unreliable {
             return Duration::from_millis(50);
         }
-        let usual = self
+        let typical_latency = self
             .peers
             .get(&peer)
             .and_then(|stats| stats.recent_time_to_first_byte(now))
             .unwrap_or(Duration::from_millis(25));
-        (usual * 4).clamp(Duration::from_millis(100), Duration::from_millis(250))
+        (typical_latency * 4).clamp(Duration::from_millis(100), Duration::from_millis(250))
     }
 }
 
@@ -218,8 +218,8 @@ impl PeerStats {
 /// Returns the amount by which a peer's latency lowers its rank as a download source. Each doubling of the time to
 /// first byte counts as much as one request that is in progress at the peer.
 fn latency_penalty(first_byte: Duration) -> u32 {
-    let times = first_byte.as_micros() / LATENCY_PENALTY_THRESHOLD.as_micros();
-    times.checked_ilog2().map_or(0, |doublings| doublings + 1)
+    let ratio = first_byte.as_micros() / LATENCY_PENALTY_THRESHOLD.as_micros();
+    ratio.checked_ilog2().map_or(0, |doublings| doublings + 1)
 }
 
 #[cfg(test)]
@@ -249,7 +249,7 @@ mod tests {
     fn peer_that_sent_corrupt_data_is_temporarily_excluded() {
         let mut health = PeerHealth::new(OWN_NODE_ID);
         health.request_finished(NOW, NodeId([1; 16]), PeerRequestOutcome::Wrong);
-        health.forget_unless_banned(NOW, NodeId([1; 16]));
+        health.remove_peer_unless_banned(NOW, NodeId([1; 16]));
         assert_eq!(ranked_peers(&health, NOW, &[(1, 0), (2, 255)]), [2]);
         assert_eq!(ranked_peers(&health, NOW + CORRUPT_PEER_BAN_DURATION, &[(1, 0), (2, 255)]), [1, 2]);
     }
@@ -268,18 +268,18 @@ mod tests {
     /// A model of one requesting node and four peers. Each peer has a fixed response time or never responds.
     struct PeerRankingSimulation {
         health: PeerHealth,
-        took: [Duration; 4],
-        shares: [u32; 4],
+        response_times: [Duration; 4],
+        request_counts: [u32; 4],
         /// The open requests, each with its end time, peer and outcome.
-        open: Vec<(Instant, u8, PeerRequestOutcome)>,
+        open_requests: Vec<(Instant, u8, PeerRequestOutcome)>,
         hedged: u32,
     }
 
     const NEVER_RESPONDS: Duration = Duration::MAX;
 
     impl PeerRankingSimulation {
-        fn new(took: [Duration; 4]) -> Self {
-            Self { health: PeerHealth::new(OWN_NODE_ID), took, shares: [0; 4], open: Vec::new(), hedged: 0 }
+        fn new(response_times: [Duration; 4]) -> Self {
+            Self { health: PeerHealth::new(OWN_NODE_ID), response_times, request_counts: [0; 4], open_requests: Vec::new(), hedged: 0 }
         }
 
         /// Simulates the time between `from` and `to`, and requests a new object at intervals of `pause`. The peers
@@ -288,10 +288,10 @@ mod tests {
             let mut now = Instant::default() + from;
             let mut number = from.as_millis() as u64;
             while now < Instant::default() + to {
-                let (over, open) = self.open.iter().partition(|(at, ..)| *at <= now);
-                self.open = open;
-                let over: Vec<(Instant, u8, PeerRequestOutcome)> = over;
-                over.into_iter()
+                let (finished, open_requests) = self.open_requests.iter().partition(|(at, ..)| *at <= now);
+                self.open_requests = open_requests;
+                let finished: Vec<(Instant, u8, PeerRequestOutcome)> = finished;
+                finished.into_iter()
                     .for_each(|(_, peer, outcome)| self.health.request_finished(now, NodeId([peer; 16]), outcome));
                 number += 1;
                 self.simulate_request(now, Key(NodeId::of_public_key(&number.to_le_bytes()).0));
@@ -304,15 +304,15 @@ mod tests {
             for source in self.health.best_download_sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0))) {
                 let peer = source.peer.0[0];
                 self.health.request_started(now, source.peer);
-                self.shares[usize::from(peer)] += 1;
-                let took = self.took[usize::from(peer)];
-                if took != NEVER_RESPONDS {
-                    self.open.push((at + took, peer, PeerRequestOutcome::Served(took)));
+                self.request_counts[usize::from(peer)] += 1;
+                let response_time = self.response_times[usize::from(peer)];
+                if response_time != NEVER_RESPONDS {
+                    self.open_requests.push((at + response_time, peer, PeerRequestOutcome::Served(response_time)));
                     return;
                 }
                 self.hedged += 1;
                 at = at + source.hedge_after;
-                self.open.push((at, peer, PeerRequestOutcome::Stalled));
+                self.open_requests.push((at, peer, PeerRequestOutcome::Stalled));
             }
         }
     }
@@ -327,51 +327,51 @@ mod tests {
     fn equal_peers_get_equal_shares() {
         // With the long pause, peers are idle between requests. With the short pause, each has several open requests.
         for pause in [millis(20), millis(1)] {
-            let mut shop = PeerRankingSimulation::new([millis(8); 4]);
-            shop.run(Duration::ZERO, millis(20_000), pause);
-            let mean = shop.shares.iter().sum::<u32>() / 4;
-            assert!(shop.shares.iter().all(|share| share.abs_diff(mean) < mean / 5), "{:?}", shop.shares);
+            let mut simulation = PeerRankingSimulation::new([millis(8); 4]);
+            simulation.run(Duration::ZERO, millis(20_000), pause);
+            let mean = simulation.request_counts.iter().sum::<u32>() / 4;
+            assert!(simulation.request_counts.iter().all(|count| count.abs_diff(mean) < mean / 5), "{:?}", simulation.request_counts);
         }
     }
 
     #[test]
     fn slow_peer_gets_fewer_requests_and_is_tried_again() {
-        let mut shop = PeerRankingSimulation::new([millis(8), millis(8), millis(8), millis(80)]);
-        shop.run(Duration::ZERO, MINUTE, millis(2));
-        let [quick, .., slow] = shop.shares;
-        assert!(slow > 0 && slow < quick / 4, "{:?}", shop.shares);
+        let mut simulation = PeerRankingSimulation::new([millis(8), millis(8), millis(8), millis(80)]);
+        simulation.run(Duration::ZERO, MINUTE, millis(2));
+        let [quick, .., slow] = simulation.request_counts;
+        assert!(slow > 0 && slow < quick / 4, "{:?}", simulation.request_counts);
         // The slow peer recovers, and its old latency measurement eventually expires.
-        shop.took[3] = millis(8);
-        shop.shares = [0; 4];
-        shop.run(MINUTE, MINUTE * 3, millis(2));
-        let [quick, .., slow] = shop.shares;
-        assert!(slow > quick / 2, "{:?}", shop.shares);
+        simulation.response_times[3] = millis(8);
+        simulation.request_counts = [0; 4];
+        simulation.run(MINUTE, MINUTE * 3, millis(2));
+        let [quick, .., slow] = simulation.request_counts;
+        assert!(slow > quick / 2, "{:?}", simulation.request_counts);
     }
 
     #[test]
     fn stalled_peer_is_avoided_until_it_recovers() {
-        let mut shop = PeerRankingSimulation::new([millis(8), millis(8), millis(8), NEVER_RESPONDS]);
-        shop.run(Duration::ZERO, MINUTE, millis(10));
+        let mut simulation = PeerRankingSimulation::new([millis(8), millis(8), millis(8), NEVER_RESPONDS]);
+        simulation.run(Duration::ZERO, MINUTE, millis(10));
         assert!(
-            shop.hedged > 0 && shop.hedged < 30,
+            simulation.hedged > 0 && simulation.hedged < 30,
             "only requests in flight during the stall are hedged: {}",
-            shop.hedged
+            simulation.hedged
         );
-        shop.took[3] = millis(8);
-        shop.shares = [0; 4];
-        shop.run(MINUTE, MINUTE * 4, millis(10));
-        let [sound, .., back] = shop.shares;
-        assert!(back > sound / 2, "{:?}", shop.shares);
+        simulation.response_times[3] = millis(8);
+        simulation.request_counts = [0; 4];
+        simulation.run(MINUTE, MINUTE * 4, millis(10));
+        let [healthy, .., recovered] = simulation.request_counts;
+        assert!(recovered > healthy / 2, "{:?}", simulation.request_counts);
     }
 
     #[test]
     fn different_nodes_prefer_different_peers_for_the_same_key() {
-        let mut shares = [0u32; 4];
+        let mut request_counts = [0u32; 4];
         for requester in 0..100u8 {
             let health = PeerHealth::new(NodeId::of_public_key(&[requester]));
             let first = health.best_download_sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0)))[0].peer;
-            shares[usize::from(first.0[0])] += 1;
+            request_counts[usize::from(first.0[0])] += 1;
         }
-        assert!(shares.iter().all(|share| (12..40).contains(share)), "{shares:?}");
+        assert!(request_counts.iter().all(|count| (12..40).contains(count)), "{request_counts:?}");
     }
 }

@@ -25,7 +25,7 @@ const ADVERTISED_KEYS_MAX: usize = 6_000_000;
 #[derive(Clone, Debug)]
 pub(crate) struct Inventory {
     epoch: Incarnation,
-    held: BTreeSet<u64>,
+    key_hashes: BTreeSet<u64>,
     /// The most recent additions and removals of keys. The last change has the sequence number `sequence`.
     log: VecDeque<InventoryChange>,
     sequence: u64,
@@ -38,7 +38,7 @@ impl Inventory {
     pub(crate) const fn new(epoch: Incarnation) -> Self {
         Self {
             epoch,
-            held: BTreeSet::new(),
+            key_hashes: BTreeSet::new(),
             log: VecDeque::new(),
             sequence: 0,
             sums: [0; 1 << TableDimensions::PAGE_COUNT_LOG2_MAX],
@@ -46,27 +46,27 @@ impl Inventory {
     }
 
     /// Records that a key was added or removed. Returns whether the inventory changed.
-    pub(crate) fn record_change(&mut self, short: u64, added: bool) -> bool {
+    pub(crate) fn record_change(&mut self, short_hash: u64, added: bool) -> bool {
         let changed = if !added {
-            self.held.remove(&short)
+            self.key_hashes.remove(&short_hash)
         } else {
-            self.held.len() < ADVERTISED_KEYS_MAX && self.held.insert(short)
+            self.key_hashes.len() < ADVERTISED_KEYS_MAX && self.key_hashes.insert(short_hash)
         };
         if changed {
             self.sequence += 1;
-            self.log.push_back(InventoryChange::new(short, added));
+            self.log.push_back(InventoryChange::new(short_hash, added));
             if self.log.len() > CHANGE_LOG_ENTRIES_MAX {
                 self.log.pop_front();
             }
             // Shift before narrowing, because `usize` may have only 32 bits.
-            let page = short >> (u64::BITS - u32::from(TableDimensions::PAGE_COUNT_LOG2_MAX));
-            self.sums[page as usize] ^= checksum_contribution(short);
+            let page = short_hash >> (u64::BITS - u32::from(TableDimensions::PAGE_COUNT_LOG2_MAX));
+            self.sums[page as usize] ^= checksum_contribution(short_hash);
         }
         changed
     }
 
-    pub(crate) fn contains_hash(&self, short: u64) -> bool {
-        self.held.contains(&short)
+    pub(crate) fn contains_hash(&self, short_hash: u64) -> bool {
+        self.key_hashes.contains(&short_hash)
     }
 
     /// Gives the inventory's change log a new identifier (epoch) without changing the keys. Peers then copy the whole
@@ -85,7 +85,7 @@ impl Inventory {
     }
 
     pub(crate) fn key_count(&self) -> u64 {
-        self.held.len() as u64
+        self.key_hashes.len() as u64
     }
 
     /// Returns the inventory changes after sequence number `after`. The result is empty if `epoch` does not identify
@@ -105,19 +105,19 @@ impl Inventory {
     /// peer stores them. `shape` gives the size of the peer's table. Returns `None` if the page does not exist or would
     /// not fit in a message.
     pub(crate) fn build_page_for_peer(&self, shape: InventoryTableSize, index: u16) -> Option<InventoryPage> {
-        let geometry = TableDimensions::from(shape);
-        if !geometry.is_valid() || usize::from(index) >= geometry.page_count() {
+        let dimensions = TableDimensions::from(shape);
+        if !dimensions.is_valid() || usize::from(index) >= dimensions.page_count() {
             return None;
         }
-        let (first, last) = geometry.hash_range_of_page(usize::from(index));
+        let (first, last) = dimensions.hash_range_of_page(usize::from(index));
         // Count the keys before building the page, because a peer can request a large inventory as a single page that
         // would not fit in a message.
-        if self.held.range(first..=last).take(PAGE_FINGERPRINT_BYTES_MAX / 2 + 1).count()
+        if self.key_hashes.range(first..=last).take(PAGE_FINGERPRINT_BYTES_MAX / 2 + 1).count()
             > PAGE_FINGERPRINT_BYTES_MAX / 2
         {
             return None;
         }
-        let page = Page::from_hashes(geometry, self.held.range(first..=last).copied());
+        let page = Page::from_hashes(dimensions, self.key_hashes.range(first..=last).copied());
         let (counts, remainders, sum) = page.to_wire_fields();
         Some(InventoryPage {
             epoch: self.epoch,
@@ -133,8 +133,8 @@ impl Inventory {
     /// Divides the inventory into `2^page_bits` pages and returns their checksums, with which a peer verifies its copy.
     /// Returns `None` if that exceeds the maximum number of pages.
     pub(crate) fn page_checksums(&self, page_bits: u8) -> Option<InventoryChecksums> {
-        let each = self.sums.len().checked_shr(u32::from(page_bits)).filter(|each| *each > 0)?;
-        let sums = self.sums.chunks(each).map(|chunk| chunk.iter().fold(0, |sum, share| sum ^ share));
+        let pages_per_checksum = self.sums.len().checked_shr(u32::from(page_bits)).filter(|pages_per_checksum| *pages_per_checksum > 0)?;
+        let sums = self.sums.chunks(pages_per_checksum).map(|chunk| chunk.iter().fold(0, |sum, checksum| sum ^ checksum));
         Some(InventoryChecksums { epoch: self.epoch, sequence: self.sequence, sums: BoundedVec::truncated(sums) })
     }
 }
@@ -179,9 +179,9 @@ mod tests {
         let inventory = filled_inventory(5000);
         for page_bits in 0..=8 {
             let shape = InventoryTableSize { page_bits, buckets: 2048 };
-            let audit = inventory.page_checksums(page_bits).unwrap();
-            assert_eq!(audit.sums.len(), 1 << page_bits);
-            for (index, sum) in audit.sums.iter().enumerate() {
+            let checksums = inventory.page_checksums(page_bits).unwrap();
+            assert_eq!(checksums.sums.len(), 1 << page_bits);
+            for (index, sum) in checksums.sums.iter().enumerate() {
                 assert_eq!(inventory.build_page_for_peer(shape, index as u16).unwrap().sum, *sum);
             }
         }

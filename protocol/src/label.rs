@@ -18,11 +18,11 @@ impl SanitisedText {
     /// Creates a label from untrusted bytes. Removes control characters and truncates the rest.
     pub fn from_untrusted_bytes(bytes: &[u8]) -> Self {
         let mut clean = String::new();
-        for letter in String::from_utf8_lossy(bytes).chars().filter(|letter| !letter.is_control()) {
-            if clean.len() + letter.len_utf8() > NODE_NAME_BYTES_MAX {
+        for character in String::from_utf8_lossy(bytes).chars().filter(|character| !character.is_control()) {
+            if clean.len() + character.len_utf8() > NODE_NAME_BYTES_MAX {
                 break;
             }
-            clean.push(letter);
+            clean.push(character);
         }
         Self(clean)
     }

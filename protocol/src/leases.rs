@@ -74,7 +74,7 @@ pub(crate) struct DownloadLeases {
     aliases: BTreeMap<Key, Key>,
     renew_at: Instant,
     downloads: BTreeMap<Key, LeasedDownload>,
-    silent_until: BTreeMap<NodeId, Instant>,
+    unresponsive_until: BTreeMap<NodeId, Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -112,10 +112,10 @@ impl LeaseContext<'_> {
     fn primary_and_backup_coordinator(
         &self,
         key: Key,
-        silent: &BTreeMap<NodeId, Instant>,
+        unresponsive_until: &BTreeMap<NodeId, Instant>,
     ) -> (Option<NodeId>, Option<NodeId>) {
-        let speaks = |node: &NodeId| silent.get(node).is_none_or(|until| *until <= self.now);
-        coordinator_and_deputy(key, self.coordinators.iter().copied().filter(speaks))
+        let is_responsive = |node: &NodeId| unresponsive_until.get(node).is_none_or(|until| *until <= self.now);
+        coordinator_and_deputy(key, self.coordinators.iter().copied().filter(is_responsive))
     }
 }
 
@@ -128,7 +128,7 @@ impl DownloadLeases {
             aliases: BTreeMap::new(),
             renew_at: Instant::default(),
             downloads: BTreeMap::new(),
-            silent_until: BTreeMap::new(),
+            unresponsive_until: BTreeMap::new(),
         }
     }
 
@@ -142,11 +142,11 @@ impl DownloadLeases {
         holder: Option<NodeId>,
         out: &mut Outbox,
     ) {
-        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.silent_until);
+        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.unresponsive_until);
         match coordinator {
             Some(coordinator) if coordinator == context.own => {
-                let verdict = self.decide_lease_request(context, context.own, key, broken, holder);
-                self.apply_lease_response(context, key, verdict, holder, out);
+                let decision = self.decide_lease_request(context, context.own, key, broken, holder);
+                self.apply_lease_response(context, key, decision, holder, out);
             }
             Some(coordinator) if self.pending.len() < TRACKED_DOWNLOADS_MAX => {
                 out.send(coordinator, self.scope.lease_request_message(key, broken));
@@ -172,7 +172,7 @@ impl DownloadLeases {
         self.downloads.retain(|_, download| download.tree.root_node() != peer || !download.is_complete);
         let others = self.downloads.values_mut().filter(|download| download.tree.root_node() != peer);
         others.for_each(|download| download.tree.remove(peer));
-        self.pending.values_mut().filter(|asked| asked.coordinator == peer).for_each(|asked| asked.until = now);
+        self.pending.values_mut().filter(|request| request.coordinator == peer).for_each(|request| request.until = now);
     }
 
     /// Responds to a peer's request for the download lease for `key`. `holder` is a node that probably has the object.
@@ -185,8 +185,8 @@ impl DownloadLeases {
         holder: Option<NodeId>,
         out: &mut Outbox,
     ) {
-        let verdict = self.decide_lease_request(context, from, key, broken, holder);
-        out.send(from, self.scope.lease_response_message(key, verdict));
+        let decision = self.decide_lease_request(context, from, key, broken, holder);
+        out.send(from, self.scope.lease_response_message(key, decision));
     }
 
     /// Handles a peer's response to this node's request for a download lease: this node must either download the object
@@ -196,15 +196,15 @@ impl DownloadLeases {
         context: &LeaseContext<'_>,
         from: NodeId,
         key: Key,
-        verdict: LeaseDecision,
+        decision: LeaseDecision,
         out: &mut Outbox,
     ) {
-        self.silent_until.remove(&from);
-        let is_expected = |asked: &PendingLeaseRequest| asked.coordinator == from;
+        self.unresponsive_until.remove(&from);
+        let is_expected = |request: &PendingLeaseRequest| request.coordinator == from;
         if self.pending.get(&key).is_some_and(is_expected)
-            && let Some(asked) = self.pending.remove(&key)
+            && let Some(request) = self.pending.remove(&key)
         {
-            self.apply_lease_response(context, key, verdict, asked.holder, out);
+            self.apply_lease_response(context, key, decision, request.holder, out);
         }
     }
 
@@ -271,7 +271,7 @@ impl DownloadLeases {
     }
 
     fn report_download_ended(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
-        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.silent_until);
+        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.unresponsive_until);
         for node in coordinator.into_iter().chain(deputy) {
             if node == context.own {
                 self.record_download_ended(context.now, context.own, key, stored);
@@ -291,21 +291,21 @@ impl DownloadLeases {
     pub(crate) fn remove_departed_member(&mut self, node: NodeId) {
         self.downloads.retain(|_, download| download.tree.root_node() != node);
         self.downloads.values_mut().for_each(|download| download.tree.remove(node));
-        self.silent_until.remove(&node);
+        self.unresponsive_until.remove(&node);
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let asked = self.pending.values().map(|asked| asked.until).min();
-        asked.into_iter().chain((!self.leases.is_empty()).then_some(self.renew_at)).min()
+        let next_timeout = self.pending.values().map(|request| request.until).min();
+        next_timeout.into_iter().chain((!self.leases.is_empty()).then_some(self.renew_at)).min()
     }
 
     pub(crate) fn run_due_timers(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
-        for asked in self.pending.values_mut().filter(|asked| context.now.since(asked.until) > SUSPEND_TIMER_LAG_MIN) {
-            asked.until = context.now + LEASE_REQUEST_TIMEOUT;
+        for request in self.pending.values_mut().filter(|request| context.now.since(request.until) > SUSPEND_TIMER_LAG_MIN) {
+            request.until = context.now + LEASE_REQUEST_TIMEOUT;
         }
-        let silent: Vec<Key> =
-            self.pending.iter().filter(|(_, asked)| asked.until <= context.now).map(|(key, _)| *key).collect();
-        for key in silent {
+        let timed_out: Vec<Key> =
+            self.pending.iter().filter(|(_, request)| request.until <= context.now).map(|(key, _)| *key).collect();
+        for key in timed_out {
             self.handle_lease_request_timeout(context, key, out);
         }
         if !self.leases.is_empty() && self.renew_at <= context.now {
@@ -317,41 +317,41 @@ impl DownloadLeases {
     /// after `UNRESPONSIVE_NODE_SKIP_PERIOD`. Calling this once per second is enough.
     pub(crate) fn expire_leases(&mut self, now: Instant) {
         self.downloads.retain(|_, download| now < download.until);
-        self.silent_until.retain(|_, until| now < *until);
+        self.unresponsive_until.retain(|_, until| now < *until);
     }
 
     /// Handles a download lease request that has timed out. The request is sent to the backup coordinator (the deputy).
     /// If the deputy has timed out too, the download proceeds without a coordinator.
     fn handle_lease_request_timeout(&mut self, context: &LeaseContext<'_>, key: Key, out: &mut Outbox) {
-        let Some(asked) = self.pending.remove(&key) else {
+        let Some(request) = self.pending.remove(&key) else {
             return;
         };
-        self.silent_until.insert(asked.coordinator, context.now + UNRESPONSIVE_NODE_SKIP_PERIOD);
-        match asked.deputy {
+        self.unresponsive_until.insert(request.coordinator, context.now + UNRESPONSIVE_NODE_SKIP_PERIOD);
+        match request.deputy {
             Some(deputy) if deputy == context.own => {
-                let verdict = self.decide_lease_request(context, context.own, key, asked.broken, asked.holder);
-                self.apply_lease_response(context, key, verdict, asked.holder, out);
+                let decision = self.decide_lease_request(context, context.own, key, request.broken, request.holder);
+                self.apply_lease_response(context, key, decision, request.holder, out);
             }
             Some(deputy) => {
-                out.send(deputy, self.scope.lease_request_message(key, asked.broken));
+                out.send(deputy, self.scope.lease_request_message(key, request.broken));
                 self.pending.insert(
                     key,
                     PendingLeaseRequest {
                         coordinator: deputy,
                         deputy: None,
                         until: context.response_deadline_for(deputy, LEASE_REQUEST_TIMEOUT),
-                        ..asked
+                        ..request
                     },
                 );
             }
             None => {
-                if asked.holder.is_none() {
+                if request.holder.is_none() {
                     // No node has responded to the request for a download lease, so this node downloads without one. It
                     // still sends lease renewals, so that the node that grants the leases learns of the download as
                     // soon as it is reachable.
                     self.start_holding_lease(context, key, out);
                 }
-                out.push(fallback_without_coordinator(key, asked.holder));
+                out.push(fallback_without_coordinator(key, request.holder));
             }
         }
     }
@@ -360,11 +360,11 @@ impl DownloadLeases {
         &mut self,
         context: &LeaseContext<'_>,
         key: Key,
-        verdict: LeaseDecision,
+        decision: LeaseDecision,
         holder: Option<NodeId>,
         out: &mut Outbox,
     ) {
-        match (verdict, holder) {
+        match (decision, holder) {
             (LeaseDecision::Follow(peer), _) if peer != context.own => out.push(Output::Follow { key, peer }),
             // The download lease was granted, but this node knows that `peer` has the object, which the coordinator
             // does not know yet. Read from `peer` instead of upstream. The coordinator will direct other nodes to this
@@ -386,19 +386,19 @@ impl DownloadLeases {
             self.renew_at = context.now + LEASE_RENEWAL_INTERVAL;
         }
         self.leases.insert(key, context.now);
-        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.silent_until);
+        let (coordinator, deputy) = context.primary_and_backup_coordinator(key, &self.unresponsive_until);
         self.send_lease_renewals(context, coordinator.into_iter().chain(deputy).map(|node| (node, key)), out);
     }
 
     fn renew_held_leases(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
         self.renew_at = context.now + LEASE_RENEWAL_INTERVAL;
         self.leases.retain(|_, last| context.now.since(*last) < DOWNLOAD_STALL_TIMEOUT);
-        let mut tell = Vec::new();
+        let mut renewals = Vec::new();
         for key in self.leases.keys() {
-            let (coordinator, deputy) = context.primary_and_backup_coordinator(*key, &self.silent_until);
-            tell.extend(coordinator.into_iter().chain(deputy).map(|node| (node, *key)));
+            let (coordinator, deputy) = context.primary_and_backup_coordinator(*key, &self.unresponsive_until);
+            renewals.extend(coordinator.into_iter().chain(deputy).map(|node| (node, *key)));
         }
-        self.send_lease_renewals(context, tell, out);
+        self.send_lease_renewals(context, renewals, out);
     }
 
     fn send_lease_renewals(
@@ -407,17 +407,17 @@ impl DownloadLeases {
         keys: impl IntoIterator<Item = (NodeId, Key)>,
         out: &mut Outbox,
     ) {
-        let mut lists: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
+        let mut keys_by_node: BTreeMap<NodeId, Vec<Key>> = BTreeMap::new();
         for (node, key) in keys {
-            lists.entry(node).or_default().push(key);
+            keys_by_node.entry(node).or_default().push(key);
         }
-        for (node, keys) in lists {
+        for (node, keys) in keys_by_node {
             if node == context.own {
                 self.handle_lease_renewal(context.now, context.own, &keys);
                 continue;
             }
-            for some in keys.chunks(LEASES_PER_RENEWAL_MAX) {
-                out.send(node, self.scope.lease_renewal_message(BoundedVec::truncated(some.iter().copied())));
+            for chunk in keys.chunks(LEASES_PER_RENEWAL_MAX) {
+                out.send(node, self.scope.lease_renewal_message(BoundedVec::truncated(chunk.iter().copied())));
             }
         }
     }
@@ -467,8 +467,8 @@ fn fallback_without_coordinator(key: Key, holder: Option<NodeId>) -> Output {
 }
 
 impl LeasedDownload {
-    fn new(fetcher: NodeId, now: Instant) -> Self {
-        Self { tree: RelayTree::new(fetcher), is_complete: false, is_provisional: false, until: now + LEASE_TTL }
+    fn new(downloader: NodeId, now: Instant) -> Self {
+        Self { tree: RelayTree::new(downloader), is_complete: false, is_provisional: false, until: now + LEASE_TTL }
     }
 
     fn completed_by(holder: NodeId, now: Instant) -> Self {

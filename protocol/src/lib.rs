@@ -61,8 +61,8 @@ mod tests {
     /// nondeterministic, even if a dependency provided them.
     #[test]
     fn source_uses_no_io_or_nondeterministic_api() {
-        let words = ["std::", "Hash", "thread", "println"]
-            .map(|word| format!("{word}{}", if word == "Hash" { "Map" } else { "" }));
+        let forbidden_names = ["std::", "Hash", "thread", "println"]
+            .map(|name| format!("{name}{}", if name == "Hash" { "Map" } else { "" }));
         let mut files = 0;
         let mut dirs = std::vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
         while let Some(dir) = dirs.pop() {
@@ -78,8 +78,8 @@ mod tests {
                 files += 1;
                 let text = std::fs::read_to_string(&path).unwrap();
                 let code: String = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default().into();
-                for word in &words {
-                    assert!(!code.contains(word.as_str()), "{} names {word}", path.display());
+                for name in &forbidden_names {
+                    assert!(!code.contains(name.as_str()), "{} names {name}", path.display());
                 }
             }
         }

@@ -54,7 +54,7 @@ pub(crate) struct SwimIdentity {
 /// down.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemberLiveness {
-    pub(crate) contact: SwimIdentity,
+    pub(crate) identity: SwimIdentity,
     pub(crate) refutations: u16,
     pub(crate) state: MemberState,
 }
@@ -82,12 +82,12 @@ pub(crate) struct Membership {
     foca: Foca<SwimIdentity, PacketCodec, Random, NoCustomBroadcast>,
     runtime: SwimLibraryRuntime,
     /// The peers that are connected, but that the SWIM protocol has not yet added to the list of live members.
-    strangers: BTreeMap<NodeId, SwimIdentity>,
+    joining_peers: BTreeMap<NodeId, SwimIdentity>,
     /// When to send the next SWIM announcement to each connected peer that is not a member yet.
     announcements: TimerQueue<NodeId>,
     /// The live members, ordered by ID. This is a copy of the member list of the `foca` library.
     live: BTreeMap<NodeId, SwimIdentity>,
-    sum: u64,
+    live_checksum: u64,
 }
 
 /// The runtime for `foca`, the SWIM library. It queues the library's packets and notifications in order, and holds its
@@ -97,7 +97,7 @@ struct SwimLibraryRuntime {
     now: Instant,
     timers: BTreeMap<(Instant, u64), Timer<SwimIdentity>>,
     next_timer: u64,
-    noted: Vec<SwimLibraryEvent>,
+    library_events: Vec<SwimLibraryEvent>,
     is_detecting_failure: bool,
     response_times: ResponseTimeouts,
     /// The expected response time of the member that SWIM is currently probing.
@@ -118,15 +118,15 @@ impl SwimLibraryRuntime {
 }
 
 impl Membership {
-    pub(crate) fn new(own: SwimIdentity, seed: Random) -> Self {
-        let foca = Foca::new(own, swim_library_config(), seed, PacketCodec);
+    pub(crate) fn new(own: SwimIdentity, random: Random) -> Self {
+        let foca = Foca::new(own, swim_library_config(), random, PacketCodec);
         Self {
             foca,
             runtime: SwimLibraryRuntime::default(),
-            strangers: BTreeMap::new(),
+            joining_peers: BTreeMap::new(),
             announcements: TimerQueue::default(),
             live: BTreeMap::new(),
-            sum: 0,
+            live_checksum: 0,
         }
     }
 
@@ -147,7 +147,7 @@ impl Membership {
     /// Returns the state of every known node other than this one, including dead nodes.
     pub(crate) fn liveness_of_members(&self) -> impl Iterator<Item = MemberLiveness> {
         self.foca.iter_membership_state().map(|member| MemberLiveness {
-            contact: *member.id(),
+            identity: *member.id(),
             refutations: member.incarnation(),
             state: match member.state() {
                 foca::State::Alive => MemberState::Alive,
@@ -160,12 +160,12 @@ impl Membership {
     /// Returns a checksum of the IDs and incarnations (run numbers) of the live members, including this node. Two nodes
     /// with equal checksums have equal member lists.
     pub(crate) fn member_list_checksum(&self) -> u64 {
-        self.sum ^ checksum_contribution(self.own_swim_identity())
+        self.live_checksum ^ checksum_contribution(self.own_swim_identity())
     }
 
     /// Returns the last known incarnation (run number) of a node, whether the node is alive or dead.
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
-        let live = self.live.get(&node).map(|contact| contact.incarnation);
+        let live = self.live.get(&node).map(|identity| identity.incarnation);
         live.or_else(|| {
             self.foca.iter_membership_state().map(foca::Member::id).find(|id| id.node == node).map(|id| id.incarnation)
         })
@@ -174,15 +174,15 @@ impl Membership {
     /// Starts sending SWIM announcements (requests to join) to a connected peer. They are repeated until the peer
     /// appears in this node's list of live members.
     pub(crate) fn start_join_announcements(&mut self, now: Instant, peer: SwimIdentity) {
-        if self.live.get(&peer.node).is_none_or(|is_known| is_known.incarnation < peer.incarnation) {
-            self.strangers.insert(peer.node, peer);
+        if self.live.get(&peer.node).is_none_or(|member| member.incarnation < peer.incarnation) {
+            self.joining_peers.insert(peer.node, peer);
             self.announcements.set(peer.node, Some(now));
         }
     }
 
     /// Stops sending SWIM announcements to a peer.
     fn stop_join_announcements(&mut self, peer: NodeId) {
-        self.strangers.remove(&peer);
+        self.joining_peers.remove(&peer);
         self.announcements.set(peer, None);
     }
 
@@ -203,57 +203,57 @@ impl Membership {
     /// no longer be checked with a ping, and is accepted.
     pub(crate) fn connection_closed(&mut self, now: Instant, peer: NodeId) {
         self.stop_join_announcements(peer);
-        self.runtime.response_times.forget(peer);
+        self.runtime.response_times.remove_peer(peer);
         self.runtime.suspects.accept_failure_report(now, peer);
     }
 
-    /// Checks a peer's report that `contact` is down, instead of trusting it: `contact` is pinged, and declared down
-    /// unless it responds. Returns false if `contact` is not a live member, so that there is nothing to check.
-    pub(crate) fn verify_failure_report(&mut self, now: Instant, contact: SwimIdentity) -> bool {
-        let is_live = self.live.get(&contact.node) == Some(&contact);
+    /// Checks a peer's report that `identity` is down, instead of trusting it: `identity` is pinged, and declared down
+    /// unless it responds. Returns false if `identity` is not a live member, so that there is nothing to check.
+    pub(crate) fn verify_failure_report(&mut self, now: Instant, identity: SwimIdentity) -> bool {
+        let is_live = self.live.get(&identity.node) == Some(&identity);
         if is_live {
-            self.runtime.suspects.insert(now, contact, Some(now + self.runtime.suspicion_timeout_of(contact.node)));
+            self.runtime.suspects.insert(now, identity, Some(now + self.runtime.suspicion_timeout_of(identity.node)));
         }
         is_live
     }
 
-    /// Merges entries from a peer's member list into this node's member list. If `tell` is set, the resulting changes
-    /// are also gossiped to other nodes.
+    /// Merges entries from a peer's member list into this node's member list. If `broadcast` is set, the resulting
+    /// changes are also gossiped to other nodes.
     pub(crate) fn merge_member_list(
         &mut self,
         now: Instant,
-        views: impl IntoIterator<Item = MemberLiveness>,
-        tell: bool,
+        entries: impl IntoIterator<Item = MemberLiveness>,
+        broadcast: bool,
     ) -> Vec<MembershipEvent> {
-        let mut free_space = KNOWN_NODES_MAX.saturating_sub(self.known_node_count());
+        let mut free_slots = KNOWN_NODES_MAX.saturating_sub(self.known_node_count());
         let own = self.own_swim_identity().node;
-        let mut news = Vec::new();
-        for view in views {
-            let node = view.contact.node;
+        let mut updates = Vec::new();
+        for liveness in entries {
+            let node = liveness.identity.node;
             // Skip members that are already known to be alive. They make up most of a member list, and the `foca`
             // library does a linear search for each entry.
-            let alive = view.state == MemberState::Alive && view.refutations == 0;
-            let is_known = self.live.get(&node).is_some_and(|live| live.incarnation == view.contact.incarnation);
+            let alive = liveness.state == MemberState::Alive && liveness.refutations == 0;
+            let is_known = self.live.get(&node).is_some_and(|live| live.incarnation == liveness.identity.incarnation);
             if alive && is_known {
                 continue;
             }
-            let stranger = node != own && !self.live.contains_key(&node);
-            if stranger && free_space == 0 {
+            let is_new_node = node != own && !self.live.contains_key(&node);
+            if is_new_node && free_slots == 0 {
                 continue;
             }
-            free_space -= usize::from(stranger);
-            let state = match view.state {
+            free_slots -= usize::from(is_new_node);
+            let state = match liveness.state {
                 MemberState::Alive => foca::State::Alive,
                 MemberState::Suspect => foca::State::Suspect,
                 MemberState::Down => foca::State::Down,
             };
-            news.push(foca::Member::new(view.contact, view.refutations, state));
+            updates.push(foca::Member::new(liveness.identity, liveness.refutations, state));
         }
-        if !news.is_empty() {
+        if !updates.is_empty() {
             self.runtime.now = now;
             // Ignore the result. Applying the member updates fails only if the `foca` library cannot encode a packet,
             // and there is nothing to undo in that case.
-            let _ = self.foca.apply_many(news.into_iter(), tell, &mut self.runtime);
+            let _ = self.foca.apply_many(updates.into_iter(), broadcast, &mut self.runtime);
         }
         self.take_events()
     }
@@ -268,31 +268,31 @@ impl Membership {
         is_credible: impl Fn(NodeId) -> bool,
     ) -> Option<Vec<MembershipEvent>> {
         self.runtime.now = now;
-        let mut whole = Vec::with_capacity(SENDER_AND_RECEIVER_ID_BYTES + packet.len());
-        whole.extend_from_slice(&from.0);
-        whole.extend_from_slice(&self.own_swim_identity().node.0);
-        whole.extend_from_slice(packet);
-        for (contact, end) in suspects::members_reported_down(&whole) {
-            if !is_credible(contact.node) && self.verify_failure_report(now, contact) {
-                suspects::mask_down_report_in_packet(&mut whole, end);
+        let mut full_packet = Vec::with_capacity(SENDER_AND_RECEIVER_ID_BYTES + packet.len());
+        full_packet.extend_from_slice(&from.0);
+        full_packet.extend_from_slice(&self.own_swim_identity().node.0);
+        full_packet.extend_from_slice(packet);
+        for (identity, end) in suspects::members_reported_down(&full_packet) {
+            if !is_credible(identity.node) && self.verify_failure_report(now, identity) {
+                suspects::mask_down_report_in_packet(&mut full_packet, end);
             }
         }
-        let is_known = self.known_node_count() < KNOWN_NODES_MAX || self.live.contains_key(&from);
-        let sense = !is_known
+        let can_accept_sender = self.known_node_count() < KNOWN_NODES_MAX || self.live.contains_key(&from);
+        let is_well_formed = !can_accept_sender
             || !matches!(
-                self.foca.handle_data(&whole, &mut self.runtime),
+                self.foca.handle_data(&full_packet, &mut self.runtime),
                 Err(foca::Error::Decode(_) | foca::Error::MalformedPacket)
             );
         let events = self.take_events();
-        sense.then_some(events)
+        is_well_formed.then_some(events)
     }
 
     /// Makes this node rejoin the site with a higher incarnation (run number), because peers consider its current
     /// incarnation obsolete or its address has changed.
-    pub(crate) fn rejoin(&mut self, now: Instant, contact: SwimIdentity) -> Vec<MembershipEvent> {
+    pub(crate) fn rejoin(&mut self, now: Instant, identity: SwimIdentity) -> Vec<MembershipEvent> {
         self.runtime.now = now;
-        let _ = self.foca.change_identity(contact, &mut self.runtime);
-        self.runtime.noted.push(SwimLibraryEvent::Event(MembershipEvent::Rejoined(contact.incarnation)));
+        let _ = self.foca.change_identity(identity, &mut self.runtime);
+        self.runtime.library_events.push(SwimLibraryEvent::Event(MembershipEvent::Rejoined(identity.incarnation)));
         self.take_events()
     }
 
@@ -322,7 +322,7 @@ impl Membership {
         }
         while let Some(peer) = self.announcements.pop_due(now) {
             self.announcements.set(peer, Some(now + JOIN_ANNOUNCEMENT_INTERVAL));
-            if let Some(peer) = self.strangers.get(&peer) {
+            if let Some(peer) = self.joining_peers.get(&peer) {
                 let _ = self.foca.announce(*peer, &mut self.runtime);
             }
         }
@@ -330,19 +330,19 @@ impl Membership {
             let _ = match action {
                 // Ping the member with a SWIM announcement. Every imirror version responds to an announcement, and the
                 // `foca` library has no other way to ping a chosen member.
-                SuspectAction::Ping(contact) => self.foca.announce(contact, &mut self.runtime),
-                SuspectAction::DeclareDown(contact) => {
-                    self.foca.apply_many(core::iter::once(foca::Member::down(contact)), false, &mut self.runtime)
+                SuspectAction::Ping(identity) => self.foca.announce(identity, &mut self.runtime),
+                SuspectAction::DeclareDown(identity) => {
+                    self.foca.apply_many(core::iter::once(foca::Member::down(identity)), false, &mut self.runtime)
                 }
             };
         }
         self.take_events()
     }
 
-    fn fire_timer(&mut self, late: Duration, timer: Timer<SwimIdentity>) {
+    fn fire_timer(&mut self, lateness: Duration, timer: Timer<SwimIdentity>) {
         if let Timer::ChangeSuspectToDown { member_id: SwimIdentity { node, .. }, .. } = timer {
             let Some(since) = self.runtime.suspects.silent_since(node) else { return };
-            let since = if late > SUSPEND_TIMER_LAG_MIN { self.runtime.now } else { since };
+            let since = if lateness > SUSPEND_TIMER_LAG_MIN { self.runtime.now } else { since };
             let due = since + self.runtime.suspicion_timeout_of(node);
             if self.runtime.now < due {
                 return self.runtime.set_timer(timer, due);
@@ -359,7 +359,7 @@ impl Membership {
     /// Updates the list of live members from the `foca` library's notifications, and returns the resulting events.
     fn take_events(&mut self) -> Vec<MembershipEvent> {
         let own = self.own_swim_identity().node;
-        if self.runtime.noted.iter().any(|noted| matches!(noted, SwimLibraryEvent::Event(MembershipEvent::Rejoined(_))))
+        if self.runtime.library_events.iter().any(|library_event| matches!(library_event, SwimLibraryEvent::Event(MembershipEvent::Rejoined(_))))
         {
             // After this node rejoins with a new incarnation, the `foca` library sends no probes until it receives a
             // packet. Reactivate the library with an empty update, or a network partition at that moment would never be
@@ -367,8 +367,8 @@ impl Membership {
             let _ = self.foca.apply_many(core::iter::empty(), false, &mut self.runtime);
         }
         let mut events = Vec::new();
-        for noted in core::mem::take(&mut self.runtime.noted) {
-            match noted {
+        for library_event in core::mem::take(&mut self.runtime.library_events) {
+            match library_event {
                 // Ignore notifications about earlier runs (incarnations) of this node itself.
                 SwimLibraryEvent::Event(
                     MembershipEvent::Up(SwimIdentity { node, .. }) | MembershipEvent::Down(node, _),
@@ -402,16 +402,16 @@ impl Membership {
 
     fn update_live_members(&mut self, event: &MembershipEvent) {
         let old = match event {
-            MembershipEvent::Up(contact) => {
-                self.stop_join_announcements(contact.node);
-                self.sum ^= checksum_contribution(contact);
-                self.live.insert(contact.node, *contact)
+            MembershipEvent::Up(identity) => {
+                self.stop_join_announcements(identity.node);
+                self.live_checksum ^= checksum_contribution(identity);
+                self.live.insert(identity.node, *identity)
             }
             MembershipEvent::Down(node, _) => self.live.remove(node),
             MembershipEvent::Send(..) | MembershipEvent::Rejoined(_) => None,
         };
         if let Some(old) = old {
-            self.sum ^= checksum_contribution(&old);
+            self.live_checksum ^= checksum_contribution(&old);
             self.runtime.suspects.remove(old.node);
         }
     }
@@ -434,9 +434,9 @@ fn swim_library_config() -> foca::Config {
     settings
 }
 
-fn checksum_contribution(contact: &SwimIdentity) -> u64 {
-    let (low, high) = contact.node.to_u64_pair();
-    scramble_bits(scramble_bits(low ^ scramble_bits(high)) ^ contact.incarnation.0)
+fn checksum_contribution(identity: &SwimIdentity) -> u64 {
+    let (low, high) = identity.node.to_u64_pair();
+    scramble_bits(scramble_bits(low ^ scramble_bits(high)) ^ identity.incarnation.0)
 }
 
 impl PartialEq for SwimIdentity {
@@ -468,13 +468,13 @@ impl foca::Identity for SwimIdentity {
 impl foca::Runtime<SwimIdentity> for SwimLibraryRuntime {
     fn notify(&mut self, notification: Notification<'_, SwimIdentity>) {
         let event = match notification {
-            Notification::MemberUp(contact) => MembershipEvent::Up(*contact),
-            Notification::MemberDown(contact) => MembershipEvent::Down(contact.node, self.is_detecting_failure),
-            Notification::Rename(_, new) => return self.noted.push(SwimLibraryEvent::Renamed(*new)),
+            Notification::MemberUp(identity) => MembershipEvent::Up(*identity),
+            Notification::MemberDown(identity) => MembershipEvent::Down(identity.node, self.is_detecting_failure),
+            Notification::Rename(_, new) => return self.library_events.push(SwimLibraryEvent::Renamed(*new)),
             Notification::Rejoin(own) => MembershipEvent::Rejoined(own.incarnation),
             Notification::Active | Notification::Idle | Notification::Defunct => return,
         };
-        self.noted.push(SwimLibraryEvent::Event(event));
+        self.library_events.push(SwimLibraryEvent::Event(event));
     }
 
     fn send_to(&mut self, to: SwimIdentity, data: &[u8]) {
@@ -482,14 +482,14 @@ impl foca::Runtime<SwimIdentity> for SwimLibraryRuntime {
             data.len() >= SENDER_AND_RECEIVER_ID_BYTES,
             "a SWIM packet begins with the IDs of sender and receiver"
         );
-        self.noted.push(SwimLibraryEvent::Event(MembershipEvent::Send(
+        self.library_events.push(SwimLibraryEvent::Event(MembershipEvent::Send(
             to.node,
             data[SENDER_AND_RECEIVER_ID_BYTES.min(data.len())..].to_vec(),
         )));
     }
 
     fn submit_after(&mut self, event: Timer<SwimIdentity>, after: Duration) {
-        let needed = match &event {
+        let min_delay = match &event {
             Timer::SendIndirectProbe { probed_id, .. } => {
                 self.probe_time = self.response_times.for_peer(probed_id.node);
                 self.probe_time / 2
@@ -503,7 +503,7 @@ impl foca::Runtime<SwimIdentity> for SwimLibraryRuntime {
             }
             _ => Duration::ZERO,
         };
-        self.set_timer(event, self.now + after.max(needed));
+        self.set_timer(event, self.now + after.max(min_delay));
     }
 }
 
@@ -535,7 +535,7 @@ impl foca::Codec<SwimIdentity> for PacketCodec {
         let mut bytes = Vec::with_capacity(96);
         bytes.extend_from_slice(&header.src.node.0);
         bytes.extend_from_slice(&header.dst.node.0);
-        let (kind, probe, third) = match &header.message {
+        let (kind, probe, third_party) = match &header.message {
             M::Ping(probe) => (0, Some(probe), None),
             M::Ack(probe) => (1, Some(probe), None),
             M::PingReq { target, probe_number } => (2, Some(probe_number), Some(target)),
@@ -554,8 +554,8 @@ impl foca::Codec<SwimIdentity> for PacketCodec {
         bytes.extend_from_slice(&header.src_incarnation.to_le_bytes());
         write_address(&mut bytes, header.src.address);
         write_incarnation(&mut bytes, header.dst.incarnation);
-        if let Some(third) = third {
-            write_swim_identity(&mut bytes, third);
+        if let Some(third_party) = third_party {
+            write_swim_identity(&mut bytes, third_party);
         }
         write_bytes_if_they_fit(&bytes, &mut buf)
     }
@@ -565,10 +565,10 @@ impl foca::Codec<SwimIdentity> for PacketCodec {
         let (src, dst) = (read_node_id(&mut buf)?, read_node_id(&mut buf)?);
         let kind = buf.try_get_u8()?;
         let probe_number = if kind < 6 { buf.try_get_u8()? } else { 0 };
-        let src_life = read_incarnation(&mut buf)?;
+        let src_node_incarnation = read_incarnation(&mut buf)?;
         let src_incarnation = buf.try_get_u16_le()?;
         let src_address = read_address(&mut buf)?;
-        let dst_life = read_incarnation(&mut buf)?;
+        let dst_node_incarnation = read_incarnation(&mut buf)?;
         let message = match kind {
             0 => M::Ping(probe_number),
             1 => M::Ack(probe_number),
@@ -583,8 +583,8 @@ impl foca::Codec<SwimIdentity> for PacketCodec {
             10 => M::TurnUndead,
             _ => return Err(BadPacket),
         };
-        let src = SwimIdentity { node: src, incarnation: src_life, address: src_address };
-        let dst = SwimIdentity { node: dst, incarnation: dst_life, address: None };
+        let src = SwimIdentity { node: src, incarnation: src_node_incarnation, address: src_address };
+        let dst = SwimIdentity { node: dst, incarnation: dst_node_incarnation, address: None };
         Ok(foca::Header { src, src_incarnation, dst, message })
     }
 
@@ -601,7 +601,7 @@ impl foca::Codec<SwimIdentity> for PacketCodec {
     }
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<SwimIdentity>, BadPacket> {
-        let contact = read_swim_identity(&mut buf)?;
+        let identity = read_swim_identity(&mut buf)?;
         let refutations = buf.try_get_u16_le()?;
         let state = match buf.try_get_u8()? {
             0 => foca::State::Alive,
@@ -609,7 +609,7 @@ impl foca::Codec<SwimIdentity> for PacketCodec {
             2 => foca::State::Down,
             _ => return Err(BadPacket),
         };
-        Ok(foca::Member::new(contact, refutations, state))
+        Ok(foca::Member::new(identity, refutations, state))
     }
 }
 
@@ -622,10 +622,10 @@ fn write_bytes_if_they_fit(bytes: &[u8], buf: &mut impl BufMut) -> Result<(), Ba
     Ok(())
 }
 
-fn write_swim_identity(bytes: &mut Vec<u8>, contact: &SwimIdentity) {
-    bytes.extend_from_slice(&contact.node.0);
-    write_incarnation(bytes, contact.incarnation);
-    write_address(bytes, contact.address);
+fn write_swim_identity(bytes: &mut Vec<u8>, identity: &SwimIdentity) {
+    bytes.extend_from_slice(&identity.node.0);
+    write_incarnation(bytes, identity.incarnation);
+    write_address(bytes, identity.address);
 }
 
 fn read_swim_identity(buf: &mut impl Buf) -> Result<SwimIdentity, BadPacket> {

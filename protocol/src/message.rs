@@ -520,37 +520,37 @@ kinds! {
     Hello(hello) = 1, Stream, 1024;
     Swim(packet) = 2, Datagram, 1090;
     Members(members) = 3, Stream, 64 * 1024;
-    Heads(heads) = 4, Datagram, 1090;
+    Heads(statuses) = 4, Datagram, 1090;
     Pull(epoch, after) = 5, Stream, 64;
     Delta(delta) = 6, Stream, 64 * 1024;
-    PageRequest(shape, index) = 7, Stream, 64;
+    PageRequest(table_size, index) = 7, Stream, 64;
     Page(page) = 8, Stream, 64 * 1024;
     AuditRequest(page_bits) = 9, Stream, 64;
-    Audit(audit) = 10, Stream, 4096;
+    Audit(checksums) = 10, Stream, 4096;
     LeaseRequest(key, broken) = 11, Stream, 128;
-    Verdict(key, verdict) = 12, Stream, 128;
+    Verdict(key, decision) = 12, Stream, 128;
     Renew(keys) = 13, Stream, 8192;
     Ended(key, stored) = 14, Stream, 128;
     FreshnessQuery(key, age) = 15, Stream, 128;
     Freshness(key, freshness) = 16, Stream, 128;
     Revalidated(key, version, age) = 17, Stream, 128;
-    Demands(demands) = 18, Stream, 8192;
+    Demands(request_counts) = 18, Stream, 8192;
     Copy(key, from) = 19, Stream, 128;
     Copied(key, done) = 20, Stream, 128;
-    Tops(tops) = 21, Stream, 4096;
+    Tops(report) = 21, Stream, 4096;
     Bye(incarnation) = 22, Stream, 64;
-    Purge(forget) = 23, Stream, 4096;
+    Purge(purge) = 23, Stream, 4096;
     Purged(id, objects) = 24, Stream, 64;
     UsesUplink(is_used) = 25, Stream, 64;
     BackOff(upstream, seconds) = 26, Stream, 64;
     Zone(report) = 27, Stream, 1024;
     Measured(node, measurement) = 28, Stream, 128;
     ZoneLeaseRequest(key, broken) = 29, Stream, 128;
-    ZoneVerdict(key, verdict) = 30, Stream, 128;
+    ZoneVerdict(key, decision) = 30, Stream, 128;
     ZoneRenew(keys) = 31, Stream, 8192;
     ZoneEnded(key, stored) = 32, Stream, 128;
     AliasRequest(scope, key, alias) = 33, Stream, 128;
-    AliasVerdict(key, fetcher) = 34, Stream, 128;
+    AliasVerdict(key, downloader) = 34, Stream, 128;
 }
 
 impl Message {
@@ -621,10 +621,10 @@ impl LeaseScope {
         }
     }
 
-    pub(crate) const fn lease_response_message(self, key: Key, verdict: LeaseDecision) -> Message {
+    pub(crate) const fn lease_response_message(self, key: Key, decision: LeaseDecision) -> Message {
         match self {
-            Self::Site => Message::Verdict(key, verdict),
-            Self::Zone => Message::ZoneVerdict(key, verdict),
+            Self::Site => Message::Verdict(key, decision),
+            Self::Zone => Message::ZoneVerdict(key, decision),
         }
     }
 
@@ -644,20 +644,20 @@ impl LeaseScope {
 }
 
 impl From<InventoryTableSize> for TableDimensions {
-    fn from(shape: InventoryTableSize) -> Self {
-        Self { page_bits: shape.page_bits, buckets: shape.buckets }
+    fn from(table_size: InventoryTableSize) -> Self {
+        Self { page_bits: table_size.page_bits, buckets: table_size.buckets }
     }
 }
 
 impl From<TableDimensions> for InventoryTableSize {
-    fn from(geometry: TableDimensions) -> Self {
-        Self { page_bits: geometry.page_bits, buckets: geometry.buckets }
+    fn from(dimensions: TableDimensions) -> Self {
+        Self { page_bits: dimensions.page_bits, buckets: dimensions.buckets }
     }
 }
 
 impl InventoryChange {
-    pub(crate) const fn new(short: u64, added: bool) -> Self {
-        Self { short: short.to_le_bytes(), added }
+    pub(crate) const fn new(short_hash: u64, added: bool) -> Self {
+        Self { short: short_hash.to_le_bytes(), added }
     }
 
     pub(crate) const fn hash(self) -> u64 {

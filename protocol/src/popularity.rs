@@ -93,7 +93,7 @@ impl<K: Ord + Clone> RequestCounters<K> {
             .map(|(key, counter)| (key.clone(), counter.decayed_value_with_half_life(self.half_life, now)))
             .collect();
         all.retain(|(_, amount)| *amount >= COUNTER_UNITS_PER_REQUEST / 2);
-        all.sort_by(|(a, more), (b, less)| less.cmp(more).then_with(|| a.cmp(b)));
+        all.sort_by(|(a, amount_a), (b, amount_b)| amount_b.cmp(amount_a).then_with(|| a.cmp(b)));
         all.truncate(count);
         all
     }
@@ -104,13 +104,13 @@ impl<K: Ord + Clone> RequestCounters<K> {
         let mut amounts: Vec<u32> =
             self.counters.values().map(|it| it.decayed_value_with_half_life(half_life, now)).collect();
         let quarter = amounts.len() / 4;
-        let (_, bar, _) = amounts.select_nth_unstable(quarter);
-        let bar = *bar;
+        let (_, threshold, _) = amounts.select_nth_unstable(quarter);
+        let threshold = *threshold;
         let mut excess = quarter + 1;
         self.counters.retain(|_, counter| {
-            let goes = excess > 0 && counter.decayed_value_with_half_life(half_life, now) <= bar;
-            excess -= usize::from(goes);
-            !goes
+            let is_evicted = excess > 0 && counter.decayed_value_with_half_life(half_life, now) <= threshold;
+            excess -= usize::from(is_evicted);
+            !is_evicted
         });
     }
 }

@@ -27,13 +27,13 @@ impl Random {
         base + base / 128 * (self.next() % 64) as u32
     }
 
-    /// Returns up to `count` distinct elements of `from`, in random order.
-    pub(crate) fn choose_distinct<T: Copy>(&mut self, from: &[T], count: usize) -> alloc::vec::Vec<T> {
-        let mut pool = from.to_vec();
+    /// Returns up to `count` distinct elements of `items`, in random order.
+    pub(crate) fn choose_distinct<T: Copy>(&mut self, items: &[T], count: usize) -> alloc::vec::Vec<T> {
+        let mut pool = items.to_vec();
         let count = count.min(pool.len());
-        for place in 0..count {
-            let other = place + self.next_below(pool.len() - place);
-            pool.swap(place, other);
+        for index in 0..count {
+            let other = index + self.next_below(pool.len() - index);
+            pool.swap(index, other);
         }
         pool.truncate(count);
         pool
@@ -81,9 +81,9 @@ mod tests {
     #[test]
     fn picked_elements_are_distinct() {
         let mut random = Random::seeded(7);
-        let from: alloc::vec::Vec<u32> = (0..20).collect();
+        let items: alloc::vec::Vec<u32> = (0..20).collect();
         for count in 0..25 {
-            let mut picked = random.choose_distinct(&from, count);
+            let mut picked = random.choose_distinct(&items, count);
             picked.sort_unstable();
             picked.dedup();
             assert_eq!(picked.len(), count.min(20));

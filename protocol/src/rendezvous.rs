@@ -46,9 +46,9 @@ mod tests {
     fn choice_of_coordinator_is_stable_across_versions() {
         let nodes: Vec<_> = (0..10).map(node).collect();
         let coordinators: Vec<_> = (0..12).map(|k| coordinator_for_key(key(k), nodes.iter().copied())).collect();
-        let places: Vec<_> =
+        let indices: Vec<_> =
             coordinators.iter().map(|winner| nodes.iter().position(|node| Some(*node) == *winner).unwrap()).collect();
-        assert_eq!(places, [4, 2, 6, 9, 3, 0, 3, 7, 3, 1, 9, 1]);
+        assert_eq!(indices, [4, 2, 6, 9, 3, 0, 3, 7, 3, 1, 9, 1]);
     }
 
     #[test]

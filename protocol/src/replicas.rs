@@ -43,7 +43,7 @@ pub(crate) struct InventoryReplicas {
     /// comes first.
     waiting: TimerQueue<NodeId>,
     /// For each peer, the unanswered request for its list of cached keys, and the deadline for the response.
-    open: BTreeMap<NodeId, (InventoryRequest, Instant)>,
+    open_requests: BTreeMap<NodeId, (InventoryRequest, Instant)>,
 }
 
 #[derive(Clone, Debug)]
@@ -55,9 +55,9 @@ struct PeerInventoryCopy {
     sequence: u64,
     /// The state of its inventory that the peer last reported: the ID (epoch) of its change log, the last sequence
     /// number and the number of keys.
-    head: (Incarnation, u64, u64),
+    reported_state: (Incarnation, u64, u64),
     /// A new copy of the peer's inventory that is being fetched page by page. It replaces `table` when it is complete.
-    fresh: Option<IncompleteInventoryCopy>,
+    new_copy: Option<IncompleteInventoryCopy>,
     /// The pages of `table` that must be fetched again, because their checksums differ from those that the peer
     /// reported.
     damaged: Vec<u16>,
@@ -65,7 +65,7 @@ struct PeerInventoryCopy {
     /// that it already includes. Those changes must not be applied to the page again.
     repaired: BTreeMap<usize, u64>,
     not_before: Instant,
-    audit_at: Instant,
+    verify_at: Instant,
 }
 
 #[derive(Clone, Debug)]
@@ -86,7 +86,7 @@ enum InventoryRequest {
 
 impl InventoryReplicas {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { replicas: BTreeMap::new(), bytes_max, waiting: TimerQueue::default(), open: BTreeMap::new() }
+        Self { replicas: BTreeMap::new(), bytes_max, waiting: TimerQueue::default(), open_requests: BTreeMap::new() }
     }
 
     /// Records the state of a live peer's inventory from its newest status summary: the ID (epoch) of its change log,
@@ -95,18 +95,18 @@ impl InventoryReplicas {
         &mut self,
         now: Instant,
         peer: NodeId,
-        head: (Incarnation, u64, u64),
+        reported_state: (Incarnation, u64, u64),
         random: &mut Random,
     ) {
-        let audit_at = now + random.jitter(INVENTORY_VERIFICATION_INTERVAL);
-        self.replicas.entry(peer).or_insert_with(|| PeerInventoryCopy::new(now, audit_at)).head = head;
+        let verify_at = now + random.jitter(INVENTORY_VERIFICATION_INTERVAL);
+        self.replicas.entry(peer).or_insert_with(|| PeerInventoryCopy::new(now, verify_at)).reported_state = reported_state;
         self.reschedule_next_request(peer);
     }
 
     /// Drops this node's copy of a peer's inventory, because the peer has left the site.
     pub(crate) fn remove_peer(&mut self, peer: NodeId) {
         self.replicas.remove(&peer);
-        self.open.remove(&peer);
+        self.open_requests.remove(&peer);
         self.reschedule_next_request(peer);
     }
 
@@ -117,31 +117,31 @@ impl InventoryReplicas {
 
     /// Abandons the unanswered request for a peer's list of cached keys, because the connection to the peer was lost.
     pub(crate) fn abandon_inventory_request(&mut self, peer: NodeId) {
-        self.open.remove(&peer);
+        self.open_requests.remove(&peer);
         self.reschedule_next_request(peer);
     }
 
     /// Returns whether `peer` probably has the key with this hash.
-    pub(crate) fn peer_probably_has_key(&self, peer: NodeId, short: u64) -> bool {
-        self.replicas.get(&peer).is_some_and(|mirror| mirror.table.contains(short))
+    pub(crate) fn peer_probably_has_key(&self, peer: NodeId, short_hash: u64) -> bool {
+        self.replicas.get(&peer).is_some_and(|replica| replica.table.contains(short_hash))
     }
 
     /// Returns the peers that probably have the key with this hash, ordered by ID.
-    pub(crate) fn peers_probably_with_key(&self, short: u64) -> impl Iterator<Item = NodeId> {
-        self.replicas.iter().filter(move |(_, mirror)| mirror.table.contains(short)).map(|(peer, _)| *peer)
+    pub(crate) fn peers_probably_with_key(&self, short_hash: u64) -> impl Iterator<Item = NodeId> {
+        self.replicas.iter().filter(move |(_, replica)| replica.table.contains(short_hash)).map(|(peer, _)| *peer)
     }
 
     /// Returns whether this node's copy of the list of keys that `peer` has cached includes every change that the peer
     /// has announced.
     pub(crate) fn is_up_to_date(&self, peer: NodeId) -> bool {
-        self.replicas.get(&peer).is_some_and(|mirror| mirror.next_inventory_request().is_none())
+        self.replicas.get(&peer).is_some_and(|replica| replica.next_inventory_request().is_none())
     }
 
     /// Returns the memory used by this node's copies of all peers' lists of cached keys, in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.replicas
             .values()
-            .map(|mirror| mirror.table.size_bytes() + mirror.fresh.as_ref().map_or(0, |fresh| fresh.table.size_bytes()))
+            .map(|replica| replica.table.size_bytes() + replica.new_copy.as_ref().map_or(0, |new_copy| new_copy.table.size_bytes()))
             .sum()
     }
 
@@ -153,12 +153,12 @@ impl InventoryReplicas {
         connected: impl Fn(NodeId) -> bool,
         out: &mut Outbox,
     ) {
-        let late = self.open.iter().filter(|(_, (_, until))| *until <= now).map(|(peer, _)| *peer);
-        for peer in late.collect::<Vec<_>>() {
-            self.open.remove(&peer);
+        let timed_out = self.open_requests.iter().filter(|(_, (_, until))| *until <= now).map(|(peer, _)| *peer);
+        for peer in timed_out.collect::<Vec<_>>() {
+            self.open_requests.remove(&peer);
             self.reschedule_next_request(peer);
         }
-        while self.open.len() < CONCURRENT_INVENTORY_REQUESTS_MAX
+        while self.open_requests.len() < CONCURRENT_INVENTORY_REQUESTS_MAX
             && let Some(peer) = self.waiting.pop_due(now)
         {
             if connected(peer) {
@@ -168,33 +168,33 @@ impl InventoryReplicas {
     }
 
     fn send_inventory_request(&mut self, now: Instant, peer: NodeId, out: &mut Outbox) {
-        let needs = self.replicas.get(&peer).and_then(PeerInventoryCopy::full_copy_size_estimate);
-        let fits = needs.is_none_or(|bytes| bytes <= self.bytes_max.saturating_sub(self.size_bytes()));
-        let Some(mirror) = self.replicas.get_mut(&peer) else {
+        let needed_bytes = self.replicas.get(&peer).and_then(PeerInventoryCopy::full_copy_size_estimate);
+        let fits = needed_bytes.is_none_or(|bytes| bytes <= self.bytes_max.saturating_sub(self.size_bytes()));
+        let Some(replica) = self.replicas.get_mut(&peer) else {
             return;
         };
         if !fits {
             // Do not fetch this peer's list of cached keys now, because it would exceed the memory limit. Without the
             // list, this node does not choose the peer as a source, although another node can still direct it to the
             // peer. The peer can also still grant download leases.
-            mirror.not_before = now + OVERSIZED_INVENTORY_RETRY_DELAY;
-        } else if let Some(request) = mirror.due_inventory_request(now) {
-            out.send(peer, mirror.prepare_inventory_request(request));
-            self.open.insert(peer, (request, now + INVENTORY_REQUEST_TIMEOUT));
+            replica.not_before = now + OVERSIZED_INVENTORY_RETRY_DELAY;
+        } else if let Some(request) = replica.due_inventory_request(now) {
+            out.send(peer, replica.prepare_inventory_request(request));
+            self.open_requests.insert(peer, (request, now + INVENTORY_REQUEST_TIMEOUT));
         }
         self.reschedule_next_request(peer);
     }
 
     /// Returns when the next request for a peer's list of cached keys is due, or an unanswered request times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let waiting = self.waiting.next_due_time().filter(|_| self.open.len() < CONCURRENT_INVENTORY_REQUESTS_MAX);
-        self.open.values().map(|(_, until)| *until).chain(waiting).min()
+        let waiting = self.waiting.next_due_time().filter(|_| self.open_requests.len() < CONCURRENT_INVENTORY_REQUESTS_MAX);
+        self.open_requests.values().map(|(_, until)| *until).chain(waiting).min()
     }
 
     /// Recomputes when this node must next ask `peer` for an update of its list of cached keys.
     fn reschedule_next_request(&mut self, peer: NodeId) {
-        let mirror = self.replicas.get(&peer).filter(|_| !self.open.contains_key(&peer));
-        self.waiting.set(peer, mirror.and_then(PeerInventoryCopy::next_request_at));
+        let replica = self.replicas.get(&peer).filter(|_| !self.open_requests.contains_key(&peer));
+        self.waiting.set(peer, replica.and_then(PeerInventoryCopy::next_request_at));
     }
 
     /// Applies a list of inventory changes that a peer sent in response to `Message::Pull`.
@@ -205,8 +205,8 @@ impl InventoryReplicas {
         delta: InventoryDelta,
         out: &mut Outbox,
     ) {
-        self.handle_inventory_response(now, peer, InventoryRequest::Pull, |mirror| {
-            if !mirror.apply_inventory_delta(&delta) {
+        self.handle_inventory_response(now, peer, InventoryRequest::Pull, |replica| {
+            if !replica.apply_inventory_delta(&delta) {
                 out.report_misbehaviour(peer, PeerFault::Inventory);
             }
         });
@@ -221,11 +221,11 @@ impl InventoryReplicas {
         response: &InventoryPage,
         out: &mut Outbox,
     ) {
-        self.handle_inventory_response(now, peer, InventoryRequest::Page(response.index), |mirror| {
-            mirror.not_before = now;
-            let geometry = TableDimensions::from(response.shape);
-            match Page::from_wire_fields(geometry, &response.counts, &response.remainders, response.sum) {
-                Some(page) if geometry.is_valid() => mirror.apply_page(geometry, response, page),
+        self.handle_inventory_response(now, peer, InventoryRequest::Page(response.index), |replica| {
+            replica.not_before = now;
+            let dimensions = TableDimensions::from(response.shape);
+            match Page::from_wire_fields(dimensions, &response.counts, &response.remainders, response.sum) {
+                Some(page) if dimensions.is_valid() => replica.apply_page(dimensions, response, page),
                 _ => out.report_misbehaviour(peer, PeerFault::Inventory),
             }
         });
@@ -237,55 +237,55 @@ impl InventoryReplicas {
         &mut self,
         now: Instant,
         peer: NodeId,
-        audit: &InventoryChecksums,
+        checksums: &InventoryChecksums,
         random: &mut Random,
     ) {
-        self.handle_inventory_response(now, peer, InventoryRequest::Audit, |mirror| {
-            mirror.audit_at = now + random.jitter(INVENTORY_VERIFICATION_INTERVAL);
-            mirror.mark_mismatched_pages(audit);
+        self.handle_inventory_response(now, peer, InventoryRequest::Audit, |replica| {
+            replica.verify_at = now + random.jitter(INVENTORY_VERIFICATION_INTERVAL);
+            replica.mark_mismatched_pages(checksums);
         });
     }
 
-    /// Calls `take` on this node's copy of the peer's inventory, if `request` is the request that is waiting for this
+    /// Calls `apply` on this node's copy of the peer's inventory, if `request` is the request that is waiting for this
     /// peer's response. Unsolicited responses are ignored.
     fn handle_inventory_response(
         &mut self,
         now: Instant,
         peer: NodeId,
         request: InventoryRequest,
-        take: impl FnOnce(&mut PeerInventoryCopy),
+        apply: impl FnOnce(&mut PeerInventoryCopy),
     ) {
-        let expected = self.open.get(&peer).is_some_and(|(open, _)| *open == request);
-        let Some(mirror) = self.replicas.get_mut(&peer).filter(|_| expected) else {
+        let expected = self.open_requests.get(&peer).is_some_and(|(sent, _)| *sent == request);
+        let Some(replica) = self.replicas.get_mut(&peer).filter(|_| expected) else {
             return;
         };
-        self.open.remove(&peer);
-        mirror.not_before = now + INVENTORY_UPDATE_INTERVAL_MIN;
-        take(mirror);
+        self.open_requests.remove(&peer);
+        replica.not_before = now + INVENTORY_UPDATE_INTERVAL_MIN;
+        apply(replica);
         self.reschedule_next_request(peer);
     }
 }
 
 impl PeerInventoryCopy {
-    fn new(now: Instant, audit_at: Instant) -> Self {
+    fn new(now: Instant, verify_at: Instant) -> Self {
         Self {
             table: FingerprintTable::new(TableDimensions::for_key_count(0)),
             epoch: Incarnation::default(),
             sequence: 0,
-            head: (Incarnation::default(), 0, 0),
-            fresh: None,
+            reported_state: (Incarnation::default(), 0, 0),
+            new_copy: None,
             damaged: Vec::new(),
             repaired: BTreeMap::new(),
             not_before: now,
-            audit_at,
+            verify_at,
         }
     }
 
     /// Returns the next request that is needed to bring this copy of a peer's inventory up to date, if any.
     fn next_inventory_request(&self) -> Option<InventoryRequest> {
-        let (epoch, sequence, _) = self.head;
-        if let Some(fresh) = &self.fresh {
-            Some(InventoryRequest::Page(fresh.next))
+        let (epoch, sequence, _) = self.reported_state;
+        if let Some(new_copy) = &self.new_copy {
+            Some(InventoryRequest::Page(new_copy.next))
         } else if epoch != self.epoch || self.table.is_overfull() {
             // If the peer has never logged a cached key, its list is empty and does not need to be fetched.
             (sequence > 0).then_some(InventoryRequest::Page(0))
@@ -299,8 +299,8 @@ impl PeerInventoryCopy {
     /// Returns when this copy of a peer's list of cached keys must next be updated or verified, or `None` if there is
     /// nothing to fetch or verify.
     fn next_request_at(&self) -> Option<Instant> {
-        let audit = || (self.epoch == self.head.0).then_some(self.audit_at);
-        self.next_inventory_request().map(|_| self.not_before).or_else(audit)
+        let verification_time = || (self.epoch == self.reported_state.0).then_some(self.verify_at);
+        self.next_inventory_request().map(|_| self.not_before).or_else(verification_time)
     }
 
     /// Returns the request that must be sent now to update or verify this copy of a peer's list of cached keys, if any.
@@ -313,27 +313,27 @@ impl PeerInventoryCopy {
     /// If the next request starts to copy the peer's whole inventory into a new table, returns the estimated size of
     /// that table in bytes.
     fn full_copy_size_estimate(&self) -> Option<usize> {
-        let (epoch, _, count) = self.head;
-        let repairs = self.epoch == epoch && !self.table.is_overfull();
-        let begins = self.fresh.is_none() && !repairs && self.next_inventory_request().is_some();
-        begins.then(|| usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(3))
+        let (epoch, _, count) = self.reported_state;
+        let is_repair = self.epoch == epoch && !self.table.is_overfull();
+        let starts_full_copy = self.new_copy.is_none() && !is_repair && self.next_inventory_request().is_some();
+        starts_full_copy.then(|| usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(3))
     }
 
     /// Builds the message that requests data about a peer's list of cached keys. If the request starts to fetch the
     /// whole list, also allocates the new table for it.
     fn prepare_inventory_request(&mut self, request: InventoryRequest) -> Message {
         if self.full_copy_size_estimate().is_some() {
-            let (epoch, _, count) = self.head;
-            let geometry = TableDimensions::for_key_count(count);
-            let sequences = vec![0; geometry.page_count()];
-            self.fresh =
-                Some(IncompleteInventoryCopy { table: FingerprintTable::new(geometry), epoch, next: 0, sequences });
+            let (epoch, _, count) = self.reported_state;
+            let dimensions = TableDimensions::for_key_count(count);
+            let sequences = vec![0; dimensions.page_count()];
+            self.new_copy =
+                Some(IncompleteInventoryCopy { table: FingerprintTable::new(dimensions), epoch, next: 0, sequences });
         }
         match request {
             InventoryRequest::Pull => Message::Pull(self.epoch, self.sequence),
             InventoryRequest::Page(index) => {
-                let geometry = self.fresh.as_ref().map_or(self.table.dimensions(), |fresh| fresh.table.dimensions());
-                Message::PageRequest(geometry.into(), index)
+                let dimensions = self.new_copy.as_ref().map_or(self.table.dimensions(), |new_copy| new_copy.table.dimensions());
+                Message::PageRequest(dimensions.into(), index)
             }
             InventoryRequest::Audit => Message::AuditRequest(self.table.dimensions().page_bits),
         }
@@ -357,29 +357,29 @@ impl PeerInventoryCopy {
     }
 
     /// Marks each page whose checksum differs from the peer's checksum as damaged, so that the page is fetched again.
-    fn mark_mismatched_pages(&mut self, audit: &InventoryChecksums) {
-        let comparable = audit.epoch == self.epoch
-            && audit.sequence == self.sequence
-            && audit.sums.len() == self.table.dimensions().page_count();
+    fn mark_mismatched_pages(&mut self, checksums: &InventoryChecksums) {
+        let comparable = checksums.epoch == self.epoch
+            && checksums.sequence == self.sequence
+            && checksums.sums.len() == self.table.dimensions().page_count();
         if comparable {
             let differs =
                 |(index, sum): (usize, &u64)| (self.table.page_checksum(index) != *sum).then_some(index as u16);
-            self.damaged = audit.sums.iter().enumerate().filter_map(differs).collect();
+            self.damaged = checksums.sums.iter().enumerate().filter_map(differs).collect();
         }
     }
 
     /// Records how far a peer's log of added and removed keys has advanced, as shown by one of the peer's responses.
     /// The record changes only if the peer has started a new log (`epoch`) or `last` is a later sequence number.
     fn update_peer_log_position(&mut self, epoch: Incarnation, last: u64) {
-        if epoch != self.head.0 || last > self.head.1 {
-            self.head = (epoch, last, self.head.2);
+        if epoch != self.reported_state.0 || last > self.reported_state.1 {
+            self.reported_state = (epoch, last, self.reported_state.2);
         }
     }
 
     /// Applies consecutive inventory changes to the table. Returns false if the changes contradict the table, which
     /// means that the peer or this node's table is faulty.
     fn apply_changes(&mut self, delta: &InventoryDelta) -> bool {
-        let mut sound = true;
+        let mut is_consistent = true;
         for change in delta.changes.iter() {
             self.sequence += 1;
             let hash = change.hash();
@@ -388,20 +388,20 @@ impl PeerInventoryCopy {
                 .get(&self.table.dimensions().page_index_for_hash(hash))
                 .is_some_and(|sequence| self.sequence <= *sequence);
             if !included {
-                sound &= if change.added { self.table.insert(hash) } else { self.table.remove(hash) };
+                is_consistent &= if change.added { self.table.insert(hash) } else { self.table.remove(hash) };
             }
         }
         let sequence = self.sequence;
         self.repaired.retain(|_, included| *included > sequence);
         self.update_peer_log_position(delta.epoch, delta.last);
-        sound
+        is_consistent
     }
 
-    fn apply_page(&mut self, geometry: TableDimensions, response: &InventoryPage, page: Page) {
+    fn apply_page(&mut self, dimensions: TableDimensions, response: &InventoryPage, page: Page) {
         let index = usize::from(response.index);
-        let Some(mut fresh) = self.fresh.take() else {
+        let Some(mut new_copy) = self.new_copy.take() else {
             if response.epoch == self.epoch
-                && geometry == self.table.dimensions()
+                && dimensions == self.table.dimensions()
                 && self.table.replace_page(index, page)
             {
                 self.damaged.retain(|damaged| *damaged != response.index);
@@ -410,34 +410,34 @@ impl PeerInventoryCopy {
             }
             return;
         };
-        if response.epoch != fresh.epoch || geometry != fresh.table.dimensions() {
+        if response.epoch != new_copy.epoch || dimensions != new_copy.table.dimensions() {
             // The peer restarted while its inventory was being copied. Start again with its new inventory.
             self.update_peer_log_position(response.epoch, response.sequence);
             return;
         }
-        fresh.table.replace_page(index, page);
-        fresh.sequences[index] = response.sequence;
-        fresh.next += 1;
-        if usize::from(fresh.next) < geometry.page_count() {
-            self.fresh = Some(fresh);
+        new_copy.table.replace_page(index, page);
+        new_copy.sequences[index] = response.sequence;
+        new_copy.next += 1;
+        if usize::from(new_copy.next) < dimensions.page_count() {
+            self.new_copy = Some(new_copy);
         } else {
-            self.install_completed_copy(fresh);
+            self.install_completed_copy(new_copy);
         }
     }
 
-    /// Replaces the copy of the peer's inventory with the new table `fresh`, whose pages have all arrived. The pages
+    /// Replaces the copy of the peer's inventory with the new table `new_copy`, whose pages have all arrived. The pages
     /// were fetched at different times, so changes are next requested from the sequence number of the oldest page.
     /// `repaired` records the newer pages, so that no change is applied to them twice.
-    fn install_completed_copy(&mut self, fresh: IncompleteInventoryCopy) {
-        let oldest = fresh.sequences.iter().copied().min().unwrap_or(0);
+    fn install_completed_copy(&mut self, new_copy: IncompleteInventoryCopy) {
+        let oldest = new_copy.sequences.iter().copied().min().unwrap_or(0);
         self.repaired =
-            fresh.sequences.iter().copied().enumerate().filter(|(_, sequence)| *sequence > oldest).collect();
-        self.table = fresh.table;
-        self.epoch = fresh.epoch;
+            new_copy.sequences.iter().copied().enumerate().filter(|(_, sequence)| *sequence > oldest).collect();
+        self.table = new_copy.table;
+        self.epoch = new_copy.epoch;
         self.sequence = oldest;
         self.damaged.clear();
-        let newest = fresh.sequences.iter().copied().max().unwrap_or(0);
-        self.update_peer_log_position(fresh.epoch, newest);
+        let newest = new_copy.sequences.iter().copied().max().unwrap_or(0);
+        self.update_peer_log_position(new_copy.epoch, newest);
     }
 }
 

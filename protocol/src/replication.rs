@@ -52,12 +52,12 @@ pub(crate) struct Replication {
     unreported: BTreeMap<Key, u32>,
     /// For each key, the coordinator to which this node last reported the key's request count. If the key's coordinator
     /// changes, the new coordinator gets the total count instead of the increment.
-    told: BTreeMap<Key, NodeId>,
+    reported_to: BTreeMap<Key, NodeId>,
     report_at: Instant,
-    demand: RequestCounters<Key>,
+    site_wide: RequestCounters<Key>,
     /// For each object that this node has asked another node to copy, that other node and the time at which the request
     /// expires.
-    open: BTreeMap<Key, (NodeId, Instant)>,
+    pending_copies: BTreeMap<Key, (NodeId, Instant)>,
     /// The copy requests that nodes have recently refused. The map is bounded because at most `PENDING_COPIES_MAX`
     /// copies are requested per second.
     refusals: BTreeMap<(Key, NodeId), CopyRefusal>,
@@ -76,9 +76,9 @@ pub(crate) struct ReplicationCandidate {
     pub(crate) node: NodeId,
     pub(crate) load: u8,
     pub(crate) free_space: u8,
-    pub(crate) holds: bool,
+    pub(crate) has_copy: bool,
     /// Whether the node can accept a copy. A draining or unhealthy node cannot.
-    pub(crate) takes: bool,
+    pub(crate) accepts_copy: bool,
 }
 
 impl Replication {
@@ -87,29 +87,29 @@ impl Replication {
             copies_max,
             local: RequestCounters::new(OBJECT_REQUEST_COUNTERS_MAX, OBJECT_COUNTER_HALF_LIFE),
             unreported: BTreeMap::new(),
-            told: BTreeMap::new(),
+            reported_to: BTreeMap::new(),
             report_at: Instant::from_micros(0),
-            demand: RequestCounters::new(OBJECT_REQUEST_COUNTERS_MAX, OBJECT_COUNTER_HALF_LIFE),
-            open: BTreeMap::new(),
+            site_wide: RequestCounters::new(OBJECT_REQUEST_COUNTERS_MAX, OBJECT_COUNTER_HALF_LIFE),
+            pending_copies: BTreeMap::new(),
             refusals: BTreeMap::new(),
         }
     }
 
     /// Records that this node's clients requested `key` this many times.
     pub(crate) fn record_requests(&mut self, now: Instant, key: Key, times: u32) {
-        let news = times.saturating_mul(COUNTER_UNITS_PER_REQUEST);
-        self.local.add(now, key, news);
-        self.queue_request_count_report(now, key, news);
+        let increment = times.saturating_mul(COUNTER_UNITS_PER_REQUEST);
+        self.local.add(now, key, increment);
+        self.queue_request_count_report(now, key, increment);
     }
 
-    /// Adds `news` to the request count of `key` that has not been reported yet, and schedules a report.
-    fn queue_request_count_report(&mut self, now: Instant, key: Key, news: u32) {
+    /// Adds `increment` to the request count of `key` that has not been reported yet, and schedules a report.
+    fn queue_request_count_report(&mut self, now: Instant, key: Key, increment: u32) {
         if self.unreported.is_empty() {
             self.report_at = now + REQUEST_COUNT_REPORT_INTERVAL;
         }
         if self.unreported.len() < OBJECT_REQUEST_COUNTERS_MAX || self.unreported.contains_key(&key) {
             let amount = self.unreported.entry(key).or_default();
-            *amount = amount.saturating_add(news);
+            *amount = amount.saturating_add(increment);
         }
     }
 
@@ -118,10 +118,10 @@ impl Replication {
     }
 
     /// Adds the request counts that a peer has reported to the site-wide counts.
-    pub(crate) fn add_peer_request_counts(&mut self, now: Instant, demands: &[ObjectRequestCount]) {
-        for demand in demands {
+    pub(crate) fn add_peer_request_counts(&mut self, now: Instant, request_counts: &[ObjectRequestCount]) {
+        for demand in request_counts {
             // Cap the amount, because no node plausibly serves over 100,000 requests for one key between two reports.
-            self.demand.add(now, demand.key, demand.amount.min(100_000 * COUNTER_UNITS_PER_REQUEST));
+            self.site_wide.add(now, demand.key, demand.amount.min(100_000 * COUNTER_UNITS_PER_REQUEST));
         }
     }
 
@@ -141,23 +141,23 @@ impl Replication {
             return;
         }
         let mut reports: BTreeMap<NodeId, Vec<ObjectRequestCount>> = BTreeMap::new();
-        for (key, news) in core::mem::take(&mut self.unreported) {
+        for (key, increment) in core::mem::take(&mut self.unreported) {
             let Some(coordinator) = coordinator(key) else { continue };
-            let before = self.told.insert(key, coordinator);
-            let amount = if before == Some(coordinator) { news } else { self.local.amount(now, &key).max(news) };
+            let before = self.reported_to.insert(key, coordinator);
+            let amount = if before == Some(coordinator) { increment } else { self.local.amount(now, &key).max(increment) };
             reports.entry(coordinator).or_default().push(ObjectRequestCount { key, amount });
         }
-        if self.told.len() > OBJECT_REQUEST_COUNTERS_MAX {
+        if self.reported_to.len() > OBJECT_REQUEST_COUNTERS_MAX {
             let local = &self.local;
-            self.told.retain(|key, _| local.amount(now, key) > COUNTER_UNITS_PER_REQUEST);
+            self.reported_to.retain(|key, _| local.amount(now, key) > COUNTER_UNITS_PER_REQUEST);
         }
-        for (coordinator, demands) in reports {
+        for (coordinator, request_counts) in reports {
             if coordinator == own {
-                self.add_peer_request_counts(now, &demands);
+                self.add_peer_request_counts(now, &request_counts);
                 continue;
             }
-            for some in demands.chunks(REQUEST_COUNTS_PER_MESSAGE_MAX) {
-                out.send(coordinator, Message::Demands(BoundedVec::truncated(some.iter().copied())));
+            for chunk in request_counts.chunks(REQUEST_COUNTS_PER_MESSAGE_MAX) {
+                out.send(coordinator, Message::Demands(BoundedVec::truncated(chunk.iter().copied())));
             }
         }
     }
@@ -169,24 +169,24 @@ impl Replication {
         now: Instant,
         own: NodeId,
         is_coordinator: impl Fn(Key) -> bool,
-        places: impl Fn(Key) -> Vec<ReplicationCandidate>,
+        candidates: impl Fn(Key) -> Vec<ReplicationCandidate>,
     ) -> Vec<(NodeId, Key, NodeId)> {
-        self.open.retain(|_, (_, until)| now < *until);
+        self.pending_copies.retain(|_, (_, until)| now < *until);
         self.refusals.retain(|_, refusal| now < refusal.until + REFUSED_COPY_PAUSE_MAX);
         let mut copies = Vec::new();
-        for (key, demand) in self.demand.most_requested(now, OBJECTS_CHECKED_PER_ROUND_MAX) {
-            if demand < REQUESTS_FOR_SECOND_COPY_MIN || self.open.len() >= PENDING_COPIES_MAX {
+        for (key, demand) in self.site_wide.most_requested(now, OBJECTS_CHECKED_PER_ROUND_MAX) {
+            if demand < REQUESTS_FOR_SECOND_COPY_MIN || self.pending_copies.len() >= PENDING_COPIES_MAX {
                 break;
             }
-            if self.open.contains_key(&key) || !is_coordinator(key) {
+            if self.pending_copies.contains_key(&key) || !is_coordinator(key) {
                 continue;
             }
-            let mut places = places(key);
-            for place in &mut places {
-                place.takes &= self.refusals.get(&(key, place.node)).is_none_or(|refusal| refusal.until <= now);
+            let mut candidates = candidates(key);
+            for candidate in &mut candidates {
+                candidate.accepts_copy &= self.refusals.get(&(key, candidate.node)).is_none_or(|refusal| refusal.until <= now);
             }
-            if let Some((to, from)) = choose_copy_receiver_and_source(&places, self.desired_copy_count(demand)) {
-                self.open.insert(key, (to, now + COPY_TIMEOUT));
+            if let Some((to, from)) = choose_copy_receiver_and_source(&candidates, self.desired_copy_count(demand)) {
+                self.pending_copies.insert(key, (to, now + COPY_TIMEOUT));
                 copies.push((to, key, from));
             }
         }
@@ -197,12 +197,12 @@ impl Replication {
     /// Records whether the node `from` has copied the popular object `key` as requested. If it has not, another node
     /// can be asked at once.
     pub(crate) fn handle_copy_finished(&mut self, now: Instant, from: NodeId, key: Key, done: bool) {
-        let Some((_, until)) = self.open.get_mut(&key).filter(|(to, _)| *to == from) else { return };
+        let Some((_, until)) = self.pending_copies.get_mut(&key).filter(|(to, _)| *to == from) else { return };
         let earlier = self.refusals.remove(&(key, from));
         if done {
             *until = now + COPY_PROPAGATION_DELAY;
         } else {
-            self.open.remove(&key);
+            self.pending_copies.remove(&key);
             let pause =
                 earlier.map_or(REFUSED_COPY_PAUSE_MIN, |refusal| (refusal.pause * 2).min(REFUSED_COPY_PAUSE_MAX));
             self.refusals.insert((key, from), CopyRefusal { pause, until: now + pause });
@@ -212,12 +212,12 @@ impl Replication {
     /// Handles the departure of `node` from the site. The unfinished copies that were requested from it are dropped.
     /// Request counts that were reported to it are queued again, so that they reach the new coordinators of their keys.
     pub(crate) fn remove_departed_member(&mut self, now: Instant, node: NodeId) {
-        self.open.retain(|_, (to, _)| *to != node);
+        self.pending_copies.retain(|_, (to, _)| *to != node);
         self.refusals.retain(|(_, refuser), _| *refuser != node);
-        let untold: Vec<Key> =
-            self.told.iter().filter(|(_, coordinator)| **coordinator == node).map(|(key, _)| *key).collect();
-        for key in untold {
-            self.told.remove(&key);
+        let keys_to_report: Vec<Key> =
+            self.reported_to.iter().filter(|(_, coordinator)| **coordinator == node).map(|(key, _)| *key).collect();
+        for key in keys_to_report {
+            self.reported_to.remove(&key);
             if self.local.amount(now, &key) > 0 {
                 self.queue_request_count_report(now, key, 0);
             }
@@ -225,30 +225,30 @@ impl Replication {
     }
 
     fn desired_copy_count(&self, demand: u32) -> usize {
-        let mut wanted = 1;
-        let mut bar = REQUESTS_FOR_SECOND_COPY_MIN;
-        while wanted < self.copies_max && demand >= bar {
-            wanted += 1;
-            bar = bar.saturating_mul(REQUEST_MULTIPLIER_PER_EXTRA_COPY);
+        let mut desired_copies = 1;
+        let mut threshold = REQUESTS_FOR_SECOND_COPY_MIN;
+        while desired_copies < self.copies_max && demand >= threshold {
+            desired_copies += 1;
+            threshold = threshold.saturating_mul(REQUEST_MULTIPLIER_PER_EXTRA_COPY);
         }
-        wanted
+        desired_copies
     }
 }
 
-/// Returns the receiver and the source for a new copy of an object that has fewer than `wanted` copies. The receiver
-/// has the most free space, and the source has the lowest load.
+/// Returns the receiver and the source for a new copy of an object that has fewer than `desired_copies` copies. The
+/// receiver has the most free space, and the source has the lowest load.
 pub(crate) fn choose_copy_receiver_and_source(
-    places: &[ReplicationCandidate],
-    wanted: usize,
+    candidates: &[ReplicationCandidate],
+    desired_copies: usize,
 ) -> Option<(NodeId, NodeId)> {
-    let holders = places.iter().filter(|place| place.holds);
-    if holders.clone().count() >= wanted {
+    let holders = candidates.iter().filter(|candidate| candidate.has_copy);
+    if holders.clone().count() >= desired_copies {
         return None;
     }
-    let from = holders.min_by_key(|place| (place.load, place.node))?;
+    let from = holders.min_by_key(|candidate| (candidate.load, candidate.node))?;
     // Compare free space in coarse steps, so that load decides between nodes with a similar amount.
-    let takers = places.iter().filter(|place| !place.holds && place.takes && place.free_space > 8);
-    let to = takers.min_by_key(|place| (255 - place.free_space / 32 * 32, place.load, place.node))?;
+    let receivers = candidates.iter().filter(|candidate| !candidate.has_copy && candidate.accepts_copy && candidate.free_space > 8);
+    let to = receivers.min_by_key(|candidate| (255 - candidate.free_space / 32 * 32, candidate.load, candidate.node))?;
     Some((to.node, from.node))
 }
 
@@ -262,8 +262,8 @@ mod tests {
         NodeId([number; 16])
     }
 
-    fn copy_candidate(number: u8, load: u8, free_space: u8, holds: bool) -> ReplicationCandidate {
-        ReplicationCandidate { node: node(number), load, free_space, holds, takes: true }
+    fn copy_candidate(number: u8, load: u8, free_space: u8, has_copy: bool) -> ReplicationCandidate {
+        ReplicationCandidate { node: node(number), load, free_space, has_copy, accepts_copy: true }
     }
 
     fn instant_at(millis: u64) -> Instant {
@@ -272,16 +272,16 @@ mod tests {
 
     #[test]
     fn emptiest_node_copies_from_least_loaded_holder() {
-        let places = [
+        let candidates = [
             copy_candidate(1, 90, 10, true),
             copy_candidate(2, 10, 10, true),
             copy_candidate(3, 0, 20, false),
             copy_candidate(4, 50, 200, false),
             copy_candidate(5, 20, 210, false),
         ];
-        assert_eq!(choose_copy_receiver_and_source(&places, 3), Some((node(5), node(2))));
-        assert_eq!(choose_copy_receiver_and_source(&places, 2), None);
-        assert_eq!(choose_copy_receiver_and_source(&places[2..], 2), None, "no node has the object");
+        assert_eq!(choose_copy_receiver_and_source(&candidates, 3), Some((node(5), node(2))));
+        assert_eq!(choose_copy_receiver_and_source(&candidates, 2), None);
+        assert_eq!(choose_copy_receiver_and_source(&candidates[2..], 2), None, "no node has the object");
         assert_eq!(
             choose_copy_receiver_and_source(&[copy_candidate(1, 0, 0, true), copy_candidate(2, 0, 5, false)], 2),
             None,
@@ -304,22 +304,22 @@ mod tests {
                     &mut out,
                 );
             }
-            let places =
+            let candidates =
                 [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 100, false), copy_candidate(3, 0, 100, false)];
             let copies =
-                replication.plan_popular_object_copies(instant_at(62_000), node(1), |_| true, |_| places.to_vec());
+                replication.plan_popular_object_copies(instant_at(62_000), node(1), |_| true, |_| candidates.to_vec());
             assert_eq!(copies.len(), expected, "{requests} requests");
             // No second copy request is made while the first has no response. After a node has refused to copy the
             // object, another node is asked.
             assert!(
                 replication
-                    .plan_popular_object_copies(instant_at(63_000), node(1), |_| true, |_| places.to_vec())
+                    .plan_popular_object_copies(instant_at(63_000), node(1), |_| true, |_| candidates.to_vec())
                     .is_empty()
             );
             replication.handle_copy_finished(instant_at(63_500), node(2), KEY, false);
             assert_eq!(
                 replication
-                    .plan_popular_object_copies(instant_at(64_000), node(1), |_| true, |_| places.to_vec())
+                    .plan_popular_object_copies(instant_at(64_000), node(1), |_| true, |_| candidates.to_vec())
                     .len(),
                 expected
             );
@@ -329,7 +329,7 @@ mod tests {
     #[test]
     fn refused_copy_is_requested_again_after_a_growing_pause() {
         let mut replication = Replication::new(2);
-        let places = [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 100, false)];
+        let candidates = [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 100, false)];
         let mut requested_at = Vec::new();
         for second in 0..1000 {
             let now = instant_at(second * 1000);
@@ -337,7 +337,7 @@ mod tests {
                 now,
                 &[ObjectRequestCount { key: KEY, amount: REQUESTS_FOR_SECOND_COPY_MIN * 2 }],
             );
-            for (to, key, _) in replication.plan_popular_object_copies(now, node(1), |_| true, |_| places.to_vec()) {
+            for (to, key, _) in replication.plan_popular_object_copies(now, node(1), |_| true, |_| candidates.to_vec()) {
                 requested_at.push(second);
                 replication.handle_copy_finished(now, to, key, false);
             }
@@ -373,10 +373,10 @@ mod tests {
     /// Takes the sent reports of client request counts from `out`, and returns the recipient and the first count of
     /// each report.
     fn take_request_count_reports(out: &mut Outbox) -> Vec<(NodeId, u32)> {
-        let told = |(to, message)| match message {
-            Message::Demands(demands) => (to, demands[0].amount / COUNTER_UNITS_PER_REQUEST),
+        let to_report = |(to, message)| match message {
+            Message::Demands(request_counts) => (to, request_counts[0].amount / COUNTER_UNITS_PER_REQUEST),
             other => panic!("{other:?}"),
         };
-        out.take_messages().into_iter().map(told).collect()
+        out.take_messages().into_iter().map(to_report).collect()
     }
 }

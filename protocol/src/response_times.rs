@@ -29,15 +29,15 @@ impl ResponseTimeouts {
     }
 
     /// Records the smoothed round-trip time to `peer`.
-    pub(crate) fn record_round_trip(&mut self, peer: NodeId, round_trip: Duration, is_far: bool) {
-        let least = if is_far { OTHER_ZONE_TIMEOUT_MIN } else { Duration::ZERO };
-        match round_trip.saturating_mul(ROUND_TRIPS_PER_TIMEOUT).clamp(least, RESPONSE_TIMEOUT_MAX) {
+    pub(crate) fn record_round_trip(&mut self, peer: NodeId, round_trip: Duration, is_in_other_zone: bool) {
+        let minimum = if is_in_other_zone { OTHER_ZONE_TIMEOUT_MIN } else { Duration::ZERO };
+        match round_trip.saturating_mul(ROUND_TRIPS_PER_TIMEOUT).clamp(minimum, RESPONSE_TIMEOUT_MAX) {
             time if time > RECORDED_TIMEOUT_MIN => self.0.insert(peer, time),
             _ => self.0.remove(&peer),
         };
     }
 
-    pub(crate) fn forget(&mut self, peer: NodeId) {
+    pub(crate) fn remove_peer(&mut self, peer: NodeId) {
         self.0.remove(&peer);
     }
 

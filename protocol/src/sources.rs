@@ -64,7 +64,7 @@ pub struct RangeScheduler {
     /// The number of peers from which the scheduler currently tries to download at the same time.
     concurrency: usize,
     cancelled: Vec<RequestId>,
-    next: u32,
+    next_id: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -76,10 +76,10 @@ struct RangeRequest {
     /// The end of the byte range that was originally requested. It exceeds `remaining_range.end` if another peer has
     /// taken over the last part of the range.
     requested_end: u64,
-    heard_at: Instant,
+    last_received_at: Instant,
     measured_at: Instant,
     /// The number of bytes received since `measured_at`.
-    measured: u64,
+    measured_bytes: u64,
     /// The transfer rate in bytes per second, once it has been measured.
     rate: Option<u64>,
 }
@@ -94,7 +94,7 @@ impl RangeScheduler {
             requests: Vec::new(),
             concurrency: 1,
             cancelled: Vec::new(),
-            next: 0,
+            next_id: 0,
         }
     }
 
@@ -126,18 +126,18 @@ impl RangeScheduler {
     /// Records that `bytes` have arrived and passed verification.
     pub fn record_received_range(&mut self, now: Instant, request: RequestId, bytes: Range<u64>) {
         subtract_range(&mut self.missing, &bytes);
-        let Some(index) = self.requests.iter().position(|each| each.id == request) else { return };
-        let one = &mut self.requests[index];
-        one.remaining_range.start = one.remaining_range.start.max(bytes.end);
-        one.heard_at = now;
-        one.measured += bytes.end - bytes.start;
-        one.update_rate(now);
+        let Some(index) = self.requests.iter().position(|running| running.id == request) else { return };
+        let delivering = &mut self.requests[index];
+        delivering.remaining_range.start = delivering.remaining_range.start.max(bytes.end);
+        delivering.last_received_at = now;
+        delivering.measured_bytes += bytes.end - bytes.start;
+        delivering.update_rate(now);
         // If another request overlaps the request that has just delivered data, keep only one of the two. If the newer
         // request delivered, cancel the older request. If the older request delivered, cancel the newer request only if
         // the older request is no longer slow.
-        let (left, is_slow) = (one.remaining_range.clone(), one.is_slow());
-        self.end_requests_matching(|each| {
-            each.id != request && ranges_overlap(&each.remaining_range, &left) && (each.id < request || !is_slow)
+        let (remaining, is_slow) = (delivering.remaining_range.clone(), delivering.is_slow());
+        self.end_requests_matching(|other| {
+            other.id != request && ranges_overlap(&other.remaining_range, &remaining) && (other.id < request || !is_slow)
         });
     }
 
@@ -148,7 +148,7 @@ impl RangeScheduler {
 
     /// Drops a request and its peer after a broken connection, corrupt data or a timeout.
     pub fn record_failure(&mut self, request: RequestId) {
-        self.requests.retain(|each| each.id != request);
+        self.requests.retain(|running| running.id != request);
     }
 
     /// Returns the next range request to send or to cancel, if any.
@@ -162,21 +162,21 @@ impl RangeScheduler {
             return None;
         }
         let sending = self.requests.iter().filter(|request| !request.has_stalled(now)).count();
-        let nothing_unasked = self.first_unrequested_range(now).is_none();
-        if nothing_unasked || sending >= self.concurrency {
+        let is_fully_requested = self.first_unrequested_range(now).is_none();
+        if is_fully_requested || sending >= self.concurrency {
             let slowest = self.slowest_request(now)?;
             self.concurrency = self.concurrency.max(sending + 1);
-            if nothing_unasked {
+            if is_fully_requested {
                 self.requests[slowest].give_up_second_half(now);
             }
         }
         let bytes = self.first_unrequested_range(now)?;
         let source = self.idle.pop_front()?;
-        let request = RangeRequest::new(RequestId(self.next), source, bytes.clone(), now);
-        self.next += 1;
-        let ask = RangeAction::Request { request: request.id, peer: source.peer, bytes };
+        let request = RangeRequest::new(RequestId(self.next_id), source, bytes.clone(), now);
+        self.next_id += 1;
+        let action = RangeAction::Request { request: request.id, peer: source.peer, bytes };
         self.requests.push(request);
-        Some(ask)
+        Some(action)
     }
 
     /// Returns when to poll again if no event occurs earlier.
@@ -184,36 +184,36 @@ impl RangeScheduler {
         if self.idle.is_empty() || self.requests.len() >= PARALLEL_RANGE_REQUESTS_MAX {
             return None;
         }
-        let silent = |request: &RangeRequest| request.heard_at + request.source.hedge_after;
+        let stalls_at = |request: &RangeRequest| request.last_received_at + request.source.hedge_after;
         let sending = self.requests.iter().filter(|request| !request.has_stalled(now));
-        sending.map(|request| silent(request).min(request.measured_at + RATE_MEASUREMENT_WINDOW)).min()
+        sending.map(|request| stalls_at(request).min(request.measured_at + RATE_MEASUREMENT_WINDOW)).min()
     }
 
     /// Ends the requests that are complete or would not deliver any missing bytes soon.
     fn end_finished_requests(&mut self) {
         let missing = core::mem::take(&mut self.missing);
-        let is_next = |range: &Range<u64>, left: &Range<u64>| {
-            ranges_overlap(range, left) && range.start.saturating_sub(left.start) <= UNNEEDED_BYTES_BEFORE_RESTART_MAX
+        let is_next = |range: &Range<u64>, remaining: &Range<u64>| {
+            ranges_overlap(range, remaining) && range.start.saturating_sub(remaining.start) <= UNNEEDED_BYTES_BEFORE_RESTART_MAX
         };
-        self.end_requests_matching(|each| !missing.iter().any(|range| is_next(range, &each.remaining_range)));
+        self.end_requests_matching(|request| !missing.iter().any(|range| is_next(range, &request.remaining_range)));
         self.missing = missing;
     }
 
-    fn end_requests_matching(&mut self, is_over: impl Fn(&RangeRequest) -> bool) {
+    fn end_requests_matching(&mut self, should_end: impl Fn(&RangeRequest) -> bool) {
         for index in (0..self.requests.len()).rev() {
-            if !is_over(&self.requests[index]) {
+            if !should_end(&self.requests[index]) {
                 continue;
             }
-            let over = self.requests.remove(index);
-            if over.remaining_range.start < over.requested_end {
-                self.cancelled.push(over.id);
+            let ended = self.requests.remove(index);
+            if ended.remaining_range.start < ended.requested_end {
+                self.cancelled.push(ended.id);
             }
             // A peer that has delivered its whole range is known to work, so it becomes the first choice for the next
             // range.
-            if over.remaining_range.is_empty() {
-                self.idle.push_front(over.source)
+            if ended.remaining_range.is_empty() {
+                self.idle.push_front(ended.source)
             } else {
-                self.idle.push_back(over.source)
+                self.idle.push_back(ended.source)
             }
         }
     }
@@ -224,34 +224,34 @@ impl RangeScheduler {
             || self.requests.iter().filter(|request| !request.has_stalled(now)).map(|request| &request.remaining_range);
         self.missing.iter().find_map(|gap| {
             let mut start = gap.start;
-            while let Some(left) = sending().find(|left| left.contains(&start)) {
-                start = left.end;
+            while let Some(remaining) = sending().find(|remaining| remaining.contains(&start)) {
+                start = remaining.end;
             }
             let end =
-                sending().map(|left| left.start).filter(|next| *next > start).min().unwrap_or(gap.end).min(gap.end);
+                sending().map(|remaining| remaining.start).filter(|next| *next > start).min().unwrap_or(gap.end).min(gap.end);
             (start < end).then_some(start..end)
         })
     }
 
     /// Returns the index of the slow request with the most time remaining, among those that can be split.
     fn slowest_request(&self, now: Instant) -> Option<usize> {
-        let helped = |request: &&RangeRequest| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
-        let slowest = self.requests.iter().filter(helped).max_by_key(|request| request.estimated_remaining_time())?.id;
+        let needs_help = |request: &&RangeRequest| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
+        let slowest = self.requests.iter().filter(needs_help).max_by_key(|request| request.estimated_remaining_time())?.id;
         self.requests.iter().position(|request| request.id == slowest)
     }
 }
 
 impl RangeRequest {
     const fn new(id: RequestId, source: SourcePeer, bytes: Range<u64>, now: Instant) -> Self {
-        let asked_end = bytes.end;
+        let requested_end = bytes.end;
         Self {
             id,
             source,
             remaining_range: bytes,
-            requested_end: asked_end,
-            heard_at: now,
+            requested_end,
+            last_received_at: now,
             measured_at: now,
-            measured: 0,
+            measured_bytes: 0,
             rate: None,
         }
     }
@@ -259,9 +259,9 @@ impl RangeRequest {
     fn update_rate(&mut self, now: Instant) {
         let took = now.since(self.measured_at);
         if took >= RATE_MEASUREMENT_WINDOW {
-            let rate = u128::from(self.measured) * 1_000_000 / took.as_micros();
+            let rate = u128::from(self.measured_bytes) * 1_000_000 / took.as_micros();
             self.rate = Some(u64::try_from(rate).unwrap_or(u64::MAX));
-            (self.measured_at, self.measured) = (now, 0);
+            (self.measured_at, self.measured_bytes) = (now, 0);
         }
     }
 
@@ -271,13 +271,13 @@ impl RangeRequest {
             .next_multiple_of(VERIFICATION_BLOCK_BYTES);
         // The request now has half as many bytes left, so measure its rate again before deciding whether it is still
         // slow.
-        (self.measured_at, self.measured, self.rate) = (now, 0, None);
+        (self.measured_at, self.measured_bytes, self.rate) = (now, 0, None);
     }
 
     /// Returns the estimated time to the last byte, or `None` if the rate has not been measured yet.
     fn estimated_remaining_time(&self) -> Option<Duration> {
-        let left = u128::from(self.remaining_range.end.saturating_sub(self.remaining_range.start)) * 1000;
-        let millis = left / u128::from(self.rate?.max(1));
+        let remaining = u128::from(self.remaining_range.end.saturating_sub(self.remaining_range.start)) * 1000;
+        let millis = remaining / u128::from(self.rate?.max(1));
         Some(Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)))
     }
 
@@ -292,7 +292,7 @@ impl RangeRequest {
     /// Returns whether the peer has sent nothing for too long, or is slow and has too few bytes left to split the
     /// range. The same bytes should then be requested from another peer.
     fn has_stalled(&self, now: Instant) -> bool {
-        now.since(self.heard_at) >= self.source.hedge_after || (self.is_slow() && !self.can_be_split())
+        now.since(self.last_received_at) >= self.source.hedge_after || (self.is_slow() && !self.can_be_split())
     }
 }
 

@@ -53,10 +53,10 @@ impl Token {
             return Err(BadToken::Length);
         }
         let bytes = decode_base32(rest.as_bytes())?;
-        let (secret, check) = bytes.split_at(SECRET_LEN);
+        let (secret, checksum) = bytes.split_at(SECRET_LEN);
         let mut token = Self([0; SECRET_LEN]);
         token.0.copy_from_slice(secret);
-        if token.checksum() == check { Ok(token) } else { Err(BadToken::CheckSum) }
+        if token.checksum() == checksum { Ok(token) } else { Err(BadToken::CheckSum) }
     }
 
     /// Returns the token as text. This is the secret itself: write it only to a file with mode 0600 or show it to a
@@ -67,10 +67,10 @@ impl Token {
         bytes[SECRET_LEN..].copy_from_slice(&self.checksum());
         let mut text = String::with_capacity(TOKEN_PREFIX.len() + BASE32_TEXT_LEN);
         text.push_str(TOKEN_PREFIX);
-        for five in bytes.chunks_exact(5) {
-            let word = five.iter().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
-            for place in (0..8).rev() {
-                text.push(char::from(BASE32_ALPHABET[(word >> (5 * place)) as usize & 31]));
+        for group in bytes.chunks_exact(5) {
+            let word = group.iter().fold(0u64, |word, byte| word << 8 | u64::from(*byte));
+            for index in (0..8).rev() {
+                text.push(char::from(BASE32_ALPHABET[(word >> (5 * index)) as usize & 31]));
             }
         }
         text
@@ -98,9 +98,9 @@ impl Token {
 
     fn checksum(&self) -> [u8; CHECKSUM_LEN] {
         let hash = blake3::derive_key("imirror 2026 token check sum", &self.0);
-        let mut check = [0; CHECKSUM_LEN];
-        check.copy_from_slice(&hash[..CHECKSUM_LEN]);
-        check
+        let mut checksum = [0; CHECKSUM_LEN];
+        checksum.copy_from_slice(&hash[..CHECKSUM_LEN]);
+        checksum
     }
 }
 
@@ -110,14 +110,14 @@ pub struct SiteId([u8; 10]);
 
 fn decode_base32(text: &[u8]) -> Result<[u8; SECRET_LEN + CHECKSUM_LEN], BadToken> {
     let mut bytes = [0; SECRET_LEN + CHECKSUM_LEN];
-    for (eight, five) in text.chunks_exact(8).zip(bytes.chunks_exact_mut(5)) {
+    for (characters, group) in text.chunks_exact(8).zip(bytes.chunks_exact_mut(5)) {
         let mut word = 0u64;
-        for character in eight {
+        for character in characters {
             let lower = character.to_ascii_lowercase();
             let digit = BASE32_ALPHABET.iter().position(|letter| *letter == lower).ok_or(BadToken::Character)?;
             word = word << 5 | digit as u64;
         }
-        five.copy_from_slice(&word.to_be_bytes()[3..]);
+        group.copy_from_slice(&word.to_be_bytes()[3..]);
     }
     Ok(bytes)
 }
@@ -182,8 +182,8 @@ mod tests {
     #[test]
     fn debug_output_hides_the_secret() {
         let token = Token::from_entropy([9; SECRET_LEN]);
-        let spelled = token.to_text();
-        assert!(!format!("{token:?}").contains(&spelled[3..12]));
+        let text = token.to_text();
+        assert!(!format!("{token:?}").contains(&text[3..12]));
     }
 
     proptest! {

@@ -231,7 +231,7 @@ impl ResponseFrame {
     ///
     /// Returns `WireError::TooLong` if upstream's headers or a piece exceed the size limit.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
-        let (kind, body, bound) = match self {
+        let (kind, body, size_limit) = match self {
             Self::Finished(finished) => {
                 (kind::COMPLETE_OBJECT_INFO_FRAME, postcard::to_allocvec(finished), METADATA_FRAME_BYTES_MAX)
             }
@@ -248,7 +248,7 @@ impl ResponseFrame {
             Self::Interrupted => (kind::TRANSFER_INTERRUPTED_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
         };
         let body = body.map_err(|_| WireError::BadBody)?;
-        if body.len() <= bound { Ok(encode_frame(kind, &body)) } else { Err(WireError::TooLong) }
+        if body.len() <= size_limit { Ok(encode_frame(kind, &body)) } else { Err(WireError::TooLong) }
     }
 
     /// Decodes the response in a frame. Returns `None` if this version does not know the frame's kind.
@@ -320,22 +320,22 @@ pub fn blocks_covering_ranges(spans: &[RequestedByteRange], size: u64) -> Vec<Ra
         .map(|bytes| bytes.start / VERIFICATION_BLOCK_BYTES..verification_block_count(bytes.end))
         .collect();
     wanted.sort_unstable_by_key(|blocks| blocks.start);
-    let mut apart: Vec<Range<u64>> = Vec::with_capacity(wanted.len());
+    let mut merged: Vec<Range<u64>> = Vec::with_capacity(wanted.len());
     for blocks in wanted {
-        match apart.last_mut() {
+        match merged.last_mut() {
             Some(last) if blocks.start <= last.end => last.end = last.end.max(blocks.end),
-            _ => apart.push(blocks),
+            _ => merged.push(blocks),
         }
     }
-    apart
+    merged
 }
 
-fn decode_with_size_limit<'a, T: Deserialize<'a>>(body: &'a [u8], bound: usize) -> Result<T, WireError> {
-    if body.len() > bound {
+fn decode_with_size_limit<'a, T: Deserialize<'a>>(body: &'a [u8], size_limit: usize) -> Result<T, WireError> {
+    if body.len() > size_limit {
         return Err(WireError::TooLong);
     }
     // Ignore trailing bytes, which are fields appended by a later version.
-    postcard::take_from_bytes(body).map(|(headers, _)| headers).map_err(|_| WireError::BadBody)
+    postcard::take_from_bytes(body).map(|(fields, _)| fields).map_err(|_| WireError::BadBody)
 }
 
 #[cfg(test)]

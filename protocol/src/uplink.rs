@@ -13,44 +13,44 @@ use crate::outbox::Outbox;
 /// Tracks which nodes are downloading from upstream.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UplinkUsers {
-    is_used: bool,
+    is_downloading: bool,
     /// The connected peers that are downloading from upstream.
-    others: BTreeSet<NodeId>,
+    downloading_peers: BTreeSet<NodeId>,
 }
 
 impl UplinkUsers {
     /// Records whether this node is downloading from upstream, and notifies `peers` of a change.
-    pub(crate) fn set_own_downloading(&mut self, is_used: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
-        if is_used != self.is_used {
-            self.is_used = is_used;
-            peers.for_each(|peer| out.send(peer, Message::UsesUplink(is_used)));
+    pub(crate) fn set_own_downloading(&mut self, is_downloading: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
+        if is_downloading != self.is_downloading {
+            self.is_downloading = is_downloading;
+            peers.for_each(|peer| out.send(peer, Message::UsesUplink(is_downloading)));
         }
     }
 
     /// If this node is downloading from upstream, tells a newly connected peer so. Without this message, the peer
     /// assumes that this node is not downloading.
     pub(crate) fn announce_to_new_peer(&self, peer: NodeId, out: &mut Outbox) {
-        if self.is_used {
+        if self.is_downloading {
             out.send(peer, Message::UsesUplink(true));
         }
     }
 
     /// Records whether a peer is downloading from upstream.
-    pub(crate) fn set_peer_downloading(&mut self, from: NodeId, is_used: bool) {
-        match is_used {
-            true => drop(self.others.insert(from)),
-            false => drop(self.others.remove(&from)),
+    pub(crate) fn set_peer_downloading(&mut self, from: NodeId, is_downloading: bool) {
+        match is_downloading {
+            true => drop(self.downloading_peers.insert(from)),
+            false => drop(self.downloading_peers.remove(&from)),
         }
     }
 
     /// Stops counting a disconnected peer among the nodes that share the upstream bandwidth limit.
     pub(crate) fn peer_disconnected(&mut self, peer: NodeId) {
-        self.others.remove(&peer);
+        self.downloading_peers.remove(&peer);
     }
 
     /// Returns the number of nodes that share the uplink. This node is always counted.
     pub(crate) fn sharing_node_count(&self) -> usize {
-        self.others.len() + 1
+        self.downloading_peers.len() + 1
     }
 }
 
@@ -72,18 +72,18 @@ mod tests {
         uplink.set_own_downloading(true, peers(), &mut out);
         uplink.set_own_downloading(true, peers(), &mut out);
         uplink.announce_to_new_peer(node(4), &mut out);
-        let told = |node, is_used| (node, Message::UsesUplink(is_used));
-        assert_eq!(out.take_messages(), [told(node(2), true), told(node(3), true), told(node(4), true)]);
+        let announcement = |node, is_downloading| (node, Message::UsesUplink(is_downloading));
+        assert_eq!(out.take_messages(), [announcement(node(2), true), announcement(node(3), true), announcement(node(4), true)]);
         uplink.set_own_downloading(false, peers(), &mut out);
-        assert_eq!(out.take_messages(), [told(node(2), false), told(node(3), false)]);
+        assert_eq!(out.take_messages(), [announcement(node(2), false), announcement(node(3), false)]);
     }
 
     #[test]
     fn only_connected_downloading_peers_are_counted() {
         let mut uplink = UplinkUsers::default();
         assert_eq!(uplink.sharing_node_count(), 1);
-        for (number, is_used) in [(2, true), (3, true), (2, true), (4, false)] {
-            uplink.set_peer_downloading(node(number), is_used);
+        for (number, is_downloading) in [(2, true), (3, true), (2, true), (4, false)] {
+            uplink.set_peer_downloading(node(number), is_downloading);
         }
         assert_eq!(uplink.sharing_node_count(), 3);
         uplink.set_peer_downloading(node(2), false);

@@ -55,11 +55,11 @@ pub fn parse_header(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
         return Ok(None);
     };
     let mut body = 0;
-    for (place, byte) in rest.iter().take(FRAME_HEADER_BYTES_MAX - 1).enumerate() {
-        body |= usize::from(byte & 0x7f) << (7 * place);
+    for (index, byte) in rest.iter().take(FRAME_HEADER_BYTES_MAX - 1).enumerate() {
+        body |= usize::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
             return if body <= BODY_MAX {
-                Ok(Some(FrameHeader { kind: *kind, head: place + 2, body }))
+                Ok(Some(FrameHeader { kind: *kind, head: index + 2, body }))
             } else {
                 Err(WireError::TooLong)
             };
@@ -166,12 +166,12 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisi
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
         // Forbid zero-sized items, because with them a few bytes of input could declare a huge list.
         const { assert!(size_of::<T>() > 0) };
-        let claimed = seq.size_hint().unwrap_or(0);
-        if claimed > MAX {
-            return Err(A::Error::invalid_length(claimed, &self));
+        let declared_length = seq.size_hint().unwrap_or(0);
+        if declared_length > MAX {
+            return Err(A::Error::invalid_length(declared_length, &self));
         }
         // The declared length is untrusted, so preallocate only a little.
-        let mut items = Vec::with_capacity(claimed.min(32));
+        let mut items = Vec::with_capacity(declared_length.min(32));
         while let Some(item) = seq.next_element()? {
             if items.len() == MAX {
                 return Err(A::Error::invalid_length(MAX + 1, &self));
@@ -210,7 +210,7 @@ pub trait Extended {
     fn extension(&self) -> Self::More;
 
     /// Sets the fields that a later protocol version has added to the item.
-    fn set_extension(&mut self, more: Self::More);
+    fn set_extension(&mut self, extension: Self::More);
 }
 
 /// A list of at most `MAX` items that implement [`Extended`]. It is encoded as two lists: the original fields of all
@@ -244,9 +244,9 @@ impl<'de, T: Extended<More: Deserialize<'de>> + Deserialize<'de>, const MAX: usi
     for VecWithAppendedFields<T, MAX>
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (mut items, OptionalTrailingField(more)) =
+        let (mut items, OptionalTrailingField(extension)) =
             <(BoundedVec<T, MAX>, OptionalTrailingField<BoundedVec<T::More, MAX>>)>::deserialize(deserializer)?;
-        items.0.iter_mut().zip(more).for_each(|(item, more)| item.set_extension(more));
+        items.0.iter_mut().zip(extension).for_each(|(item, extension)| item.set_extension(extension));
         Ok(Self(items))
     }
 }
@@ -318,8 +318,8 @@ mod tests {
 
     #[test]
     fn oversized_lists_are_refused() {
-        let lease_request = postcard::to_allocvec(&u64::MAX).unwrap();
-        assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&lease_request).is_err());
+        let huge_length = postcard::to_allocvec(&u64::MAX).unwrap();
+        assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&huge_length).is_err());
         let ten = postcard::to_allocvec(&alloc::vec![0u8; 10]).unwrap();
         assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&ten).is_err());
         assert!(postcard::from_bytes::<BoundedBytes<9>>(&ten).is_err());

@@ -163,7 +163,7 @@ impl Zones {
         }
     }
 
-    pub(crate) fn forget_peer(&mut self, node: NodeId) {
+    pub(crate) fn remove_peer(&mut self, node: NodeId) {
         self.peers.remove(&node);
     }
 

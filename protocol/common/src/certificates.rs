@@ -15,13 +15,13 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 /// Builds a TLS client configuration that trusts `trusted`. Returns `None` if none of the certificates is usable.
 pub fn tls_client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<ClientConfig>>, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let Some(certificates) = CertificateVerifier::from_trusted_certificates(trusted, provider.clone()) else {
+    let Some(verifier) = CertificateVerifier::from_trusted_certificates(trusted, provider.clone()) else {
         return Ok(None);
     };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(certificates))
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Some(Arc::new(config)))
@@ -47,21 +47,21 @@ impl CertificateVerifier {
 impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         use CertificateError::*;
-        match self.authorities.verify_server_cert(own, intermediates, name, ocsp_response, now) {
+        match self.authorities.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
             // Reject an expired, not yet valid or malformed certificate even if it is in the trust store. webpki checks
             // the validity period first, so any other error implies that the certificate is currently valid.
             Err(Error::InvalidCertificate(
                 error @ (Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } | BadEncoding),
             )) => Err(error.into()),
-            Err(_) if self.trusted.contains(own) => {
-                check_certificate_matches_host(own, name).map(|()| ServerCertVerified::assertion())
+            Err(_) if self.trusted.contains(certificate) => {
+                check_certificate_matches_host(certificate, name).map(|()| ServerCertVerified::assertion())
             }
             verified => verified,
         }
@@ -70,19 +70,19 @@ impl ServerCertVerifier for CertificateVerifier {
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authorities.verify_tls12_signature(message, own, signature)
+        self.authorities.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authorities.verify_tls13_signature(message, own, signature)
+        self.authorities.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -108,10 +108,10 @@ fn has_common_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     const COMMON_NAME_OID: [u8; 3] = [0x55, 0x04, 0x03];
     let mut subjects = RootCertStore::empty();
     subjects.add_parsable_certificates([certificate.clone()]);
-    let is_it = |part: &[u8]| {
+    let is_common_name = |part: &[u8]| {
         part.starts_with(&COMMON_NAME_OID)
             && usize::from(part[4]) == name.len()
             && part[5..].eq_ignore_ascii_case(name.as_bytes())
     };
-    subjects.roots.iter().any(|root| root.subject.windows(name.len() + 5).any(is_it))
+    subjects.roots.iter().any(|root| root.subject.windows(name.len() + 5).any(is_common_name))
 }

@@ -29,7 +29,7 @@ const NEVER_HOP_BY_HOP_HEADERS: [HeaderName; 12] = [
 
 /// Removes the hop-by-hop headers, including those that `Connection` lists.
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
-    let named: Vec<HeaderName> = headers
+    let listed: Vec<HeaderName> = headers
         .get_all(CONNECTION)
         .iter()
         .filter_map(|value| value.to_str().ok())
@@ -37,7 +37,7 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
         .filter_map(|name| name.trim().parse().ok())
         .filter(|name| !NEVER_HOP_BY_HOP_HEADERS.contains(name))
         .collect();
-    for name in named {
+    for name in listed {
         headers.remove(name);
     }
     remove_headers_if(headers, |name| {

@@ -91,8 +91,8 @@ fn redact_path(path: &str) -> Option<String> {
             || segment.starts_with("sha256:");
         before(i, 1) == "priv" && !segment.is_empty() || !is_public && looks_like_token(segment)
     };
-    let packages = segments.iter().position(|segment| *segment == "pool").unwrap_or(segments.len());
-    let secrets: Vec<usize> = (0..packages).filter(|i| is_secret(*i)).collect();
+    let pool_index = segments.iter().position(|segment| *segment == "pool").unwrap_or(segments.len());
+    let secrets: Vec<usize> = (0..pool_index).filter(|i| is_secret(*i)).collect();
     let segment = |(i, segment): (usize, &&str)| {
         if secrets.contains(&i) { SECRET_PLACEHOLDER.into() } else { (*segment).to_owned() }
     };
@@ -172,8 +172,8 @@ fn count_case_and_digit_transitions(word: &[u8]) -> usize {
 
 /// Returns whether `word` is a number between two lower-case words, such as `debian12bookworm`.
 fn is_number_between_words(word: &[u8]) -> bool {
-    let small = |b: &&u8| b.is_ascii_lowercase();
-    let (before, after) = (word.iter().take_while(small).count(), word.iter().rev().take_while(small).count());
+    let is_lowercase = |b: &&u8| b.is_ascii_lowercase();
+    let (before, after) = (word.iter().take_while(is_lowercase).count(), word.iter().rev().take_while(is_lowercase).count());
     let number = word.get(before..word.len() - after).unwrap_or_default();
     before > 0 && after > 0 && !number.is_empty() && number.iter().all(u8::is_ascii_digit)
 }

@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn invalid_url_is_rejected_with_its_reason() {
-        for (text, why) in [
+        for (text, expected_error) in [
             ("", BadUrl::Scheme),
             ("/a", BadUrl::Scheme),
             ("ftp://example.org/", BadUrl::Scheme),
@@ -307,7 +307,7 @@ mod tests {
             ("http://example.org/a b", BadUrl::Path),
             ("http://example.org/a\r\nX: y", BadUrl::Path),
         ] {
-            assert_eq!(Url::parse(text), Err(why), "{text:?}");
+            assert_eq!(Url::parse(text), Err(expected_error), "{text:?}");
         }
         assert_eq!(Url::parse(&format!("http://example.org/{}", "a".repeat(Url::LEN_MAX))), Err(BadUrl::TooLong));
     }

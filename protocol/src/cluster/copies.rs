@@ -28,7 +28,7 @@ const HANDOVER_ATTEMPTS_MAX: u8 = 3;
 pub(super) struct PendingHandover {
     to: NodeId,
     until: Instant,
-    tries: u8,
+    attempts_left: u8,
 }
 
 impl Cluster {
@@ -54,29 +54,29 @@ impl Cluster {
         }
     }
 
-    fn candidates_in_own_zone(&self, mut targets: Vec<ReplicationCandidate>) -> Vec<ReplicationCandidate> {
-        targets.retain(|target| !self.is_in_other_zone(target.node));
-        targets
+    fn candidates_in_own_zone(&self, mut candidates: Vec<ReplicationCandidate>) -> Vec<ReplicationCandidate> {
+        candidates.retain(|candidate| !self.is_in_other_zone(candidate.node));
+        candidates
     }
 
     /// Returns all nodes that could hold a copy of `key`, including this one.
     fn replication_candidates(&self, key: Key) -> Vec<ReplicationCandidate> {
         let own = ReplicationCandidate {
             node: self.own,
-            load: self.head.load,
-            free_space: self.head.free_space,
-            holds: self.inventory.contains_hash(key.short_hash()),
-            takes: !self.is_draining(),
+            load: self.own_status.load,
+            free_space: self.own_status.free_space,
+            has_copy: self.inventory.contains_hash(key.short_hash()),
+            accepts_copy: !self.is_draining(),
         };
         let others = self.peers.handshaken_peers().filter(|peer| self.is_live_member(*peer)).filter_map(|node| {
-            let head = self.heads.get(node)?;
+            let status = self.statuses.get(node)?;
             Some(ReplicationCandidate {
                 node,
-                load: head.load,
-                free_space: head.free_space,
+                load: status.load,
+                free_space: status.free_space,
                 // A draining node's copy does not count, because it is about to disappear.
-                holds: !head.draining && self.replicas.peer_probably_has_key(node, key.short_hash()),
-                takes: !head.draining && !self.health.source_sort_key(self.now, node, head.load, key).0,
+                has_copy: !status.draining && self.replicas.peer_probably_has_key(node, key.short_hash()),
+                accepts_copy: !status.draining && !self.health.source_sort_key(self.now, node, status.load, key).0,
             })
         });
         core::iter::once(own).chain(others).collect()
@@ -87,7 +87,7 @@ impl Cluster {
     pub(super) fn handle_copy_request(&mut self, requester: NodeId, key: Key, source: NodeId) {
         // Refuse to copy an object from another zone, because links between zones are slow, unless the source is
         // draining. Peers with an earlier imirror version do not know about zones and can request such copies.
-        let is_too_far = self.is_in_other_zone(source) && !self.heads.get(source).is_some_and(|head| head.draining);
+        let is_too_far = self.is_in_other_zone(source) && !self.statuses.get(source).is_some_and(|status| status.draining);
         if self.inventory.contains_hash(key.short_hash()) {
             self.report_copy_to_lease_coordinator(key);
             self.send(requester, Message::Copied(key, true));
@@ -101,17 +101,17 @@ impl Cluster {
     }
 
     fn try_start_object_copy(&mut self, requester: NodeId, key: Key, from: NodeId) -> bool {
-        let free_space = self.copying.len() < CONCURRENT_OBJECT_COPIES_MAX && !self.copying.contains_key(&key);
-        if free_space {
-            self.copying.insert(key, requester);
+        let can_start = self.running_copies.len() < CONCURRENT_OBJECT_COPIES_MAX && !self.running_copies.contains_key(&key);
+        if can_start {
+            self.running_copies.insert(key, requester);
             self.out.push(Output::Copy { key, from });
         }
-        free_space
+        can_start
     }
 
     /// Tells the node that requested a copy of `key` whether this node has made the copy.
     pub(super) fn handle_own_copy_finished(&mut self, key: Key, done: bool) {
-        let requester = self.copying.remove(&key);
+        let requester = self.running_copies.remove(&key);
         if done && requester.is_some() {
             self.report_copy_to_lease_coordinator(key);
         }
@@ -133,20 +133,20 @@ impl Cluster {
     /// Handles a peer's report of whether it has copied the object `key` into its cache, as this node requested.
     pub(super) fn handle_peer_copy_result(&mut self, from: NodeId, key: Key, done: bool) {
         self.replication.handle_copy_finished(self.now, from, key, done);
-        let Some(offer) = self.offers.get(&key).copied().filter(|offer| offer.to == from) else {
+        let Some(handover) = self.pending_handovers.get(&key).copied().filter(|handover| handover.to == from) else {
             return;
         };
-        self.offers.remove(&key);
+        self.pending_handovers.remove(&key);
         if done {
             self.out.push(Output::HandedOver { key, to: Some(from) });
         } else {
-            self.offer_object_to_next_peer(key, offer.tries, Some(from));
+            self.offer_object_to_next_peer(key, handover.attempts_left, Some(from));
         }
     }
 
     pub(super) fn set_draining(&mut self, draining: bool) {
-        if self.head.draining != draining {
-            self.head.draining = draining;
+        if self.own_status.draining != draining {
+            self.own_status.draining = draining;
             self.update_lease_coordinators(self.own);
             // Tell all peers at once that the drain has started or ended. A draining node stops granting download
             // leases and another node takes over, so until all peers know, two nodes can grant a lease for the same
@@ -156,30 +156,30 @@ impl Cluster {
     }
 
     pub(super) fn start_object_handover(&mut self, key: Key) {
-        if self.offers.contains_key(&key) {
+        if self.pending_handovers.contains_key(&key) {
             return;
         }
-        if self.peer_copy_count(key) > 0 || self.offers.len() >= CONCURRENT_HANDOVERS_MAX {
+        if self.peer_copy_count(key) > 0 || self.pending_handovers.len() >= CONCURRENT_HANDOVERS_MAX {
             self.out.push(Output::HandedOver { key, to: None });
             return;
         }
         self.offer_object_to_next_peer(key, HANDOVER_ATTEMPTS_MAX, None);
     }
 
-    fn offer_object_to_next_peer(&mut self, key: Key, tries: u8, refused: Option<NodeId>) {
-        let mut places = self.replication_candidates(key);
-        places.retain(|place| Some(place.node) != refused);
-        places.iter_mut().for_each(|place| {
-            place.holds = place.node == self.own;
-            place.takes &= place.node != self.own;
+    fn offer_object_to_next_peer(&mut self, key: Key, attempts_left: u8, excluded_peer: Option<NodeId>) {
+        let mut candidates = self.replication_candidates(key);
+        candidates.retain(|candidate| Some(candidate.node) != excluded_peer);
+        candidates.iter_mut().for_each(|candidate| {
+            candidate.has_copy = candidate.node == self.own;
+            candidate.accepts_copy &= candidate.node != self.own;
         });
-        match choose_copy_receiver_and_source(&self.candidates_in_own_zone(places.clone()), 2)
-            .or_else(|| choose_copy_receiver_and_source(&places, 2))
-            .filter(|_| tries > 0)
+        match choose_copy_receiver_and_source(&self.candidates_in_own_zone(candidates.clone()), 2)
+            .or_else(|| choose_copy_receiver_and_source(&candidates, 2))
+            .filter(|_| attempts_left > 0)
         {
             Some((to, from)) => {
-                self.offers
-                    .insert(key, PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, tries: tries - 1 });
+                self.pending_handovers
+                    .insert(key, PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, attempts_left: attempts_left - 1 });
                 self.send(to, Message::Copy(key, from));
             }
             None => self.out.push(Output::HandedOver { key, to: None }),
@@ -191,14 +191,14 @@ impl Cluster {
     pub(super) fn retry_overdue_handovers(&mut self) {
         let now = self.now;
         let overdue: Vec<(Key, PendingHandover)> = self
-            .offers
+            .pending_handovers
             .iter()
-            .filter(|(_, offer)| offer.until <= now || !self.is_live_member(offer.to))
-            .map(|(key, offer)| (*key, *offer))
+            .filter(|(_, handover)| handover.until <= now || !self.is_live_member(handover.to))
+            .map(|(key, handover)| (*key, *handover))
             .collect();
-        for (key, offer) in overdue {
-            self.offers.remove(&key);
-            self.offer_object_to_next_peer(key, offer.tries, Some(offer.to));
+        for (key, handover) in overdue {
+            self.pending_handovers.remove(&key);
+            self.offer_object_to_next_peer(key, handover.attempts_left, Some(handover.to));
         }
     }
 

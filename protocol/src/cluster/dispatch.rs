@@ -25,18 +25,18 @@ impl Cluster {
             if rest.is_empty() {
                 return;
             }
-            let (message, after) = match Message::decode(rest) {
+            let (message, remaining) = match Message::decode(rest) {
                 Ok(decoded) => decoded,
                 Err(_) => return self.report_protocol_violation(from, PeerFault::Malformed),
             };
-            let length = rest.len() - after.len();
-            rest = after;
-            let (affordable, complain) =
+            let length = rest.len() - remaining.len();
+            rest = remaining;
+            let (is_within_limit, report_flood) =
                 self.peers.charge_rate_limit(self.now, from, rate_limit_cost(message.as_ref(), length));
-            if complain {
+            if report_flood {
                 self.report_protocol_violation(from, PeerFault::Flood);
             }
-            if !affordable {
+            if !is_within_limit {
                 continue;
             }
             // Skip message kinds that this version does not know.
@@ -65,18 +65,18 @@ impl Cluster {
             Message::Members(members) => self.handle_member_list(from, &members),
             Message::Bye(incarnation) => self.handle_peer_goodbye(from, incarnation),
 
-            Message::Heads(heads) => heads.iter().for_each(|head| self.handle_status_summary(from, *head)),
+            Message::Heads(statuses) => statuses.iter().for_each(|status| self.handle_status_summary(from, *status)),
             Message::Pull(epoch, after) => {
                 self.out.send(from, Message::Delta(self.inventory.changes_since(epoch, after)))
             }
-            Message::PageRequest(shape, index) => {
-                if let Some(page) = self.inventory.build_page_for_peer(shape, index) {
+            Message::PageRequest(table_size, index) => {
+                if let Some(page) = self.inventory.build_page_for_peer(table_size, index) {
                     self.out.send(from, Message::Page(page));
                 }
             }
             Message::AuditRequest(page_bits) => {
-                if let Some(audit) = self.inventory.page_checksums(page_bits) {
-                    self.out.send(from, Message::Audit(audit));
+                if let Some(checksums) = self.inventory.page_checksums(page_bits) {
+                    self.out.send(from, Message::Audit(checksums));
                 }
             }
             Message::Delta(_) | Message::Page(_) | Message::Audit(_) => self.handle_inventory_response(from, message),
@@ -87,9 +87,9 @@ impl Cluster {
             Message::LeaseRequest(key, broken) | Message::ZoneLeaseRequest(key, broken) => {
                 self.handle_lease_request(scope, from, key, broken)
             }
-            Message::Verdict(key, verdict) | Message::ZoneVerdict(key, verdict) => {
+            Message::Verdict(key, decision) | Message::ZoneVerdict(key, decision) => {
                 self.update_leases_in_scope(scope, |leases, context, out| {
-                    leases.handle_lease_response(context, from, key, verdict, out)
+                    leases.handle_lease_response(context, from, key, decision, out)
                 });
             }
             Message::Renew(keys) | Message::ZoneRenew(keys) => {
@@ -99,7 +99,7 @@ impl Cluster {
                 self.update_leases_in_scope(scope, |leases, _, _| leases.record_download_ended(now, from, key, stored));
             }
             Message::AliasRequest(scope, key, alias) => self.handle_url_lease_request(scope, from, key, alias),
-            Message::AliasVerdict(key, fetcher) => self.handle_url_lease_response(from, key, fetcher),
+            Message::AliasVerdict(key, downloader) => self.handle_url_lease_response(from, key, downloader),
 
             Message::FreshnessQuery(key, age) => {
                 self.revalidations.handle_freshness_query(now, from, key, age, &mut self.out)
@@ -113,16 +113,16 @@ impl Cluster {
                 });
             }
 
-            Message::Purge(forget) => self.purges.handle_received_purge(now, from, forget, &mut self.out),
+            Message::Purge(purge) => self.purges.handle_received_purge(now, from, purge, &mut self.out),
             Message::Purged(id, objects) => self.purges.handle_purge_response(from, id, objects, &mut self.out),
             Message::UsesUplink(is_used) => self.uplink.set_peer_downloading(from, is_used),
             Message::BackOff(upstream, seconds) => self.backoffs.record_peer_backoff(now, upstream, seconds),
 
-            Message::Demands(demands) => self.replication.add_peer_request_counts(now, &demands),
+            Message::Demands(request_counts) => self.replication.add_peer_request_counts(now, &request_counts),
             Message::Copy(key, source) => self.handle_copy_request(from, key, source),
             Message::Copied(key, done) => self.handle_peer_copy_result(from, key, done),
-            Message::Tops(tops) => {
-                self.top_requests.insert(from, (tops, now));
+            Message::Tops(report) => {
+                self.popularity_reports.insert(from, (report, now));
             }
         }
     }
@@ -130,7 +130,7 @@ impl Cluster {
 
 /// Returns how much a message counts towards its sender's rate limit. A small message costs one unit.
 fn rate_limit_cost(message: Option<&Message>, bytes: usize) -> u32 {
-    let work = match message {
+    let base_cost = match message {
         Some(Message::PageRequest(..)) => 64,
         // A peer's measurement of a network link counts heavily towards that peer's rate limit, because this node must
         // then decide again for every peer whether it is in the same zone.
@@ -144,5 +144,5 @@ fn rate_limit_cost(message: Option<&Message>, bytes: usize) -> u32 {
         Some(Message::Purge(_)) => 8,
         _ => 1,
     };
-    work + (bytes / BYTES_PER_RATE_LIMIT_UNIT) as u32
+    base_cost + (bytes / BYTES_PER_RATE_LIMIT_UNIT) as u32
 }

@@ -44,38 +44,38 @@ impl Cluster {
     }
 
     pub(super) fn update_load_and_cache_usage(&mut self, load: u8, free_space: u8, bytes: u64) {
-        let moved = |before: u8, now: u8| before.abs_diff(now) >= PUBLISHED_LOAD_CHANGE_MIN;
+        let has_changed = |before: u8, now: u8| before.abs_diff(now) >= PUBLISHED_LOAD_CHANGE_MIN;
         // Always publish a new status summary when the cache becomes full or stops being full. Small load changes are
         // not published, because on an idle node the gossip traffic itself causes such changes.
-        let filled = (self.head.free_space == 0) != (free_space == 0);
+        let fullness_changed = (self.own_status.free_space == 0) != (free_space == 0);
         // The cache size is only displayed to users, so it can lag a little.
-        let grown = self.head.bytes.abs_diff(bytes) > self.head.bytes / PUBLISHED_SIZE_CHANGE_DIVISOR;
-        if moved(self.head.load, load) || moved(self.head.free_space, free_space) || filled || grown {
-            (self.head.load, self.head.free_space, self.head.bytes) = (load, free_space, bytes);
+        let size_changed = self.own_status.bytes.abs_diff(bytes) > self.own_status.bytes / PUBLISHED_SIZE_CHANGE_DIVISOR;
+        if has_changed(self.own_status.load, load) || has_changed(self.own_status.free_space, free_space) || fullness_changed || size_changed {
+            (self.own_status.load, self.own_status.free_space, self.own_status.bytes) = (load, free_space, bytes);
             self.schedule_status_update();
         }
     }
 
     /// Schedules a new status summary, which tells the peers about this node's load, free space and cache contents.
     pub(super) fn schedule_status_update(&mut self) {
-        self.head_at = self.head_at.or(Some(self.now));
+        self.status_due_at = self.status_due_at.or(Some(self.now));
     }
 
     /// Publishes this node's status summary if an update is due, and forwards recent summaries to a few peers if a
     /// gossip round is due.
     pub(super) fn gossip_status_if_due(&mut self) {
         let now = self.now;
-        if self.head_at.is_some_and(|at| at <= now) {
-            let next = self.head_sent_at + STATUS_PUBLISH_INTERVAL_MIN;
+        if self.status_due_at.is_some_and(|at| at <= now) {
+            let next = self.status_sent_at + STATUS_PUBLISH_INTERVAL_MIN;
             if next <= now {
                 self.update_own_status();
             } else {
-                self.head_at = Some(next);
+                self.status_due_at = Some(next);
             }
         }
-        if self.heads.deadline().is_some_and(|at| at <= now) {
+        if self.statuses.deadline().is_some_and(|at| at <= now) {
             let connected: Vec<NodeId> = self.peers.handshaken_peers().collect();
-            self.heads.gossip_if_due(now, &connected, &mut self.random, &mut self.out);
+            self.statuses.gossip_if_due(now, &connected, &mut self.random, &mut self.out);
         }
     }
 
@@ -89,68 +89,68 @@ impl Cluster {
 
     /// Updates this node's status summary and queues the summary for gossip.
     fn update_own_status(&mut self) {
-        self.head_at = None;
-        self.head_sent_at = self.now;
-        self.head.beat = self.head.beat.saturating_add(1);
-        self.head.sequence = self.inventory.last_change_number();
-        self.head.count = self.inventory.key_count();
-        self.heads.record_if_newer(self.now, self.head, self.membership.live_members().len());
+        self.status_due_at = None;
+        self.status_sent_at = self.now;
+        self.own_status.beat = self.own_status.beat.saturating_add(1);
+        self.own_status.sequence = self.inventory.last_change_number();
+        self.own_status.count = self.inventory.key_count();
+        self.statuses.record_if_newer(self.now, self.own_status, self.membership.live_members().len());
     }
 
     /// Sends this node's status summary directly and reliably to `peer`, which is faster than gossip.
     pub(super) fn send_own_status(&mut self, peer: NodeId) {
-        self.out.send_on_stream(peer, Message::Heads(VecWithAppendedFields::truncated([self.head])));
+        self.out.send_on_stream(peer, Message::Heads(VecWithAppendedFields::truncated([self.own_status])));
     }
 
     /// Records a status summary that the peer `from` has sent. The summary can be about that peer, this node or a third
     /// node.
-    pub(super) fn handle_status_summary(&mut self, from: NodeId, head: NodeStatusSummary) {
+    pub(super) fn handle_status_summary(&mut self, from: NodeId, status: NodeStatusSummary) {
         let now = self.now;
-        if head.node == from {
+        if status.node == from {
             self.peers.record_status_received(from);
         }
-        if head.node == self.own {
-            self.handle_status_about_self(head);
+        if status.node == self.own {
+            self.handle_status_about_self(status);
             return;
         }
         // Ignore a status summary that a peer relays for a node that is not a live member of the site, so that a peer
         // cannot fill this node's memory. Also ignore a summary with a higher incarnation (run number) than this node
         // knows for that member.
-        let life = self.membership.live_members().get(&head.node).map(|contact| contact.incarnation);
-        let sensible = life.map_or(head.node == from, |life| head.epoch <= life);
-        if !sensible || !self.heads.record_if_newer(now, head, self.membership.live_members().len()) {
+        let incarnation = self.membership.live_members().get(&status.node).map(|identity| identity.incarnation);
+        let is_plausible = incarnation.map_or(status.node == from, |incarnation| status.epoch <= incarnation);
+        if !is_plausible || !self.statuses.record_if_newer(now, status, self.membership.live_members().len()) {
             return;
         }
         self.replicas.record_peer_inventory_state(
             now,
-            head.node,
-            (head.epoch, head.sequence, head.count),
+            status.node,
+            (status.epoch, status.sequence, status.count),
             &mut self.random,
         );
         self.schedule_inventory_requests();
-        let coordinator = self.coordinators.binary_search(&head.node).is_ok();
-        if coordinator == head.draining {
-            self.update_lease_coordinators(head.node);
+        let is_coordinator = self.coordinators.binary_search(&status.node).is_ok();
+        if is_coordinator == status.draining {
+            self.update_lease_coordinators(status.node);
         }
     }
 
     /// Handles a status summary that a peer has sent about this node. The received summary can appear newer than this
     /// node's own summary, because it is from an earlier run or is forged. This node then publishes a still newer
     /// summary to override it.
-    fn handle_status_about_self(&mut self, head: NodeStatusSummary) {
-        if head.epoch > self.head.epoch {
-            if head.epoch > self.membership.own_swim_identity().incarnation {
+    fn handle_status_about_self(&mut self, status: NodeStatusSummary) {
+        if status.epoch > self.own_status.epoch {
+            if status.epoch > self.membership.own_swim_identity().incarnation {
                 return;
             }
             // Peers order this node's status summaries by their epoch, which is the incarnation (run number) in which
             // the node began to log its cache changes. A peer has a summary with a later epoch than the real one, which
             // never happens in a healthy site. Start a new epoch, so that peers accept this node's summaries again.
             self.inventory.restart_change_log(self.membership.own_swim_identity().incarnation);
-            self.head.epoch = self.membership.own_swim_identity().incarnation;
-        } else if head.epoch < self.head.epoch || head.beat <= self.head.beat {
+            self.own_status.epoch = self.membership.own_swim_identity().incarnation;
+        } else if status.epoch < self.own_status.epoch || status.beat <= self.own_status.beat {
             return;
         }
-        self.head.beat = head.beat;
+        self.own_status.beat = status.beat;
         self.schedule_status_update();
     }
 
@@ -159,12 +159,12 @@ impl Cluster {
     pub(super) fn handle_inventory_response(&mut self, from: NodeId, message: Message) {
         let now = self.now;
         match message {
-            Message::Delta(delta) => self.replicas.handle_inventory_changes(now, from, delta, &mut self.suspicions),
-            Message::Page(page) => self.replicas.handle_inventory_page(now, from, &page, &mut self.suspicions),
-            Message::Audit(audit) => self.replicas.handle_page_checksums(now, from, &audit, &mut self.random),
+            Message::Delta(delta) => self.replicas.handle_inventory_changes(now, from, delta, &mut self.inventory_violations),
+            Message::Page(page) => self.replicas.handle_inventory_page(now, from, &page, &mut self.inventory_violations),
+            Message::Audit(checksums) => self.replicas.handle_page_checksums(now, from, &checksums, &mut self.random),
             _ => {}
         }
-        while let Some(output) = self.suspicions.pop() {
+        while let Some(output) = self.inventory_violations.pop() {
             if let Output::Misbehaved { peer, why } = output {
                 self.report_protocol_violation(peer, why);
             }
@@ -174,7 +174,7 @@ impl Cluster {
 
     /// Schedules a check of whether any peer's inventory of cached keys must be requested.
     pub(super) fn schedule_inventory_requests(&mut self) {
-        self.request_at = self.request_at.min(self.now.max(self.requested_at + PEER_SCAN_BATCH_DELAY));
+        self.inventory_check_at = self.inventory_check_at.min(self.now.max(self.inventory_checked_at + PEER_SCAN_BATCH_DELAY));
     }
 
     /// Requests updates of the peers' inventories of cached keys, from each peer for which a request is due.
@@ -183,35 +183,35 @@ impl Cluster {
         let (peers, members) = (&self.peers, self.membership.live_members());
         let connected = |peer| peers.has_sent_hello(peer) && members.contains_key(&peer);
         self.replicas.send_due_inventory_requests(now, connected, &mut self.out);
-        self.requested_at = now;
-        let next = self.replicas.deadline().unwrap_or(self.tick_at);
-        self.request_at = next.max(now + PEER_SCAN_INTERVAL_MIN);
+        self.inventory_checked_at = now;
+        let next = self.replicas.deadline().unwrap_or(self.housekeeping_at);
+        self.inventory_check_at = next.max(now + PEER_SCAN_INTERVAL_MIN);
     }
 
     /// Sends this node's status summary and its most requested packages to a rotating subset of the peers, in case
     /// gossip has lost an update.
     pub(super) fn resend_status_round_robin(&mut self) {
-        let greeted: Vec<NodeId> = self.peers.handshaken_peers().collect();
-        let new = self.now.since(self.head_sent_at) <= CHANGED_STATUS_RESEND_DURATION;
+        let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
+        let changed_recently = self.now.since(self.status_sent_at) <= CHANGED_STATUS_RESEND_DURATION;
         for peer in round_robin_peers(
-            &greeted,
+            &peers,
             self.ticks,
-            if new { CHANGED_STATUS_RESEND_SECONDS } else { UNCHANGED_STATUS_RESEND_SECONDS },
+            if changed_recently { CHANGED_STATUS_RESEND_SECONDS } else { UNCHANGED_STATUS_RESEND_SECONDS },
         ) {
-            self.send(peer, Message::Heads(VecWithAppendedFields::truncated([self.head])));
+            self.send(peer, Message::Heads(VecWithAppendedFields::truncated([self.own_status])));
         }
-        let tops = self.own_popularity_report();
-        if tops.objects.is_empty() && tops.names.is_empty() {
+        let report = self.own_popularity_report();
+        if report.objects.is_empty() && report.names.is_empty() {
             return;
         }
-        for peer in round_robin_peers(&greeted, self.ticks, POPULARITY_REPORT_SECONDS) {
-            self.send(peer, Message::Tops(tops.clone()));
+        for peer in round_robin_peers(&peers, self.ticks, POPULARITY_REPORT_SECONDS) {
+            self.send(peer, Message::Tops(report.clone()));
         }
     }
 
     fn own_popularity_report(&self) -> PopularityReport {
         let objects = self.replication.local_request_counters().most_requested(self.now, POPULARITY_REPORT_ENTRIES_MAX);
-        let names = self.names.most_requested(self.now, POPULARITY_REPORT_ENTRIES_MAX);
+        let names = self.package_requests.most_requested(self.now, POPULARITY_REPORT_ENTRIES_MAX);
         PopularityReport {
             objects: BoundedVec::truncated(objects.into_iter().map(|(key, amount)| ObjectRequestCount { key, amount })),
             names: BoundedVec::truncated(
@@ -224,13 +224,13 @@ impl Cluster {
 
     pub(super) fn count_package_requests(&mut self, name: &str, amount: u32) {
         let bytes = name.as_bytes();
-        self.names.add(self.now, bytes[..bytes.len().min(PACKAGE_NAME_BYTES_MAX)].to_vec(), amount);
+        self.package_requests.add(self.now, bytes[..bytes.len().min(PACKAGE_NAME_BYTES_MAX)].to_vec(), amount);
     }
 }
 
 /// Returns the subset of `peers` to send a periodic message to in the one-second housekeeping round number `tick`. Each
-/// peer is chosen once in `every` rounds, which spreads the messages over time.
-fn round_robin_peers(peers: &[NodeId], tick: u64, every: usize) -> Vec<NodeId> {
-    let place = (tick % every as u64) as usize;
-    peers[peers.len() * place / every..peers.len() * (place + 1) / every].to_vec()
+/// peer is chosen once in `period` rounds, which spreads the messages over time.
+fn round_robin_peers(peers: &[NodeId], tick: u64, period: usize) -> Vec<NodeId> {
+    let slot = (tick % period as u64) as usize;
+    peers[peers.len() * slot / period..peers.len() * (slot + 1) / period].to_vec()
 }

@@ -49,16 +49,16 @@ impl Cluster {
             return;
         }
         match address {
-            Some(address) if dialled => self.dialling.record_successful_dial(now, peer, address),
-            Some(address) => self.dialling.add_member_address(now, self.own, peer, address),
+            Some(address) if dialled => self.dialler.record_successful_dial(now, peer, address),
+            Some(address) => self.dialler.add_member_address(now, self.own, peer, address),
             None => {}
         }
         let dialler = if dialled { self.own } else { peer };
         match self.peers.register_connection(now, dialler, peer, connection, address) {
-            ConnectionDecision::Refuse(why) => self.out.push(Output::Disconnect { peer, connection, why }),
-            ConnectionDecision::Take(spare) => {
+            ConnectionDecision::Refuse(fault) => self.out.push(Output::Disconnect { peer, connection, why: fault }),
+            ConnectionDecision::Accept(replaced) => {
                 self.zones.register_connected_peer(now, peer, address.map(|address| address.ip()));
-                if let Some(connection) = spare {
+                if let Some(connection) = replaced {
                     self.out.push(Output::Disconnect { peer, connection, why: PeerFault::Spare });
                     self.replicas.abandon_inventory_request(peer);
                     self.update_lease_coordinators(peer);
@@ -70,7 +70,7 @@ impl Cluster {
 
     pub(super) fn handle_dial_failure(&mut self, address: SocketAddr) {
         self.schedule_dial_check();
-        let peer = self.dialling.record_failed_dial(self.now, address, &mut self.random);
+        let peer = self.dialler.record_failed_dial(self.now, address, &mut self.random);
         if let Some(peer) = peer.filter(|peer| !self.peers.is_connected(*peer)) {
             self.health.mark_unreachable(self.now, peer);
         }
@@ -81,7 +81,7 @@ impl Cluster {
         let now = self.now;
         self.schedule_dial_check();
         self.health.mark_unreachable(now, peer);
-        self.dialling.schedule_redial(now, peer, &mut self.random);
+        self.dialler.schedule_redial(now, peer, &mut self.random);
         self.membership.connection_closed(now, peer);
         self.replicas.abandon_inventory_request(peer);
         self.update_leases_in_both_scopes(|leases, _, _| leases.handle_peer_disconnected(now, peer));
@@ -97,20 +97,20 @@ impl Cluster {
         }
     }
 
-    fn disconnect(&mut self, peer: NodeId, why: PeerFault) {
+    fn disconnect(&mut self, peer: NodeId, fault: PeerFault) {
         if let Some(connection) = self.peers.remove(peer).map(|peer| peer.connection) {
             self.handle_peer_disconnected(peer);
-            self.out.push(Output::Disconnect { peer, connection, why });
+            self.out.push(Output::Disconnect { peer, connection, why: fault });
         }
     }
 
     /// Reports a protocol violation by `peer`, and temporarily bans the peer after repeated violations.
-    pub(super) fn report_protocol_violation(&mut self, peer: NodeId, why: PeerFault) {
-        self.out.report_misbehaviour(peer, why);
+    pub(super) fn report_protocol_violation(&mut self, peer: NodeId, fault: PeerFault) {
+        self.out.report_misbehaviour(peer, fault);
         if self.peers.record_protocol_violation(self.now, peer) {
             self.disconnect(peer, PeerFault::Banned);
             if let Some(until) = self.peers.banned_until(self.now, peer) {
-                self.dialling.postpone_dials(peer, until);
+                self.dialler.postpone_dials(peer, until);
             }
         }
     }
@@ -131,11 +131,11 @@ impl Cluster {
 
     pub(super) fn handle_hello(&mut self, from: NodeId, hello: &Hello) {
         let now = self.now;
-        let speaks = &self.config.versions;
-        if hello.oldest > *speaks.end() || hello.version < *speaks.start() {
+        let supported_versions = &self.config.versions;
+        if hello.oldest > *supported_versions.end() || hello.version < *supported_versions.start() {
             let until = self.peers.record_incompatible_version(now, from);
             self.disconnect(from, PeerFault::Version);
-            self.dialling.postpone_dials(from, until);
+            self.dialler.postpone_dials(from, until);
             return;
         }
         self.profiles.insert(from, AdvertisedProfile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
@@ -143,12 +143,12 @@ impl Cluster {
             self.handle_own_incarnation_conflict(hello.yours);
         }
         for address in hello.addresses.iter().filter(|address| is_usable_by_other_hosts(**address)) {
-            self.dialling.add_member_address(now, self.own, from, *address);
+            self.dialler.add_member_address(now, self.own, from, *address);
         }
-        let seen = self.peers.get(from).and_then(|peer| peer.address);
-        let address = hello.addresses.first().copied().or(seen);
-        let contact = SwimIdentity { node: from, incarnation: hello.incarnation.min(Incarnation::MAX), address };
-        if self.peers.record_hello(from, contact.incarnation) {
+        let observed_address = self.peers.get(from).and_then(|peer| peer.address);
+        let address = hello.addresses.first().copied().or(observed_address);
+        let identity = SwimIdentity { node: from, incarnation: hello.incarnation.min(Incarnation::MAX), address };
+        if self.peers.record_hello(from, identity.incarnation) {
             self.health.mark_reachable(now, from);
             self.update_lease_coordinators(from);
             self.send(from, Message::Zone(self.zone_report.clone()));
@@ -157,17 +157,17 @@ impl Cluster {
             self.uplink.announce_to_new_peer(from, &mut self.out);
             self.backoffs.announce_to_new_peer(now, from, &mut self.out);
         }
-        self.membership.start_join_announcements(now, contact);
+        self.membership.start_join_announcements(now, identity);
         let events = self.membership.merge_member_list(
             now,
-            [MemberLiveness { contact, refutations: 0, state: MemberState::Alive }],
+            [MemberLiveness { identity, refutations: 0, state: MemberState::Alive }],
             true,
         );
         self.handle_membership_events(events);
         if hello.members != self.membership.member_list_checksum() {
             self.send_member_list(from);
         } else {
-            self.introduced = true;
+            self.has_member_list = true;
         }
     }
 
@@ -175,19 +175,19 @@ impl Cluster {
     /// clock, from which the incarnation is taken, went back before the node started, or another node has the same
     /// private key.
     pub(super) fn handle_own_incarnation_conflict(&mut self, incarnation: Incarnation) {
-        self.usurped.add(self.now, COUNTER_UNITS_PER_REQUEST);
-        if self.usurped.amount(self.now) >= DUPLICATE_IDENTITY_THRESHOLD {
-            self.usurped = DecayingCounter::new(self.now);
+        self.incarnation_conflicts.add(self.now, COUNTER_UNITS_PER_REQUEST);
+        if self.incarnation_conflicts.amount(self.now) >= DUPLICATE_IDENTITY_THRESHOLD {
+            self.incarnation_conflicts = DecayingCounter::new(self.now);
             self.out.push(Output::DuplicateIdentity);
             return;
         }
-        let contact = SwimIdentity { incarnation: incarnation.next(), ..*self.membership.own_swim_identity() };
+        let identity = SwimIdentity { incarnation: incarnation.next(), ..*self.membership.own_swim_identity() };
         // Peers compare updates of this node's list of cached keys by the incarnation (run number) that the updates
         // carry. Label further updates with the new, higher incarnation, or peers would treat updates from an earlier
         // run as newer.
-        self.inventory.restart_change_log(contact.incarnation);
-        self.head.epoch = contact.incarnation;
-        let events = self.membership.rejoin(self.now, contact);
+        self.inventory.restart_change_log(identity.incarnation);
+        self.own_status.epoch = identity.incarnation;
+        let events = self.membership.rejoin(self.now, identity);
         self.handle_membership_events(events);
     }
 
@@ -201,8 +201,8 @@ impl Cluster {
         let own = *self.membership.own_swim_identity();
         let address = self.config.addresses.first().copied();
         if address != own.address {
-            let contact = SwimIdentity { incarnation: own.incarnation.next(), address, ..own };
-            let events = self.membership.rejoin(self.now, contact);
+            let identity = SwimIdentity { incarnation: own.incarnation.next(), address, ..own };
+            let events = self.membership.rejoin(self.now, identity);
             self.handle_membership_events(events);
         }
         self.peers.handshaken_peers().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
@@ -218,8 +218,8 @@ impl Cluster {
 
     /// Merges a peer's list of the site's nodes, or a part of that list, into this node's own member list.
     pub(super) fn handle_member_list(&mut self, from: NodeId, members: &[MemberListEntry]) {
-        self.introduced |= members.iter().any(|member| member.node == from);
-        let mut views = Vec::with_capacity(members.len());
+        self.has_member_list |= members.iter().any(|member| member.node == from);
+        let mut entries = Vec::with_capacity(members.len());
         for member in members {
             let own = self.membership.own_swim_identity().incarnation;
             let incarnation = member.incarnation.min(Incarnation::MAX);
@@ -231,22 +231,22 @@ impl Cluster {
             }
             if member.state == MemberState::Alive && !self.peers.is_connected(member.node) {
                 for address in member.addresses.iter().filter(|address| is_usable_by_other_hosts(**address)) {
-                    self.dialling.add_member_address(self.now, self.own, member.node, *address);
+                    self.dialler.add_member_address(self.now, self.own, member.node, *address);
                 }
                 self.schedule_dial_check();
             }
-            let contact = SwimIdentity { node: member.node, incarnation, address: member.addresses.first().copied() };
+            let identity = SwimIdentity { node: member.node, incarnation, address: member.addresses.first().copied() };
             if member.state == MemberState::Down
                 && !is_failure_report_credible(&self.peers, &self.zones, self.now, from, member.node)
-                && self.membership.verify_failure_report(self.now, contact)
+                && self.membership.verify_failure_report(self.now, identity)
             {
                 continue;
             }
-            views.push(MemberLiveness { contact, refutations: member.refutations, state: member.state });
+            entries.push(MemberLiveness { identity, refutations: member.refutations, state: member.state });
         }
-        let events = self.membership.merge_member_list(self.now, views, false);
+        let events = self.membership.merge_member_list(self.now, entries, false);
         self.handle_membership_events(events);
-        members.iter().filter_map(|member| member.head).for_each(|head| self.handle_status_summary(from, head));
+        members.iter().filter_map(|member| member.head).for_each(|status| self.handle_status_summary(from, status));
         for member in members {
             // Take a node's name and client port from a peer's member list only if the node is a live member and has
             // not sent these details itself in a `Hello`.
@@ -263,26 +263,26 @@ impl Cluster {
         let bytes = (self.membership.known_node_count() + 1) * MEMBER_LIST_ENTRY_BYTES;
         // Send the member list only if the rate limit has enough bytes left. A list that is larger than the burst size
         // is sent once the full burst is available.
-        if self.lists < bytes.min(MEMBER_LIST_BURST_BYTES) {
+        if self.member_list_budget < bytes.min(MEMBER_LIST_BURST_BYTES) {
             return;
         }
-        self.lists = self.lists.saturating_sub(bytes);
+        self.member_list_budget = self.member_list_budget.saturating_sub(bytes);
         let own =
-            MemberLiveness { contact: *self.membership.own_swim_identity(), refutations: 0, state: MemberState::Alive };
-        let others = self.membership.liveness_of_members().filter(|view| view.contact.node != self.own);
-        let views: Vec<MemberLiveness> = core::iter::once(own).chain(others).collect();
-        for some in views.chunks(MEMBERS_PER_SENT_MESSAGE_MAX) {
-            let members: Vec<MemberListEntry> = some.iter().map(|view| self.build_member_list_entry(view)).collect();
+            MemberLiveness { identity: *self.membership.own_swim_identity(), refutations: 0, state: MemberState::Alive };
+        let others = self.membership.liveness_of_members().filter(|liveness| liveness.identity.node != self.own);
+        let entries: Vec<MemberLiveness> = core::iter::once(own).chain(others).collect();
+        for chunk in entries.chunks(MEMBERS_PER_SENT_MESSAGE_MAX) {
+            let members: Vec<MemberListEntry> = chunk.iter().map(|liveness| self.build_member_list_entry(liveness)).collect();
             self.send(to, Message::Members(VecWithAppendedFields::truncated(members)));
         }
     }
 
-    fn build_member_list_entry(&self, view: &MemberLiveness) -> MemberListEntry {
-        let SwimIdentity { node, incarnation, address } = view.contact;
+    fn build_member_list_entry(&self, liveness: &MemberLiveness) -> MemberListEntry {
+        let SwimIdentity { node, incarnation, address } = liveness.identity;
         let mut addresses: Vec<SocketAddr> = if node == self.own {
             self.config.addresses.clone()
         } else {
-            address.into_iter().chain(self.dialling.addresses_of(node)).collect()
+            address.into_iter().chain(self.dialler.addresses_of(node)).collect()
         };
         addresses.retain(|address| is_usable_by_other_hosts(*address));
         let mut seen = Vec::new();
@@ -292,16 +292,16 @@ impl Cluster {
                 true
             }
         });
-        let head = if node == self.own { Some(self.head) } else { self.heads.get(node).copied() };
+        let status = if node == self.own { Some(self.own_status) } else { self.statuses.get(node).copied() };
         let profile = if node == self.own { Some(self.own_profile()) } else { self.profiles.get(&node).cloned() };
         let profile = profile.unwrap_or_default();
         MemberListEntry {
             node,
             incarnation,
-            refutations: view.refutations,
-            state: view.state,
+            refutations: liveness.refutations,
+            state: liveness.state,
             addresses: BoundedVec::truncated(addresses),
-            head,
+            head: status,
             name: profile.encoded_display_name(),
             client_port: profile.client_port,
         }
@@ -317,8 +317,8 @@ impl Cluster {
                         self.send(to, Message::Swim(BoundedBytes::truncated(&packet)));
                     }
                 }
-                MembershipEvent::Up(contact) => self.handle_member_up(contact),
-                MembershipEvent::Down(node, detected_here) => self.handle_member_down(node, detected_here),
+                MembershipEvent::Up(identity) => self.handle_member_up(identity),
+                MembershipEvent::Down(node, detected_locally) => self.handle_member_down(node, detected_locally),
                 MembershipEvent::Rejoined(incarnation) => {
                     self.schedule_status_update();
                     self.update_leases_in_both_scopes(|leases, context, _| {
@@ -330,66 +330,66 @@ impl Cluster {
         }
     }
 
-    fn handle_member_up(&mut self, contact: SwimIdentity) {
-        let SwimIdentity { node, address, .. } = contact;
+    fn handle_member_up(&mut self, identity: SwimIdentity) {
+        let SwimIdentity { node, address, .. } = identity;
         if node == self.own {
             return;
         }
         self.departed.remove(&node);
-        self.dialling.reset_backoff(self.now, self.own, node);
+        self.dialler.reset_backoff(self.now, self.own, node);
         self.schedule_dial_check();
         if let Some(address) = address.filter(|address| is_usable_by_other_hosts(*address)) {
-            self.dialling.add_member_address(self.now, self.own, node, address);
+            self.dialler.add_member_address(self.now, self.own, node, address);
         }
         self.out.push(Output::MemberUp { peer: node, address });
         self.update_lease_coordinators(node);
     }
 
-    fn handle_member_down(&mut self, node: NodeId, detected_here: bool) {
+    fn handle_member_down(&mut self, node: NodeId, detected_locally: bool) {
         if node == self.own {
             return;
         }
         self.departed.insert(node, self.now);
         // A node that was declared dead but is still connected may only have been suspended or cut off for a while.
         // Send it a SWIM announcement, so that it learns that it was declared dead and can rejoin.
-        let contact =
-            self.membership.liveness_of_members().map(|view| view.contact).find(|contact| contact.node == node);
-        if let Some(contact) = contact.filter(|_| self.peers.has_sent_hello(node)) {
-            self.membership.start_join_announcements(self.now, contact);
+        let identity =
+            self.membership.liveness_of_members().map(|liveness| liveness.identity).find(|identity| identity.node == node);
+        if let Some(identity) = identity.filter(|_| self.peers.has_sent_hello(node)) {
+            self.membership.start_join_announcements(self.now, identity);
         }
         self.update_leases_in_both_scopes(|leases, _, _| leases.remove_departed_member(node));
         self.purges.peer_disconnected(node, &mut self.out);
         self.replication.remove_departed_member(self.now, node);
         self.out.push(Output::MemberDown(node));
         self.update_lease_coordinators(node);
-        if !detected_here {
+        if !detected_locally {
             return;
         }
         // This node detected the member's failure, so it notifies all peers directly. Gossip is slower and can miss
         // some peers.
-        let Some(view) = self.membership.liveness_of_members().find(|view| view.contact.node == node) else {
+        let Some(liveness) = self.membership.liveness_of_members().find(|liveness| liveness.identity.node == node) else {
             return;
         };
-        let news = Message::Members(VecWithAppendedFields::truncated([MemberListEntry {
+        let announcement = Message::Members(VecWithAppendedFields::truncated([MemberListEntry {
             addresses: BoundedVec::truncated([]),
             head: None,
-            ..self.build_member_list_entry(&view)
+            ..self.build_member_list_entry(&liveness)
         }]));
         for peer in self.peers.handshaken_peers().filter(|peer| *peer != node).collect::<Vec<_>>() {
-            self.send(peer, news.clone());
+            self.send(peer, announcement.clone());
         }
     }
 
     /// Handles a peer's announcement that it is leaving.
     pub(super) fn handle_peer_goodbye(&mut self, from: NodeId, incarnation: Incarnation) {
-        if let Some(contact) =
+        if let Some(identity) =
             self.membership.live_members().get(&from).copied().filter(|known| known.incarnation == incarnation)
         {
-            let view = MemberLiveness { contact, refutations: u16::MAX, state: MemberState::Down };
-            let events = self.membership.merge_member_list(self.now, [view], true);
+            let liveness = MemberLiveness { identity, refutations: u16::MAX, state: MemberState::Down };
+            let events = self.membership.merge_member_list(self.now, [liveness], true);
             self.handle_membership_events(events);
         }
-        self.dialling.postpone_dials(from, self.now + REDIAL_DELAY_AFTER_PEER_SHUTDOWN);
+        self.dialler.postpone_dials(from, self.now + REDIAL_DELAY_AFTER_PEER_SHUTDOWN);
         self.out.push(Output::Goodbye(from));
     }
 
@@ -400,7 +400,7 @@ impl Cluster {
         }
         let events = self.membership.leave(self.now);
         self.handle_membership_events(events);
-        self.left = true;
+        self.has_left = true;
     }
 
     pub(super) fn own_profile(&self) -> AdvertisedProfile {
@@ -416,16 +416,16 @@ impl Cluster {
     pub(super) fn update_lease_coordinators(&mut self, node: NodeId) {
         self.replicas.resume_inventory_requests(node);
         self.schedule_inventory_requests();
-        let able = if node == self.own {
+        let is_eligible = if node == self.own {
             !self.is_draining()
         } else {
-            let leaves = self.heads.get(node).is_some_and(|head| head.draining);
-            self.peers.has_sent_hello(node) && self.is_live_member(node) && !leaves
+            let is_draining = self.statuses.get(node).is_some_and(|status| status.draining);
+            self.peers.has_sent_hello(node) && self.is_live_member(node) && !is_draining
         };
-        match (self.coordinators.binary_search(&node), able) {
-            (Err(place), true) => self.coordinators.insert(place, node),
-            (Ok(place), false) => {
-                self.coordinators.remove(place);
+        match (self.coordinators.binary_search(&node), is_eligible) {
+            (Err(index), true) => self.coordinators.insert(index, node),
+            (Ok(index), false) => {
+                self.coordinators.remove(index);
             }
             _ => return,
         }
@@ -435,19 +435,19 @@ impl Cluster {
 
     /// Schedules a check of whether any peer address must be dialled.
     pub(super) fn schedule_dial_check(&mut self) {
-        self.dial_at = self.dial_at.min(self.now.max(self.dialled_at + PEER_SCAN_BATCH_DELAY));
+        self.dial_check_at = self.dial_check_at.min(self.now.max(self.dial_checked_at + PEER_SCAN_BATCH_DELAY));
     }
 
     /// Dials the peer addresses whose next connection attempt is due.
     pub(super) fn dial_due_addresses(&mut self) {
         let now = self.now;
         let connected = |peer| self.peers.is_connected(peer) || self.peers.banned_until(now, peer).is_some();
-        for address in self.dialling.start_due_dials(now, connected) {
+        for address in self.dialler.start_due_dials(now, connected) {
             self.out.push(Output::Dial(address));
         }
-        self.dialled_at = now;
-        let next = self.dialling.deadline().unwrap_or(self.tick_at);
-        self.dial_at = next.max(now + PEER_SCAN_INTERVAL_MIN);
+        self.dial_checked_at = now;
+        let next = self.dialler.deadline().unwrap_or(self.housekeeping_at);
+        self.dial_check_at = next.max(now + PEER_SCAN_INTERVAL_MIN);
     }
 
     /// Runs the periodic tasks that concern peers, such as expiring their state and comparing member lists. Called once
@@ -457,37 +457,37 @@ impl Cluster {
         for peer in self.peers.peers_with_overdue_hello(now) {
             self.disconnect(peer, PeerFault::Silent);
         }
-        self.lists = (self.lists + MEMBER_LIST_BYTES_PER_SECOND).min(MEMBER_LIST_BURST_BYTES);
+        self.member_list_budget = (self.member_list_budget + MEMBER_LIST_BYTES_PER_SECOND).min(MEMBER_LIST_BURST_BYTES);
         if self.ticks.is_multiple_of(MEMBER_LIST_SYNC_INTERVAL_SECONDS) {
-            let greeted: Vec<NodeId> = self.peers.handshaken_peers().collect();
-            self.random.choose_distinct(&greeted, 1).into_iter().for_each(|peer| self.send_hello(peer));
-            self.dialling.expire_stale_addresses(now, |peer| self.peers.is_connected(peer));
+            let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
+            self.random.choose_distinct(&peers, 1).into_iter().for_each(|peer| self.send_hello(peer));
+            self.dialler.expire_stale_addresses(now, |peer| self.peers.is_connected(peer));
         }
-        self.forget_departed_members();
+        self.expire_departed_members();
     }
 
-    fn forget_departed_members(&mut self) {
+    fn expire_departed_members(&mut self) {
         let now = self.now;
-        let crowded = !self.departed.is_empty() && self.replicas.size_bytes() > self.config.mirrors_bytes_max / 2;
-        let forgotten: Vec<NodeId> = self
+        let is_low_on_memory = !self.departed.is_empty() && self.replicas.size_bytes() > self.config.mirrors_bytes_max / 2;
+        let expired: Vec<NodeId> = self
             .departed
             .iter()
-            .filter(|(_, since)| crowded || now.since(**since) > DEPARTED_PEER_STATE_TTL)
+            .filter(|(_, since)| is_low_on_memory || now.since(**since) > DEPARTED_PEER_STATE_TTL)
             .map(|(node, _)| *node)
             .collect();
-        for node in forgotten {
+        for node in expired {
             self.departed.remove(&node);
             self.drop_peer_state(node);
         }
     }
 
     fn drop_peer_state(&mut self, node: NodeId) {
-        self.heads.remove(node);
+        self.statuses.remove(node);
         self.replicas.remove_peer(node);
-        self.health.forget_unless_banned(self.now, node);
-        self.top_requests.remove(&node);
+        self.health.remove_peer_unless_banned(self.now, node);
+        self.popularity_reports.remove(&node);
         self.profiles.remove(&node);
-        self.zones.forget_peer(node);
+        self.zones.remove_peer(node);
     }
 }
 

@@ -40,7 +40,7 @@ const MESSAGE_FLOOD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct PeerConnections {
     peers: BTreeMap<NodeId, PeerConnection>,
-    offenders: BTreeMap<NodeId, ViolationRecord>,
+    violations: BTreeMap<NodeId, ViolationRecord>,
 }
 
 /// The connection to one peer.
@@ -49,36 +49,36 @@ pub(super) struct PeerConnection {
     pub(super) connection: ConnectionId,
     pub(super) since: Instant,
     /// When the last message from the peer arrived.
-    pub(super) heard_at: Instant,
+    pub(super) last_received_at: Instant,
     dialler: NodeId,
     pub(super) address: Option<SocketAddr>,
     /// The peer's incarnation (run number) from its `Hello` message, or `None` until that message has arrived.
-    pub(super) greeted: Option<Incarnation>,
+    pub(super) hello_incarnation: Option<Incarnation>,
     /// Whether the peer has sent its own status summary on this connection. A summary that another node has relayed
     /// does not count, because it may be outdated.
-    has_sent_head: bool,
+    has_sent_status: bool,
     budget: u32,
-    budget_at: Instant,
+    refilled_at: Instant,
     /// The earliest time at which the peer is reported again for exceeding its message rate limit. This happens at most
     /// once per second.
-    warn_at: Instant,
+    next_flood_report_at: Instant,
 }
 
 #[derive(Debug)]
 struct ViolationRecord {
-    offences: DecayingCounter,
+    recent_count: DecayingCounter,
     total: u64,
     banned_until: Instant,
     /// Whether incoming connections from the peer are accepted before `banned_until`. This is true for a peer that has
     /// not misbehaved but has an incompatible protocol version: this node only postpones dialling such a peer.
-    may_come: bool,
+    accepts_incoming: bool,
 }
 
 /// Whether to keep a new connection to a peer or to close it.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ConnectionDecision {
     /// Keep the new connection. The value is an older connection to the same peer that must be closed, if there is one.
-    Take(Option<ConnectionId>),
+    Accept(Option<ConnectionId>),
     /// Close the new connection.
     Refuse(PeerFault),
 }
@@ -94,7 +94,7 @@ impl PeerConnections {
         connection: ConnectionId,
         address: Option<SocketAddr>,
     ) -> ConnectionDecision {
-        if self.offenders.get(&peer).is_some_and(|offender| now < offender.banned_until && !offender.may_come) {
+        if self.violations.get(&peer).is_some_and(|record| now < record.banned_until && !record.accepts_incoming) {
             return ConnectionDecision::Refuse(PeerFault::Banned);
         }
         if self.peers.len() >= CONNECTED_PEERS_MAX && !self.peers.contains_key(&peer) {
@@ -103,37 +103,37 @@ impl PeerConnections {
         let new = PeerConnection {
             connection,
             since: now,
-            heard_at: now,
+            last_received_at: now,
             dialler,
             address,
-            greeted: None,
-            has_sent_head: false,
+            hello_incarnation: None,
+            has_sent_status: false,
             budget: RATE_LIMIT_BURST_UNITS,
-            budget_at: now,
-            warn_at: now,
+            refilled_at: now,
+            next_flood_report_at: now,
         };
         let Some(old) = self.peers.get_mut(&peer) else {
             self.peers.insert(peer, new);
-            return ConnectionDecision::Take(None);
+            return ConnectionDecision::Accept(None);
         };
-        let same_time = now.since(old.since) < SIMULTANEOUS_DIAL_WINDOW && old.dialler != dialler;
-        if same_time && old.dialler < dialler {
+        let is_simultaneous = now.since(old.since) < SIMULTANEOUS_DIAL_WINDOW && old.dialler != dialler;
+        if is_simultaneous && old.dialler < dialler {
             return ConnectionDecision::Refuse(PeerFault::Spare);
         }
-        let spare = old.connection;
+        let replaced = old.connection;
         // Carry the state of the peer's message rate limit over to the new connection, so that a peer cannot reset the
         // limit by reconnecting.
-        *old = PeerConnection { budget: old.budget, budget_at: old.budget_at, warn_at: old.warn_at, ..new };
-        ConnectionDecision::Take(Some(spare))
+        *old = PeerConnection { budget: old.budget, refilled_at: old.refilled_at, next_flood_report_at: old.next_flood_report_at, ..new };
+        ConnectionDecision::Accept(Some(replaced))
     }
 
     /// Removes a closed connection. Returns false if it was not the peer's current connection.
     pub(super) fn remove_connection(&mut self, peer: NodeId, connection: ConnectionId) -> bool {
-        let used = self.peers.get(&peer).is_some_and(|known| known.connection == connection);
-        if used {
+        let is_current = self.peers.get(&peer).is_some_and(|known| known.connection == connection);
+        if is_current {
             self.peers.remove(&peer);
         }
-        used
+        is_current
     }
 
     pub(super) fn get(&self, peer: NodeId) -> Option<&PeerConnection> {
@@ -150,31 +150,31 @@ impl PeerConnections {
 
     /// Returns whether `peer` is connected and has introduced itself with `Hello`, the first message on a connection.
     pub(super) fn has_sent_hello(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| peer.greeted.is_some())
+        self.peers.get(&peer).is_some_and(|peer| peer.hello_incarnation.is_some())
     }
 
     /// Returns the connected peers that have introduced themselves with `Hello`, the first message on a connection,
     /// ordered by ID.
     pub(super) fn handshaken_peers(&self) -> impl Iterator<Item = NodeId> {
-        self.peers.iter().filter(|(_, peer)| peer.greeted.is_some()).map(|(id, _)| *id)
+        self.peers.iter().filter(|(_, peer)| peer.hello_incarnation.is_some()).map(|(id, _)| *id)
     }
 
     /// Records the incarnation (run number) from a peer's `Hello` message. Returns true for the first `Hello` on the
     /// connection.
     pub(super) fn record_hello(&mut self, peer: NodeId, incarnation: Incarnation) -> bool {
-        self.peers.get_mut(&peer).is_some_and(|peer| peer.greeted.replace(incarnation).is_none())
+        self.peers.get_mut(&peer).is_some_and(|peer| peer.hello_incarnation.replace(incarnation).is_none())
     }
 
     /// Records that `peer` has sent a summary of its own load and cache contents on the current connection.
     pub(super) fn record_status_received(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.has_sent_head = true;
+            peer.has_sent_status = true;
         }
     }
 
     /// Returns whether `peer` has sent a summary of its own load and cache contents on the current connection.
     pub(super) fn has_sent_status(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| peer.has_sent_head)
+        self.peers.get(&peer).is_some_and(|peer| peer.has_sent_status)
     }
 
     /// Subtracts the `cost` of a message from the peer's message budget (its rate limit). Returns whether the budget
@@ -184,82 +184,82 @@ impl PeerConnections {
         let Some(peer) = self.peers.get_mut(&peer) else {
             return (false, false);
         };
-        peer.heard_at = now;
-        let earned = now.since(peer.budget_at).as_millis() as u64 * RATE_LIMIT_UNITS_PER_SECOND / 1000;
-        if earned > 0 {
-            peer.budget = u32::try_from(u64::from(peer.budget) + earned)
+        peer.last_received_at = now;
+        let refill = now.since(peer.refilled_at).as_millis() as u64 * RATE_LIMIT_UNITS_PER_SECOND / 1000;
+        if refill > 0 {
+            peer.budget = u32::try_from(u64::from(peer.budget) + refill)
                 .unwrap_or(RATE_LIMIT_BURST_UNITS)
                 .min(RATE_LIMIT_BURST_UNITS);
-            peer.budget_at = now;
+            peer.refilled_at = now;
         }
         if peer.budget >= cost {
             peer.budget -= cost;
             return (true, false);
         }
-        let complain = now >= peer.warn_at;
-        if complain {
-            peer.warn_at = now + MESSAGE_FLOOD_REPORT_INTERVAL;
+        let report_flood = now >= peer.next_flood_report_at;
+        if report_flood {
+            peer.next_flood_report_at = now + MESSAGE_FLOOD_REPORT_INTERVAL;
         }
-        (false, complain)
+        (false, report_flood)
     }
 
     /// Counts a protocol violation by `peer`. Returns true if the peer is now banned.
     pub(super) fn record_protocol_violation(&mut self, now: Instant, peer: NodeId) -> bool {
-        let Some(offender) = self.violation_record_mut(now, peer) else {
+        let Some(record) = self.violation_record_mut(now, peer) else {
             return false;
         };
-        offender.offences.add(now, COUNTER_UNITS_PER_REQUEST);
-        offender.total += 1;
-        let too_many = offender.offences.amount(now) >= VIOLATION_BAN_THRESHOLD;
-        if too_many {
-            offender.banned_until = now + BAN_DURATION;
-            offender.may_come = false;
-            offender.offences = DecayingCounter::new(now);
+        record.recent_count.add(now, COUNTER_UNITS_PER_REQUEST);
+        record.total += 1;
+        let is_banned = record.recent_count.amount(now) >= VIOLATION_BAN_THRESHOLD;
+        if is_banned {
+            record.banned_until = now + BAN_DURATION;
+            record.accepts_incoming = false;
+            record.recent_count = DecayingCounter::new(now);
         }
-        too_many
+        is_banned
     }
 
     /// Records that `peer` has an incompatible protocol version. Returns when it can be dialled again.
     pub(super) fn record_incompatible_version(&mut self, now: Instant, peer: NodeId) -> Instant {
         let until = now + VERSION_MISMATCH_REDIAL_DELAY;
-        if let Some(offender) = self.violation_record_mut(now, peer) {
-            offender.banned_until = offender.banned_until.max(until);
-            offender.may_come = true;
+        if let Some(record) = self.violation_record_mut(now, peer) {
+            record.banned_until = record.banned_until.max(until);
+            record.accepts_incoming = true;
         }
         until
     }
 
     /// Returns the end of the peer's ban, if it is banned.
     pub(super) fn banned_until(&self, now: Instant, peer: NodeId) -> Option<Instant> {
-        self.offenders.get(&peer).map(|offender| offender.banned_until).filter(|until| now < *until)
+        self.violations.get(&peer).map(|record| record.banned_until).filter(|until| now < *until)
     }
 
     /// Returns the total number of protocol violations recorded for `peer`.
     pub(super) fn protocol_violation_count(&self, peer: NodeId) -> u64 {
-        self.offenders.get(&peer).map_or(0, |offender| offender.total)
+        self.violations.get(&peer).map_or(0, |record| record.total)
     }
 
     /// Returns the connected peers that have not sent their first message (`Hello`) within `HELLO_TIMEOUT`.
     pub(super) fn peers_with_overdue_hello(&self, now: Instant) -> alloc::vec::Vec<NodeId> {
-        let late = |peer: &PeerConnection| peer.greeted.is_none() && now.since(peer.since) >= HELLO_TIMEOUT;
-        self.peers.iter().filter(|(_, peer)| late(peer)).map(|(id, _)| *id).collect()
+        let is_overdue = |peer: &PeerConnection| peer.hello_incarnation.is_none() && now.since(peer.since) >= HELLO_TIMEOUT;
+        self.peers.iter().filter(|(_, peer)| is_overdue(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Drops the expired records of protocol violations. Calling this once per second is enough.
     pub(super) fn expire_violation_records(&mut self, now: Instant) {
         let peers = &self.peers;
-        self.offenders.retain(|id, offender| {
-            now < offender.banned_until || offender.offences.amount(now) > 0 || peers.contains_key(id)
+        self.violations.retain(|id, record| {
+            now < record.banned_until || record.recent_count.amount(now) > 0 || peers.contains_key(id)
         });
     }
 
     fn violation_record_mut(&mut self, now: Instant, peer: NodeId) -> Option<&mut ViolationRecord> {
-        if self.offenders.len() >= MISBEHAVING_PEERS_MAX && !self.offenders.contains_key(&peer) {
+        if self.violations.len() >= MISBEHAVING_PEERS_MAX && !self.violations.contains_key(&peer) {
             return None;
         }
-        let fresh =
-            || ViolationRecord { offences: DecayingCounter::new(now), total: 0, banned_until: now, may_come: false };
-        Some(self.offenders.entry(peer).or_insert_with(fresh))
+        let new_record =
+            || ViolationRecord { recent_count: DecayingCounter::new(now), total: 0, banned_until: now, accepts_incoming: false };
+        Some(self.violations.entry(peer).or_insert_with(new_record))
     }
 }
 
@@ -282,7 +282,7 @@ mod tests {
     fn simultaneous_dials_keep_the_connection_of_the_lower_id() {
         for (first, second, kept) in [(LOW_NODE_ID, HIGH_NODE_ID, 1), (HIGH_NODE_ID, LOW_NODE_ID, 2)] {
             let mut peers = PeerConnections::default();
-            assert_eq!(connect(&mut peers, instant_at(0), first, 1), ConnectionDecision::Take(None));
+            assert_eq!(connect(&mut peers, instant_at(0), first, 1), ConnectionDecision::Accept(None));
             connect(&mut peers, instant_at(100), second, 2);
             assert_eq!(peers.get(HIGH_NODE_ID).map(|peer| peer.connection), Some(ConnectionId(kept)));
         }
@@ -294,7 +294,7 @@ mod tests {
         connect(&mut peers, instant_at(0), LOW_NODE_ID, 1);
         assert_eq!(
             connect(&mut peers, instant_at(10_000), HIGH_NODE_ID, 2),
-            ConnectionDecision::Take(Some(ConnectionId(1)))
+            ConnectionDecision::Accept(Some(ConnectionId(1)))
         );
         assert!(
             !peers.remove_connection(HIGH_NODE_ID, ConnectionId(1)),
@@ -315,7 +315,7 @@ mod tests {
         );
         assert_eq!(
             connect(&mut peers, instant_at(60_000), HIGH_NODE_ID, 2),
-            ConnectionDecision::Take(Some(ConnectionId(1)))
+            ConnectionDecision::Accept(Some(ConnectionId(1)))
         );
         assert_eq!(peers.protocol_violation_count(HIGH_NODE_ID), 4);
         // One protocol violation per minute never gets a peer banned.
@@ -331,7 +331,7 @@ mod tests {
         let responses: alloc::vec::Vec<_> =
             (0..RATE_LIMIT_BURST_UNITS * 2).map(|_| peers.charge_rate_limit(instant_at(1), HIGH_NODE_ID, 1)).collect();
         assert_eq!(responses.iter().filter(|(done, _)| *done).count(), RATE_LIMIT_BURST_UNITS as usize);
-        assert_eq!(responses.iter().filter(|(_, complain)| *complain).count(), 1);
+        assert_eq!(responses.iter().filter(|(_, report_flood)| *report_flood).count(), 1);
         assert_eq!(peers.charge_rate_limit(instant_at(1000), HIGH_NODE_ID, 1000), (true, false));
     }
 }

@@ -19,7 +19,7 @@ const CLIENT_ASSIGNMENTS_MAX: usize = 64 * 1024;
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClientAssignments {
     node_of: BTreeMap<u64, NodeId>,
-    clients: BTreeMap<NodeId, usize>,
+    client_counts: BTreeMap<NodeId, usize>,
 }
 
 impl Cluster {
@@ -29,7 +29,7 @@ impl Cluster {
     pub fn nodes_for_new_client(&mut self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = strip_load_values(self.nodes_accepting_clients());
         let ids: Vec<NodeId> = nodes.iter().map(|(node, _)| *node).collect();
-        let first = self.placements.assign_node(client, &ids, node_index_for_client(client, ids.len()));
+        let first = self.client_assignments.assign_node(client, &ids, node_index_for_client(client, ids.len()));
         nodes.rotate_left(first);
         nodes
     }
@@ -38,23 +38,23 @@ impl Cluster {
 impl ClientAssignments {
     /// Chooses the node that `client` should use, and returns its index in `nodes`. A known client keeps its previous
     /// node, unless that node has at least two clients more than another node. In that case, and for a new client, the
-    /// node with the fewest clients is chosen. Among equal nodes, the first one from index `turn` onwards wins.
-    pub(super) fn assign_node(&mut self, client: u64, nodes: &[NodeId], turn: usize) -> usize {
-        let clients = |place: usize| self.clients.get(&nodes[place]).copied().unwrap_or(0);
-        let in_turn = (turn..nodes.len()).chain(0..turn);
-        let Some(fewest) = in_turn.min_by_key(|place| clients(*place)) else { return 0 };
-        let before = self.node_of.get(&client).and_then(|node| nodes.binary_search(node).ok());
-        if let Some(before) = before.filter(|before| clients(*before) <= clients(fewest) + 1) {
-            return before;
+    /// node with the fewest clients is chosen. Among equal nodes, the first one from index `start_index` onwards wins.
+    pub(super) fn assign_node(&mut self, client: u64, nodes: &[NodeId], start_index: usize) -> usize {
+        let clients = |index: usize| self.client_counts.get(&nodes[index]).copied().unwrap_or(0);
+        let rotated_indices = (start_index..nodes.len()).chain(0..start_index);
+        let Some(least_used) = rotated_indices.min_by_key(|index| clients(*index)) else { return 0 };
+        let previous = self.node_of.get(&client).and_then(|node| nodes.binary_search(node).ok());
+        if let Some(previous) = previous.filter(|previous| clients(*previous) <= clients(least_used) + 1) {
+            return previous;
         }
-        if let Some(clients) = self.node_of.remove(&client).and_then(|node| self.clients.get_mut(&node)) {
+        if let Some(clients) = self.node_of.remove(&client).and_then(|node| self.client_counts.get_mut(&node)) {
             *clients -= 1;
         }
         if self.node_of.len() < CLIENT_ASSIGNMENTS_MAX {
-            self.node_of.insert(client, nodes[fewest]);
-            *self.clients.entry(nodes[fewest]).or_default() += 1;
+            self.node_of.insert(client, nodes[least_used]);
+            *self.client_counts.entry(nodes[least_used]).or_default() += 1;
         }
-        fewest
+        least_used
     }
 }
 
@@ -68,20 +68,20 @@ mod tests {
         (0..count).map(|number| NodeId([number; 16])).collect()
     }
 
-    fn clients_per_node(placements: &mut ClientAssignments, nodes: &[NodeId], clients: &[u64]) -> Vec<usize> {
+    fn clients_per_node(client_assignments: &mut ClientAssignments, nodes: &[NodeId], clients: &[u64]) -> Vec<usize> {
         let mut shares = alloc::vec![0; nodes.len()];
         clients
             .iter()
-            .for_each(|client| shares[placements.assign_node(*client, nodes, *client as usize % nodes.len())] += 1);
+            .for_each(|client| shares[client_assignments.assign_node(*client, nodes, *client as usize % nodes.len())] += 1);
         shares
     }
 
     #[test]
     fn a_new_node_gets_its_share_when_clients_are_set_up_again() {
-        let (mut placements, clients) = (ClientAssignments::default(), Vec::from_iter(0..40));
-        assert_eq!(clients_per_node(&mut placements, &test_node_ids(1), &clients), [40]);
-        assert_eq!(clients_per_node(&mut placements, &test_node_ids(2), &clients), [20, 20]);
-        assert_eq!(clients_per_node(&mut placements, &test_node_ids(1), &clients), [40], "the second node is down");
+        let (mut client_assignments, clients) = (ClientAssignments::default(), Vec::from_iter(0..40));
+        assert_eq!(clients_per_node(&mut client_assignments, &test_node_ids(1), &clients), [40]);
+        assert_eq!(clients_per_node(&mut client_assignments, &test_node_ids(2), &clients), [20, 20]);
+        assert_eq!(clients_per_node(&mut client_assignments, &test_node_ids(1), &clients), [40], "the second node is down");
     }
 
     proptest! {
@@ -90,12 +90,12 @@ mod tests {
             clients in prop::collection::btree_set(any::<u64>(), 1..200),
             count in 1u8..20,
         ) {
-            let (mut placements, clients, nodes) = (ClientAssignments::default(), Vec::from_iter(clients), test_node_ids(count));
+            let (mut client_assignments, clients, nodes) = (ClientAssignments::default(), Vec::from_iter(clients), test_node_ids(count));
             let even = clients.len() / nodes.len();
-            prop_assert!(clients_per_node(&mut placements, &nodes, &clients).iter().all(|share| (even..=even + 1).contains(share)));
-            let before = placements.node_of.clone();
-            clients_per_node(&mut placements, &nodes, &clients);
-            prop_assert_eq!(before, placements.node_of);
+            prop_assert!(clients_per_node(&mut client_assignments, &nodes, &clients).iter().all(|share| (even..=even + 1).contains(share)));
+            let previous = client_assignments.node_of.clone();
+            clients_per_node(&mut client_assignments, &nodes, &clients);
+            prop_assert_eq!(previous, client_assignments.node_of);
         }
     }
 }

@@ -68,7 +68,7 @@ impl Cluster {
 
     /// Returns the load, free space and number of cached objects that this node last reported to its peers.
     pub const fn own_status_summary(&self) -> &NodeStatusSummary {
-        &self.head
+        &self.own_status
     }
 
     /// Returns the peers that probably have `key`, best first. This node's own cache is not considered.
@@ -87,10 +87,10 @@ impl Cluster {
         let (sources, mut others) = (self.rank_download_sources(key, near), self.rank_download_sources(key, elsewhere));
         others.sort_by_cached_key(|source| self.zones.upstream_route_if_faster(source.peer).is_some());
         let far_sources = [self.rank_download_sources(key, in_parent), others].concat();
-        let wanted = self.replication.local_request_counters().amount(self.now, &key) >= REQUESTS_FOR_LOCAL_COPY_MIN;
+        let is_popular = self.replication.local_request_counters().amount(self.now, &key) >= REQUESTS_FOR_LOCAL_COPY_MIN;
         // Cache the object locally if it is popular here, or if only one peer has it. That peer can evict the object or
         // leave at any time.
-        let keep = wanted || sources.len() < 2;
+        let keep = is_popular || sources.len() < 2;
         PeerDownloadPlan { sources, far_sources, keep }
     }
 
@@ -146,14 +146,14 @@ impl Cluster {
     }
 
     fn non_draining_peers_with_object(&self, key: Key) -> impl Iterator<Item = NodeId> {
-        let stays = |peer: &NodeId| self.heads.get(*peer).is_some_and(|head| !head.draining);
-        self.replicas.peers_probably_with_key(key.short_hash()).filter(|peer| self.is_live_member(*peer)).filter(stays)
+        let is_not_draining = |peer: &NodeId| self.statuses.get(*peer).is_some_and(|status| !status.draining);
+        self.replicas.peers_probably_with_key(key.short_hash()).filter(|peer| self.is_live_member(*peer)).filter(is_not_draining)
     }
 
     /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
     /// ago. Returns the cause of that purge. A peer that still offers such an object has not received the purge yet.
-    pub fn matching_purge_cause(&self, names: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
-        self.purges.matching_purge_cause(self.now, names, url, age)
+    pub fn matching_purge_cause(&self, keys: &[Key], url: &str, age: Duration) -> Option<PurgeCause> {
+        self.purges.matching_purge_cause(self.now, keys, url, age)
     }
 
     /// Returns the number of nodes that share the site's upstream bandwidth limit: this node, plus the peers that have
@@ -194,10 +194,10 @@ impl Cluster {
     pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = self.nodes_accepting_clients();
         nodes.sort_by_key(|(load, ..)| *load / LOAD_COMPARISON_STEP);
-        for equals in
+        for similar_load in
             nodes.chunk_by_mut(|(one, ..), (next, ..)| one / LOAD_COMPARISON_STEP == next / LOAD_COMPARISON_STEP)
         {
-            equals.rotate_left(node_index_for_client(client, equals.len()));
+            similar_load.rotate_left(node_index_for_client(client, similar_load.len()));
         }
         strip_load_values(nodes)
     }
@@ -205,16 +205,16 @@ impl Cluster {
     /// Returns the nodes to which new clients can be sent, ordered by ID: this node and its live, connected peers,
     /// except draining nodes. Each node comes with its load and the address at which it serves clients.
     pub(super) fn nodes_accepting_clients(&self) -> Vec<(u8, NodeId, Option<SocketAddr>)> {
-        let stays = |node: NodeId| self.heads.get(node).is_none_or(|head| !head.draining);
+        let is_not_draining = |node: NodeId| self.statuses.get(node).is_none_or(|status| !status.draining);
         let others = self
             .membership
             .live_members()
             .values()
-            .filter(|contact| self.is_live_and_connected(contact.node) && stays(contact.node));
+            .filter(|identity| self.is_live_and_connected(identity.node) && is_not_draining(identity.node));
         let own_address = self.config.addresses.first().map(|address| self.own_profile().with_client_port(*address));
-        let own = (self.head.load, self.own, own_address);
+        let own = (self.own_status.load, self.own, own_address);
         let mut nodes: Vec<_> = others
-            .map(|contact| (self.load_of(contact.node), contact.node, self.peer_address_for_clients(contact)))
+            .map(|identity| (self.load_of(identity.node), identity.node, self.peer_address_for_clients(identity)))
             .chain((!self.is_draining()).then_some(own))
             .collect();
         nodes.sort_unstable_by_key(|(_, node, _)| *node);
@@ -225,12 +225,12 @@ impl Cluster {
     /// comes with its request count, in which [`COUNTER_UNITS_PER_REQUEST`] stands for one request.
     pub fn popular_package_names(&self, count: usize) -> Vec<(String, u64)> {
         let mut sums: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-        for (name, amount) in self.names.most_requested(self.now, count.max(64)) {
+        for (name, amount) in self.package_requests.most_requested(self.now, count.max(64)) {
             *sums.entry(name).or_default() += u64::from(amount);
         }
-        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < POPULARITY_REPORT_TTL) {
-            for demand in tops.names.iter() {
-                *sums.entry(demand.name.to_vec()).or_default() += u64::from(demand.amount);
+        for (report, _) in self.popularity_reports.values().filter(|(_, at)| self.now.since(*at) < POPULARITY_REPORT_TTL) {
+            for entry in report.names.iter() {
+                *sums.entry(entry.name.to_vec()).or_default() += u64::from(entry.amount);
             }
         }
         highest_counts(sums, count)
@@ -242,25 +242,25 @@ impl Cluster {
     /// Returns up to `count` package names that this node's clients request most, in descending order. Each name comes
     /// with its request count, in which [`COUNTER_UNITS_PER_REQUEST`] stands for one request.
     pub fn local_package_request_counts(&self, count: usize) -> Vec<(String, u32)> {
-        let names = self.names.most_requested(self.now, count).into_iter();
+        let names = self.package_requests.most_requested(self.now, count).into_iter();
         names.map(|(name, amount)| (String::from_utf8_lossy(&name).into_owned(), amount)).collect()
     }
 
     /// Returns a snapshot of this node's own state and of what it knows about the other nodes.
     pub fn status(&self) -> Status {
-        let member = |contact: &SwimIdentity| MemberStatus {
-            node: contact.node,
-            name: self.profiles.get(&contact.node).map_or_else(String::new, |profile| String::from(&*profile.name)),
-            address: contact.address,
-            client_address: self.peer_address_for_clients(contact),
-            connected: self.peers.has_sent_hello(contact.node),
-            head: self.heads.get(contact.node).copied(),
-            current: self.replicas.is_up_to_date(contact.node),
-            offences: self.peers.protocol_violation_count(contact.node),
+        let member = |identity: &SwimIdentity| MemberStatus {
+            node: identity.node,
+            name: self.profiles.get(&identity.node).map_or_else(String::new, |profile| String::from(&*profile.name)),
+            address: identity.address,
+            client_address: self.peer_address_for_clients(identity),
+            connected: self.peers.has_sent_hello(identity.node),
+            head: self.statuses.get(identity.node).copied(),
+            current: self.replicas.is_up_to_date(identity.node),
+            offences: self.peers.protocol_violation_count(identity.node),
         };
         Status {
             incarnation: self.membership.own_swim_identity().incarnation,
-            head: self.head,
+            head: self.own_status,
             members: self.membership.live_members().values().map(member).collect(),
             mirrors_bytes: self.replicas.size_bytes(),
         }
@@ -289,13 +289,13 @@ impl Cluster {
         self.is_live_member(peer) && self.peers.has_sent_hello(peer)
     }
 
-    fn peer_address_for_clients(&self, contact: &SwimIdentity) -> Option<SocketAddr> {
-        let address = contact.address?;
-        Some(self.profiles.get(&contact.node).map_or(address, |profile| profile.with_client_port(address)))
+    fn peer_address_for_clients(&self, identity: &SwimIdentity) -> Option<SocketAddr> {
+        let address = identity.address?;
+        Some(self.profiles.get(&identity.node).map_or(address, |profile| profile.with_client_port(address)))
     }
 
     fn load_of(&self, peer: NodeId) -> u8 {
-        self.heads.get(peer).map_or(0, |head| head.load)
+        self.statuses.get(peer).map_or(0, |status| status.load)
     }
 }
 
@@ -314,7 +314,7 @@ pub(super) const fn node_index_for_client(client: u64, count: usize) -> usize {
 
 fn highest_counts<K: Ord>(sums: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {
     let mut sums: Vec<(K, u64)> = sums.into_iter().collect();
-    sums.sort_by(|(a, more), (b, less)| less.cmp(more).then_with(|| a.cmp(b)));
+    sums.sort_by(|(a, count_a), (b, count_b)| count_b.cmp(count_a).then_with(|| a.cmp(b)));
     sums.truncate(count);
     sums
 }

@@ -53,14 +53,14 @@ enum UrlLeaseState {
     },
     /// The check whether another node is downloading the same file under its URL, rather than its digest, has finished.
     /// The value is that node, if there is one.
-    Answered(Option<NodeId>),
+    Resolved(Option<NodeId>),
 }
 
 impl LeaseRequest {
     pub(super) const fn deadline(&self) -> Option<Instant> {
         match self.alias {
             UrlLeaseState::Pending { until, .. } => Some(until),
-            UrlLeaseState::Answered(_) => None,
+            UrlLeaseState::Resolved(_) => None,
         }
     }
 }
@@ -73,7 +73,7 @@ impl Cluster {
             return;
         }
         self.recompute_zones_if_changed();
-        let (scope, alias) = (self.initial_lease_scope(), UrlLeaseState::Answered(None));
+        let (scope, alias) = (self.initial_lease_scope(), UrlLeaseState::Resolved(None));
         self.request_lease_in_scope(
             key,
             LeaseRequest { details, broken, scope, has_zone_lease: false, grant: None, alias },
@@ -115,7 +115,7 @@ impl Cluster {
         match self.update_leases_in_scope(scope, |leases, context, _| leases.responsive_coordinator_for(context, alias))
         {
             Some(coordinator) if coordinator == self.own => {
-                UrlLeaseState::Answered(self.update_leases_in_scope(scope, |leases, context, _| {
+                UrlLeaseState::Resolved(self.update_leases_in_scope(scope, |leases, context, _| {
                     leases.decide_url_lease_request(context.now, context.own, alias)
                 }))
             }
@@ -129,7 +129,7 @@ impl Cluster {
             // The node that grants download leases for this URL runs an earlier imirror version, which would not
             // respond to this kind of request. Do not send it. That node learns of the download when this node renews
             // its leases.
-            _ => UrlLeaseState::Answered(None),
+            _ => UrlLeaseState::Resolved(None),
         }
     }
 
@@ -141,16 +141,16 @@ impl Cluster {
     }
 
     pub(super) fn handle_url_lease_request(&mut self, scope: LeaseScope, from: NodeId, key: Key, alias: Key) {
-        let fetcher = self.update_leases_in_scope(scope, |leases, context, _| {
+        let downloader = self.update_leases_in_scope(scope, |leases, context, _| {
             leases.decide_url_lease_request(context.now, from, alias)
         });
-        self.send(from, Message::AliasVerdict(key, fetcher));
+        self.send(from, Message::AliasVerdict(key, downloader));
     }
 
-    pub(super) fn handle_url_lease_response(&mut self, from: NodeId, key: Key, fetcher: Option<NodeId>) {
+    pub(super) fn handle_url_lease_response(&mut self, from: NodeId, key: Key, downloader: Option<NodeId>) {
         let Some(request) = self.lease_requests.get_mut(&key) else { return };
         if matches!(request.alias, UrlLeaseState::Pending { coordinator, .. } if coordinator == from) {
-            request.alias = UrlLeaseState::Answered(fetcher);
+            request.alias = UrlLeaseState::Resolved(downloader);
             self.proceed_if_lease_granted(key);
         }
     }
@@ -226,9 +226,9 @@ impl Cluster {
     /// happens until that request has a response too.
     fn proceed_if_lease_granted(&mut self, key: Key) {
         let Some(&request) = self.lease_requests.get(&key) else { return };
-        let (Some(shared), UrlLeaseState::Answered(fetcher)) = (request.grant, request.alias) else { return };
+        let (Some(shared), UrlLeaseState::Resolved(downloader)) = (request.grant, request.alias) else { return };
         self.lease_requests.remove(&key);
-        if let Some((peer, alias)) = fetcher.zip(request.details.alias).filter(|(peer, _)| *peer != self.own) {
+        if let Some((peer, alias)) = downloader.zip(request.details.alias).filter(|(peer, _)| *peer != self.own) {
             let route = self
                 .zones
                 .upstream_route_if_faster(peer)

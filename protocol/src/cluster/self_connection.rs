@@ -25,7 +25,7 @@ const DUPLICATE_IDENTITY_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct SelfConnections {
     open: Vec<SelfConnection>,
-    told: Option<Instant>,
+    duplicate_reported_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -61,16 +61,16 @@ impl Cluster {
 
     fn handle_hello_with_own_id(&mut self, incarnation: Incarnation) {
         if incarnation == self.membership.own_swim_identity().incarnation {
-            for reflection in core::mem::take(&mut self.self_connections.open) {
-                reflection.address.into_iter().for_each(|address| self.dialling.mark_as_own_address(address));
-                self.close_self_connection(reflection.connection, None);
+            for entry in core::mem::take(&mut self.self_connections.open) {
+                entry.address.into_iter().for_each(|address| self.dialler.mark_as_own_address(address));
+                self.close_self_connection(entry.connection, None);
             }
             return;
         }
         // Another node has this node's private key. Leave the connections to it open briefly, so that the other node
         // detects the duplicate identity too.
-        if self.self_connections.told.is_none_or(|told| self.now.since(told) >= DUPLICATE_IDENTITY_REPORT_INTERVAL) {
-            self.self_connections.told = Some(self.now);
+        if self.self_connections.duplicate_reported_at.is_none_or(|duplicate_reported_at| self.now.since(duplicate_reported_at) >= DUPLICATE_IDENTITY_REPORT_INTERVAL) {
+            self.self_connections.duplicate_reported_at = Some(self.now);
             self.out.push(Output::DuplicateIdentity);
         }
     }
@@ -78,8 +78,8 @@ impl Cluster {
     /// Handles the loss of a connection on which the peer presented this node's own certificate.
     pub(super) fn handle_self_connection_closed(&mut self, connection: ConnectionId) {
         let open = &mut self.self_connections.open;
-        if let Some(place) = open.iter().position(|reflection| reflection.connection == connection) {
-            let address = open.swap_remove(place).address;
+        if let Some(index) = open.iter().position(|entry| entry.connection == connection) {
+            let address = open.swap_remove(index).address;
             address.into_iter().for_each(|address| self.handle_dial_failure(address));
         }
     }
@@ -88,17 +88,17 @@ impl Cluster {
     /// second is enough.
     pub(super) fn expire_self_connections(&mut self) {
         let now = self.now;
-        let (over, open) =
+        let (expired, open) =
             core::mem::take(&mut self.self_connections.open).into_iter().partition(|open| open.until <= now);
         self.self_connections.open = open;
-        let over: Vec<SelfConnection> = over;
-        over.into_iter().for_each(|reflection| self.close_self_connection(reflection.connection, reflection.address));
+        let expired: Vec<SelfConnection> = expired;
+        expired.into_iter().for_each(|entry| self.close_self_connection(entry.connection, entry.address));
     }
 
-    /// Closes a connection on which the peer presented this node's own certificate. If `again` is set, that address is
-    /// dialled again later.
-    fn close_self_connection(&mut self, connection: ConnectionId, again: Option<SocketAddr>) {
+    /// Closes a connection on which the peer presented this node's own certificate. If `redial_address` is set, that
+    /// address is dialled again later.
+    fn close_self_connection(&mut self, connection: ConnectionId, redial_address: Option<SocketAddr>) {
         self.out.push(Output::Disconnect { peer: self.own, connection, why: PeerFault::SelfConnection });
-        again.into_iter().for_each(|address| self.handle_dial_failure(address));
+        redial_address.into_iter().for_each(|address| self.handle_dial_failure(address));
     }
 }

@@ -120,13 +120,13 @@ fn status_shows_name_addresses_and_cache_size_of_a_peer() {
         instant_at(3),
         Input::Received { from: PEER, bytes: Message::Heads(VecWithAppendedFields::truncated([head])).encode() },
     );
-    let clients = Some("192.0.2.9:8080".parse().unwrap());
+    let client_address = Some("192.0.2.9:8080".parse().unwrap());
     let status = cluster.status();
     let member = &status.members[0];
-    assert_eq!((member.name.as_str(), member.client_address), ("lab9", clients));
+    assert_eq!((member.name.as_str(), member.client_address), ("lab9", client_address));
     assert_eq!(member.address, Some("192.0.2.9:3142".parse().unwrap()));
     assert_eq!(member.head.map(|head| head.bytes), Some(7 << 30));
-    assert!(cluster.nodes_by_load(1).contains(&(PEER, clients)));
+    assert!(cluster.nodes_by_load(1).contains(&(PEER, client_address)));
 }
 
 #[test]
@@ -147,24 +147,24 @@ fn small_load_changes_publish_no_status_update() {
 fn drain_is_announced_immediately() {
     let mut cluster = cluster_with_peer();
     cluster.handle(instant_at(10), Input::Drain(true));
-    let told = |cluster: &mut Cluster| {
-        let heads = |output| match output {
+    let announced_drain = |cluster: &mut Cluster| {
+        let decode = |output| match output {
             Output::Send { to: PEER, frame, lane: crate::MessageTransport::Stream } => {
                 Message::decode(&frame).ok().map(|(message, _)| message)
             }
             _ => None,
         };
         let draining = |message| match message {
-            Some(Message::Heads(heads)) => Some(heads[0].draining),
+            Some(Message::Heads(statuses)) => Some(statuses[0].draining),
             _ => None,
         };
-        take_outputs(cluster).into_iter().filter_map(heads).find_map(draining)
+        take_outputs(cluster).into_iter().filter_map(decode).find_map(draining)
     };
-    assert_eq!(told(&mut cluster), Some(true));
+    assert_eq!(announced_drain(&mut cluster), Some(true));
     cluster.handle(instant_at(11), Input::Drain(true));
-    assert_eq!(told(&mut cluster), None, "the drain was already announced");
+    assert_eq!(announced_drain(&mut cluster), None, "the drain was already announced");
     cluster.handle(instant_at(12), Input::Drain(false));
-    assert_eq!(told(&mut cluster), Some(false));
+    assert_eq!(announced_drain(&mut cluster), Some(false));
 }
 
 #[test]
@@ -263,22 +263,22 @@ fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
     coordinator.handle(instant_at(10), Input::Received { from: other, bytes: Message::Ended(key, true).encode() });
     coordinator
         .handle(instant_at(11), Input::Received { from: PEER, bytes: Message::LeaseRequest(key, None).encode() });
-    let verdict = Message::Verdict(key, crate::message::LeaseDecision::Follow(other));
-    assert_eq!(messages_to(PEER, take_outputs(&mut coordinator)), [verdict]);
+    let response = Message::Verdict(key, crate::message::LeaseDecision::Follow(other));
+    assert_eq!(messages_to(PEER, take_outputs(&mut coordinator)), [response]);
 }
 
 /// Two connected nodes, and a record of all frames that the second has sent to the first.
 struct ConnectedNodePair {
     first: Cluster,
     second: Cluster,
-    said: Vec<Vec<u8>>,
+    recorded_frames: Vec<Vec<u8>>,
     now: u64,
 }
 
 impl ConnectedNodePair {
     fn new() -> Self {
         let new = |number| Cluster::new(Config::default(), NodeId([number; 16]), Incarnation(5), 1, instant_at(0));
-        let mut pair = Self { first: new(1), second: new(9), said: Vec::new(), now: 0 };
+        let mut pair = Self { first: new(1), second: new(9), recorded_frames: Vec::new(), now: 0 };
         let connection = ConnectionId(1);
         let (first, second) = (pair.first.own_node_id(), pair.second.own_node_id());
         pair.first.handle(instant_at(0), Input::Connected { peer: second, connection, address: None, dialled: false });
@@ -300,7 +300,7 @@ impl ConnectedNodePair {
             }
             for output in take_outputs(&mut self.second) {
                 if let Output::Send { frame, .. } = output {
-                    self.said.push(frame.clone());
+                    self.recorded_frames.push(frame.clone());
                     self.first.handle(instant_at(self.now), Input::Received { from: second, bytes: frame });
                 }
             }
@@ -312,21 +312,21 @@ impl ConnectedNodePair {
 #[test]
 fn only_one_of_two_nodes_with_an_object_may_evict_it() {
     let mut pair = ConnectedNodePair::new();
-    let spare =
+    let redundant =
         |pair: &ConnectedNodePair| [pair.first.is_own_copy_redundant(KEY), pair.second.is_own_copy_redundant(KEY)];
     pair.first.handle(instant_at(pair.now), Input::Stored(KEY));
     pair.run(1000);
-    assert_eq!(spare(&pair), [false, true], "a copy on the second node would be redundant");
+    assert_eq!(redundant(&pair), [false, true], "a copy on the second node would be redundant");
     pair.second.handle(instant_at(pair.now), Input::Stored(KEY));
     pair.run(1000);
-    assert_eq!(spare(&pair), [false, true]);
+    assert_eq!(redundant(&pair), [false, true]);
     pair.first.handle(instant_at(pair.now), Input::Drain(true));
     pair.run(1000);
-    assert_eq!(spare(&pair), [false, false], "a draining node's copy does not count");
+    assert_eq!(redundant(&pair), [false, false], "a draining node's copy does not count");
     pair.first.handle(instant_at(pair.now), Input::Drain(false));
     pair.first.handle(instant_at(pair.now), Input::Removed(KEY));
     pair.run(1000);
-    assert_eq!(spare(&pair), [false, false], "the only copy is not redundant");
+    assert_eq!(redundant(&pair), [false, false], "the only copy is not redundant");
 }
 
 #[test]
@@ -343,21 +343,21 @@ fn replayed_messages_change_nothing() {
 
     connect_peer(&mut pair.first, third);
     take_outputs(&mut pair.first);
-    let known = |pair: &ConnectedNodePair| {
+    let member_statuses = |pair: &ConnectedNodePair| {
         pair.first.status().members.iter().map(|member| (member.node, member.head)).collect::<Vec<_>>()
     };
-    let before = known(&pair);
-    let message = core::mem::take(&mut pair.said);
-    let kinds: Vec<u8> = message.iter().map(|frame| frame[0]).collect();
+    let before = member_statuses(&pair);
+    let frames = core::mem::take(&mut pair.recorded_frames);
+    let kinds: Vec<u8> = frames.iter().map(|frame| frame[0]).collect();
     // The recorded traffic includes the message kinds `Hello`, `Swim`, `Heads`, `Delta` and `Page`.
     assert!([1, 2, 4, 6, 8].iter().all(|kind| kinds.contains(kind)), "{kinds:?}");
-    for (from, bytes) in [peer, third].into_iter().flat_map(|from| message.iter().map(move |bytes| (from, bytes))) {
+    for (from, bytes) in [peer, third].into_iter().flat_map(|from| frames.iter().map(move |bytes| (from, bytes))) {
         pair.first.handle(instant_at(pair.now), Input::Received { from, bytes: bytes.clone() });
-        let wrong = |output: &Output| matches!(output, Output::Misbehaved { .. } | Output::Disconnect { .. });
-        assert!(!take_outputs(&mut pair.first).iter().any(wrong), "{from:?} {bytes:?}");
+        let is_fault = |output: &Output| matches!(output, Output::Misbehaved { .. } | Output::Disconnect { .. });
+        assert!(!take_outputs(&mut pair.first).iter().any(is_fault), "{from:?} {bytes:?}");
         assert_eq!(sources(&pair), 0);
     }
-    assert_eq!(known(&pair), before);
+    assert_eq!(member_statuses(&pair), before);
     pair.run(3000);
     assert_eq!(sources(&pair), 0);
     assert!(pair.first.members().any(|member| member == peer));
@@ -373,9 +373,9 @@ proptest! {
         }
         let outputs = take_outputs(&mut cluster);
         let offences = outputs.iter().filter(|output| matches!(output, Output::Misbehaved { .. })).count();
-        let aside = outputs.iter().any(|output| matches!(output, Output::Disconnect { why: PeerFault::Banned, .. }));
+        let is_banned = outputs.iter().any(|output| matches!(output, Output::Disconnect { why: PeerFault::Banned, .. }));
         prop_assert!(offences <= 4);
-        prop_assert_eq!(aside, offences == 4);
+        prop_assert_eq!(is_banned, offences == 4);
     }
 
     /// A member sends well-framed messages with arbitrary bodies in arbitrary order.

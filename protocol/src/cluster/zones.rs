@@ -241,18 +241,18 @@ impl Cluster {
     }
 }
 
-/// Returns whether the peer `witness` can be trusted, without a check, when it reports that `node` is down. A check is
-/// needed in particular if `witness` is behind a congested or broken link, because it then loses contact with whole
+/// Returns whether the peer `reporter` can be trusted, without a check, when it reports that `node` is down. A check is
+/// needed in particular if `reporter` is behind a congested or broken link, because it then loses contact with whole
 /// zones that are healthy.
 pub(super) fn is_failure_report_credible(
     peers: &PeerConnections,
     zones: &Zones,
     now: Instant,
-    witness: NodeId,
+    reporter: NodeId,
     node: NodeId,
 ) -> bool {
-    let Some(peer) = peers.get(node).filter(|_| witness != node) else { return true };
+    let Some(peer) = peers.get(node).filter(|_| reporter != node) else { return true };
     let zone = |node| zones.zone_report_of(node).filter(|_| zones.is_in_other_zone(node)).map(|report| &report.zone);
-    let is_close = !zones.is_in_other_zone(witness) || zone(witness).is_some_and(|name| Some(name) == zone(node));
-    is_close && now.since(peer.heard_at) >= FAILURE_DETECTION_TIME_MIN
+    let is_close = !zones.is_in_other_zone(reporter) || zone(reporter).is_some_and(|name| Some(name) == zone(node));
+    is_close && now.since(peer.last_received_at) >= FAILURE_DETECTION_TIME_MIN
 }

@@ -15,7 +15,7 @@ use crate::time::Instant;
 impl DownloadLeases {
     /// Returns the node that grants download leases for `key`, skipping nodes that were recently unresponsive.
     pub(crate) fn responsive_coordinator_for(&self, context: &LeaseContext<'_>, key: Key) -> Option<NodeId> {
-        context.primary_and_backup_coordinator(key, &self.silent_until).0
+        context.primary_and_backup_coordinator(key, &self.unresponsive_until).0
     }
 
     /// Handles the request of a node that wants a file by its digest and also reserves the download lease for the
@@ -28,7 +28,7 @@ impl DownloadLeases {
             );
             return None;
         };
-        Some(download.tree.root_node()).filter(|fetcher| *fetcher != requester && !download.is_provisional)
+        Some(download.tree.root_node()).filter(|downloader| *downloader != requester && !download.is_provisional)
     }
 
     /// Makes this node hold the download lease for the URL's key, `alias`, for as long as it holds the lease for the

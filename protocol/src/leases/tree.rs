@@ -19,7 +19,7 @@ const RELAY_TREE_NODES_MAX: usize = 1024;
 /// The nodes that take part in one download, and the node from which each of them reads.
 #[derive(Clone, Debug)]
 pub(super) struct RelayTree {
-    fetcher: NodeId,
+    downloader: NodeId,
     nodes: BTreeMap<NodeId, RelayTreeEntry>,
 }
 
@@ -28,17 +28,17 @@ struct RelayTreeEntry {
     /// The node that this node reads from. The root of the tree, which downloads from upstream, is its own source.
     source: NodeId,
     depth: u8,
-    followers: u8,
+    readers: u8,
 }
 
 impl RelayTree {
-    pub(super) fn new(fetcher: NodeId) -> Self {
-        let root = RelayTreeEntry { source: fetcher, depth: 0, followers: 0 };
-        Self { fetcher, nodes: BTreeMap::from([(fetcher, root)]) }
+    pub(super) fn new(downloader: NodeId) -> Self {
+        let root = RelayTreeEntry { source: downloader, depth: 0, readers: 0 };
+        Self { downloader, nodes: BTreeMap::from([(downloader, root)]) }
     }
 
     pub(super) const fn root_node(&self) -> NodeId {
-        self.fetcher
+        self.downloader
     }
 
     /// Chooses the node from which `requester` reads the download. `requester` must not be the root of the tree. Picks
@@ -47,20 +47,20 @@ impl RelayTree {
     pub(super) fn assign_relay_source(&mut self, requester: NodeId) -> NodeId {
         self.detach_from_source(requester);
         let mut best = None;
-        for (node, seat) in &self.nodes {
-            let order = (seat.followers, seat.depth);
-            let is_free = seat.followers < READERS_PER_RELAY_MAX && seat.depth < RELAY_DEPTH_MAX;
-            if is_free && best.is_none_or(|(least, _)| order < least) && !self.reads_from(*node, requester) {
-                best = Some((order, *node));
+        for (node, entry) in &self.nodes {
+            let rank = (entry.readers, entry.depth);
+            let has_capacity = entry.readers < READERS_PER_RELAY_MAX && entry.depth < RELAY_DEPTH_MAX;
+            if has_capacity && best.is_none_or(|(best_rank, _)| rank < best_rank) && !self.reads_from(*node, requester) {
+                best = Some((rank, *node));
             }
         }
-        let source = best.map_or(self.fetcher, |(_, node)| node);
-        let followers = self.nodes.get(&requester).map_or(0, |seat| seat.followers);
-        let is_seated = self.nodes.len() < RELAY_TREE_NODES_MAX || self.nodes.contains_key(&requester);
-        if let Some(above) = self.nodes.get_mut(&source).filter(|_| is_seated) {
-            above.followers = above.followers.saturating_add(1);
-            let depth = above.depth.saturating_add(1);
-            self.nodes.insert(requester, RelayTreeEntry { source, depth, followers });
+        let source = best.map_or(self.downloader, |(_, node)| node);
+        let readers = self.nodes.get(&requester).map_or(0, |entry| entry.readers);
+        let is_tracked = self.nodes.len() < RELAY_TREE_NODES_MAX || self.nodes.contains_key(&requester);
+        if let Some(source_entry) = self.nodes.get_mut(&source).filter(|_| is_tracked) {
+            source_entry.readers = source_entry.readers.saturating_add(1);
+            let depth = source_entry.depth.saturating_add(1);
+            self.nodes.insert(requester, RelayTreeEntry { source, depth, readers });
         }
         source
     }
@@ -80,7 +80,7 @@ impl RelayTree {
                 return true;
             }
             match self.nodes.get(&at) {
-                Some(seat) if seat.source != at => at = seat.source,
+                Some(entry) if entry.source != at => at = entry.source,
                 _ => return false,
             }
         }
@@ -89,9 +89,9 @@ impl RelayTree {
 
     /// Decrements the number of readers of the node that `node` reads from.
     fn detach_from_source(&mut self, node: NodeId) {
-        let source = self.nodes.get(&node).map(|seat| seat.source).filter(|source| *source != node);
-        if let Some(above) = source.and_then(|source| self.nodes.get_mut(&source)) {
-            above.followers = above.followers.saturating_sub(1);
+        let source = self.nodes.get(&node).map(|entry| entry.source).filter(|source| *source != node);
+        if let Some(source_entry) = source.and_then(|source| self.nodes.get_mut(&source)) {
+            source_entry.readers = source_entry.readers.saturating_sub(1);
         }
     }
 }
@@ -127,9 +127,9 @@ mod tests {
     fn large_tree_has_bounded_fanout_and_depth() {
         let tree = tree_with_readers(1000);
         assert!(
-            tree.nodes.values().all(|seat| seat.followers <= READERS_PER_RELAY_MAX && seat.depth <= RELAY_DEPTH_MAX)
+            tree.nodes.values().all(|entry| entry.readers <= READERS_PER_RELAY_MAX && entry.depth <= RELAY_DEPTH_MAX)
         );
-        let busy = tree.nodes.values().filter(|seat| seat.followers == READERS_PER_RELAY_MAX).count();
+        let busy = tree.nodes.values().filter(|entry| entry.readers == READERS_PER_RELAY_MAX).count();
         assert!(busy < 300, "most nodes have at most one follower: {busy}");
     }
 

@@ -23,13 +23,13 @@ const MEMBER_ENTRY_TRAILER_BYTES: usize = 3;
 /// The members that this node suspects of being down, and that have sent nothing since the suspicion began.
 #[derive(Debug, Default)]
 pub(super) struct SuspectedMembers {
-    silent: BTreeMap<NodeId, SuspectedMember>,
+    members: BTreeMap<NodeId, SuspectedMember>,
     pings: TimerQueue<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct SuspectedMember {
-    contact: SwimIdentity,
+    identity: SwimIdentity,
     since: Instant,
     /// When the member is declared dead unless it responds. This is set only if a peer has reported its death.
     down_at: Option<Instant>,
@@ -42,31 +42,31 @@ pub(super) enum SuspectAction {
 }
 
 impl SuspectedMembers {
-    /// Starts to ping `contact`. If `down_at` is set, the member is declared down at that time unless it responds.
-    pub(super) fn insert(&mut self, now: Instant, contact: SwimIdentity, down_at: Option<Instant>) {
-        if let Some(known) = self.silent.get_mut(&contact.node) {
-            known.down_at = known.down_at.or(down_at);
+    /// Starts to ping `identity`. If `down_at` is set, the member is declared down at that time unless it responds.
+    pub(super) fn insert(&mut self, now: Instant, identity: SwimIdentity, down_at: Option<Instant>) {
+        if let Some(suspect) = self.members.get_mut(&identity.node) {
+            suspect.down_at = suspect.down_at.or(down_at);
             return;
         }
-        self.silent.insert(contact.node, SuspectedMember { contact, since: now, down_at });
-        self.pings.set(contact.node, Some(now));
+        self.members.insert(identity.node, SuspectedMember { identity, since: now, down_at });
+        self.pings.set(identity.node, Some(now));
     }
 
     /// If a peer's report that `node` is dead is still being checked, stops waiting for `node` to respond and accepts
     /// the report.
     pub(super) fn accept_failure_report(&mut self, now: Instant, node: NodeId) {
-        if let Some(down_at) = self.silent.get_mut(&node).and_then(|suspect| suspect.down_at.as_mut()) {
+        if let Some(down_at) = self.members.get_mut(&node).and_then(|suspect| suspect.down_at.as_mut()) {
             *down_at = now;
             self.pings.set(node, Some(now));
         }
     }
 
     pub(super) fn silent_since(&self, node: NodeId) -> Option<Instant> {
-        self.silent.get(&node).map(|suspect| suspect.since)
+        self.members.get(&node).map(|suspect| suspect.since)
     }
 
     pub(super) fn remove(&mut self, node: NodeId) {
-        if self.silent.remove(&node).is_some() {
+        if self.members.remove(&node).is_some() {
             self.pings.set(node, None);
         }
     }
@@ -81,31 +81,31 @@ impl SuspectedMembers {
         // response may be waiting to be read.
         let is_on_time = now.since(self.pings.next_due_time()?) < PING_INTERVAL;
         let node = self.pings.pop_due(now)?;
-        let SuspectedMember { contact, down_at, .. } = self.silent.get(&node).copied()?;
+        let SuspectedMember { identity, down_at, .. } = self.members.get(&node).copied()?;
         if is_on_time && down_at.is_some_and(|at| at <= now) {
-            self.silent.remove(&node);
-            return Some(SuspectAction::DeclareDown(contact));
+            self.members.remove(&node);
+            return Some(SuspectAction::DeclareDown(identity));
         }
         self.pings.set(node, Some(now + PING_INTERVAL));
-        Some(SuspectAction::Ping(contact))
+        Some(SuspectAction::Ping(identity))
     }
 }
 
 /// Returns the members that the SWIM packet reports as down, each with the offset at which its entry in the packet
 /// ends.
 pub(super) fn members_reported_down(packet: &[u8]) -> Vec<(SwimIdentity, usize)> {
-    let (mut rest, mut deaths) = (packet, Vec::new());
+    let (mut rest, mut reports) = (packet, Vec::new());
     if PacketCodec.decode_header(&mut rest).is_err() {
-        return deaths;
+        return reports;
     }
     // Skip the two bytes with the number of entries. The entries run to the end of the packet.
     rest = rest.get(2..).unwrap_or_default();
     while let Ok(member) = PacketCodec.decode_member(&mut rest) {
         if member.state() == foca::State::Down {
-            deaths.push((*member.id(), packet.len() - rest.len()));
+            reports.push((*member.id(), packet.len() - rest.len()));
         }
     }
-    deaths
+    reports
 }
 
 /// Makes the `foca` library ignore the report about one member in a received SWIM packet. The member's entry, which

@@ -8,7 +8,7 @@ use super::*;
 struct SimulatedSite {
     now: Instant,
     nodes: Vec<Membership>,
-    cut: BTreeSet<usize>,
+    isolated: BTreeSet<usize>,
     bytes: usize,
 }
 
@@ -22,7 +22,7 @@ impl SimulatedSite {
     fn new(count: usize) -> Self {
         let nodes =
             (0..count).map(|number| Membership::new(swim_identity(number, 1), Random::seeded(number as u64))).collect();
-        let mut site = Self { now: Instant::default(), nodes, cut: BTreeSet::new(), bytes: 0 };
+        let mut site = Self { now: Instant::default(), nodes, isolated: BTreeSet::new(), bytes: 0 };
         (1..count).for_each(|number| site.nodes[number].start_join_announcements(site.now, swim_identity(0, 1)));
         site
     }
@@ -46,7 +46,7 @@ impl SimulatedSite {
                 continue;
             };
             let to = usize::from(to.0[0]);
-            if self.cut.contains(&from) || self.cut.contains(&to) {
+            if self.isolated.contains(&from) || self.isolated.contains(&to) {
                 continue;
             }
             self.bytes += packet.len();
@@ -71,7 +71,7 @@ fn nodes_that_know_one_seed_discover_all_members() {
         site.nodes.iter().all(|node| node.member_list_checksum() == site.nodes[0].member_list_checksum()),
         "equal member lists have equal checksums"
     );
-    assert!(site.nodes.iter().flat_map(|node| node.live_members().values()).all(|contact| contact.address.is_some()));
+    assert!(site.nodes.iter().flat_map(|node| node.live_members().values()).all(|identity| identity.address.is_some()));
 }
 
 #[test]
@@ -80,22 +80,22 @@ fn idle_membership_uses_little_bandwidth() {
     site.run(Duration::from_secs(10));
     site.bytes = 0;
     site.run(Duration::from_secs(60));
-    let each = site.bytes / 60 / 10;
-    assert!(each < 400, "{each} B/s sent by each node");
+    let bytes_per_node = site.bytes / 60 / 10;
+    assert!(bytes_per_node < 400, "{bytes_per_node} B/s sent by each node");
 }
 
 #[test]
 fn isolated_node_is_declared_dead_and_rejoins() {
     let mut site = SimulatedSite::new(10);
     site.run(Duration::from_secs(5));
-    site.cut.insert(3);
+    site.isolated.insert(3);
     site.run(Duration::from_secs(5));
     assert!(
         site.live_member_counts().iter().enumerate().all(|(number, live)| number == 3 || *live == 8),
         "{:?}",
         site.live_member_counts()
     );
-    site.cut.clear();
+    site.isolated.clear();
     // Introduce the nodes to each other, as `Hello` does on a new connection.
     let returned = *site.nodes[3].own_swim_identity();
     (0..10).filter(|number| *number != 3).for_each(|number| {
@@ -111,12 +111,12 @@ fn isolated_node_is_declared_dead_and_rejoins() {
 fn short_suspension_removes_no_member() {
     let mut site = SimulatedSite::new(5);
     site.run(Duration::from_secs(5));
-    let (asleep, from) = (site.nodes.swap_remove(4), site.now);
+    let (suspended, from) = (site.nodes.swap_remove(4), site.now);
     site.nodes.push(Membership::new(swim_identity(4, 1), Random::seeded(9)));
-    site.cut.insert(4);
+    site.isolated.insert(4);
     site.run(Duration::from_millis(900));
-    site.nodes[4] = asleep;
-    site.cut.clear();
+    site.nodes[4] = suspended;
+    site.isolated.clear();
     assert!(site.now > from);
     site.run(Duration::from_secs(5));
     assert_eq!(site.live_member_counts(), [4; 5]);
@@ -128,23 +128,23 @@ fn short_suspension_removes_no_member() {
 fn new_incarnation_of_a_dead_node_stays_dead() {
     let mut node = Membership::new(swim_identity(0, 5), Random::seeded(1));
     for other in [0, 1] {
-        for life in [2, 3, 4] {
-            let view = MemberLiveness { contact: swim_identity(other, life), refutations: 0, state: MemberState::Down };
-            let events = node.merge_member_list(Instant::default(), [view], true);
+        for incarnation in [2, 3, 4] {
+            let liveness = MemberLiveness { identity: swim_identity(other, incarnation), refutations: 0, state: MemberState::Down };
+            let events = node.merge_member_list(Instant::default(), [liveness], true);
             assert!(!events.iter().any(|event| matches!(event, MembershipEvent::Up(_))), "{events:?}");
         }
     }
     assert!(node.live_members().is_empty());
-    let alive = MemberLiveness { contact: swim_identity(1, 5), refutations: 0, state: MemberState::Alive };
+    let alive = MemberLiveness { identity: swim_identity(1, 5), refutations: 0, state: MemberState::Alive };
     node.merge_member_list(Instant::default(), [alive], true);
     assert_eq!(node.live_members().len(), 1);
-    let moved = MemberLiveness { contact: swim_identity(1, 6), ..alive };
+    let moved = MemberLiveness { identity: swim_identity(1, 6), ..alive };
     node.merge_member_list(Instant::default(), [moved], true);
     assert_eq!(node.live_members()[&swim_identity(1, 6).node].incarnation, Incarnation(6));
     let mut fresh = Membership::new(swim_identity(0, 5), Random::seeded(1));
     fresh.merge_member_list(Instant::default(), [moved], true);
     assert_eq!(node.member_list_checksum(), fresh.member_list_checksum());
-    let dead = MemberLiveness { contact: swim_identity(1, 7), state: MemberState::Down, ..alive };
+    let dead = MemberLiveness { identity: swim_identity(1, 7), state: MemberState::Down, ..alive };
     node.merge_member_list(Instant::default(), [dead], true);
     assert!(node.live_members().is_empty());
 }
@@ -152,13 +152,13 @@ fn new_incarnation_of_a_dead_node_stays_dead() {
 #[test]
 fn oversized_member_list_is_truncated() {
     let mut node = Membership::new(swim_identity(0, 1), Random::seeded(1));
-    let lies = (0..10_000u32).map(|number| {
+    let fake_members = (0..10_000u32).map(|number| {
         let mut id = [7; 16];
         id[..4].copy_from_slice(&number.to_le_bytes());
-        let contact = SwimIdentity { node: NodeId(id), incarnation: Incarnation(1), address: None };
-        MemberLiveness { contact, refutations: 0, state: MemberState::Alive }
+        let identity = SwimIdentity { node: NodeId(id), incarnation: Incarnation(1), address: None };
+        MemberLiveness { identity, refutations: 0, state: MemberState::Alive }
     });
-    node.merge_member_list(Instant::default(), lies, false);
+    node.merge_member_list(Instant::default(), fake_members, false);
     assert_eq!(node.live_members().len(), KNOWN_NODES_MAX);
 }
 
@@ -178,8 +178,8 @@ proptest::proptest! {
             if let MembershipEvent::Send(_, packet) = event { packets.push(packet) }
         }
         for mut packet in packets {
-            let place = at.index(packet.len());
-            packet[place] = to;
+            let index = at.index(packet.len());
+            packet[index] = to;
             let _ = other.handle_swim_packet(Instant::default(), NodeId([0; 16]), &packet, |_| true);
         }
     }
@@ -189,7 +189,7 @@ proptest::proptest! {
 fn partition_during_an_incarnation_change_is_detected() {
     let mut site = SimulatedSite::new(3);
     site.run(Duration::from_secs(5));
-    site.cut.insert(0);
+    site.isolated.insert(0);
     let events = site.nodes[0].rejoin(site.now, swim_identity(0, 2));
     site.deliver_packets(0, events);
     site.run(Duration::from_secs(20));

@@ -130,9 +130,9 @@ fn to_hex(bytes: &[u8]) -> String {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     [(EXAMPLE_NODE.0, "<node>"), (OTHER_NODE.0, "<other>"), (KEY.0, "<key>"), ([3; 16], "<version>")].iter().fold(
         hex,
-        |text, (name, letters)| {
+        |text, (name, placeholder)| {
             let name: String = name.iter().map(|byte| format!("{byte:02x}")).collect();
-            text.replace(&name, letters)
+            text.replace(&name, placeholder)
         },
     )
 }
@@ -140,15 +140,15 @@ fn to_hex(bytes: &[u8]) -> String {
 #[test]
 fn encoding_of_every_kind_matches_the_golden_file() {
     let golden = include_str!("golden.txt");
-    let now: String = example_messages().iter().map(|message| format!("{}\n", to_hex(&message.encode()))).collect();
-    assert_eq!(now, golden, "the wire format has changed, which breaks other versions");
+    let current: String = example_messages().iter().map(|message| format!("{}\n", to_hex(&message.encode()))).collect();
+    assert_eq!(current, golden, "the wire format has changed, which breaks other versions");
 }
 
 /// Nodes with an older imirror version omit the fields that were later appended to a message. Their messages must still
 /// decode.
 #[test]
 fn messages_without_appended_fields_are_decoded() {
-    let bare = NodeStatusSummary { bytes: 0, ..EXAMPLE_STATUS };
+    let without_extension = NodeStatusSummary { bytes: 0, ..EXAMPLE_STATUS };
     let expected: Vec<Message> = example_messages()
         .into_iter()
         .filter_map(|message| match message {
@@ -159,28 +159,28 @@ fn messages_without_appended_fields_are_decoded() {
             })),
             Message::Members(members) => {
                 Some(Message::Members(VecWithAppendedFields::truncated(members.iter().map(|member| MemberListEntry {
-                    head: Some(bare),
+                    head: Some(without_extension),
                     name: BoundedBytes::default(),
                     client_port: 0,
                     ..member.clone()
                 }))))
             }
-            Message::Heads(_) => Some(Message::Heads(VecWithAppendedFields::truncated([bare]))),
+            Message::Heads(_) => Some(Message::Heads(VecWithAppendedFields::truncated([without_extension]))),
             _ => None,
         })
         .collect();
-    let unspelled = |line: &str| {
+    let parse_hex_line = |line: &str| {
         let node: String = EXAMPLE_NODE.0.iter().map(|byte| format!("{byte:02x}")).collect();
         let hex = line.replace("<node>", &node);
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect::<Vec<u8>>()
     };
-    let golden: Vec<Vec<u8>> = include_str!("golden_before.txt").lines().map(unspelled).collect();
+    let golden: Vec<Vec<u8>> = include_str!("golden_before.txt").lines().map(parse_hex_line).collect();
     assert_eq!(golden.len(), expected.len());
     for (bytes, message) in golden.iter().zip(expected) {
         assert_eq!(Message::decode(bytes), Ok((Some(message.clone()), &[][..])));
         // Older nodes can also read the current encoding, because the original fields come first.
-        let (now, before) = (message.encode(), split_frame(bytes).unwrap().1);
-        assert_eq!(&split_frame(&now).unwrap().1[..before.len()], before);
+        let (current, before) = (message.encode(), split_frame(bytes).unwrap().1);
+        assert_eq!(&split_frame(&current).unwrap().1[..before.len()], before);
     }
 }
 
@@ -203,8 +203,8 @@ fn unknown_kinds_and_appended_fields_are_skipped() {
     let mut longer = split_frame(&pull).unwrap().1.to_vec();
     longer.extend_from_slice(b"appended");
     bytes.extend(encode_frame(5, &longer));
-    let (nothing, rest) = Message::decode(&bytes).unwrap();
-    assert_eq!(nothing, None);
+    let (unknown, rest) = Message::decode(&bytes).unwrap();
+    assert_eq!(unknown, None);
     assert_eq!(Message::decode(rest), Ok((Some(Message::Pull(Incarnation(1), 2)), &[][..])));
 }
 
@@ -241,7 +241,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
         remainders: BoundedBytes::truncated(&[255; PAGE_FINGERPRINT_BYTES_MAX]),
         sum: u64::MAX,
     };
-    let demand = ObjectRequestCount { key: KEY, amount: u32::MAX };
+    let request_count = ObjectRequestCount { key: KEY, amount: u32::MAX };
     let longest = vec![
         Message::Hello(Hello {
             version: 1,
@@ -281,9 +281,9 @@ fn longest_message_of_each_kind_fits_its_limit() {
         }),
         Message::Renew(BoundedVec::truncated([KEY; LEASES_PER_RENEWAL_MAX])),
         Message::ZoneRenew(BoundedVec::truncated([KEY; LEASES_PER_RENEWAL_MAX])),
-        Message::Demands(BoundedVec::truncated([demand; REQUEST_COUNTS_PER_MESSAGE_MAX])),
+        Message::Demands(BoundedVec::truncated([request_count; REQUEST_COUNTS_PER_MESSAGE_MAX])),
         Message::Tops(PopularityReport {
-            objects: BoundedVec::truncated([demand; POPULARITY_REPORT_ENTRIES_MAX]),
+            objects: BoundedVec::truncated([request_count; POPULARITY_REPORT_ENTRIES_MAX]),
             names: BoundedVec::truncated(vec![
                 PackageRequestCount {
                     name: BoundedBytes::truncated(&[b'n'; PACKAGE_NAME_BYTES_MAX]),
@@ -343,17 +343,17 @@ proptest! {
     }
 
     #[test]
-    fn corrupted_messages_do_not_panic(which in 0..SIZE_LIMITS_BY_KIND.len(), at: prop::sample::Index, to: u8, cut: prop::sample::Index) {
-        let mut bytes = example_messages()[which].encode();
-        let place = at.index(bytes.len());
-        bytes[place] = to;
+    fn corrupted_messages_do_not_panic(example_index in 0..SIZE_LIMITS_BY_KIND.len(), at: prop::sample::Index, to: u8, cut: prop::sample::Index) {
+        let mut bytes = example_messages()[example_index].encode();
+        let index = at.index(bytes.len());
+        bytes[index] = to;
         let _ = Message::decode(&bytes);
         let _ = Message::decode(&bytes[..cut.index(bytes.len())]);
     }
 
     #[test]
-    fn huge_list_lengths_are_refused_before_allocation(kind in 1u8..23, lease_request in 1u64<<20..u64::MAX) {
-        let mut body = postcard::to_allocvec(&lease_request).unwrap();
+    fn huge_list_lengths_are_refused_before_allocation(kind in 1u8..23, declared_length in 1u64<<20..u64::MAX) {
+        let mut body = postcard::to_allocvec(&declared_length).unwrap();
         body.extend_from_slice(&[0; 32]);
         if [2, 3, 4, 13, 18, 21].contains(&kind) {
             let bytes = encode_frame(kind, &body);

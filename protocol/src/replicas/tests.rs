@@ -9,13 +9,13 @@ const INVENTORY_OWNER: NodeId = NodeId([1; 16]);
 
 struct InventoryAndPeerCopy {
     owner: Inventory,
-    mirrors: InventoryReplicas,
+    replicas: InventoryReplicas,
     now: Instant,
     random: Random,
     next: u64,
     /// The number of changes that are made to the original inventory between a request and its response, to exercise
     /// different interleavings.
-    unrest: u64,
+    concurrent_changes: u64,
 }
 
 impl InventoryAndPeerCopy {
@@ -23,11 +23,11 @@ impl InventoryAndPeerCopy {
         let owner = Inventory::new(Incarnation(5));
         Self {
             owner,
-            mirrors: InventoryReplicas::new(1 << 30),
+            replicas: InventoryReplicas::new(1 << 30),
             now: Instant::default(),
             random: Random::seeded(seed),
             next: 0,
-            unrest: 0,
+            concurrent_changes: 0,
         }
     }
 
@@ -43,20 +43,20 @@ impl InventoryAndPeerCopy {
 
     /// Responds to the replica's requests until it sends no more. Returns the number of requests sent.
     fn sync_replica(&mut self) -> usize {
-        let head = (self.owner.change_log_epoch(), self.owner.last_change_number(), self.owner.key_count());
-        self.mirrors.record_peer_inventory_state(self.now, INVENTORY_OWNER, head, &mut self.random);
-        for questions in 0.. {
+        let reported_state = (self.owner.change_log_epoch(), self.owner.last_change_number(), self.owner.key_count());
+        self.replicas.record_peer_inventory_state(self.now, INVENTORY_OWNER, reported_state, &mut self.random);
+        for requests_sent in 0.. {
             self.now = self.now + Duration::from_millis(150);
             let mut out = Outbox::default();
-            self.mirrors.send_due_inventory_requests(self.now, |_| true, &mut out);
+            self.replicas.send_due_inventory_requests(self.now, |_| true, &mut out);
             let Some((_, request)) = out.take_messages().pop() else {
-                return questions;
+                return requests_sent;
             };
-            let unrest = self.unrest;
-            self.unrest /= 2;
-            self.add_and_remove_keys(unrest);
+            let concurrent_changes = self.concurrent_changes;
+            self.concurrent_changes /= 2;
+            self.add_and_remove_keys(concurrent_changes);
             self.respond_to_inventory_request(request);
-            assert!(questions < 1000);
+            assert!(requests_sent < 1000);
         }
         unreachable!()
     }
@@ -64,19 +64,19 @@ impl InventoryAndPeerCopy {
     fn respond_to_inventory_request(&mut self, request: Message) {
         let mut out = Outbox::default();
         match request {
-            Message::Pull(epoch, after) => self.mirrors.handle_inventory_changes(
+            Message::Pull(epoch, after) => self.replicas.handle_inventory_changes(
                 self.now,
                 INVENTORY_OWNER,
                 self.owner.changes_since(epoch, after),
                 &mut out,
             ),
-            Message::PageRequest(shape, index) => self.mirrors.handle_inventory_page(
+            Message::PageRequest(shape, index) => self.replicas.handle_inventory_page(
                 self.now,
                 INVENTORY_OWNER,
                 &self.owner.build_page_for_peer(shape, index).unwrap(),
                 &mut out,
             ),
-            Message::AuditRequest(bits) => self.mirrors.handle_page_checksums(
+            Message::AuditRequest(bits) => self.replicas.handle_page_checksums(
                 self.now,
                 INVENTORY_OWNER,
                 &self.owner.page_checksums(bits).unwrap(),
@@ -88,11 +88,11 @@ impl InventoryAndPeerCopy {
     }
 
     fn assert_replica_matches_original(&self) {
-        let mirror = &self.mirrors.replicas[&INVENTORY_OWNER];
-        assert_eq!(mirror.sequence, self.owner.last_change_number());
-        assert_eq!(mirror.table.len() as u64, self.owner.key_count());
-        let audit = self.owner.page_checksums(mirror.table.dimensions().page_bits).unwrap();
-        assert!(audit.sums.iter().enumerate().all(|(index, sum)| mirror.table.page_checksum(index) == *sum));
+        let replica = &self.replicas.replicas[&INVENTORY_OWNER];
+        assert_eq!(replica.sequence, self.owner.last_change_number());
+        assert_eq!(replica.table.len() as u64, self.owner.key_count());
+        let checksums = self.owner.page_checksums(replica.table.dimensions().page_bits).unwrap();
+        assert!(checksums.sums.iter().enumerate().all(|(index, sum)| replica.table.page_checksum(index) == *sum));
     }
 }
 
@@ -122,7 +122,7 @@ fn changes_between_pages_are_applied_once() {
     for seed in 0..20 {
         let mut pair = InventoryAndPeerCopy::new(seed);
         pair.add_and_remove_keys(5_000);
-        pair.unrest = 400 + seed * 7;
+        pair.concurrent_changes = 400 + seed * 7;
         pair.sync_replica();
         pair.assert_replica_matches_original();
     }
@@ -145,11 +145,11 @@ fn checksum_comparison_finds_and_repairs_a_damaged_page() {
     let mut pair = InventoryAndPeerCopy::new(4);
     pair.add_and_remove_keys(5_000);
     pair.sync_replica();
-    let mirror = pair.mirrors.replicas.get_mut(&INVENTORY_OWNER).unwrap();
-    assert!(mirror.table.remove(scramble_bits(4_999)));
-    mirror.audit_at = pair.now;
-    pair.mirrors.resume_inventory_requests(INVENTORY_OWNER);
-    pair.unrest = 0;
+    let replica = pair.replicas.replicas.get_mut(&INVENTORY_OWNER).unwrap();
+    assert!(replica.table.remove(scramble_bits(4_999)));
+    replica.verify_at = pair.now;
+    pair.replicas.resume_inventory_requests(INVENTORY_OWNER);
+    pair.concurrent_changes = 0;
     assert_eq!(pair.sync_replica(), 2, "an audit and a page");
     pair.assert_replica_matches_original();
 }
@@ -157,23 +157,23 @@ fn checksum_comparison_finds_and_repairs_a_damaged_page() {
 #[test]
 fn inventory_over_the_memory_limit_is_not_replicated() {
     let mut pair = InventoryAndPeerCopy::new(5);
-    pair.mirrors.bytes_max = 1000;
+    pair.replicas.bytes_max = 1000;
     pair.add_and_remove_keys(5_000);
     assert_eq!(pair.sync_replica(), 0);
-    assert!(pair.mirrors.size_bytes() < 1000);
-    assert_eq!(pair.mirrors.deadline(), Some(pair.now + OVERSIZED_INVENTORY_RETRY_DELAY), "the retry is delayed");
+    assert!(pair.replicas.size_bytes() < 1000);
+    assert_eq!(pair.replicas.deadline(), Some(pair.now + OVERSIZED_INVENTORY_RETRY_DELAY), "the retry is delayed");
 }
 
 #[test]
 fn no_inventory_request_is_scheduled_for_an_empty_or_disconnected_peer() {
     let mut pair = InventoryAndPeerCopy::new(7);
     assert_eq!(pair.sync_replica(), 0);
-    assert_eq!(pair.mirrors.deadline(), None, "an empty inventory needs no request");
+    assert_eq!(pair.replicas.deadline(), None, "an empty inventory needs no request");
     pair.add_and_remove_keys(10);
-    pair.mirrors.record_peer_inventory_state(pair.now, INVENTORY_OWNER, (Incarnation(5), 10, 10), &mut pair.random);
-    pair.mirrors.send_due_inventory_requests(pair.now, |_| false, &mut Outbox::default());
-    assert_eq!(pair.mirrors.deadline(), None, "the owner is not connected");
-    pair.mirrors.resume_inventory_requests(INVENTORY_OWNER);
+    pair.replicas.record_peer_inventory_state(pair.now, INVENTORY_OWNER, (Incarnation(5), 10, 10), &mut pair.random);
+    pair.replicas.send_due_inventory_requests(pair.now, |_| false, &mut Outbox::default());
+    assert_eq!(pair.replicas.deadline(), None, "the owner is not connected");
+    pair.replicas.resume_inventory_requests(INVENTORY_OWNER);
     assert!(pair.sync_replica() > 0);
     pair.assert_replica_matches_original();
 }
@@ -186,7 +186,7 @@ fn unsolicited_responses_are_ignored() {
     pair.add_and_remove_keys(5);
     let delta = pair.owner.changes_since(Incarnation(5), 12);
     let mut out = Outbox::default();
-    pair.mirrors.handle_inventory_changes(pair.now, INVENTORY_OWNER, delta, &mut out);
+    pair.replicas.handle_inventory_changes(pair.now, INVENTORY_OWNER, delta, &mut out);
     assert!(out.pop().is_none());
     pair.sync_replica();
     pair.assert_replica_matches_original();

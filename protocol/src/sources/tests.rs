@@ -23,9 +23,9 @@ fn instant_at(millis: u64) -> Instant {
     Instant::from_micros(millis * 1000)
 }
 
-fn poll_all(machine: &mut RangeScheduler, now: Instant) -> Vec<RangeAction> {
+fn poll_all(scheduler: &mut RangeScheduler, now: Instant) -> Vec<RangeAction> {
     let mut actions = Vec::new();
-    while let Some(action) = machine.poll(now) {
+    while let Some(action) = scheduler.poll(now) {
         actions.push(action);
         assert!(actions.len() < 100, "the actions never end: {actions:?}");
     }
@@ -38,105 +38,105 @@ fn request_action(request: u32, number: u8, bytes: Range<u64>) -> RangeAction {
 
 #[test]
 fn fast_peer_serves_the_whole_object() {
-    let mut machine = RangeScheduler::new(Some(0..MIB), source_peers(3));
-    assert_eq!(poll_all(&mut machine, instant_at(0)), [request_action(0, 0, 0..MIB)]);
-    for group in 0..MIB / VERIFICATION_BLOCK_BYTES {
-        let now = instant_at(group * 10);
-        machine.record_received_range(
+    let mut scheduler = RangeScheduler::new(Some(0..MIB), source_peers(3));
+    assert_eq!(poll_all(&mut scheduler, instant_at(0)), [request_action(0, 0, 0..MIB)]);
+    for block in 0..MIB / VERIFICATION_BLOCK_BYTES {
+        let now = instant_at(block * 10);
+        scheduler.record_received_range(
             now,
             RequestId(0),
-            group * VERIFICATION_BLOCK_BYTES..(group + 1) * VERIFICATION_BLOCK_BYTES,
+            block * VERIFICATION_BLOCK_BYTES..(block + 1) * VERIFICATION_BLOCK_BYTES,
         );
-        assert_eq!(poll_all(&mut machine, now), []);
+        assert_eq!(poll_all(&mut scheduler, now), []);
     }
-    assert!(machine.missing_ranges().is_empty() && !machine.has_run_out_of_peers());
-    assert_eq!(machine.deadline(instant_at(160)), None);
+    assert!(scheduler.missing_ranges().is_empty() && !scheduler.has_run_out_of_peers());
+    assert_eq!(scheduler.deadline(instant_at(160)), None);
 }
 
 #[test]
 fn second_peer_takes_half_of_a_slow_request() {
-    let mut machine = RangeScheduler::new(Some(5..100 * MIB), source_peers(3));
-    assert_eq!(poll_all(&mut machine, instant_at(0)), [request_action(0, 0, 5..100 * MIB)]);
-    machine.record_received_range(instant_at(100), RequestId(0), 5..VERIFICATION_BLOCK_BYTES);
-    assert_eq!(poll_all(&mut machine, instant_at(100)), [], "the rate has not been measured yet");
-    machine.record_received_range(
+    let mut scheduler = RangeScheduler::new(Some(5..100 * MIB), source_peers(3));
+    assert_eq!(poll_all(&mut scheduler, instant_at(0)), [request_action(0, 0, 5..100 * MIB)]);
+    scheduler.record_received_range(instant_at(100), RequestId(0), 5..VERIFICATION_BLOCK_BYTES);
+    assert_eq!(poll_all(&mut scheduler, instant_at(100)), [], "the rate has not been measured yet");
+    scheduler.record_received_range(
         instant_at(250),
         RequestId(0),
         VERIFICATION_BLOCK_BYTES..20 * VERIFICATION_BLOCK_BYTES,
     );
     let middle = (20 * VERIFICATION_BLOCK_BYTES + 100 * MIB) / 2;
     assert_eq!(
-        poll_all(&mut machine, instant_at(250)),
+        poll_all(&mut scheduler, instant_at(250)),
         [request_action(1, 1, middle.next_multiple_of(VERIFICATION_BLOCK_BYTES)..100 * MIB)]
     );
     // The first peer finishes its half, and its request is cancelled before it runs into the second half.
-    machine.record_received_range(
+    scheduler.record_received_range(
         instant_at(300),
         RequestId(0),
         20 * VERIFICATION_BLOCK_BYTES..middle.next_multiple_of(VERIFICATION_BLOCK_BYTES),
     );
-    assert_eq!(poll_all(&mut machine, instant_at(300)), [RangeAction::Cancel(RequestId(0))]);
+    assert_eq!(poll_all(&mut scheduler, instant_at(300)), [RangeAction::Cancel(RequestId(0))]);
 }
 
 #[test]
 fn stalled_request_is_hedged_and_the_first_to_deliver_wins() {
-    for first_speaks in [true, false] {
-        let mut machine = RangeScheduler::new(Some(0..MIB), source_peers(2));
-        poll_all(&mut machine, instant_at(0));
-        machine.record_received_range(instant_at(10), RequestId(0), 0..VERIFICATION_BLOCK_BYTES);
-        assert_eq!(poll_all(&mut machine, instant_at(209)), []);
-        assert_eq!(machine.deadline(instant_at(209)), Some(instant_at(210)));
-        assert_eq!(poll_all(&mut machine, instant_at(210)), [request_action(1, 1, VERIFICATION_BLOCK_BYTES..MIB)]);
-        assert_eq!(poll_all(&mut machine, instant_at(211)), []);
-        let (speaks, other) = if first_speaks { (0, 1) } else { (1, 0) };
-        machine.record_received_range(
+    for first_delivers in [true, false] {
+        let mut scheduler = RangeScheduler::new(Some(0..MIB), source_peers(2));
+        poll_all(&mut scheduler, instant_at(0));
+        scheduler.record_received_range(instant_at(10), RequestId(0), 0..VERIFICATION_BLOCK_BYTES);
+        assert_eq!(poll_all(&mut scheduler, instant_at(209)), []);
+        assert_eq!(scheduler.deadline(instant_at(209)), Some(instant_at(210)));
+        assert_eq!(poll_all(&mut scheduler, instant_at(210)), [request_action(1, 1, VERIFICATION_BLOCK_BYTES..MIB)]);
+        assert_eq!(poll_all(&mut scheduler, instant_at(211)), []);
+        let (winner, other) = if first_delivers { (0, 1) } else { (1, 0) };
+        scheduler.record_received_range(
             instant_at(220),
-            RequestId(speaks),
+            RequestId(winner),
             VERIFICATION_BLOCK_BYTES..2 * VERIFICATION_BLOCK_BYTES,
         );
-        assert_eq!(poll_all(&mut machine, instant_at(220)), [RangeAction::Cancel(RequestId(other))]);
+        assert_eq!(poll_all(&mut scheduler, instant_at(220)), [RangeAction::Cancel(RequestId(other))]);
     }
 }
 
 #[test]
 fn slow_last_block_is_also_requested_from_another_peer() {
-    let mut machine = RangeScheduler::new(Some(0..VERIFICATION_BLOCK_BYTES), source_peers(2));
-    poll_all(&mut machine, instant_at(0));
+    let mut scheduler = RangeScheduler::new(Some(0..VERIFICATION_BLOCK_BYTES), source_peers(2));
+    poll_all(&mut scheduler, instant_at(0));
     for step in 1..3u64 {
-        machine.record_received_range(instant_at(step * 100), RequestId(0), step - 1..step);
-        assert_eq!(poll_all(&mut machine, instant_at(step * 100)), []);
+        scheduler.record_received_range(instant_at(step * 100), RequestId(0), step - 1..step);
+        assert_eq!(poll_all(&mut scheduler, instant_at(step * 100)), []);
     }
-    machine.record_received_range(instant_at(300), RequestId(0), 2..3);
-    assert_eq!(poll_all(&mut machine, instant_at(300)), [request_action(1, 1, 3..VERIFICATION_BLOCK_BYTES)]);
-    machine.record_received_range(instant_at(310), RequestId(0), 3..4);
-    assert_eq!(poll_all(&mut machine, instant_at(310)), [], "a trickling peer does not cancel the hedged request");
-    machine.record_received_range(instant_at(320), RequestId(1), 3..VERIFICATION_BLOCK_BYTES);
-    assert_eq!(poll_all(&mut machine, instant_at(320)), [RangeAction::Cancel(RequestId(0))]);
-    assert!(machine.missing_ranges().is_empty());
+    scheduler.record_received_range(instant_at(300), RequestId(0), 2..3);
+    assert_eq!(poll_all(&mut scheduler, instant_at(300)), [request_action(1, 1, 3..VERIFICATION_BLOCK_BYTES)]);
+    scheduler.record_received_range(instant_at(310), RequestId(0), 3..4);
+    assert_eq!(poll_all(&mut scheduler, instant_at(310)), [], "a trickling peer does not cancel the hedged request");
+    scheduler.record_received_range(instant_at(320), RequestId(1), 3..VERIFICATION_BLOCK_BYTES);
+    assert_eq!(poll_all(&mut scheduler, instant_at(320)), [RangeAction::Cancel(RequestId(0))]);
+    assert!(scheduler.missing_ranges().is_empty());
 }
 
 #[test]
 fn failed_request_resumes_on_the_next_peer_until_none_is_left() {
-    let mut machine = RangeScheduler::new(Some(0..MIB), source_peers(2));
-    poll_all(&mut machine, instant_at(0));
-    machine.record_received_range(instant_at(10), RequestId(0), 0..3 * VERIFICATION_BLOCK_BYTES);
-    machine.record_failure(RequestId(0));
-    assert_eq!(poll_all(&mut machine, instant_at(10)), [request_action(1, 1, 3 * VERIFICATION_BLOCK_BYTES..MIB)]);
-    assert!(!machine.has_run_out_of_peers());
-    machine.record_failure(RequestId(1));
-    assert_eq!(poll_all(&mut machine, instant_at(20)), []);
-    assert!(machine.has_run_out_of_peers());
-    assert_eq!(machine.missing_ranges(), core::slice::from_ref(&(3 * VERIFICATION_BLOCK_BYTES..MIB)));
+    let mut scheduler = RangeScheduler::new(Some(0..MIB), source_peers(2));
+    poll_all(&mut scheduler, instant_at(0));
+    scheduler.record_received_range(instant_at(10), RequestId(0), 0..3 * VERIFICATION_BLOCK_BYTES);
+    scheduler.record_failure(RequestId(0));
+    assert_eq!(poll_all(&mut scheduler, instant_at(10)), [request_action(1, 1, 3 * VERIFICATION_BLOCK_BYTES..MIB)]);
+    assert!(!scheduler.has_run_out_of_peers());
+    scheduler.record_failure(RequestId(1));
+    assert_eq!(poll_all(&mut scheduler, instant_at(20)), []);
+    assert!(scheduler.has_run_out_of_peers());
+    assert_eq!(scheduler.missing_ranges(), core::slice::from_ref(&(3 * VERIFICATION_BLOCK_BYTES..MIB)));
 }
 
 #[test]
 fn disjoint_ranges_are_requested_sequentially() {
     let parts = [0..VERIFICATION_BLOCK_BYTES, 4 * VERIFICATION_BLOCK_BYTES..5 * VERIFICATION_BLOCK_BYTES];
-    let mut machine = RangeScheduler::new(parts.clone(), source_peers(2));
-    assert_eq!(poll_all(&mut machine, instant_at(0)), [request_action(0, 0, parts[0].clone())]);
-    machine.record_received_range(instant_at(1), RequestId(0), parts[0].clone());
+    let mut scheduler = RangeScheduler::new(parts.clone(), source_peers(2));
+    assert_eq!(poll_all(&mut scheduler, instant_at(0)), [request_action(0, 0, parts[0].clone())]);
+    scheduler.record_received_range(instant_at(1), RequestId(0), parts[0].clone());
     assert_eq!(
-        poll_all(&mut machine, instant_at(1)),
+        poll_all(&mut scheduler, instant_at(1)),
         [request_action(1, 0, parts[1].clone())],
         "the next range is requested from the proven peer"
     );
@@ -145,47 +145,47 @@ fn disjoint_ranges_are_requested_sequentially() {
 
 #[test]
 fn bytes_obtained_elsewhere_are_not_requested() {
-    let mut machine = RangeScheduler::new(Some(0..100 * VERIFICATION_BLOCK_BYTES), source_peers(1));
-    assert_eq!(poll_all(&mut machine, instant_at(0)), [request_action(0, 0, 0..100 * VERIFICATION_BLOCK_BYTES)]);
-    machine.mark_range_obtained_elsewhere(&(10 * VERIFICATION_BLOCK_BYTES..50 * VERIFICATION_BLOCK_BYTES));
-    machine.mark_range_obtained_elsewhere(&(51 * VERIFICATION_BLOCK_BYTES..53 * VERIFICATION_BLOCK_BYTES));
-    assert_eq!(poll_all(&mut machine, instant_at(1)), [], "the covered ranges are still far ahead");
-    machine.record_received_range(instant_at(2), RequestId(0), 0..10 * VERIFICATION_BLOCK_BYTES);
-    let anew = [
+    let mut scheduler = RangeScheduler::new(Some(0..100 * VERIFICATION_BLOCK_BYTES), source_peers(1));
+    assert_eq!(poll_all(&mut scheduler, instant_at(0)), [request_action(0, 0, 0..100 * VERIFICATION_BLOCK_BYTES)]);
+    scheduler.mark_range_obtained_elsewhere(&(10 * VERIFICATION_BLOCK_BYTES..50 * VERIFICATION_BLOCK_BYTES));
+    scheduler.mark_range_obtained_elsewhere(&(51 * VERIFICATION_BLOCK_BYTES..53 * VERIFICATION_BLOCK_BYTES));
+    assert_eq!(poll_all(&mut scheduler, instant_at(1)), [], "the covered ranges are still far ahead");
+    scheduler.record_received_range(instant_at(2), RequestId(0), 0..10 * VERIFICATION_BLOCK_BYTES);
+    let restart = [
         RangeAction::Cancel(RequestId(0)),
         request_action(1, 0, 50 * VERIFICATION_BLOCK_BYTES..51 * VERIFICATION_BLOCK_BYTES),
     ];
-    assert_eq!(poll_all(&mut machine, instant_at(2)), anew);
-    machine.record_received_range(
+    assert_eq!(poll_all(&mut scheduler, instant_at(2)), restart);
+    scheduler.record_received_range(
         instant_at(3),
         RequestId(1),
         50 * VERIFICATION_BLOCK_BYTES..51 * VERIFICATION_BLOCK_BYTES,
     );
     assert_eq!(
-        poll_all(&mut machine, instant_at(3)),
+        poll_all(&mut scheduler, instant_at(3)),
         [request_action(2, 0, 53 * VERIFICATION_BLOCK_BYTES..100 * VERIFICATION_BLOCK_BYTES)]
     );
-    machine.mark_range_obtained_elsewhere(&(0..100 * VERIFICATION_BLOCK_BYTES));
-    assert_eq!(poll_all(&mut machine, instant_at(4)), [RangeAction::Cancel(RequestId(2))]);
-    assert!(machine.missing_ranges().is_empty() && !machine.has_run_out_of_peers());
+    scheduler.mark_range_obtained_elsewhere(&(0..100 * VERIFICATION_BLOCK_BYTES));
+    assert_eq!(poll_all(&mut scheduler, instant_at(4)), [RangeAction::Cancel(RequestId(2))]);
+    assert!(scheduler.missing_ranges().is_empty() && !scheduler.has_run_out_of_peers());
 }
 
 #[test]
 fn source_added_later_helps_a_slow_request() {
-    let mut machine = RangeScheduler::new(Some(0..100 * MIB), source_peers(1));
-    poll_all(&mut machine, instant_at(0));
-    machine.record_received_range(instant_at(100), RequestId(0), 0..VERIFICATION_BLOCK_BYTES);
-    assert!(!machine.needs_more_peers(), "the rate has not been measured yet");
-    machine.record_received_range(
+    let mut scheduler = RangeScheduler::new(Some(0..100 * MIB), source_peers(1));
+    poll_all(&mut scheduler, instant_at(0));
+    scheduler.record_received_range(instant_at(100), RequestId(0), 0..VERIFICATION_BLOCK_BYTES);
+    assert!(!scheduler.needs_more_peers(), "the rate has not been measured yet");
+    scheduler.record_received_range(
         instant_at(250),
         RequestId(0),
         VERIFICATION_BLOCK_BYTES..2 * VERIFICATION_BLOCK_BYTES,
     );
-    assert!(machine.needs_more_peers());
-    source_peers(2).into_iter().for_each(|source| machine.add_peer(source));
-    assert!(!machine.needs_more_peers());
-    let actions = poll_all(&mut machine, instant_at(250));
-    assert!(matches!(&actions[..], [RangeAction::Request { peer: whom, .. }] if *whom == peer(1)), "{actions:?}");
+    assert!(scheduler.needs_more_peers());
+    source_peers(2).into_iter().for_each(|source| scheduler.add_peer(source));
+    assert!(!scheduler.needs_more_peers());
+    let actions = poll_all(&mut scheduler, instant_at(250));
+    assert!(matches!(&actions[..], [RangeAction::Request { peer: chosen, .. }] if *chosen == peer(1)), "{actions:?}");
 }
 
 /// The behaviour of a simulated peer for every request.
@@ -203,8 +203,8 @@ struct PeerBehaviour {
 struct SimulatedTransfer {
     id: RequestId,
     peer: usize,
-    left: Range<u64>,
-    begins: u64,
+    remaining: Range<u64>,
+    starts_at: u64,
     last: u64,
 }
 
@@ -215,56 +215,56 @@ struct SimulationResult {
     received: u64,
 }
 
-fn simulate_download(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
-    let mut machine = RangeScheduler::new(Some(0..size), source_peers(u8::try_from(conducts.len()).unwrap()));
+fn simulate_download(behaviours: &[PeerBehaviour], size: u64) -> SimulationResult {
+    let mut scheduler = RangeScheduler::new(Some(0..size), source_peers(u8::try_from(behaviours.len()).unwrap()));
     let mut sending: Vec<SimulatedTransfer> = Vec::new();
-    let mut sent = vec![0; conducts.len()];
+    let mut sent = vec![0; behaviours.len()];
     let mut received = 0;
     for now in 0..10_000_000u64 {
-        for action in poll_all(&mut machine, instant_at(now)) {
+        for action in poll_all(&mut scheduler, instant_at(now)) {
             match action {
                 RangeAction::Cancel(id) => {
-                    assert!(sending.iter().any(|each| each.id == id), "{id:?} was cancelled twice or after it ended");
-                    sending.retain(|each| each.id != id);
+                    assert!(sending.iter().any(|transfer| transfer.id == id), "{id:?} was cancelled twice or after it ended");
+                    sending.retain(|transfer| transfer.id != id);
                 }
                 RangeAction::Request { request, peer, bytes } => {
                     let peer = usize::from(peer.0[0]);
-                    assert!(sending.iter().all(|each| each.peer != peer), "each peer has at most one request");
+                    assert!(sending.iter().all(|transfer| transfer.peer != peer), "each peer has at most one request");
                     assert!(!bytes.is_empty() && bytes.end <= size);
-                    let begins = now + conducts[peer].first_byte;
-                    sending.push(SimulatedTransfer { id: request, peer, left: bytes, begins, last: now });
+                    let starts_at = now + behaviours[peer].first_byte;
+                    sending.push(SimulatedTransfer { id: request, peer, remaining: bytes, starts_at, last: now });
                 }
             }
         }
         assert!(sending.len() <= PARALLEL_RANGE_REQUESTS_MAX);
-        let missing: u64 = machine.missing_ranges().iter().map(|range| range.end - range.start).sum();
-        if missing == 0 || machine.has_run_out_of_peers() {
+        let missing: u64 = scheduler.missing_ranges().iter().map(|range| range.end - range.start).sum();
+        if missing == 0 || scheduler.has_run_out_of_peers() {
             return SimulationResult { missing, took: now, received };
         }
         assert!(!sending.is_empty(), "a peer is available, but no request is running");
-        let mut gone = Vec::new();
-        for each in &mut sending {
-            let stats = &conducts[each.peer];
-            if sent[each.peer] >= stats.fails_after
-                || instant_at(now).since(instant_at(each.last)) >= SILENT_PEER_TIMEOUT
+        let mut failed = Vec::new();
+        for transfer in &mut sending {
+            let behaviour = &behaviours[transfer.peer];
+            if sent[transfer.peer] >= behaviour.fails_after
+                || instant_at(now).since(instant_at(transfer.last)) >= SILENT_PEER_TIMEOUT
             {
-                gone.push(each.id);
+                failed.push(transfer.id);
                 continue;
             }
-            if now < each.begins || stats.silence.contains(&now) {
+            if now < transfer.starts_at || behaviour.silence.contains(&now) {
                 continue;
             }
-            let end = (each.left.start + stats.bytes).min(each.left.end);
-            machine.record_received_range(instant_at(now), each.id, each.left.start..end);
-            sent[each.peer] += end - each.left.start;
-            received += end - each.left.start;
-            (each.left.start, each.last) = (end, now);
+            let end = (transfer.remaining.start + behaviour.bytes).min(transfer.remaining.end);
+            scheduler.record_received_range(instant_at(now), transfer.id, transfer.remaining.start..end);
+            sent[transfer.peer] += end - transfer.remaining.start;
+            received += end - transfer.remaining.start;
+            (transfer.remaining.start, transfer.last) = (end, now);
         }
-        for id in gone {
-            machine.record_failure(id);
-            sending.retain(|each| each.id != id);
+        for id in failed {
+            scheduler.record_failure(id);
+            sending.retain(|transfer| transfer.id != id);
         }
-        sending.retain(|each| !each.left.is_empty());
+        sending.retain(|transfer| !transfer.remaining.is_empty());
     }
     panic!("the transfer never finished");
 }
@@ -290,9 +290,9 @@ fn slow_peers_together_approach_their_combined_rate() {
 #[test]
 fn stalled_peer_costs_only_the_hedge_delay() {
     let silent = PeerBehaviour { silence: 50..u64::MAX, ..steady_peer(100_000) };
-    let ran = simulate_download(&[silent, steady_peer(100_000)], 20 * MIB);
-    assert!(ran.took <= 20 * MIB / 100_000 + 200 + 5, "{} ms", ran.took);
-    assert_eq!(ran.received, 20 * MIB);
+    let result = simulate_download(&[silent, steady_peer(100_000)], 20 * MIB);
+    assert!(result.took <= 20 * MIB / 100_000 + 200 + 5, "{} ms", result.took);
+    assert_eq!(result.received, 20 * MIB);
 }
 
 fn arbitrary_peer_behaviour() -> impl Strategy<Value = PeerBehaviour> {
@@ -307,15 +307,15 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn download_completes_if_one_peer_is_healthy(conducts in prop::collection::vec(arbitrary_peer_behaviour(), 1..7), size in 1..8 * MIB, sound: bool) {
-        let mut conducts = conducts;
-        if sound {
-            conducts.push(steady_peer(1000));
+    fn download_completes_if_one_peer_is_healthy(behaviours in prop::collection::vec(arbitrary_peer_behaviour(), 1..7), size in 1..8 * MIB, has_healthy_peer: bool) {
+        let mut behaviours = behaviours;
+        if has_healthy_peer {
+            behaviours.push(steady_peer(1000));
         }
-        let ran = simulate_download(&conducts, size);
-        if sound {
-            prop_assert_eq!(ran.missing, 0);
+        let result = simulate_download(&behaviours, size);
+        if has_healthy_peer {
+            prop_assert_eq!(result.missing, 0);
         }
-        prop_assert!(ran.received >= size - ran.missing);
+        prop_assert!(result.received >= size - result.missing);
     }
 }

@@ -133,10 +133,10 @@ impl Zones {
     fn try_start_upstream_rate_test(&mut self, now: Instant, holder: NodeId, details: LeaseRequestDetails) -> bool {
         let is_needed = self.view.own.upstream_rate.is_none() && self.transfer_rate_from_zone_of(holder).is_some();
         let is_large = details.size.is_some_and(|size| size >= RATE_SAMPLE_BYTES_MIN + RATE_SAMPLE_BYTES_MIN / 4);
-        let starts = is_needed && is_large && now >= self.measure_at;
-        if starts {
+        let should_start = is_needed && is_large && now >= self.measure_at;
+        if should_start {
             self.measure_at = now + UPSTREAM_RATE_TEST_INTERVAL;
         }
-        starts
+        should_start
     }
 }

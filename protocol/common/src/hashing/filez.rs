@@ -64,8 +64,8 @@ impl FilezHasher {
     /// Returns the checksum, or `None` if the input was not a complete and valid `.filez`.
     pub(super) fn finish(self) -> Option<[u8; 32]> {
         let content = self.content.filter(|_| !self.is_broken)?;
-        let is_whole = content.remaining == 0 && content.has_ended == content.is_file;
-        is_whole.then(|| self.sha256.finalize().into())
+        let is_complete = content.remaining == 0 && content.has_ended == content.is_file;
+        is_complete.then(|| self.sha256.finalize().into())
     }
 
     /// Consumes the bytes that belong to the header and returns the remainder.
@@ -97,22 +97,22 @@ impl FilezHasher {
     }
 
     fn hash_header_and_create_decoder(&mut self) -> Option<ContentDecoder> {
-        let (prelude, header) = self.head.split_at(HEADER_PREFIX_BYTES);
-        let (size, named) = header.split_at_checked(SIZE_FIELD_LEN)?;
-        let (fields, offset) = named.split_at_checked(named.len().checked_sub(gvariant_offset_width(header.len()))?)?;
+        let (prefix, header) = self.head.split_at(HEADER_PREFIX_BYTES);
+        let (size, hashed_header) = header.split_at_checked(SIZE_FIELD_LEN)?;
+        let (fields, offset) = hashed_header.split_at_checked(hashed_header.len().checked_sub(gvariant_offset_width(header.len()))?)?;
         let mut bytes = [0; 4];
         bytes[..offset.len()].copy_from_slice(offset);
         let offset = u32::from_le_bytes(bytes).checked_sub(u32::try_from(SIZE_FIELD_LEN).ok()?)?;
         let offset_len = (1..=4).find(|len| gvariant_offset_width(fields.len() + len) == *len)?;
         let length = u32::try_from(fields.len() + offset_len).ok()?;
         self.sha256.update(length.to_be_bytes());
-        self.sha256.update(&prelude[4..]);
+        self.sha256.update(&prefix[4..]);
         self.sha256.update(fields);
         self.sha256.update(&offset.to_le_bytes()[..offset_len]);
-        let left = u64::from_be_bytes(size.try_into().ok()?);
+        let remaining = u64::from_be_bytes(size.try_into().ok()?);
         let mode = u32::from_be_bytes(fields.get(MODE_FIELD_RANGE)?.try_into().ok()?);
         let is_file = mode & 0o170_000 == 0o100_000;
-        Some(ContentDecoder { inflate: Decompress::new(false), remaining: left, is_file, has_ended: false })
+        Some(ContentDecoder { inflate: Decompress::new(false), remaining, is_file, has_ended: false })
     }
 }
 
@@ -123,19 +123,19 @@ impl ContentDecoder {
         if self.has_ended || !self.is_file {
             return None;
         }
-        let mut piece = [0; UNPACK_BUFFER_BYTES];
+        let mut buffer = [0; UNPACK_BUFFER_BYTES];
         loop {
-            let (taken, given) = (self.inflate.total_in(), self.inflate.total_out());
-            let status = self.inflate.decompress(bytes, &mut piece, FlushDecompress::None).ok()?;
-            let taken = usize::try_from(self.inflate.total_in() - taken).ok()?;
-            let given = usize::try_from(self.inflate.total_out() - given).ok()?;
-            self.remaining = self.remaining.checked_sub(given as u64)?;
+            let (consumed, produced) = (self.inflate.total_in(), self.inflate.total_out());
+            let status = self.inflate.decompress(bytes, &mut buffer, FlushDecompress::None).ok()?;
+            let consumed = usize::try_from(self.inflate.total_in() - consumed).ok()?;
+            let produced = usize::try_from(self.inflate.total_out() - produced).ok()?;
+            self.remaining = self.remaining.checked_sub(produced as u64)?;
             self.has_ended = status == Status::StreamEnd;
-            sha256.update(&piece[..given]);
-            bytes = &bytes[taken..];
+            sha256.update(&buffer[..produced]);
+            bytes = &bytes[consumed..];
             // Return unless the output buffer was filled, in which case the decompressor may have more output pending.
-            if self.has_ended || given < UNPACK_BUFFER_BYTES {
-                return (self.has_ended || bytes.is_empty() || taken + given > 0).then_some(bytes);
+            if self.has_ended || produced < UNPACK_BUFFER_BYTES {
+                return (self.has_ended || bytes.is_empty() || consumed + produced > 0).then_some(bytes);
             }
         }
     }
@@ -148,11 +148,11 @@ mod tests {
     use flate2::write::DeflateEncoder;
     use std::io::Write;
 
-    /// Feeds `filez` to the hasher in chunks of `piece` bytes and returns the checksum in hexadecimal.
-    fn checksum_in_hex(filez: &[u8], piece: usize) -> Option<String> {
-        let mut unpacked = FilezHasher::default();
-        filez.chunks(piece).for_each(|bytes| unpacked.update(bytes));
-        Some(unpacked.finish()?.iter().map(|byte| format!("{byte:02x}")).collect())
+    /// Feeds `filez` to the hasher in chunks of `chunk_size` bytes and returns the checksum in hexadecimal.
+    fn checksum_in_hex(filez: &[u8], chunk_size: usize) -> Option<String> {
+        let mut hasher = FilezHasher::default();
+        filez.chunks(chunk_size).for_each(|bytes| hasher.update(bytes));
+        Some(hasher.finish()?.iter().map(|byte| format!("{byte:02x}")).collect())
     }
 
     /// Builds a `.filez` for a world-readable file owned by root, as libostree 2022.7 does, but with the given
@@ -171,8 +171,8 @@ mod tests {
     fn checksum_is_independent_of_compression_and_chunking() {
         let expected = checksum_in_hex(&sample_filez_object(9), usize::MAX);
         assert_eq!(expected.as_deref(), Some(SAMPLE_OBJECT_DIGEST));
-        for (level, piece) in [(0, 1), (0, 7), (1, 100), (6, 26), (9, 1)] {
-            assert_eq!(checksum_in_hex(&sample_filez_object(level), piece), expected, "{level} {piece}");
+        for (level, chunk_size) in [(0, 1), (0, 7), (1, 100), (6, 26), (9, 1)] {
+            assert_eq!(checksum_in_hex(&sample_filez_object(level), chunk_size), expected, "{level} {chunk_size}");
         }
     }
 
@@ -187,14 +187,14 @@ mod tests {
         assert_eq!(checksum_in_hex(&[&whole[..], b"x"].concat(), 10), None, "trailing bytes are invalid");
         assert_eq!(checksum_in_hex(b"<!doctype html><html><body>Please log in</body></html>", 10), None);
         assert_eq!(checksum_in_hex(&[0; 100], 10), None);
-        let is_noticed = |at: &usize| {
+        let is_detected = |at: &usize| {
             let mut damaged = whole.clone();
             damaged[*at] ^= 1;
             checksum_in_hex(&damaged, 100).as_deref() != Some(SAMPLE_OBJECT_DIGEST)
         };
         // Corrupt only the first 48 bytes. Later bytes include deflate back-references, and changing one of those can
         // still produce the same content.
-        let missed: Vec<_> = (0..48).filter(|at| !is_noticed(at)).collect();
+        let missed: Vec<_> = (0..48).filter(|at| !is_detected(at)).collect();
         assert!(missed.is_empty(), "{missed:?}");
     }
 

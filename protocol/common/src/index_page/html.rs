@@ -18,20 +18,20 @@ pub(super) fn visit_links(
             at = end.map_or(text.len(), |end| tag + end + 3);
             continue;
         }
-        let name = rest.iter().position(|byte| !byte.is_ascii_alphanumeric()).unwrap_or(rest.len());
-        let is_base = rest[..name].eq_ignore_ascii_case(b"base");
-        let is_link = is_base || rest[..name].eq_ignore_ascii_case(b"a");
+        let name_length = rest.iter().position(|byte| !byte.is_ascii_alphanumeric()).unwrap_or(rest.len());
+        let is_base = rest[..name_length].eq_ignore_ascii_case(b"base");
+        let is_link = is_base || rest[..name_length].eq_ignore_ascii_case(b"a");
         let ([href, metadata, old_metadata], end) =
-            find_attributes(text, tag + name, ["href", "data-core-metadata", "data-dist-info-metadata"]);
-        let value = |place: Range<usize>| std::str::from_utf8(&text[place]).ok();
-        if let Some(place) = href.filter(|_| is_link)
-            && let Some(target) = value(place.clone())
+            find_attributes(text, tag + name_length, ["href", "data-core-metadata", "data-dist-info-metadata"]);
+        let value = |range: Range<usize>| std::str::from_utf8(&text[range]).ok();
+        if let Some(range) = href.filter(|_| is_link)
+            && let Some(target) = value(range.clone())
         {
-            let is_quoted = matches!(text[place.start - 1], b'"' | b'\'');
+            let is_quoted = matches!(text[range.start - 1], b'"' | b'\'');
             let encode = if is_quoted { escape_attribute } else { escape_and_quote_attribute };
             let metadata_digest = metadata.or(old_metadata).and_then(value).and_then(sha256_in_fragment);
             visit(Link {
-                place,
+                range,
                 target: unescape_attribute(target.trim()),
                 hash: None,
                 metadata_digest,

@@ -16,10 +16,10 @@ struct FileEntry {
 
 impl FileEntry {
     /// Stores the JSON string `value` if it is the file's URL or one of its digests. `keys` is the path of JSON keys
-    /// that leads to the value within the file's entry, and `place` is the value's byte range in the page.
-    fn record_json_string(&mut self, keys: &[String], place: Range<usize>, value: String) {
+    /// that leads to the value within the file's entry, and `range` is the value's byte range in the page.
+    fn record_json_string(&mut self, keys: &[String], range: Range<usize>, value: String) {
         match keys {
-            [key] if key == "url" => self.url = Some((place, value)),
+            [key] if key == "url" => self.url = Some((range, value)),
             [key, algorithm] if key == "hashes" => {
                 if let Some(index) = PIP_HASH_ALGORITHMS.iter().position(|known| known == algorithm) {
                     self.hashes[index] = Some(value);
@@ -33,11 +33,11 @@ impl FileEntry {
     }
 
     fn into_link(self) -> Option<Link<'static>> {
-        let (place, target) = self.url?;
+        let (range, target) = self.url?;
         let mut hashes = PIP_HASH_ALGORITHMS.iter().zip(self.hashes);
         let hash = hashes.find_map(|(algorithm, hex)| Some(format!("{algorithm}={}", hex?)));
         let encode = |link: &str| serde_json::Value::from(link).to_string();
-        Some(Link { place, target: target.into(), hash, metadata_digest: self.metadata_digest, is_base: false, encode })
+        Some(Link { range, target: target.into(), hash, metadata_digest: self.metadata_digest, is_base: false, encode })
     }
 }
 
@@ -61,11 +61,11 @@ pub(super) fn visit_links(
                 keys.pop();
             }
             b'"' => {
-                let place = at - 1..end_of_string(text, at);
-                at = place.end;
-                let Ok(value) = serde_json::from_slice::<String>(&text[place.clone()]) else { continue };
+                let range = at - 1..end_of_string(text, at);
+                at = range.end;
+                let Ok(value) = serde_json::from_slice::<String>(&text[range.clone()]) else { continue };
                 if !text[at..].trim_ascii_start().starts_with(b":") {
-                    file.record_json_string(key_path_in_file_entry(&keys), place, value);
+                    file.record_json_string(key_path_in_file_entry(&keys), range, value);
                 } else if let Some(key) = keys.last_mut() {
                     *key = value;
                 }

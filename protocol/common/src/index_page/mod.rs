@@ -117,9 +117,9 @@ pub fn rewrite_links(
         };
         let address = if link_route == LinkDestination::Cache { url.request_path_on_cache() } else { url.to_string() };
         let separator = if fragment.is_empty() { "" } else { "#" };
-        output.extend_from_slice(&text[copied..link.place.start]);
+        output.extend_from_slice(&text[copied..link.range.start]);
         output.extend_from_slice((link.encode)(&format!("{address}{separator}{fragment}")).as_bytes());
-        copied = link.place.end;
+        copied = link.range.end;
         Ok(())
     };
     if text.trim_ascii_start().starts_with(b"{") {
@@ -133,7 +133,7 @@ pub fn rewrite_links(
 
 /// A link on a Python index page, with its byte range and the function that escapes the rewritten URL for HTML or JSON.
 struct Link<'t> {
-    place: Range<usize>,
+    range: Range<usize>,
     target: Cow<'t, str>,
     /// The file's hash from the `hashes` key of a JSON page, as `ALGORITHM=HEX`.
     hash: Option<String>,

@@ -18,7 +18,7 @@ fn rewrite_test_page(text: &str) -> (String, Vec<(String, bool)>) {
 
 #[test]
 fn links_in_unusual_markup_are_rewritten() {
-    for (link, led_back) in [
+    for (link, rewritten_link) in [
         (
             r#"<a href="https://files.example.org/a-1.whl#sha256=SHA" data-yanked="">a</a>"#,
             r#"<a href="/HTTPS///files.example.org/a-1.whl#sha256=SHA" data-yanked="">a</a>"#,
@@ -33,7 +33,7 @@ fn links_in_unusual_markup_are_rewritten() {
             r#"<base href="/HTTPS///b.example.org/c/"><a href="/HTTPS///b.example.org/c/a.whl">"#,
         ),
     ] {
-        assert_eq!(rewrite_test_page(link).0, led_back, "{link}");
+        assert_eq!(rewrite_test_page(link).0, rewritten_link, "{link}");
     }
     for same in [
         r##"<a href="mailto:a@example.org">, <a href="#top">, <a name="x">, <a>, <a href"##,
@@ -88,7 +88,7 @@ fn metadata_digest_is_read_in_both_formats() {
 fn page_beyond_a_limit_is_refused() {
     let url = Url::parse("https://index.example.org/simple/a/").unwrap();
     let base = format!("<base href='/{}/'>", "x".repeat(4000));
-    for (text, excess) in [
+    for (text, expected_error) in [
         (format!("{{{}", "[".repeat(JSON_DEPTH_MAX)), PageRewriteError::Depth),
         ("<a href=>".repeat(LINKS_PER_PAGE_MAX + 1), PageRewriteError::Links),
         // These links add nothing to the output, but the length of the `<base>` URL counts towards the size limit for a
@@ -97,7 +97,7 @@ fn page_beyond_a_limit_is_refused() {
     ] {
         assert_eq!(
             rewrite_links(text.as_bytes(), &url, LinkFragments::WithDigest, |_| LinkDestination::Cache).err(),
-            Some(excess)
+            Some(expected_error)
         );
     }
 }

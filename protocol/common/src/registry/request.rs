@@ -30,20 +30,20 @@ impl RegistryRequest {
         }
         let kind = RegistryPath::parse(path)?.kind;
         let rest = path.strip_prefix("/v2/")?;
-        let (first, below) = rest.split_once('/')?;
-        let named = query.split('&').find_map(|parameter| parameter.strip_prefix("ns="));
-        let named = named.map(|named| percent_decode_str(named).decode_utf8()).transpose().ok()?;
+        let (first, after_first) = rest.split_once('/')?;
+        let ns_parameter = query.split('&').find_map(|parameter| parameter.strip_prefix("ns="));
+        let ns_parameter = ns_parameter.map(|ns_parameter| percent_decode_str(ns_parameter).decode_utf8()).transpose().ok()?;
         let is_host = first.contains(['.', ':']);
-        let (registry, rest) = match named.as_deref().map(host_serving_registry) {
+        let (registry, rest) = match ns_parameter.as_deref().map(host_serving_registry) {
             // containerd adds the `ns` parameter even if its configured mirror URL already names the registry in the
             // path. In that case, remove the registry from the path.
-            Some(registry) if is_host && registry == host_serving_registry(first) => (registry, below),
+            Some(registry) if is_host && registry == host_serving_registry(first) => (registry, after_first),
             Some(registry) => (registry, rest),
-            None if is_host => (host_serving_registry(first), below),
+            None if is_host => (host_serving_registry(first), after_first),
             None => (DOCKER_HUB_SERVER, rest),
         };
         // Docker Hub's official images are named without their `library/` namespace.
-        let dir = if registry == DOCKER_HUB_SERVER && RegistryPath::parse(&format!("/v2/{rest}"))?.lacks_namespace() {
+        let namespace = if registry == DOCKER_HUB_SERVER && RegistryPath::parse(&format!("/v2/{rest}"))?.lacks_namespace() {
             "library/"
         } else {
             ""
@@ -53,7 +53,7 @@ impl RegistryRequest {
             |parameter: &&str| kind == ResourceKind::List && !parameter.is_empty() && !parameter.starts_with("ns=");
         let query = query.split('&').filter(is_kept).collect::<Vec<_>>().join("&");
         let separator = if query.is_empty() { "" } else { "?" };
-        let url = Url::from_parts(true, registry, &format!("/v2/{dir}{rest}{separator}{query}")).ok()?;
+        let url = Url::from_parts(true, registry, &format!("/v2/{namespace}{rest}{separator}{query}")).ok()?;
         RegistryPath::parse(url.path()).is_some().then_some(Self::Content(url))
     }
 }
@@ -111,7 +111,7 @@ mod tests {
             assert_parses_to_url(&path, url);
         }
         assert_eq!(RegistryRequest::parse("/v2/"), Some(RegistryRequest::VersionCheck));
-        for none in [
+        for invalid in [
             "/v2/a",
             "/v2/pool/a_1_amd64.deb",
             "/v2/_catalog",
@@ -120,7 +120,7 @@ mod tests {
             "/v2/a/manifests/latest?ns=user@host",
             "/v2/a/manifests/latest?ns=a%00b",
         ] {
-            assert_eq!(RegistryRequest::parse(none), None, "{none}");
+            assert_eq!(RegistryRequest::parse(invalid), None, "{invalid}");
         }
     }
 }

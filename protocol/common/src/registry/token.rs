@@ -87,8 +87,8 @@ impl TokenServer {
         let parameters = self.service.iter().map(|service| ("service", service)).chain([("scope", &scope)]);
         let query = parameters.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
         let path = self.realm.path_and_query();
-        let sign = if path.contains('?') { '&' } else { '?' };
-        let path = format!("{path}{sign}{}", query.collect::<Vec<_>>().join("&"));
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let path = format!("{path}{separator}{}", query.collect::<Vec<_>>().join("&"));
         self.realm.with_path_and_query(&path).unwrap_or_else(|_| self.realm.clone())
     }
 }
@@ -135,7 +135,7 @@ mod tests {
         ] {
             assert_eq!(url_for(challenge), Some(url), "{challenge}");
         }
-        for none in [
+        for invalid in [
             "",
             "Bearer",
             "Bearer realm=\"",
@@ -143,7 +143,7 @@ mod tests {
             "Bearer realm=\"http://auth.example.org/\"",
             "Basic realm=\"https://auth.example.org/\"",
         ] {
-            assert_eq!(url_for(none), None, "{none}");
+            assert_eq!(url_for(invalid), None, "{invalid}");
         }
     }
 
@@ -155,8 +155,8 @@ mod tests {
         };
         assert_eq!(read(r#"{"token": "a", "expires_in": 300}"#), Some(("Bearer a".into(), 300)));
         assert_eq!(read(r#"{"access_token": "b", "issued_at": "now"}"#), Some(("Bearer b".into(), 60)));
-        for none in ["{}", r#"{"token": ""}"#, "<html>", r#"{"token": "a\nb"}"#] {
-            assert_eq!(read(none), None, "{none}");
+        for invalid in ["{}", r#"{"token": ""}"#, "<html>", r#"{"token": "a\nb"}"#] {
+            assert_eq!(read(invalid), None, "{invalid}");
         }
     }
 }
