@@ -75,13 +75,13 @@ pub fn decode_object_metadata(key: &KeyHash, description: &ObjectDescription) ->
             None => None,
         },
     };
-    let is_selected = url.key_hash() == *key || digest.as_ref().and_then(Digest::content_cache_key) == Some(*key);
-    is_selected.then_some(ObjectMetadata { url, head, class, digest })
+    let matches_key = url.key_hash() == *key || digest.as_ref().and_then(Digest::content_cache_key) == Some(*key);
+    matches_key.then_some(ObjectMetadata { url, head, class, digest })
 }
 
-fn wire_code_of<T: PartialEq>(all: &[T], one: T) -> u8 {
+fn wire_code_of<T: PartialEq>(all: &[T], value: T) -> u8 {
     // The fallback value `u8::MAX` is never used, because `all` lists every content class or every digest algorithm.
-    all.iter().position(|each| *each == one).and_then(|index| u8::try_from(index).ok()).unwrap_or(u8::MAX)
+    all.iter().position(|entry| *entry == value).and_then(|index| u8::try_from(index).ok()).unwrap_or(u8::MAX)
 }
 
 #[cfg(test)]
@@ -111,29 +111,29 @@ mod tests {
 
     #[test]
     fn object_metadata_survives_encoding_and_decoding() {
-        let mut several = example_response_head(&[("etag", "\"1\""), ("content-type", "text/plain")]);
-        several.headers.append("link", "<a>".parse().unwrap());
-        several.headers.append("link", "<b>".parse().unwrap());
-        for (number, class) in CONTENT_CLASSES_BY_WIRE_CODE.into_iter().enumerate() {
-            for (width, algorithm) in DIGEST_ALGORITHMS_BY_WIRE_CODE.into_iter().enumerate() {
+        let mut head = example_response_head(&[("etag", "\"1\""), ("content-type", "text/plain")]);
+        head.headers.append("link", "<a>".parse().unwrap());
+        head.headers.append("link", "<b>".parse().unwrap());
+        for (class_code, class) in CONTENT_CLASSES_BY_WIRE_CODE.into_iter().enumerate() {
+            for (algorithm_code, algorithm) in DIGEST_ALGORITHMS_BY_WIRE_CODE.into_iter().enumerate() {
                 let digest = Digest::new(algorithm, &vec![9; algorithm.digest_len()]).unwrap();
-                let encoded = encode_object_metadata(&example_url(), &several, class, Some(&digest)).unwrap();
+                let encoded = encode_object_metadata(&example_url(), &head, class, Some(&digest)).unwrap();
                 assert_eq!(
                     (usize::from(encoded.class), encoded.digest.as_ref().map(|d| d.algorithm)),
-                    (number, Some(width as u8))
+                    (class_code, Some(algorithm_code as u8))
                 );
-                assert_eq!(decode_example_metadata(&encoded), Some((several.clone(), class, Some(digest))));
+                assert_eq!(decode_example_metadata(&encoded), Some((head.clone(), class, Some(digest))));
             }
         }
-        let encoded = encode_object_metadata(&example_url(), &several, ContentClass::Package, None).unwrap();
-        assert_eq!(decode_example_metadata(&encoded), Some((several, ContentClass::Package, None)));
+        let encoded = encode_object_metadata(&example_url(), &head, ContentClass::Package, None).unwrap();
+        assert_eq!(decode_example_metadata(&encoded), Some((head, ContentClass::Package, None)));
     }
 
     #[test]
     fn invalid_metadata_is_refused_but_unknown_class_or_algorithm_is_tolerated() {
         let encoded =
             encode_object_metadata(&example_url(), &example_response_head(&[]), ContentClass::Package, None).unwrap();
-        let of = |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: BoundedBytes::truncated(bytes) };
+        let digest_with = |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: BoundedBytes::truncated(bytes) };
         let wrong = [
             ObjectDescription { status: 99, ..encoded.clone() },
             ObjectDescription { name: BoundedBytes::truncated(b"http://example.org/b.rpm"), ..encoded.clone() },
@@ -143,10 +143,10 @@ mod tests {
                 headers: BoundedVec::truncated(HttpHeader::new(b"name", b"two\r\nlines")),
                 ..encoded.clone()
             },
-            ObjectDescription { digest: Some(of(2, &[1; 31])), ..encoded.clone() },
+            ObjectDescription { digest: Some(digest_with(2, &[1; 31])), ..encoded.clone() },
         ];
         assert!(wrong.iter().all(|wrong| decode_example_metadata(wrong).is_none()));
-        let later = ObjectDescription { class: 200, digest: Some(of(200, &[1; 3])), ..encoded };
+        let later = ObjectDescription { class: 200, digest: Some(digest_with(200, &[1; 3])), ..encoded };
         assert_eq!(decode_example_metadata(&later), Some((example_response_head(&[]), ContentClass::Other, None)));
     }
 

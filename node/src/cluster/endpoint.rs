@@ -42,7 +42,7 @@ const UDP_PAYLOAD_BYTES_MAX: u16 = 6_500;
 /// The maximum number of pending incoming handshakes.
 const PENDING_HANDSHAKES_MAX: usize = 256;
 
-/// Opens this node's QUIC endpoint at `address`, where `[::]` includes IPv4. The packet filter `noise` counts the
+/// Opens this node's QUIC endpoint at `address`, where `[::]` includes IPv4. `packet_filter` counts the
 /// packets that do not come from a node.
 ///
 /// # Errors
@@ -51,19 +51,19 @@ const PENDING_HANDSHAKES_MAX: usize = 256;
 pub fn open_quic_endpoint(
     identity: &Identity,
     address: SocketAddr,
-    noise: &Arc<PacketFilter>,
+    packet_filter: &Arc<PacketFilter>,
 ) -> anyhow::Result<Endpoint> {
-    let (socket, buffer) = net::bind_udp(address, SOCKET_BUFFER_BYTES).with_context(|| {
+    let (socket, buffer_size) = net::bind_udp(address, SOCKET_BUFFER_BYTES).with_context(|| {
         format!(
             "cannot use UDP at {address}. Check whether another program is using the port; nodes communicate \
              over UDP on the `listen` port"
         )
     })?;
-    if buffer < SOCKET_BUFFER_BYTES {
+    if buffer_size < SOCKET_BUFFER_BYTES {
         tracing::info!(
             "the kernel limits UDP socket buffers to {} KiB. For faster transfers between nodes, run: sysctl \
              -w net.core.rmem_max={SOCKET_BUFFER_BYTES} net.core.wmem_max={SOCKET_BUFFER_BYTES}",
-            buffer >> 10
+            buffer_size >> 10
         );
     }
     let transport = Arc::new(quic_transport_config());
@@ -79,18 +79,18 @@ pub fn open_quic_endpoint(
     // recognise packets that are not QUIC.
     config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
-    let socket = Arc::new(FilteredSocket { socket, ids, noise: noise.clone() });
+    let socket = Arc::new(FilteredSocket { socket, ids, packet_filter: packet_filter.clone() });
     let mut endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(TokioRuntime))?;
     endpoint.set_default_client_config(client);
     Ok(endpoint)
 }
 
 fn quic_transport_config() -> TransportConfig {
-    let mut packets = MtuDiscoveryConfig::default();
-    packets.upper_bound(UDP_PAYLOAD_BYTES_MAX);
+    let mut mtu_discovery = MtuDiscoveryConfig::default();
+    mtu_discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut transport = TransportConfig::default();
     transport
-        .mtu_discovery_config(Some(packets))
+        .mtu_discovery_config(Some(mtu_discovery))
         .max_concurrent_bidi_streams(REQUEST_STREAMS_PER_PEER_MAX.into())
         .max_concurrent_uni_streams(UNIDIRECTIONAL_STREAMS_MAX.into())
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
@@ -108,7 +108,7 @@ fn quic_transport_config() -> TransportConfig {
 /// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to an IPv4 address.
 pub(super) fn unmap_ipv4_address(address: SocketAddr) -> SocketAddr {
     match address {
-        SocketAddr::V6(six) if six.ip().to_ipv4_mapped().is_some() => {
+        SocketAddr::V6(v6) if v6.ip().to_ipv4_mapped().is_some() => {
             SocketAddr::new(address.ip().to_canonical(), address.port())
         }
         _ => address,

@@ -209,17 +209,17 @@ pub fn save_site_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow
 /// Atomically writes a file that only its owner can read. When run as root, makes the directory's owner the owner of
 /// the file, so that the service user can read the file.
 pub fn write_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let _ = std::fs::remove_file(&new);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+    let temp_path = path.with_extension("new");
+    let _ = std::fs::remove_file(&temp_path);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
     file.write_all(bytes)?;
     let dir = File::open(path.parent().unwrap_or(Path::new(".")))?;
-    let (theirs, ours) = (dir.metadata()?, file.metadata()?);
-    if rustix::process::geteuid().is_root() && theirs.uid() != ours.uid() {
-        fchown(&file, Some(theirs.uid()), Some(theirs.gid()))?;
+    let (dir_metadata, file_metadata) = (dir.metadata()?, file.metadata()?);
+    if rustix::process::geteuid().is_root() && dir_metadata.uid() != file_metadata.uid() {
+        fchown(&file, Some(dir_metadata.uid()), Some(dir_metadata.gid()))?;
     }
     file.sync_all()?;
-    std::fs::rename(&new, path)?;
+    std::fs::rename(&temp_path, path)?;
     dir.sync_all()
 }
 
@@ -288,9 +288,9 @@ mod tests {
             }
         }
         assert!(!client.is_handshaking() && !server.is_handshaking());
-        let of =
+        let node_id_of =
             |certificates: Option<&[CertificateDer<'_>]>| node_id_from_certificate(&certificates.unwrap()[0]).unwrap();
-        Ok((of(client.peer_certificates()), of(server.peer_certificates())))
+        Ok((node_id_of(client.peer_certificates()), node_id_of(server.peer_certificates())))
     }
 
     #[test]
@@ -316,7 +316,7 @@ mod tests {
         assert!(run_tls_handshake(theirs.client.clone(), ours.server.clone()).is_err());
         // Build a TLS client that trusts the server, so that only the server's check of the client certificate can
         // fail.
-        let anybody = |certificate: Option<&Identity>| {
+        let trusting_client = |certificate: Option<&Identity>| {
             let mut roots = RootCertStore::empty();
             roots.add(SiteCertificateAuthority::from_token(&example_site_token(1)).unwrap().certificate).unwrap();
             let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -330,27 +330,27 @@ mod tests {
             config.alpn_protocols = vec![ALPN.to_vec()];
             Arc::new(config)
         };
-        assert!(run_tls_handshake(anybody(Some(&theirs)), ours.server.clone()).is_err());
-        assert!(run_tls_handshake(anybody(None), ours.server.clone()).is_err());
-        assert!(run_tls_handshake(anybody(Some(&ours)), ours.server.clone()).is_ok());
+        assert!(run_tls_handshake(trusting_client(Some(&theirs)), ours.server.clone()).is_err());
+        assert!(run_tls_handshake(trusting_client(None), ours.server.clone()).is_err());
+        assert!(run_tls_handshake(trusting_client(Some(&ours)), ours.server.clone()).is_ok());
     }
 
     #[test]
     fn certificate_with_wrong_validity_or_key_usage_is_refused() {
         let token = example_site_token(1);
-        let sound = example_identity(&token);
-        let with = |change: &dyn Fn(&mut CertificateParams)| {
+        let valid = example_identity(&token);
+        let handshake_with = |change: &dyn Fn(&mut CertificateParams)| {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
             let mut params = node_certificate_params().unwrap();
             change(&mut params);
             let leaf = params.signed_by(&key, &SiteCertificateAuthority::from_token(&token).unwrap().issuer).unwrap();
-            let shown = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
-            run_tls_handshake(shown.client, sound.server.clone())
+            let modified = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
+            run_tls_handshake(modified.client, valid.server.clone())
         };
-        assert!(with(&|_| {}).is_ok());
-        assert!(with(&|params| params.not_after = rcgen::date_time_ymd(2021, 1, 1)).is_err());
-        assert!(with(&|params| params.not_before = rcgen::date_time_ymd(2119, 1, 1)).is_err());
-        assert!(with(&|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]).is_err());
+        assert!(handshake_with(&|_| {}).is_ok());
+        assert!(handshake_with(&|params| params.not_after = rcgen::date_time_ymd(2021, 1, 1)).is_err());
+        assert!(handshake_with(&|params| params.not_before = rcgen::date_time_ymd(2119, 1, 1)).is_err());
+        assert!(handshake_with(&|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]).is_err());
     }
 
     #[test]
@@ -413,10 +413,10 @@ mod tests {
         assert_ne!(first, second);
         save_site_token(dir.path(), &first, false).unwrap();
         assert!(save_site_token(dir.path(), &second, false).is_err());
-        let kept = || Token::parse(&std::fs::read_to_string(site_token_path(dir.path())).unwrap()).unwrap();
-        assert_eq!(kept(), first);
+        let saved_token = || Token::parse(&std::fs::read_to_string(site_token_path(dir.path())).unwrap()).unwrap();
+        assert_eq!(saved_token(), first);
         save_site_token(dir.path(), &second, true).unwrap();
-        assert_eq!(kept(), second);
+        assert_eq!(saved_token(), second);
         assert_eq!(std::fs::metadata(site_token_path(dir.path())).unwrap().permissions().mode() & 0o777, 0o600);
     }
 }

@@ -147,39 +147,39 @@ async fn open_control_stream(connection: Connection) -> anyhow::Result<NewConnec
 
 impl NewConnection {
     /// Returns a `PeerLink` for this connection, and the future that reads and writes the connection. The caller must
-    /// poll the future, which completes when the connection has closed. `tell` receives the peer's events in order.
+    /// poll the future, which completes when the connection has closed. `on_event` receives the peer's events in order.
     pub(super) fn into_link(
         self,
         id: ConnectionId,
-        tell: impl Fn(LinkEvent) + Sync,
+        on_event: impl Fn(LinkEvent) + Sync,
     ) -> (PeerLink, impl Future<Output = ()>) {
-        let (frames, waiting) = mpsc::channel(QUEUED_FRAMES_PER_PEER_MAX);
+        let (frames, queued_frames) = mpsc::channel(QUEUED_FRAMES_PER_PEER_MAX);
         let in_use = LinkUseGuard::default();
         let users = in_use.clone();
         let connection = self.connection.clone();
         let (send, receive) = self.control;
-        let work = async move {
+        let io_task = async move {
             tokio::select! {
-                () = write_control_frames(send, waiting) => {}
+                () = write_control_frames(send, queued_frames) => {}
                 () = wait_until_connection_unused(&users) => {}
-                () = read_control_frames(receive, &tell) => {}
-                _ = receive_datagrams(&connection, &tell) => {}
-                _ = accept_request_streams(&connection, &users, &tell) => {}
+                () = read_control_frames(receive, &on_event) => {}
+                _ = receive_datagrams(&connection, &on_event) => {}
+                _ = accept_request_streams(&connection, &users, &on_event) => {}
                 _ = connection.closed() => {}
             }
             // Close the connection, because it is useless once any of its reading or writing futures has ended.
             connection.close(VarInt::from_u32(0), b"");
         };
         let is_on_link = is_on_link(self.connection.remote_address().ip().to_canonical());
-        (PeerLink { id, connection: self.connection, frames, in_use, is_on_link }, work)
+        (PeerLink { id, connection: self.connection, frames, in_use, is_on_link }, io_task)
     }
 }
 
 impl PeerLink {
     /// Sends an encoded protocol message (a frame) to the peer, or drops the frame if the connection has closed. Closes
     /// the connection if the send queue is full because the peer is not reading.
-    pub(super) fn send(&self, frame: Vec<u8>, lane: MessageTransport) {
-        let frame = match lane {
+    pub(super) fn send(&self, frame: Vec<u8>, transport: MessageTransport) {
+        let frame = match transport {
             MessageTransport::Datagram => match self.connection.send_datagram(Bytes::from(frame.clone())) {
                 Err(
                     SendDatagramError::TooLarge | SendDatagramError::UnsupportedByPeer | SendDatagramError::Disabled,
@@ -200,8 +200,8 @@ impl PeerLink {
     }
 
     /// Closes the connection and sends the reason to the peer.
-    pub(super) fn close(&self, why: PeerFault) {
-        self.connection.close(VarInt::from_u32(2), why.to_string().as_bytes());
+    pub(super) fn close(&self, fault: PeerFault) {
+        self.connection.close(VarInt::from_u32(2), fault.to_string().as_bytes());
     }
 
     /// Returns the round-trip time to the peer.
@@ -232,14 +232,14 @@ impl PeerLink {
     /// # Errors
     ///
     /// Fails if the connection has closed or has too many requests in progress.
-    pub(super) async fn open_stream(&self, request: StreamKind) -> io::Result<PeerStream> {
+    pub(super) async fn open_stream(&self, kind: StreamKind) -> io::Result<PeerStream> {
         let (mut send, receive) = timeout(STREAM_START_TIMEOUT, self.connection.open_bi()).await??;
-        let kind = match request {
+        let tag = match kind {
             StreamKind::Object => OBJECT_REQUEST_STREAM_TAG,
             StreamKind::Report => REPORT_REQUEST_STREAM_TAG,
             StreamKind::Probe => SPEED_TEST_STREAM_TAG,
         };
-        send.write_all(&[kind]).await?;
+        send.write_all(&[tag]).await?;
         Ok(PeerStream { send, receive, _in_use: self.in_use.clone() })
     }
 }
@@ -255,25 +255,25 @@ async fn write_control_frames(mut stream: SendStream, mut frames: mpsc::Receiver
     std::future::pending().await
 }
 
-async fn read_control_frames(mut stream: RecvStream, tell: &impl Fn(LinkEvent)) {
+async fn read_control_frames(mut stream: RecvStream, on_event: &impl Fn(LinkEvent)) {
     let mut bytes = Vec::with_capacity(4096);
     loop {
         // The frame header contains the frame's length, which is checked against the maximum for that kind of message
         // before any memory is allocated.
         let header = match Message::parse_frame_header(&bytes) {
             Ok(header) => header,
-            Err(_) => return tell(LinkEvent::Garbled),
+            Err(_) => return on_event(LinkEvent::Garbled),
         };
-        let wanted = match header {
+        let missing_bytes = match header {
             Some(header) if bytes.len() >= header.head + header.body => {
                 let rest = bytes.split_off(header.head + header.body);
-                tell(LinkEvent::Frame(std::mem::replace(&mut bytes, rest)));
+                on_event(LinkEvent::Frame(std::mem::replace(&mut bytes, rest)));
                 continue;
             }
             Some(header) => header.head + header.body - bytes.len(),
             None => 1,
         };
-        bytes.reserve(wanted.max(4096));
+        bytes.reserve(missing_bytes.max(4096));
         match stream.read_buf(&mut bytes).await {
             Ok(0) | Err(_) => return,
             Ok(_) => {}
@@ -281,9 +281,9 @@ async fn read_control_frames(mut stream: RecvStream, tell: &impl Fn(LinkEvent)) 
     }
 }
 
-async fn receive_datagrams(connection: &Connection, tell: &impl Fn(LinkEvent)) -> Option<()> {
+async fn receive_datagrams(connection: &Connection, on_event: &impl Fn(LinkEvent)) -> Option<()> {
     loop {
-        tell(LinkEvent::Frame(connection.read_datagram().await.ok()?.to_vec()));
+        on_event(LinkEvent::Frame(connection.read_datagram().await.ok()?.to_vec()));
     }
 }
 
@@ -297,18 +297,18 @@ async fn wait_until_connection_unused(in_use: &LinkUseGuard) {
     }
 }
 
-/// Accepts the streams that the peer opens. Bidirectional request streams are passed to `tell`. Unidirectional streams
-/// are dropped, because this imirror version has no use for them.
+/// Accepts the streams that the peer opens. Bidirectional request streams are passed to `on_event`. Unidirectional
+/// streams are dropped, because this imirror version has no use for them.
 async fn accept_request_streams(
     connection: &Connection,
     in_use: &LinkUseGuard,
-    tell: &impl Fn(LinkEvent),
+    on_event: &impl Fn(LinkEvent),
 ) -> Option<()> {
     loop {
         tokio::select! {
             opened = connection.accept_bi() => {
                 let (send, receive) = opened.ok()?;
-                tell(LinkEvent::Request(PeerStream { send, receive, _in_use: in_use.clone() }));
+                on_event(LinkEvent::Request(PeerStream { send, receive, _in_use: in_use.clone() }));
             }
             // Dropping the stream tells the peer that it will not be read.
             opened = connection.accept_uni() => drop(opened.ok()?),
@@ -342,8 +342,8 @@ impl PeerStream {
     pub async fn wait_until_sent(mut self) {
         // An error means that the stream was already finished or reset.
         let _ = self.send.finish();
-        if let Ok(Some(why)) = self.send.stopped().await {
-            let _ = self.send.reset(why);
+        if let Ok(Some(error_code)) = self.send.stopped().await {
+            let _ = self.send.reset(error_code);
         }
     }
 }

@@ -91,21 +91,21 @@ impl ConnectionIdGenerator for ConnectionIds {
 /// addresses that are exempt from filtering.
 #[derive(Debug, Default)]
 pub struct PacketFilter {
-    packets: AtomicU64,
-    nodes: Mutex<BTreeSet<SocketAddr>>,
+    dropped_packets: AtomicU64,
+    exempt_addresses: Mutex<BTreeSet<SocketAddr>>,
 }
 
 impl PacketFilter {
     /// Returns the number of dropped packets.
     pub fn dropped_packet_count(&self) -> u64 {
-        self.packets.load(Ordering::Relaxed)
+        self.dropped_packets.load(Ordering::Relaxed)
     }
 
     /// Exempts the address of a connected node from filtering.
-    pub(super) fn exempt_address(&self, node: SocketAddr) {
-        let mut nodes = self.lock_exempt_addresses();
-        if nodes.len() < UNFILTERED_ADDRESSES_MAX {
-            nodes.insert(node);
+    pub(super) fn exempt_address(&self, address: SocketAddr) {
+        let mut exempt_addresses = self.lock_exempt_addresses();
+        if exempt_addresses.len() < UNFILTERED_ADDRESSES_MAX {
+            exempt_addresses.insert(address);
         }
     }
 
@@ -113,7 +113,7 @@ impl PacketFilter {
         if self.lock_exempt_addresses().contains(&unmap_ipv4_address(from)) {
             return false;
         }
-        if self.packets.fetch_add(1, Ordering::Relaxed) == 0 {
+        if self.dropped_packets.fetch_add(1, Ordering::Relaxed) == 0 {
             tracing::info!(
                 "dropped a UDP packet from {from}, because the packet does not come from an imirror node. Further \
                  packets of this kind are counted but not logged"
@@ -123,7 +123,7 @@ impl PacketFilter {
     }
 
     fn lock_exempt_addresses(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
-        self.nodes.lock()
+        self.exempt_addresses.lock()
     }
 }
 
@@ -131,7 +131,7 @@ impl PacketFilter {
 pub(super) struct FilteredSocket {
     pub(super) socket: Arc<dyn AsyncUdpSocket>,
     pub(super) ids: ConnectionIds,
-    pub(super) noise: Arc<PacketFilter>,
+    pub(super) packet_filter: Arc<PacketFilter>,
 }
 
 impl fmt::Debug for FilteredSocket {
@@ -144,16 +144,16 @@ impl FilteredSocket {
     /// Moves the packets that pass the filter to the start of `bufs` and `meta`, and returns their number. Packets that
     /// the kernel coalesced into one buffer have the same sender, so only the first packet of each buffer is checked.
     fn retain_accepted_packets(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], received: usize) -> usize {
-        let mut left = 0;
+        let mut accepted = 0;
         for i in 0..received {
             let packet = bufs[i].get(..meta[i].len.min(meta[i].stride)).unwrap_or_default();
-            if self.ids.packet_may_be_from_peer(packet) || !self.noise.should_drop(meta[i].addr) {
-                bufs.swap(left, i);
-                meta.swap(left, i);
-                left += 1;
+            if self.ids.packet_may_be_from_peer(packet) || !self.packet_filter.should_drop(meta[i].addr) {
+                bufs.swap(accepted, i);
+                meta.swap(accepted, i);
+                accepted += 1;
             }
         }
-        left
+        accepted
     }
 }
 
@@ -179,7 +179,7 @@ impl AsyncUdpSocket for FilteredSocket {
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }
-            left => Poll::Ready(Ok(left)),
+            accepted => Poll::Ready(Ok(accepted)),
         }
     }
 

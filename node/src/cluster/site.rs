@@ -80,30 +80,30 @@ struct SiteInner {
     discovery: Mutex<Option<Discovery>>,
     /// The QUIC endpoint, or `None` if UDP is not available, in which case the node has no peers.
     endpoint: Option<Endpoint>,
-    origin: tokio::time::Instant,
+    started_at: tokio::time::Instant,
     state: Mutex<SiteState>,
     /// Wakes the task that runs the cluster state machine when the state machine's next deadline moves earlier.
-    sooner: Notify,
+    deadline_changed: Notify,
     /// The counters of client requests that have not been passed to the cluster state machine yet. They are passed in
     /// batches, so that a cache hit does not wake the state machine.
-    requests: Mutex<Vec<Arc<ObjectRequestCounter>>>,
+    pending_request_counters: Mutex<Vec<Arc<ObjectRequestCounter>>>,
     /// The cache key of the most recently requested file of each package, by package name. A thread that needs both
     /// this lock and the `state` lock must take this one first.
-    latest: Mutex<BTreeMap<Arc<str>, Key>>,
+    latest_package_keys: Mutex<BTreeMap<Arc<str>, Key>>,
     jobs: mpsc::UnboundedSender<BackgroundJob>,
     /// The receiving end of the `jobs` channel. `Site::start` moves the receiver into the task that runs the jobs.
     job_receiver: Mutex<Option<mpsc::UnboundedReceiver<BackgroundJob>>>,
-    connections: AtomicU64,
+    next_connection_id: AtomicU64,
     handshakes: Arc<Semaphore>,
     /// The address at which each peer was last connected. A thread that needs both this lock and the `state` lock must
     /// take this one first.
-    met: Mutex<BTreeMap<NodeId, SocketAddr>>,
+    last_peer_addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
     warnings: Mutex<BTreeMap<PeerWarning, tokio::time::Instant>>,
     counters: AtomicTrafficCounters,
     packet_filter: Arc<PacketFilter>,
-    alone: AtomicBool,
+    has_no_peers: AtomicBool,
     changes: watch::Sender<u64>,
-    host: OnceLock<Arc<dyn SiteCallbacks>>,
+    callbacks: OnceLock<Arc<dyn SiteCallbacks>>,
 }
 
 struct SiteState {
@@ -111,36 +111,36 @@ struct SiteState {
     links: BTreeMap<NodeId, Vec<PeerLink>>,
     lease_requests: BTreeMap<Key, Vec<oneshot::Sender<DownloadLeaseResponse>>>,
     freshness_queries: BTreeMap<Key, Vec<oneshot::Sender<Option<RevalidationResult>>>>,
-    offers: BTreeMap<Key, oneshot::Sender<Option<NodeId>>>,
-    orders: BTreeMap<u64, oneshot::Sender<PurgeResult>>,
+    pending_handovers: BTreeMap<Key, oneshot::Sender<Option<NodeId>>>,
+    pending_purges: BTreeMap<u64, oneshot::Sender<PurgeResult>>,
     /// The nodes that announced their shutdown and have not returned.
     left: BTreeSet<NodeId>,
-    planned: Option<Instant>,
+    next_deadline: Option<Instant>,
 }
 
 impl Site {
     /// Opens the QUIC endpoint. The node contacts no peers until [`Self::start`] is called. Requires a Tokio runtime.
-    pub fn open(identity: &Identity, profile: NodeSettings, clock: &Clock) -> Self {
-        let noise = Arc::default();
-        let endpoint = endpoint::open_quic_endpoint(identity, profile.listen, &noise)
+    pub fn open(identity: &Identity, settings: NodeSettings, clock: &Clock) -> Self {
+        let packet_filter = Arc::default();
+        let endpoint = endpoint::open_quic_endpoint(identity, settings.listen, &packet_filter)
             .inspect_err(|error| tracing::error!("{error:#}; this node serves clients without peers"))
             .ok();
         let config = Config {
-            name: profile.name.clone(),
-            zone: profile.zone,
+            name: settings.name.clone(),
+            zone: settings.zone,
             software_version: env!("CARGO_PKG_VERSION").into(),
-            client_port: profile.listen.port(),
-            addresses: addresses_to_advertise(profile.listen),
-            copies_max: profile.copies_max,
+            client_port: settings.listen.port(),
+            addresses: addresses_to_advertise(settings.listen),
+            copies_max: settings.copies_max,
             ..Config::default()
         };
         let [seed, _] = split_into_u64s(entropy::random_bytes());
         let incarnation = Incarnation(clock.now().0);
         let cluster = Cluster::new(config, identity.node, incarnation, seed, Instant::default());
-        let (listen, client_port) = (profile.listen, Some(profile.listen.port()));
+        let (listen, client_port) = (settings.listen, Some(settings.listen.port()));
         let announcement =
-            MdnsAnnouncement { name: profile.name, node: identity.node, site: identity.site, listen, client_port };
-        Self::new(announcement, endpoint, noise, cluster)
+            MdnsAnnouncement { name: settings.name, node: identity.node, site: identity.site, listen, client_port };
+        Self::new(announcement, endpoint, packet_filter, cluster)
     }
 
     /// Returns a standalone node that never has peers, for tests and benchmarks.
@@ -155,18 +155,18 @@ impl Site {
     fn new(
         announcement: MdnsAnnouncement,
         endpoint: Option<Endpoint>,
-        noise: Arc<PacketFilter>,
+        packet_filter: Arc<PacketFilter>,
         cluster: Cluster,
     ) -> Self {
         let (jobs, job_receiver) = mpsc::unbounded_channel();
         let state = SiteState {
-            planned: cluster.poll_deadline(),
+            next_deadline: cluster.poll_deadline(),
             cluster,
             links: BTreeMap::new(),
             lease_requests: BTreeMap::new(),
             freshness_queries: BTreeMap::new(),
-            offers: BTreeMap::new(),
-            orders: BTreeMap::new(),
+            pending_handovers: BTreeMap::new(),
+            pending_purges: BTreeMap::new(),
             left: BTreeSet::new(),
         };
         Self(Arc::new(SiteInner {
@@ -174,37 +174,37 @@ impl Site {
             announcement,
             discovery: Mutex::default(),
             endpoint,
-            origin: tokio::time::Instant::now(),
+            started_at: tokio::time::Instant::now(),
             state: Mutex::new(state),
-            sooner: Notify::new(),
-            requests: Mutex::default(),
-            latest: Mutex::default(),
+            deadline_changed: Notify::new(),
+            pending_request_counters: Mutex::default(),
+            latest_package_keys: Mutex::default(),
             jobs,
             job_receiver: Mutex::new(Some(job_receiver)),
-            connections: AtomicU64::new(0),
+            next_connection_id: AtomicU64::new(0),
             handshakes: Arc::new(Semaphore::new(CONCURRENT_HANDSHAKES_MAX)),
-            met: Mutex::default(),
+            last_peer_addresses: Mutex::default(),
             warnings: Mutex::default(),
             counters: AtomicTrafficCounters::default(),
-            packet_filter: noise,
-            alone: AtomicBool::new(true),
+            packet_filter,
+            has_no_peers: AtomicBool::new(true),
             changes: watch::Sender::new(0),
-            host: OnceLock::new(),
+            callbacks: OnceLock::new(),
         }))
     }
 
     /// Starts the tasks that run the cluster state machine, discover other nodes and accept connections from peers.
-    pub fn start(&self, host: Arc<dyn SiteCallbacks>, wanted: DiscoveryOptions) {
+    pub fn start(&self, callbacks: Arc<dyn SiteCallbacks>, options: DiscoveryOptions) {
         let jobs = self.0.job_receiver.lock().take();
         let Some(jobs) = jobs else { return };
-        let _ = self.0.host.set(host.clone());
-        tasks::spawn("site", self.clone().run_state_machine(jobs, host.clone()));
+        let _ = self.0.callbacks.set(callbacks.clone());
+        tasks::spawn("site", self.clone().run_state_machine(jobs, callbacks.clone()));
         if let Some(endpoint) = self.0.endpoint.clone() {
-            let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), wanted);
-            tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(host.clone()));
+            let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), options);
+            tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(callbacks.clone()));
             tasks::spawn(
                 "look around",
-                self.clone().report_load_and_addresses(host, discovery.watch_own_addresses(), candidates),
+                self.clone().report_load_and_addresses(callbacks, discovery.watch_own_addresses(), candidates),
             );
             *self.0.lock_discovery() = Some(discovery);
             tasks::spawn("peers", self.clone().accept_peer_connections(endpoint));
@@ -278,7 +278,7 @@ impl Site {
 
     /// Returns whether this node has no peers, in which case the caller can skip asking other nodes.
     pub fn has_no_peers(&self) -> bool {
-        self.0.alone.load(Ordering::Relaxed)
+        self.0.has_no_peers.load(Ordering::Relaxed)
     }
 
     /// Returns the peers that probably have `key`, best first.
@@ -298,9 +298,9 @@ impl Site {
         self.open_stream(peer, StreamKind::Object).await
     }
 
-    async fn open_stream(&self, peer: NodeId, request: StreamKind) -> std::io::Result<PeerStream> {
+    async fn open_stream(&self, peer: NodeId, kind: StreamKind) -> std::io::Result<PeerStream> {
         let link = self.0.lock_state().links.get(&peer).and_then(|links| links.last().cloned());
-        link.ok_or(std::io::ErrorKind::NotConnected)?.open_stream(request).await
+        link.ok_or(std::io::ErrorKind::NotConnected)?.open_stream(kind).await
     }
 
     /// Records the start of an object request to `peer`. Call [`Self::record_peer_request_finished`] when the request
@@ -353,10 +353,10 @@ impl Site {
     /// the object, or `None` if no node can take it or other copies already exist. At most 64 of these handovers can be
     /// in progress at once.
     pub async fn hand_object_to_peer(&self, key: &KeyHash) -> Option<NodeId> {
-        let (response, answered) = oneshot::channel();
-        self.0.lock_state().offers.insert(to_protocol_key(key), response);
+        let (sender, receiver) = oneshot::channel();
+        self.0.lock_state().pending_handovers.insert(to_protocol_key(key), sender);
         self.0.feed_state_machine(Input::Offer(to_protocol_key(key)));
-        answered.await.ok().flatten()
+        receiver.await.ok().flatten()
     }
 
     /// Announces this node's shutdown to all peers and closes all connections.
@@ -385,11 +385,11 @@ impl SiteInner {
     }
 
     fn lock_latest_package_objects(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Key>> {
-        self.latest.lock()
+        self.latest_package_keys.lock()
     }
 
     fn now(&self) -> Instant {
-        Instant::from_micros(u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX))
+        Instant::from_micros(u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 }
 

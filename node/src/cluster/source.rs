@@ -46,12 +46,12 @@ pub struct PeerObjectInfo {
 /// A stream of an object's bytes, or a range of them, from a peer.
 #[derive(Debug)]
 pub struct PeerDownload {
-    call: TrackedPeerRequest,
+    tracked_request: TrackedPeerRequest,
     /// The peer's display name.
     name: String,
     transfer: PeerTransfer,
     /// The offset in the object of the next byte to receive from the peer.
-    at: u64,
+    offset: u64,
     end: u64,
 }
 
@@ -87,13 +87,13 @@ impl TrackedPeerRequest {
         self.outcome = Some(failure.to_request_outcome());
     }
 
-    /// Returns the object metadata in `offer` unchanged. `None` means that the peer sent invalid metadata, and the
+    /// Returns the object metadata in `info` unchanged. `None` means that the peer sent invalid metadata, and the
     /// request is then recorded as one in which the peer sent corrupt data.
-    fn record_if_metadata_invalid(&mut self, offer: Option<PeerObjectInfo>) -> Option<PeerObjectInfo> {
-        if offer.is_none() {
+    fn record_if_metadata_invalid(&mut self, info: Option<PeerObjectInfo>) -> Option<PeerObjectInfo> {
+        if info.is_none() {
             self.outcome = Some(PeerRequestOutcome::Wrong);
         }
-        offer
+        info
     }
 }
 
@@ -108,16 +108,16 @@ impl Drop for TrackedPeerRequest {
 }
 
 impl Site {
-    /// Requests `range` of the object for `key` from `peer`. `first_byte` is the timeout for the start of the response.
-    /// Returns `None` if the peer cannot serve the object or does not respond. The outcome is recorded, so that later
-    /// requests prefer fast and reliable peers.
+    /// Requests `range` of the object for `key` from `peer`. `first_byte_timeout` is the timeout for the start of the
+    /// response. Returns `None` if the peer cannot serve the object or does not respond. The outcome is recorded, so
+    /// that later requests prefer fast and reliable peers.
     pub async fn request_object_from_peer(
         &self,
         peer: NodeId,
         key: &KeyHash,
-        known: KnownContentHashes,
+        known_content: KnownContentHashes,
         range: Range<u64>,
-        first_byte: Duration,
+        first_byte_timeout: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
         let spans = if range == (0..u64::MAX) {
             Vec::new()
@@ -126,12 +126,12 @@ impl Site {
         };
         let request = ObjectRequest {
             key: Key(key.0),
-            known_content: known,
+            known_content,
             want: RequestedPart::Content,
             spans,
             delegation: None,
         };
-        self.start_peer_download(peer, request, range, first_byte).await
+        self.start_peer_download(peer, request, range, first_byte_timeout).await
     }
 
     /// Requests the whole object for `key` from `peer`, and asks `peer` to download the object if it does not have it.
@@ -140,12 +140,12 @@ impl Site {
         peer: NodeId,
         key: &KeyHash,
         delegation: DelegatedDownload,
-        first_byte: Duration,
+        first_byte_timeout: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
-        let (known, spans, delegation) = (KnownContentHashes::Nothing, Vec::new(), Some(delegation));
+        let (known_content, spans, delegation) = (KnownContentHashes::Nothing, Vec::new(), Some(delegation));
         let request =
-            ObjectRequest { key: Key(key.0), known_content: known, want: RequestedPart::Content, spans, delegation };
-        self.start_peer_download(peer, request, 0..u64::MAX, first_byte).await
+            ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation };
+        self.start_peer_download(peer, request, 0..u64::MAX, first_byte_timeout).await
     }
 
     async fn start_peer_download(
@@ -153,28 +153,28 @@ impl Site {
         peer: NodeId,
         request: ObjectRequest,
         range: Range<u64>,
-        first_byte: Duration,
+        first_byte_timeout: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
         let key = &KeyHash(request.key.0);
-        let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
-        let (sending, offer) = match reply {
-            PeerResponse::Finished(incoming) => {
-                let offer = describe_complete_object(key, incoming.object_info());
-                (PeerTransfer::Finished(incoming), offer)
+        let (mut tracked_request, response) = self.send_request(peer, request, first_byte_timeout).await?;
+        let (peer_transfer, info) = match response {
+            PeerResponse::Finished(complete) => {
+                let info = describe_complete_object(key, complete.object_info());
+                (PeerTransfer::Finished(complete), info)
             }
-            PeerResponse::Partial(following) => {
-                let offer = describe_partial_object(key, following.object_info());
-                (PeerTransfer::Partial(following), offer)
+            PeerResponse::Partial(partial) => {
+                let info = describe_partial_object(key, partial.object_info());
+                (PeerTransfer::Partial(partial), info)
             }
             _ => {
-                call.outcome = Some(PeerRequestOutcome::NotHere);
+                tracked_request.outcome = Some(PeerRequestOutcome::NotHere);
                 return None;
             }
         };
-        let offer = call.record_if_metadata_invalid(offer)?;
-        let end = range.end.min(offer.total.unwrap_or(u64::MAX));
+        let info = tracked_request.record_if_metadata_invalid(info)?;
+        let end = range.end.min(info.total.unwrap_or(u64::MAX));
         let name = self.node_display_name(peer);
-        Some((PeerDownload { call, name, transfer: sending, at: range.start, end }, offer))
+        Some((PeerDownload { tracked_request, name, transfer: peer_transfer, offset: range.start, end }, info))
     }
 
     /// Requests only the metadata of the object for `key` from `peer`. Returns `None` if the peer cannot serve the
@@ -183,7 +183,7 @@ impl Site {
         &self,
         peer: NodeId,
         key: &KeyHash,
-        first_byte: Duration,
+        first_byte_timeout: Duration,
     ) -> Option<PeerObjectInfo> {
         let request = ObjectRequest {
             key: Key(key.0),
@@ -192,16 +192,16 @@ impl Site {
             spans: Vec::new(),
             delegation: None,
         };
-        let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
-        let offer = match reply {
+        let (mut tracked_request, response) = self.send_request(peer, request, first_byte_timeout).await?;
+        let info = match response {
             PeerResponse::Head(finished) => describe_complete_object(key, &finished),
             PeerResponse::PartialHead(partial) => describe_partial_object(key, &partial),
             _ => {
-                call.outcome = Some(PeerRequestOutcome::NotHere);
+                tracked_request.outcome = Some(PeerRequestOutcome::NotHere);
                 return None;
             }
         };
-        call.record_if_metadata_invalid(offer)
+        tracked_request.record_if_metadata_invalid(info)
     }
 
     /// Sends a request to `peer`. Returns `None` if the peer is busy or the request fails.
@@ -209,29 +209,29 @@ impl Site {
         &self,
         peer: NodeId,
         request: ObjectRequest,
-        first_byte: Duration,
+        first_byte_timeout: Duration,
     ) -> Option<(TrackedPeerRequest, PeerResponse<PeerStream>)> {
-        let mut call = TrackedPeerRequest::begin(self, peer);
+        let mut tracked_request = TrackedPeerRequest::begin(self, peer);
         let response_time = self.min_timeout_for_peer(peer);
-        let time_limit = TransferTimeouts {
-            first_byte: first_byte.max(2 * response_time),
+        let timeouts = TransferTimeouts {
+            first_byte: first_byte_timeout.max(2 * response_time),
             stall: PEER_STALL_TIMEOUT.max(2 * response_time),
         };
-        let asked = async {
+        let exchange = async {
             let broken = |_| TransferError { peer, kind: TransferErrorKind::Broken };
             let stream = self.open_object_request_stream(peer).await.map_err(broken)?;
-            transfer::send_object_request(peer, stream, &request, time_limit).await
+            transfer::send_object_request(peer, stream, &request, timeouts).await
         };
         let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) });
-        match timeout(DOWNLOADING_PEER_WAIT_MAX, asked).await.unwrap_or_else(stalled) {
+        match timeout(DOWNLOADING_PEER_WAIT_MAX, exchange).await.unwrap_or_else(stalled) {
             Ok(PeerResponse::Busy) => {
-                call.outcome = Some(PeerRequestOutcome::Busy);
+                tracked_request.outcome = Some(PeerRequestOutcome::Busy);
                 None
             }
-            Ok(reply) => Some((call, reply)),
-            Err(trouble) => {
-                tracing::debug!(%trouble, "a request to a peer failed");
-                call.record_failure(&trouble);
+            Ok(response) => Some((tracked_request, response)),
+            Err(error) => {
+                tracing::debug!(trouble = %error, "a request to a peer failed");
+                tracked_request.record_failure(&error);
                 None
             }
         }
@@ -240,7 +240,7 @@ impl Site {
 
 impl PeerDownload {
     pub fn peer(&self) -> NodeId {
-        self.call.peer
+        self.tracked_request.peer
     }
 
     /// Returns the peer's display name.
@@ -251,14 +251,14 @@ impl PeerDownload {
     /// Returns whether the peer will send the byte range `bytes` next: the range starts at the current offset and lies
     /// within the requested range.
     pub fn will_send_range_next(&self, bytes: &Range<u64>) -> bool {
-        self.at == bytes.start && bytes.end <= self.end
+        self.offset == bytes.start && bytes.end <= self.end
     }
 
     /// Returns the hashes that verify each 64 KiB block of the object, if the peer has the complete object. The hashes
     /// can be reused to request other ranges from any peer.
     pub fn block_hashes(&self) -> Option<&Arc<BlockHashes>> {
         match &self.transfer {
-            PeerTransfer::Finished(incoming) => Some(incoming.block_hashes()),
+            PeerTransfer::Finished(complete) => Some(complete.block_hashes()),
             PeerTransfer::Partial(_) => None,
         }
     }
@@ -271,40 +271,40 @@ impl PeerDownload {
     /// Fails if the peer stalls, disconnects or sends invalid data. The rest must then come from another source.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Fault> {
         loop {
-            if self.at >= self.end {
-                self.call.record_success();
+            if self.offset >= self.end {
+                self.tracked_request.record_success();
                 return Ok(None);
             }
             let next = async {
                 match &mut self.transfer {
-                    PeerTransfer::Finished(incoming) => incoming.next_chunk().await,
-                    PeerTransfer::Partial(following) => following.next_chunk().await,
+                    PeerTransfer::Finished(complete) => complete.next_chunk().await,
+                    PeerTransfer::Partial(partial) => partial.next_chunk().await,
                 }
             };
             let stalled = |_| {
-                Err(TransferError { peer: self.call.peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) })
+                Err(TransferError { peer: self.tracked_request.peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) })
             };
             let next = timeout(DOWNLOADING_PEER_WAIT_MAX, next).await.unwrap_or_else(stalled);
             match next {
                 Ok(Some((offset, mut bytes))) => {
-                    self.call.record_success();
+                    self.tracked_request.record_success();
                     // Peers send whole blocks of 64 KiB, so trim the first and the last block to the requested range.
-                    let skip = self.at.saturating_sub(offset).min(bytes.len() as u64);
+                    let skip = self.offset.saturating_sub(offset).min(bytes.len() as u64);
                     bytes.advance(usize::try_from(skip).unwrap_or(bytes.len()));
-                    let wanted = usize::try_from(self.end - self.at).unwrap_or(usize::MAX);
+                    let wanted = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
                     bytes.truncate(wanted);
-                    self.at += bytes.len() as u64;
+                    self.offset += bytes.len() as u64;
                     if !bytes.is_empty() {
-                        self.call.received += bytes.len() as u64;
+                        self.tracked_request.received += bytes.len() as u64;
                         return Ok(Some(bytes));
                     }
                 }
                 Ok(None) => {
-                    self.call.record_success();
+                    self.tracked_request.record_success();
                     return Ok(None);
                 }
                 Err(failure) => {
-                    self.call.record_failure(&failure);
+                    self.tracked_request.record_failure(&failure);
                     return Err(failure.into());
                 }
             }
@@ -322,6 +322,6 @@ fn describe_complete_object(key: &KeyHash, finished: &CompleteObjectInfo) -> Opt
 }
 
 fn describe_partial_object(key: &KeyHash, partial: &PartialObjectInfo) -> Option<PeerObjectInfo> {
-    let described = decode_object_metadata(key, &partial.description)?;
-    Some(PeerObjectInfo { metadata: described, total: partial.total, object: None, confirmed_age: Duration::ZERO })
+    let metadata = decode_object_metadata(key, &partial.description)?;
+    Some(PeerObjectInfo { metadata, total: partial.total, object: None, confirmed_age: Duration::ZERO })
 }

@@ -102,8 +102,8 @@ pub enum TransferErrorKind {
 /// The transfer of an object that the peer has finished downloading.
 #[derive(Debug)]
 pub struct CompleteObjectTransfer<S> {
-    source: FrameReader<S>,
-    finished: CompleteObjectInfo,
+    reader: FrameReader<S>,
+    info: CompleteObjectInfo,
     block_hashes: Arc<BlockHashes>,
     blocks: VecDeque<Range<u64>>,
 }
@@ -111,10 +111,10 @@ pub struct CompleteObjectTransfer<S> {
 /// The transfer of an object that the peer is still downloading.
 #[derive(Debug)]
 pub struct PartialObjectTransfer<S> {
-    source: FrameReader<S>,
+    reader: FrameReader<S>,
     object: PartialObjectInfo,
     /// The offset at which the requested range starts.
-    first: u64,
+    range_start: u64,
     /// The part of the requested byte range that has not arrived yet. Its end is an upper bound if the object's size is
     /// unknown.
     remaining: Range<u64>,
@@ -127,62 +127,62 @@ pub async fn send_object_request<S>(
     peer: NodeId,
     stream: S,
     request: &ObjectRequest,
-    timeout: TransferTimeouts,
+    timeouts: TransferTimeouts,
 ) -> Result<PeerResponse<S>, TransferError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (known, list) = match &request.known_content {
+    let (known_object, block_hashes) = match &request.known_content {
         KnownContentHashes::Nothing => (None, None),
         KnownContentHashes::Object(object) => (Some(*object), None),
-        KnownContentHashes::GroupList(list) => (Some(list.object_hash()), Some(list.clone())),
+        KnownContentHashes::GroupList(block_hashes) => (Some(block_hashes.object_hash()), Some(block_hashes.clone())),
     };
     let get = GetRequest {
         key: request.key,
-        known_object: known.map(|object| object.0),
+        known_object: known_object.map(|object| object.0),
         want: request.want,
-        needs_block_hashes: list.is_none(),
+        needs_block_hashes: block_hashes.is_none(),
         spans: BoundedVec::truncated(request.spans.iter().copied()),
         delegation: OptionalTrailingField(request.delegation.clone()),
     };
     debug_assert!(request.spans.len() <= RANGES_PER_REQUEST_MAX, "too many ranges for one request");
-    let mut source = FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeout.first_byte };
-    source.send(&get.encode()).await?;
-    let response = source.read_response().await?;
-    source.timeout = timeout.stall;
+    let mut reader = FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeouts.first_byte };
+    reader.send(&get.encode()).await?;
+    let response = reader.read_response().await?;
+    reader.timeout = timeouts.stall;
     match response {
         ResponseFrame::NotHere => Ok(PeerResponse::NotHere),
         ResponseFrame::Busy => Ok(PeerResponse::Busy),
-        ResponseFrame::Finished(finished) => {
-            if known.is_some_and(|object| object.0 != finished.object) {
-                return Err(source.invalid_data_error("a different object from the one requested"));
+        ResponseFrame::Finished(info) => {
+            if known_object.is_some_and(|object| object.0 != info.object) {
+                return Err(reader.invalid_data_error("a different object from the one requested"));
             }
             if request.want == RequestedPart::Head {
-                return Ok(PeerResponse::Head(finished));
+                return Ok(PeerResponse::Head(info));
             }
-            let list = match list {
-                Some(list) if list.object_size() == finished.size => list,
-                Some(_) => return Err(source.invalid_data_error("an incorrect object size")),
-                None => Arc::new(source.read_block_hashes(&finished).await?),
+            let block_hashes = match block_hashes {
+                Some(block_hashes) if block_hashes.object_size() == info.size => block_hashes,
+                Some(_) => return Err(reader.invalid_data_error("an incorrect object size")),
+                None => Arc::new(reader.read_block_hashes(&info).await?),
             };
-            let blocks = blocks_covering_ranges(&request.spans, finished.size).into();
-            Ok(PeerResponse::Finished(CompleteObjectTransfer { source, finished, block_hashes: list, blocks }))
+            let blocks = blocks_covering_ranges(&request.spans, info.size).into();
+            Ok(PeerResponse::Finished(CompleteObjectTransfer { reader, info, block_hashes, blocks }))
         }
         ResponseFrame::Partial(partial) if request.want == RequestedPart::Head => {
             Ok(PeerResponse::PartialHead(partial))
         }
         ResponseFrame::Partial(partial) => {
             let span = request.spans.first().copied().unwrap_or(RequestedByteRange { start: 0, end: u64::MAX });
-            let left = span.start..span.end.min(partial.total.unwrap_or(u64::MAX));
+            let remaining = span.start..span.end.min(partial.total.unwrap_or(u64::MAX));
             Ok(PeerResponse::Partial(PartialObjectTransfer {
-                source,
+                reader,
                 object: partial,
-                first: span.start,
-                remaining: left,
+                range_start: span.start,
+                remaining,
                 end: None,
             }))
         }
-        _ => Err(source.invalid_data_error("a response out of sequence")),
+        _ => Err(reader.invalid_data_error("a response out of sequence")),
     }
 }
 
@@ -190,7 +190,7 @@ impl<S: AsyncRead + Unpin> CompleteObjectTransfer<S> {
     /// Returns the object's metadata. The object's hash and its number of 64 KiB blocks have been checked against the
     /// list of block hashes. The exact size is verified only when the last block arrives.
     pub fn object_info(&self) -> &CompleteObjectInfo {
-        &self.finished
+        &self.info
     }
 
     /// Returns the hashes that verify each 64 KiB block, which can be reused to request the same object from other
@@ -204,12 +204,12 @@ impl<S: AsyncRead + Unpin> CompleteObjectTransfer<S> {
     pub async fn next_chunk(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         let Some(index) = self.blocks.front().map(|blocks| blocks.start) else { return Ok(None) };
         let start = index * VERIFICATION_BLOCK_BYTES;
-        let length = usize::try_from((self.finished.size - start).min(VERIFICATION_BLOCK_BYTES)).unwrap_or(0);
-        self.source.fill_buffer(length).await?;
-        if !self.block_hashes.verify_block(index, &self.source.buffer[..length]) {
-            return Err(self.source.invalid_data_error("data that does not match the object's digest"));
+        let length = usize::try_from((self.info.size - start).min(VERIFICATION_BLOCK_BYTES)).unwrap_or(0);
+        self.reader.fill_buffer(length).await?;
+        if !self.block_hashes.verify_block(index, &self.reader.buffer[..length]) {
+            return Err(self.reader.invalid_data_error("data that does not match the object's digest"));
         }
-        let block = self.source.buffer.split_to(length).freeze();
+        let block = self.reader.buffer.split_to(length).freeze();
         if let Some(blocks) = self.blocks.front_mut() {
             blocks.start += 1;
             if blocks.is_empty() {
@@ -229,34 +229,34 @@ impl<S: AsyncRead + Unpin> PartialObjectTransfer<S> {
     /// Returns the offset and the next unverified bytes, or `None` at the end of the range.
     pub async fn next_chunk(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         while self.end.is_none() {
-            match self.source.read_frame().await? {
+            match self.reader.read_frame().await? {
                 // An empty data frame is a keep-alive, which signals that the peer is itself waiting for data.
                 ReceivedFrame::Piece(bytes) if bytes.is_empty() => {}
                 ReceivedFrame::Piece(bytes) => {
                     let start = self.remaining.start;
                     if bytes.len() as u64 > self.remaining.end.saturating_sub(start) {
-                        return Err(self.source.invalid_data_error("more data than was requested"));
+                        return Err(self.reader.invalid_data_error("more data than was requested"));
                     }
                     self.remaining.start += bytes.len() as u64;
                     return Ok(Some((start, bytes)));
                 }
                 ReceivedFrame::Control(ResponseFrame::Complete(object)) => {
                     let size = object.map(|(_, size)| size).or(self.object.total);
-                    let contradicts = self.object.total.is_some_and(|total| size != Some(total));
-                    let short = size.is_none_or(|size| self.remaining.start < self.remaining.end.min(size));
+                    let has_wrong_size = self.object.total.is_some_and(|total| size != Some(total));
+                    let is_too_short = size.is_none_or(|size| self.remaining.start < self.remaining.end.min(size));
                     // A range that starts beyond the end of the object is empty, which is not the peer's fault.
-                    let long = size.is_some_and(|size| self.remaining.start > size.max(self.first));
+                    let is_too_long = size.is_some_and(|size| self.remaining.start > size.max(self.range_start));
                     // Reject an end marker that contradicts the announced size or the number of bytes received. If the
                     // object's size is unknown, the transfer can end only at the end of the requested range.
-                    if contradicts || long || (short && !self.remaining.is_empty()) {
-                        return Err(self.source.invalid_data_error("an end marker that contradicts the object size"));
+                    if has_wrong_size || is_too_long || (is_too_short && !self.remaining.is_empty()) {
+                        return Err(self.reader.invalid_data_error("an end marker that contradicts the object size"));
                     }
                     self.end = Some(object.map(|(object, size)| (ObjectId(object), size)));
                 }
                 ReceivedFrame::Control(ResponseFrame::Interrupted) => {
-                    return Err(self.source.transfer_error(TransferErrorKind::Broken));
+                    return Err(self.reader.transfer_error(TransferErrorKind::Broken));
                 }
-                ReceivedFrame::Control(_) => return Err(self.source.invalid_data_error("a response out of sequence")),
+                ReceivedFrame::Control(_) => return Err(self.reader.invalid_data_error("a response out of sequence")),
             }
         }
         Ok(None)
@@ -330,12 +330,12 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
     /// Reads the next frame from the peer, skipping kinds of frames that this imirror version does not know.
     async fn read_frame(&mut self) -> Result<ReceivedFrame, TransferError> {
         loop {
-            let mut head = 2;
+            let mut header_length = 2;
             let header = loop {
-                self.fill_buffer(head).await?;
-                match wire::parse_header(&self.buffer[..head]) {
+                self.fill_buffer(header_length).await?;
+                match wire::parse_header(&self.buffer[..header_length]) {
                     Ok(Some(header)) => break header,
-                    Ok(None) => head += 1,
+                    Ok(None) => header_length += 1,
                     Err(_) => return Err(self.invalid_data_error("a frame with an invalid length")),
                 }
             };
@@ -355,18 +355,18 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
 
     /// Reads the hashes of the object's 64 KiB blocks (BLAKE3 chaining values) and verifies them against the object's
     /// hash.
-    async fn read_block_hashes(&mut self, finished: &CompleteObjectInfo) -> Result<BlockHashes, TransferError> {
-        let object = ObjectId(finished.object);
+    async fn read_block_hashes(&mut self, info: &CompleteObjectInfo) -> Result<BlockHashes, TransferError> {
+        let object = ObjectId(info.object);
         // The hash list cannot be arbitrarily long, because decoding has already limited `size` to `OBJECT_BYTES_MAX`.
-        let mut left = usize::try_from(BlockHashes::hash_count_for_size(finished.size) * 32).unwrap_or(usize::MAX);
+        let mut remaining = usize::try_from(BlockHashes::hash_count_for_size(info.size) * 32).unwrap_or(usize::MAX);
         let mut values = Vec::new();
-        while left > 0 {
-            let step = left.min(BLOCK_HASH_READ_BYTES);
+        while remaining > 0 {
+            let step = remaining.min(BLOCK_HASH_READ_BYTES);
             self.fill_buffer(step).await?;
             values.extend_from_slice(self.buffer.split_to(step).as_chunks::<32>().0);
-            left -= step;
+            remaining -= step;
         }
-        BlockHashes::new(object, finished.size, values)
+        BlockHashes::new(object, info.size, values)
             .ok_or_else(|| self.invalid_data_error("block hashes that do not match the object's hash"))
     }
 }

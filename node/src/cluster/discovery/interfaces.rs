@@ -65,12 +65,12 @@ const TUNNEL_INTERFACE_NAMES: [&str; 15] = [
 /// Returns whether other nodes may be reachable through the interface `name`. Unknown names are accepted, because
 /// administrators and distributions name interfaces freely.
 pub(super) fn may_be_lan_interface(name: &str) -> bool {
-    let number = |rest: &str| rest.bytes().all(|b| b.is_ascii_digit());
-    let is_nowhere = TUNNEL_INTERFACE_NAMES.iter().any(|kind| name.strip_prefix(kind).is_some_and(number));
+    let is_number = |rest: &str| rest.bytes().all(|b| b.is_ascii_digit());
+    let is_tunnel = TUNNEL_INTERFACE_NAMES.iter().any(|kind| name.strip_prefix(kind).is_some_and(is_number));
     // Docker names its bridges `br-` plus a hash. Other bridges, such as `br-lan`, are real networks.
-    let is_of_docker = |hash: &str| hash.len() == 12 && hash.bytes().all(|b| b.is_ascii_hexdigit());
-    let is_inside = VIRTUAL_INTERFACE_PREFIXES.iter().any(|kind| name.starts_with(kind));
-    !is_nowhere && !is_inside && !name.strip_prefix("br-").is_some_and(is_of_docker)
+    let is_docker_hash = |hash: &str| hash.len() == 12 && hash.bytes().all(|b| b.is_ascii_hexdigit());
+    let is_virtual = VIRTUAL_INTERFACE_PREFIXES.iter().any(|kind| name.starts_with(kind));
+    !is_tunnel && !is_virtual && !name.strip_prefix("br-").is_some_and(is_docker_hash)
 }
 
 /// Returns the distinct names of the active interfaces on which other nodes may be reachable.
@@ -129,22 +129,22 @@ fn addresses_by_preference(
     listen: SocketAddr,
     default_route_address: Option<IpAddr>,
 ) -> Vec<SocketAddr> {
-    let serves = |ip: IpAddr| listen.is_ipv6() || ip.is_ipv4();
+    let is_listened_on = |ip: IpAddr| listen.is_ipv6() || ip.is_ipv4();
     let usable = |interface: &&Interface| {
         may_be_lan_interface(&interface.name)
             && interface.is_oper_up()
             && !interface.is_p2p()
             && !interface.is_loopback()
             && !interface.is_link_local()
-            && serves(interface.ip())
+            && is_listened_on(interface.ip())
     };
-    let outer =
+    let default_interface =
         all.iter().find(|interface| Some(interface.ip()) == default_route_address).map(|interface| &interface.name);
     let mut ranked: Vec<(usize, bool, bool, u32, IpAddr)> = Vec::new();
     for interface in all.iter().filter(usable) {
         let (ip, index) = (interface.ip(), interface.index.unwrap_or(0));
-        let before = ranked.iter().filter(|(_, v6, _, i, _)| (*v6, *i) == (ip.is_ipv6(), index)).count();
-        ranked.push((before, ip.is_ipv6(), Some(&interface.name) != outer, index, ip));
+        let rank = ranked.iter().filter(|(_, v6, _, i, _)| (*v6, *i) == (ip.is_ipv6(), index)).count();
+        ranked.push((rank, ip.is_ipv6(), Some(&interface.name) != default_interface, index, ip));
     }
     ranked.sort_unstable();
     ranked.into_iter().map(|(.., ip)| SocketAddr::new(ip, listen.port())).collect()

@@ -46,44 +46,44 @@ const MDNS_RESTART_DELAY: Duration = Duration::from_secs(5);
 const HOST_QUERY_TIMEOUT_MILLIS: u64 = 5000;
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Announces this node over mDNS and reports the discovered nodes to `found`, until `leaving` is set or the receiver of
-/// `found` is dropped.
+/// Announces this node over mDNS and reports the discovered nodes to `discovered`, until `leaving` is set or the
+/// receiver of `discovered` is dropped.
 pub(super) async fn announce_and_browse(
-    own: MdnsAnnouncement,
+    announcement: MdnsAnnouncement,
     mut addresses: watch::Receiver<Vec<SocketAddr>>,
-    found: mpsc::Sender<DiscoveredAddress>,
-    neighbours: OtherSiteNodes,
+    discovered: mpsc::Sender<DiscoveredAddress>,
+    other_site_nodes: OtherSiteNodes,
     mut leaving: watch::Receiver<bool>,
 ) {
-    let mut is_told = false;
+    let mut is_error_logged = false;
     loop {
         let started = check_port_can_be_bound()
             .map_err(|error| Error::Msg(format!("UDP port {MDNS_PORT} is in use by another program: {error}")));
-        match started.and_then(|()| MdnsDaemon::start(&own)) {
+        match started.and_then(|()| MdnsDaemon::start(&announcement)) {
             Ok(daemon) => {
-                is_told = false;
-                let left = tokio::select! {
-                    () = daemon.browse(&own, &mut addresses, &found, &neighbours) => false,
+                is_error_logged = false;
+                let is_leaving = tokio::select! {
+                    () = daemon.browse(&announcement, &mut addresses, &discovered, &other_site_nodes) => false,
                     _ = leaving.wait_for(|leaving| *leaving) => true,
                 };
-                if left {
+                if is_leaving {
                     return daemon.withdraw_and_shut_down().await;
                 }
             }
-            Err(error) if !std::mem::replace(&mut is_told, true) => {
+            Err(error) if !std::mem::replace(&mut is_error_logged, true) => {
                 tracing::warn!(%error, "multicast DNS cannot be used; until this error is resolved, other nodes are \
                  discovered only through `[site] seeds`");
             }
             Err(_) => {}
         }
-        if found.is_closed() {
+        if discovered.is_closed() {
             return;
         }
         tracing::debug!("restarting the discovery of other nodes over multicast DNS");
         tokio::select! {
             () = sleep(MDNS_RESTART_DELAY) => {}
             _ = leaving.wait_for(|leaving| *leaving) => return,
-            () = found.closed() => return,
+            () = discovered.closed() => return,
         }
     }
 }
@@ -97,24 +97,24 @@ pub(super) fn check_port_can_be_bound() -> io::Result<()> {
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, MDNS_PORT)).into())
 }
 
-/// Returns the first apt proxy announced on the local network for which `serves` returns true. Blocks for at most
-/// `timeout`, unless `serves` itself blocks.
+/// Returns the first apt proxy announced on the local network for which `is_usable` returns true. Blocks for at most
+/// `timeout`, unless `is_usable` itself blocks.
 pub(super) fn find_announced_apt_proxy(
     timeout: Duration,
-    mut serves: impl FnMut(SocketAddr) -> bool,
+    mut is_usable: impl FnMut(SocketAddr) -> bool,
 ) -> Option<SocketAddr> {
     let (clock, daemon) = (Clock::system(), MdnsDaemon::new().ok()?);
     let events = daemon.0.browse(APT_PROXY_SERVICE_TYPE).ok()?;
-    let (begun, mut tried) = (clock.now(), Vec::new());
-    while let Some(rest) = timeout.checked_sub(clock.now().since(begun)) {
-        let ServiceEvent::ServiceResolved(service) = events.recv_timeout(rest).ok()? else { continue };
+    let (started_at, mut tried) = (clock.now(), Vec::new());
+    while let Some(remaining) = timeout.checked_sub(clock.now().since(started_at)) {
+        let ServiceEvent::ServiceResolved(service) = events.recv_timeout(remaining).ok()? else { continue };
         // Skip IPv6 link-local addresses, because they need an interface name, which a proxy URL cannot contain.
-        let anywhere = |address: &SocketAddr| !(address.is_ipv6() && is_link_local(address));
-        for address in service_addresses(&service).into_iter().filter(anywhere) {
+        let is_usable_in_url = |address: &SocketAddr| !(address.is_ipv6() && is_link_local(address));
+        for address in service_addresses(&service).into_iter().filter(is_usable_in_url) {
             if tried.len() >= APT_PROXY_CANDIDATES_MAX || tried.contains(&address) {
                 continue;
             }
-            if serves(address) {
+            if is_usable(address) {
                 return Some(address);
             }
             tried.push(address);
@@ -140,42 +140,42 @@ impl MdnsDaemon {
         Ok(daemon)
     }
 
-    fn start(own: &MdnsAnnouncement) -> Result<Self, Error> {
+    fn start(announcement: &MdnsAnnouncement) -> Result<Self, Error> {
         let daemon = Self::new()?;
-        daemon.announce(own)?;
+        daemon.announce(announcement)?;
         Ok(daemon)
     }
 
     /// Announces this node with its current addresses, replacing any earlier announcement.
-    fn announce(&self, own: &MdnsAnnouncement) -> Result<(), Error> {
-        self.0.register(build_service_record(own, NODE_SERVICE_TYPE, own.listen.port())?)?;
-        match own.client_port {
-            Some(port) => self.0.register(build_service_record(own, APT_PROXY_SERVICE_TYPE, port)?),
+    fn announce(&self, announcement: &MdnsAnnouncement) -> Result<(), Error> {
+        self.0.register(build_service_record(announcement, NODE_SERVICE_TYPE, announcement.listen.port())?)?;
+        match announcement.client_port {
+            Some(port) => self.0.register(build_service_record(announcement, APT_PROXY_SERVICE_TYPE, port)?),
             None => Ok(()),
         }
     }
 
-    /// Reports discovered nodes to `found` until the mDNS daemon stops, too many services are announced, or `found` is
-    /// closed.
+    /// Reports discovered nodes to `discovered` until the mDNS daemon stops, too many services are announced, or
+    /// `discovered` is closed.
     async fn browse(
         &self,
-        own: &MdnsAnnouncement,
+        announcement: &MdnsAnnouncement,
         addresses: &mut watch::Receiver<Vec<SocketAddr>>,
-        found: &mpsc::Sender<DiscoveredAddress>,
-        neighbours: &OtherSiteNodes,
+        discovered: &mpsc::Sender<DiscoveredAddress>,
+        other_site_nodes: &OtherSiteNodes,
     ) {
-        neighbours.lock().clear();
+        other_site_nodes.lock().clear();
         // The mDNS daemon resolves a host name only while the receiver for the result exists, so keep the receivers.
-        let mut asked_for = HashMap::new();
+        let mut host_queries = HashMap::new();
         let mut announce_at = None;
         // Each `browse` call first replays the mDNS daemon's cached results and then reports new results.
         while let Ok(events) = self.0.browse(NODE_SERVICE_TYPE) {
             let mut instances = 0_usize;
-            let mut again = std::pin::pin!(sleep(BROWSE_AGAIN_DELAY));
+            let mut rebrowse_timer = std::pin::pin!(sleep(BROWSE_AGAIN_DELAY));
             loop {
                 let event = tokio::select! {
                     event = events.recv_async() => event,
-                    () = &mut again => break,
+                    () = &mut rebrowse_timer => break,
                     Ok(()) = addresses.changed() => {
                         announce_at = Some(Instant::now() + REANNOUNCE_DELAY);
                         continue;
@@ -185,38 +185,38 @@ impl MdnsDaemon {
                     // those packets.
                     () = sleep_until(announce_at.unwrap_or_else(Instant::now)), if announce_at.is_some() => {
                         announce_at = None;
-                        let _ = self.announce(own);
+                        let _ = self.announce(announcement);
                         continue;
                     }
-                    () = found.closed() => return,
+                    () = discovered.closed() => return,
                 };
                 match event {
                     Ok(ServiceEvent::ServiceResolved(service)) => {
-                        if let Some(neighbour) = parse_node_of_other_site(own, &service)
-                            && neighbours.lock().len() < SERVICE_INSTANCES_MAX
+                        if let Some(other_site_node) = parse_node_of_other_site(announcement, &service)
+                            && other_site_nodes.lock().len() < SERVICE_INSTANCES_MAX
                         {
-                            neighbours.lock().insert(service.fullname.clone(), neighbour);
+                            other_site_nodes.lock().insert(service.fullname.clone(), other_site_node);
                         }
-                        let candidates = announced_peer_addresses(own, &service);
+                        let candidates = announced_peer_addresses(announcement, &service);
                         // If a peer has no IPv4 address yet, query its host name explicitly. The mDNS daemon stops
                         // querying once it has any address of a host. It would therefore never learn an address whose
                         // packet was lost, or that the peer left out because it had just sent that address to other
                         // hosts.
-                        let is_whole = candidates.is_empty() || candidates.iter().any(|c| c.address.is_ipv4());
+                        let needs_no_query = candidates.is_empty() || candidates.iter().any(|c| c.address.is_ipv4());
                         // Remove expired queries, so that an unanswered query can be repeated.
-                        asked_for.retain(|_, addresses: &mut Receiver<_>| !addresses.is_disconnected());
-                        if !is_whole
-                            && asked_for.len() < SERVICE_INSTANCES_MAX
-                            && !asked_for.contains_key(&service.host)
+                        host_queries.retain(|_, addresses: &mut Receiver<_>| !addresses.is_disconnected());
+                        if !needs_no_query
+                            && host_queries.len() < SERVICE_INSTANCES_MAX
+                            && !host_queries.contains_key(&service.host)
                             && let Ok(addresses) =
                                 self.0.resolve_hostname(&service.host, Some(HOST_QUERY_TIMEOUT_MILLIS))
                         {
                             // This receiver is kept but never read, because each address that the query resolves also
                             // arrives as a `ServiceResolved` event.
-                            asked_for.insert(service.host.clone(), addresses);
+                            host_queries.insert(service.host.clone(), addresses);
                         }
                         for candidate in candidates {
-                            if found.send(candidate).await.is_err() {
+                            if discovered.send(candidate).await.is_err() {
                                 return;
                             }
                         }
@@ -230,14 +230,14 @@ impl MdnsDaemon {
                     }
                     Ok(ServiceEvent::ServiceFound(..)) => instances += 1,
                     Ok(ServiceEvent::ServiceRemoved(_, name)) => {
-                        neighbours.lock().remove(&name);
+                        other_site_nodes.lock().remove(&name);
                         instances = instances.saturating_sub(1);
                         // The removal of an mDNS service does not mean that its node is down: all services are removed
                         // when this machine loses its network link. Browse again soon, because the mDNS daemon does not
                         // otherwise report an address that returns while its record is expiring.
                         let soon = Instant::now() + BROWSE_DELAY_AFTER_SERVICE_LOSS;
-                        if again.deadline() > soon {
-                            again.as_mut().reset(soon);
+                        if rebrowse_timer.deadline() > soon {
+                            rebrowse_timer.as_mut().reset(soon);
                         }
                     }
                     Ok(_) => {}
@@ -265,15 +265,15 @@ impl Drop for MdnsDaemon {
 
 /// Builds this node's mDNS service record. The service instance and the host are named after the node ID, because host
 /// names are not unique on every LAN, and a duplicate name would resolve to the wrong address.
-fn build_service_record(own: &MdnsAnnouncement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
-    let (id, site) = (own.node.to_string(), own.site.to_string());
+fn build_service_record(announcement: &MdnsAnnouncement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
+    let (id, site) = (announcement.node.to_string(), announcement.site.to_string());
     let host = format!("{id}.local.");
-    let facts = [("id", id.as_str()), ("v", TXT_RECORD_VERSION), ("site", site.as_str()), ("name", own.name.as_str())];
-    let facts = if kind == NODE_SERVICE_TYPE { &facts[..] } else { &[] };
-    let (ip, is_all) = (own.listen.ip(), own.listen.ip().is_unspecified());
-    let addresses: &[IpAddr] = if is_all { &[] } else { &[ip] };
-    let mut service = ServiceInfo::new(kind, &id, &host, addresses, port, facts)?;
-    if is_all {
+    let txt_properties = [("id", id.as_str()), ("v", TXT_RECORD_VERSION), ("site", site.as_str()), ("name", announcement.name.as_str())];
+    let txt_properties = if kind == NODE_SERVICE_TYPE { &txt_properties[..] } else { &[] };
+    let (ip, is_wildcard) = (announcement.listen.ip(), announcement.listen.ip().is_unspecified());
+    let addresses: &[IpAddr] = if is_wildcard { &[] } else { &[ip] };
+    let mut service = ServiceInfo::new(kind, &id, &host, addresses, port, txt_properties)?;
+    if is_wildcard {
         service = service.enable_addr_auto();
         if ip.is_ipv4() {
             service.set_interfaces(vec![IfKind::IPv4]);
@@ -284,12 +284,12 @@ fn build_service_record(own: &MdnsAnnouncement, kind: &str, port: u16) -> Result
 
 /// Returns the addresses of an announced node, link-local ones last. The result is empty for this node itself and for
 /// nodes of other sites.
-fn announced_peer_addresses(own: &MdnsAnnouncement, service: &ResolvedService) -> Vec<DiscoveredAddress> {
-    let fact = |name| service.get_property_val_str(name);
-    let peer = fact("id").and_then(NodeId::parse);
-    if fact("site") != Some(own.site.to_string().as_str())
+fn announced_peer_addresses(announcement: &MdnsAnnouncement, service: &ResolvedService) -> Vec<DiscoveredAddress> {
+    let txt_property = |name| service.get_property_val_str(name);
+    let peer = txt_property("id").and_then(NodeId::parse);
+    if txt_property("site") != Some(announcement.site.to_string().as_str())
         || peer.is_none()
-        || peer == Some(own.node)
+        || peer == Some(announcement.node)
         || service.port == 0
     {
         return Vec::new();
@@ -302,12 +302,12 @@ fn announced_peer_addresses(own: &MdnsAnnouncement, service: &ResolvedService) -
 
 /// Returns the announced node if it belongs to another site.
 fn parse_node_of_other_site(own: &MdnsAnnouncement, service: &ResolvedService) -> Option<OtherSiteNode> {
-    let fact = |name| service.get_property_val_str(name);
-    let (site, own) = (fact("site")?, own.site.to_string());
-    let is_site = site.len() == own.len() && site.bytes().all(|b| b.is_ascii_hexdigit());
-    let name = fact("name").map(sanitise_node_name).filter(|name| !name.is_empty());
+    let txt_property = |name| service.get_property_val_str(name);
+    let (site, own) = (txt_property("site")?, own.site.to_string());
+    let is_valid_site_id = site.len() == own.len() && site.bytes().all(|b| b.is_ascii_hexdigit());
+    let name = txt_property("name").map(sanitise_node_name).filter(|name| !name.is_empty());
     let name = name.or_else(|| service_addresses(service).first().map(ToString::to_string))?;
-    (is_site && site != own && fact("id").and_then(NodeId::parse).is_some())
+    (is_valid_site_id && site != own && txt_property("id").and_then(NodeId::parse).is_some())
         .then(|| OtherSiteNode { site: site.to_owned(), name: name.chars().take(NODE_NAME_CHARS_MAX).collect() })
 }
 
@@ -364,10 +364,10 @@ mod tests {
         }
     }
 
-    /// Builds the mDNS record that another node would receive for the announcement `of`. Each item of `addresses` is an
+    /// Builds the mDNS record that another node would receive for `announcement`. Each item of `addresses` is an
     /// IP address with the name and the index of its network interface.
-    fn resolved_service(of: MdnsAnnouncement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
-        let mut service = build_service_record(&of, NODE_SERVICE_TYPE, of.listen.port()).unwrap().as_resolved_service();
+    fn resolved_service(announcement: MdnsAnnouncement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
+        let mut service = build_service_record(&announcement, NODE_SERVICE_TYPE, announcement.listen.port()).unwrap().as_resolved_service();
         let scoped = |(ip, link, index): &(&str, &str, u32)| {
             ScopedIp::from(&super::super::tests::fake_interface(link, *index, ip))
         };
@@ -412,22 +412,22 @@ mod tests {
 
     #[test]
     fn only_other_nodes_of_the_same_site_are_discovered() {
-        let here = [("192.0.2.2", "eth0", 7)];
+        let addresses = [("192.0.2.2", "eth0", 7)];
         assert_eq!(
-            discovered_addresses(&resolved_service(example_announcement(OWN_NODE_ID, 1), &here)),
+            discovered_addresses(&resolved_service(example_announcement(OWN_NODE_ID, 1), &addresses)),
             [""; 0],
             "the node's own announcement"
         );
         assert_eq!(
-            discovered_addresses(&resolved_service(example_announcement(OTHER_NODE_ID, 2), &here)),
+            discovered_addresses(&resolved_service(example_announcement(OTHER_NODE_ID, 2), &addresses)),
             [""; 0],
             "an announcement from another site"
         );
         let port = MdnsAnnouncement { listen: "[::]:0".parse().unwrap(), ..example_announcement(OTHER_NODE_ID, 1) };
-        assert_eq!(discovered_addresses(&resolved_service(port, &here)), [""; 0], "an announcement without a port");
+        assert_eq!(discovered_addresses(&resolved_service(port, &addresses)), [""; 0], "an announcement without a port");
         let bare = ServiceInfo::new(NODE_SERVICE_TYPE, "x", "x.local.", "", 3142, None).unwrap();
         let mut bare = bare.as_resolved_service();
-        bare.addresses = resolved_service(example_announcement(OTHER_NODE_ID, 1), &here).addresses;
+        bare.addresses = resolved_service(example_announcement(OTHER_NODE_ID, 1), &addresses).addresses;
         assert_eq!(discovered_addresses(&bare), [""; 0], "an announcement without TXT properties");
     }
 
@@ -445,10 +445,10 @@ mod tests {
         let nodes = build_service_record(&own, NODE_SERVICE_TYPE, 3142).unwrap();
         assert_eq!(nodes.get_fullname(), format!("{OWN_NODE_ID}.{NODE_SERVICE_TYPE}"));
         assert_eq!(nodes.get_hostname(), format!("{OWN_NODE_ID}.local."));
-        let facts: Vec<String> =
-            nodes.get_properties().iter().map(|fact| format!("{}={}", fact.key(), fact.val_str())).collect();
+        let txt_properties: Vec<String> =
+            nodes.get_properties().iter().map(|txt_property| format!("{}={}", txt_property.key(), txt_property.val_str())).collect();
         assert_eq!(
-            facts,
+            txt_properties,
             [format!("id={OWN_NODE_ID}"), "v=1".into(), format!("site={}", own.site), "name=srv1".into()]
         );
         let proxies = build_service_record(&own, APT_PROXY_SERVICE_TYPE, 3142).unwrap();

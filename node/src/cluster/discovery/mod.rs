@@ -88,53 +88,53 @@ type OtherSiteNodes = Arc<Mutex<BTreeMap<String, OtherSiteNode>>>;
 /// addresses is dropped.
 #[derive(Debug)]
 pub struct Discovery {
-    met: watch::Sender<MemberAddresses>,
+    member_addresses: watch::Sender<MemberAddresses>,
     addresses: watch::Receiver<Vec<SocketAddr>>,
     leaving: watch::Sender<bool>,
-    neighbours: OtherSiteNodes,
+    other_site_nodes: OtherSiteNodes,
     mdns: Option<JoinHandle<()>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 impl Discovery {
-    /// Starts discovery, and announces this node if `wanted.mdns` is set. The receiver yields each address of a node
+    /// Starts discovery, and announces this node if `options.mdns` is set. The receiver yields each address of a node
     /// separately and can yield the same address repeatedly. Requires a Tokio runtime.
     pub fn start(
         announcement: MdnsAnnouncement,
-        wanted: DiscoveryOptions,
+        options: DiscoveryOptions,
     ) -> (Self, mpsc::Receiver<DiscoveredAddress>) {
-        let (found, candidates) = mpsc::channel(DISCOVERED_ADDRESS_QUEUE_CAPACITY);
-        let (met, receiver) = watch::channel(MemberAddresses::default());
-        let (leaving, left) = watch::channel(false);
-        let (tell, addresses) = watch::channel(addresses_to_advertise(announcement.listen));
+        let (discovered, candidates) = mpsc::channel(DISCOVERED_ADDRESS_QUEUE_CAPACITY);
+        let (member_addresses, receiver) = watch::channel(MemberAddresses::default());
+        let (leaving, leaving_receiver) = watch::channel(false);
+        let (address_sender, addresses) = watch::channel(addresses_to_advertise(announcement.listen));
         let port = announcement.listen.port();
-        let mut tasks: Vec<_> = wanted
+        let mut tasks: Vec<_> = options
             .seeds
             .into_iter()
-            .map(|seed| tasks::spawn("seed", seeds::resolve_seed_periodically(seed, port, found.clone())))
+            .map(|seed| tasks::spawn("seed", seeds::resolve_seed_periodically(seed, port, discovered.clone())))
             .collect();
         tasks.push(tasks::spawn(
             "remembered",
-            remembered::load_and_save_addresses(wanted.remembered_file, receiver, found.clone()),
+            remembered::load_and_save_addresses(options.remembered_file, receiver, discovered.clone()),
         ));
-        tasks.push(tasks::spawn("addresses", poll_own_addresses(announcement.listen, tell)));
+        tasks.push(tasks::spawn("addresses", poll_own_addresses(announcement.listen, address_sender)));
         let own = addresses.clone();
-        let neighbours = OtherSiteNodes::default();
-        let heard = neighbours.clone();
+        let other_site_nodes = OtherSiteNodes::default();
+        let other_site_nodes_for_mdns = other_site_nodes.clone();
         let mdns =
-            wanted.mdns.then(|| tasks::spawn("mdns", mdns::announce_and_browse(announcement, own, found, heard, left)));
-        (Self { met, addresses, leaving, neighbours, mdns, tasks }, candidates)
+            options.mdns.then(|| tasks::spawn("mdns", mdns::announce_and_browse(announcement, own, discovered, other_site_nodes_for_mdns, leaving_receiver)));
+        (Self { member_addresses, addresses, leaving, other_site_nodes, mdns, tasks }, candidates)
     }
 
     /// Returns the nodes of other sites that are currently announced on the local network.
     pub fn nodes_of_other_sites(&self) -> Vec<OtherSiteNode> {
-        self.neighbours.lock().values().cloned().collect()
+        self.other_site_nodes.lock().values().cloned().collect()
     }
 
-    /// Saves the addresses of the other nodes, so that this node can reconnect to them after a restart. `good` has the
-    /// addresses of connected members, and `left` has those of members that announced their shutdown.
-    pub fn save_member_addresses(&self, good: Vec<SocketAddr>, left: Vec<SocketAddr>) {
-        self.met.send_replace(MemberAddresses { good, left });
+    /// Saves the addresses of the other nodes, so that this node can reconnect to them after a restart. `connected` has
+    /// the addresses of connected members, and `left` has those of members that announced their shutdown.
+    pub fn save_member_addresses(&self, connected: Vec<SocketAddr>, left: Vec<SocketAddr>) {
+        self.member_addresses.send_replace(MemberAddresses { connected, left });
     }
 
     /// Returns a watch on the addresses at which other nodes can reach this node, best first, without link-local ones.
@@ -158,9 +158,9 @@ impl Drop for Discovery {
 }
 
 /// Discovers an imirror node by mDNS, for a client that needs a proxy. Returns the first proxy address announced on the
-/// local network for which `serves` returns true. Blocks for at most `timeout`, unless `serves` itself blocks.
-pub fn find_announced_apt_proxy(timeout: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
-    mdns::find_announced_apt_proxy(timeout, serves)
+/// local network for which `is_usable` returns true. Blocks for at most `timeout`, unless `is_usable` itself blocks.
+pub fn find_announced_apt_proxy(timeout: Duration, is_usable: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
+    mdns::find_announced_apt_proxy(timeout, is_usable)
 }
 
 /// Checks that the multicast DNS port is available. Several programs can share the port unless one binds it
@@ -178,13 +178,13 @@ pub fn lan_interface_names() -> Vec<String> {
     interfaces::lan_interface_names()
 }
 
-async fn poll_own_addresses(listen: SocketAddr, tell: watch::Sender<Vec<SocketAddr>>) {
+async fn poll_own_addresses(listen: SocketAddr, address_sender: watch::Sender<Vec<SocketAddr>>) {
     loop {
         tokio::time::sleep(OWN_ADDRESS_CHECK_INTERVAL).await;
-        let now = addresses_to_advertise(listen);
-        tell.send_if_modified(|receiver| {
-            let changed = *receiver != now;
-            *receiver = now;
+        let current = addresses_to_advertise(listen);
+        address_sender.send_if_modified(|previous| {
+            let changed = *previous != current;
+            *previous = current;
             changed
         });
     }

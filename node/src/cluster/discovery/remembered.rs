@@ -19,7 +19,7 @@ const SHUT_DOWN_NODE_LINE_SUFFIX: &str = " left";
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MemberAddresses {
     /// The addresses of connected members.
-    pub(super) good: Vec<SocketAddr>,
+    pub(super) connected: Vec<SocketAddr>,
     /// The addresses of members that announced their shutdown.
     pub(super) left: Vec<SocketAddr>,
 }
@@ -29,17 +29,17 @@ const SAVED_PEER_ADDRESSES_MAX: usize = 64;
 /// The maximum number of bytes read from the file of saved peer addresses. A file with 64 addresses is much smaller.
 const ADDRESS_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Sends the peer addresses that an earlier run saved in `file` to `found`. Then keeps the file up to date with the
-/// addresses in `met`, until the sender of `met` is dropped.
+/// Sends the peer addresses that an earlier run saved in `file` to `discovered`. Then keeps the file up to date with
+/// the addresses in `members`, until the sender of `members` is dropped.
 pub(super) async fn load_and_save_addresses(
     file: PathBuf,
-    mut met: watch::Receiver<MemberAddresses>,
-    found: mpsc::Sender<DiscoveredAddress>,
+    mut members: watch::Receiver<MemberAddresses>,
+    discovered: mpsc::Sender<DiscoveredAddress>,
 ) {
-    let from = file.clone();
-    let mut saved = tasks::run_blocking("load peers", move || read_address_file(&from)).await.unwrap_or_default();
+    let path = file.clone();
+    let mut saved = tasks::run_blocking("load peers", move || read_address_file(&path)).await.unwrap_or_default();
     for (address, _) in &saved {
-        if found
+        if discovered
             .send(DiscoveredAddress { address: *address, peer: None, method: DiscoveryMethod::Remembered })
             .await
             .is_err()
@@ -47,14 +47,14 @@ pub(super) async fn load_and_save_addresses(
             return;
         }
     }
-    while met.changed().await.is_ok() {
-        let merged = merge_with_saved_addresses(&met.borrow_and_update(), &saved);
+    while members.changed().await.is_ok() {
+        let merged = merge_with_saved_addresses(&members.borrow_and_update(), &saved);
         if merged == saved {
             continue;
         }
         saved = merged;
-        let (into, addresses) = (file.clone(), saved.clone());
-        if let Ok(Err(error)) = tasks::run_blocking("save peers", move || write_address_file(&into, &addresses)).await {
+        let (path, addresses) = (file.clone(), saved.clone());
+        if let Ok(Err(error)) = tasks::run_blocking("save peers", move || write_address_file(&path, &addresses)).await {
             tracing::warn!(%error, file = %file.display(), "cannot save the peer addresses for the next start");
         }
     }
@@ -66,17 +66,17 @@ type SavedAddress = (SocketAddr, bool);
 /// Returns the address list to save: the addresses of connected members first, then the older addresses, up to
 /// `SAVED_PEER_ADDRESSES_MAX` in total. The order is left unchanged if no address is new.
 fn merge_with_saved_addresses(
-    MemberAddresses { good, left }: &MemberAddresses,
+    MemberAddresses { connected, left }: &MemberAddresses,
     saved: &[SavedAddress],
 ) -> Vec<SavedAddress> {
-    let good = &good[..good.len().min(SAVED_PEER_ADDRESSES_MAX)];
-    let has_left = |address: &SocketAddr, before: bool| !good.contains(address) && (before || left.contains(address));
+    let connected = &connected[..connected.len().min(SAVED_PEER_ADDRESSES_MAX)];
+    let has_left = |address: &SocketAddr, before: bool| !connected.contains(address) && (before || left.contains(address));
     let before = saved.iter().map(|(address, before)| (*address, has_left(address, *before)));
-    if good.iter().all(|address| saved.iter().any(|(saved, _)| saved == address)) {
+    if connected.iter().all(|address| saved.iter().any(|(saved, _)| saved == address)) {
         return before.collect();
     }
     let mut merged: Vec<SavedAddress> = Vec::new();
-    for (address, has_left) in good.iter().map(|address| (*address, false)).chain(before) {
+    for (address, has_left) in connected.iter().map(|address| (*address, false)).chain(before) {
         if merged.len() < SAVED_PEER_ADDRESSES_MAX && !merged.iter().any(|(saved, _)| *saved == address) {
             merged.push((address, has_left));
         }
@@ -105,11 +105,11 @@ fn write_address_file(file: &Path, addresses: &[SavedAddress]) -> io::Result<()>
         format!("{address}{}\n", if *has_left { SHUT_DOWN_NODE_LINE_SUFFIX } else { "" })
     };
     let text: String = addresses.iter().map(line).collect();
-    let new = file.with_extension("new");
-    let mut writing = std::fs::File::create(&new)?;
-    writing.write_all(text.as_bytes())?;
-    writing.sync_data()?;
-    std::fs::rename(new, file)
+    let temp_path = file.with_extension("new");
+    let mut temp_file = std::fs::File::create(&temp_path)?;
+    temp_file.write_all(text.as_bytes())?;
+    temp_file.sync_data()?;
+    std::fs::rename(temp_path, file)
 }
 
 #[cfg(test)]
@@ -126,8 +126,8 @@ mod tests {
 
     #[test]
     fn newest_addresses_come_first_and_the_oldest_are_dropped() {
-        let merge = |good: &[SocketAddr], saved: &[SavedAddress]| {
-            merge_with_saved_addresses(&MemberAddresses { good: good.into(), left: vec![] }, saved)
+        let merge = |connected: &[SocketAddr], saved: &[SavedAddress]| {
+            merge_with_saved_addresses(&MemberAddresses { connected: connected.into(), left: vec![] }, saved)
         };
         assert_eq!(
             merge(&example_addresses(3..5), &example_saved_addresses(1..4)),
@@ -145,18 +145,18 @@ mod tests {
 
     #[test]
     fn node_stays_marked_as_shut_down_until_it_reconnects() {
-        let [here, left] = [example_addresses(1..2), example_addresses(2..3)];
-        let met = |good: &[SocketAddr], left: &[SocketAddr]| MemberAddresses { good: good.into(), left: left.into() };
-        let mut now = merge_with_saved_addresses(&met(&here, &left), &example_saved_addresses(1..3));
-        assert_eq!(now, [(here[0], false), (left[0], true)]);
-        now = merge_with_saved_addresses(&met(&[], &[]), &now);
-        assert_eq!(now, [(here[0], false), (left[0], true)], "the marks survive a merge without members");
+        let [connected, left] = [example_addresses(1..2), example_addresses(2..3)];
+        let members = |connected: &[SocketAddr], left: &[SocketAddr]| MemberAddresses { connected: connected.into(), left: left.into() };
+        let mut merged = merge_with_saved_addresses(&members(&connected, &left), &example_saved_addresses(1..3));
+        assert_eq!(merged, [(connected[0], false), (left[0], true)]);
+        merged = merge_with_saved_addresses(&members(&[], &[]), &merged);
+        assert_eq!(merged, [(connected[0], false), (left[0], true)], "the marks survive a merge without members");
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("peers");
-        write_address_file(&file, &now).unwrap();
+        write_address_file(&file, &merged).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "192.0.2.1:1\n192.0.2.1:2 left\n");
-        assert_eq!(read_address_file(&file), now);
-        assert_eq!(merge_with_saved_addresses(&met(&left, &left), &now), example_saved_addresses(1..3));
+        assert_eq!(read_address_file(&file), merged);
+        assert_eq!(merge_with_saved_addresses(&members(&left, &left), &merged), example_saved_addresses(1..3));
     }
 
     #[tokio::test]
@@ -164,20 +164,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("peers");
         let scoped: SocketAddr = "[fe80::1%3]:3142".parse().unwrap();
-        let good = [&example_addresses(1..3)[..], &[scoped]].concat();
+        let connected = [&example_addresses(1..3)[..], &[scoped]].concat();
         let (sender, receiver) = watch::channel(MemberAddresses::default());
-        let (found, _heard) = mpsc::channel(1);
-        sender.send_replace(MemberAddresses { good: good.clone(), left: vec![] });
-        let kept = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, found));
+        let (discovered, _discovered_receiver) = mpsc::channel(1);
+        sender.send_replace(MemberAddresses { connected: connected.clone(), left: vec![] });
+        let task = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, discovered));
         // Dropping the sender ends the `load_and_save_addresses` task, which first saves the latest addresses.
         drop(sender);
-        kept.await.unwrap();
+        task.await.unwrap();
         let (_sender, receiver) = watch::channel(MemberAddresses::default());
-        let (found, mut heard) = mpsc::channel(8);
-        let _running = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, found));
-        for address in good {
+        let (discovered, mut discovered_receiver) = mpsc::channel(8);
+        let _running = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, discovered));
+        for address in connected {
             assert_eq!(
-                heard.recv().await,
+                discovered_receiver.recv().await,
                 Some(DiscoveredAddress { address, peer: None, method: DiscoveryMethod::Remembered })
             );
         }

@@ -17,40 +17,40 @@ const SEED_DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of resolved addresses that are used for one seed node's host name.
 const ADDRESSES_PER_SEED_MAX: usize = 16;
 
-/// Periodically resolves one configured seed node and sends its addresses to `found`, until `found` is closed. A
-/// resolution failure is logged once per outage.
-pub(super) async fn resolve_seed_periodically(seed: String, own_port: u16, found: mpsc::Sender<DiscoveredAddress>) {
+/// Periodically resolves one configured seed node and sends its addresses to `discovered`, until `discovered` is
+/// closed. A resolution failure is logged once per outage.
+pub(super) async fn resolve_seed_periodically(seed: String, own_port: u16, discovered: mpsc::Sender<DiscoveredAddress>) {
     let Some((host, port)) = units::parse_seed_address(&seed) else {
         // This should not happen, because seeds are validated when the configuration is loaded.
         tracing::warn!(seed, "ignoring an entry of `[site] seeds` that is not a valid host and port");
         return;
     };
-    let mut resolves = true;
+    let mut last_lookup_succeeded = true;
     loop {
-        let looked_up =
+        let lookup =
             tokio::time::timeout(SEED_DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host((host.as_str(), port))).await;
-        let addresses: Vec<SocketAddr> = match looked_up {
+        let addresses: Vec<SocketAddr> = match lookup {
             Ok(Ok(addresses)) => addresses.take(ADDRESSES_PER_SEED_MAX).collect(),
             Ok(Err(_)) | Err(_) => Vec::new(),
         };
-        if addresses.is_empty() && resolves {
+        if addresses.is_empty() && last_lookup_succeeded {
             tracing::warn!(
                 seed,
                 "cannot resolve a host name in `[site] seeds`; retrying every {SEED_DNS_LOOKUP_INTERVAL:?}"
             );
         }
-        resolves = !addresses.is_empty();
+        last_lookup_succeeded = !addresses.is_empty();
         for address in addresses {
             // Skip this node's own address, because all nodes of a site can share one seed list.
             let is_own = address.port() == own_port && net::is_own_address(address.ip());
             let candidate = DiscoveredAddress { address, peer: None, method: DiscoveryMethod::Seed };
-            if !is_own && found.send(candidate).await.is_err() {
+            if !is_own && discovered.send(candidate).await.is_err() {
                 return;
             }
         }
         tokio::select! {
             () = tokio::time::sleep(SEED_DNS_LOOKUP_INTERVAL) => {}
-            () = found.closed() => return,
+            () = discovered.closed() => return,
         }
     }
 }
@@ -63,27 +63,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn seed_address_is_rediscovered_every_thirty_seconds() {
         let start = tokio::time::Instant::now();
-        let (found, mut heard) = mpsc::channel(1);
-        let task = tasks::spawn("seed", resolve_seed_periodically("[2001:db8::2]:4000".into(), 3142, found));
+        let (discovered, mut receiver) = mpsc::channel(1);
+        let task = tasks::spawn("seed", resolve_seed_periodically("[2001:db8::2]:4000".into(), 3142, discovered));
         for after in [0, 30, 60] {
-            let candidate = heard.recv().await.unwrap();
+            let candidate = receiver.recv().await.unwrap();
             assert_eq!(
                 (candidate.address, candidate.method),
                 ("[2001:db8::2]:4000".parse().unwrap(), DiscoveryMethod::Seed)
             );
             assert_eq!(start.elapsed().as_secs(), after);
         }
-        drop(heard);
+        drop(receiver);
         task.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn own_address_in_the_seed_list_is_skipped() {
-        let (found, mut heard) = mpsc::channel(8);
-        tasks::spawn("own", resolve_seed_periodically("127.0.0.1:3142".into(), 3142, found.clone()));
-        tasks::spawn("other", resolve_seed_periodically("127.0.0.1:3143".into(), 3142, found));
+        let (discovered, mut receiver) = mpsc::channel(8);
+        tasks::spawn("own", resolve_seed_periodically("127.0.0.1:3142".into(), 3142, discovered.clone()));
+        tasks::spawn("other", resolve_seed_periodically("127.0.0.1:3143".into(), 3142, discovered));
         for _ in 0..3 {
-            assert_eq!(heard.recv().await.unwrap().address.port(), 3143);
+            assert_eq!(receiver.recv().await.unwrap().address.port(), 3143);
         }
     }
 }

@@ -26,7 +26,7 @@ const SAMPLED_CLIENT_TRAFFIC_BYTES_MIN: u64 = 64 * 1024;
 impl Site {
     /// Reports the network interface's speed and the traffic to clients to the cluster state machine, for as long as
     /// the node runs.
-    pub(super) async fn measure_client_bandwidth(self, host: Arc<dyn SiteCallbacks>) {
+    pub(super) async fn measure_client_bandwidth(self, callbacks: Arc<dyn SiteCallbacks>) {
         let listen = self.0.announcement.listen;
         let mut ticks = tokio::time::interval(CLIENT_TRAFFIC_SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -36,7 +36,7 @@ impl Site {
             if sample.is_multiple_of(SAMPLES_PER_INTERFACE_SPEED_CHECK) {
                 self.0.feed_state_machine(Input::InterfaceSpeed(interface_speed(listen)));
             }
-            let before = std::mem::replace(&mut written, host.bytes_sent_to_clients());
+            let before = std::mem::replace(&mut written, callbacks.bytes_sent_to_clients());
             let earlier = previous.take();
             let has_backlog = earlier.iter().flat_map(|(_, senders)| senders).any(|sender| sender.has_unsent_data);
             if self.has_no_peers() || written.saturating_sub(before) < SAMPLED_CLIENT_TRAFFIC_BYTES_MIN && !has_backlog
@@ -59,15 +59,15 @@ impl Site {
 fn client_traffic_between_samples(earlier: &[TcpSendStats], current: &[TcpSendStats], interval: Duration) -> Input {
     let earlier: BTreeMap<u64, &TcpSendStats> = earlier.iter().map(|sender| (sender.cookie, sender)).collect();
     let (mut bytes, mut waiting) = (0, BTreeSet::new());
-    for now in current {
-        let before = earlier.get(&now.cookie);
-        bytes += now.bytes_acknowledged.saturating_sub(before.map_or(0, |before| before.bytes_acknowledged));
+    for socket in current {
+        let before = earlier.get(&socket.cookie);
+        bytes += socket.bytes_acknowledged.saturating_sub(before.map_or(0, |before| before.bytes_acknowledged));
         let has_waited = before.is_some_and(|before| {
-            let limited_by_receiver = now.limited_by_receiver.saturating_sub(before.limited_by_receiver);
-            before.has_unsent_data && now.has_unsent_data && limited_by_receiver < interval / 10
+            let limited_by_receiver = socket.limited_by_receiver.saturating_sub(before.limited_by_receiver);
+            before.has_unsent_data && socket.has_unsent_data && limited_by_receiver < interval / 10
         });
         if has_waited {
-            waiting.insert(now.remote);
+            waiting.insert(socket.remote);
         }
     }
     let bytes_per_second = (bytes as f64 / interval.as_secs_f64().max(0.001)) as u64;

@@ -37,7 +37,7 @@ impl Site {
     pub(super) async fn connect_to_peer(&self, address: SocketAddr) {
         let Some(endpoint) = &self.0.endpoint else { return self.0.feed_state_machine(Input::DialFailed(address)) };
         match links::dial(endpoint, address).await {
-            Ok(connected_peer) => self.run_connection(connected_peer, address, true).await,
+            Ok(connection) => self.run_connection(connection, address, true).await,
             Err(error) => {
                 tracing::debug!(%address, "cannot connect to a node of this site at this address: {error:#}");
                 self.0.feed_state_machine(Input::DialFailed(address));
@@ -60,7 +60,7 @@ impl Site {
     async fn warn_if_udp_blocked(&self, address: SocketAddr) {
         let connecting = tokio::time::timeout(FIREWALL_CHECK_TIMEOUT, tokio::net::TcpStream::connect(address));
         if matches!(connecting.await, Ok(Ok(_))) {
-            self.0.warn_rate_limited(PeerWarning::NoUdp(address), || {
+            self.0.warn_rate_limited(PeerWarning::UdpBlocked(address), || {
                 tracing::warn!(
                     "{address} responds over TCP but not over UDP, which nodes use to communicate, so this node is \
                  running without peers. Check whether a firewall drops UDP on port {}",
@@ -72,7 +72,7 @@ impl Site {
 
     pub(super) async fn accept_peer_connections(self, endpoint: Endpoint) {
         while let Some(incoming) = endpoint.accept().await {
-            let Ok(place) = self.0.handshakes.clone().try_acquire_owned() else {
+            let Ok(permit) = self.0.handshakes.clone().try_acquire_owned() else {
                 incoming.refuse();
                 continue;
             };
@@ -86,12 +86,12 @@ impl Site {
             tasks::spawn("peer", async move {
                 let address = unmap_ipv4_address(incoming.remote_address());
                 match links::accept(incoming).await {
-                    Ok(connected_peer) => {
-                        drop(place);
-                        site.run_connection(connected_peer, address, false).await;
+                    Ok(connection) => {
+                        drop(permit);
+                        site.run_connection(connection, address, false).await;
                     }
                     Err(error) => {
-                        drop(place);
+                        drop(permit);
                         site.0.counters.handshakes_refused.fetch_add(1, Ordering::Relaxed);
                         if !links::is_wrong_site_error(&error) {
                             // The handshake failed because the peer stopped or the network is unreliable, not because
@@ -113,17 +113,17 @@ impl Site {
 
     /// Reports a new peer connection to the cluster state machine, and then handles the connection's traffic until it
     /// closes.
-    async fn run_connection(&self, connected_peer: NewConnection, address: SocketAddr, dialled: bool) {
-        let peer = connected_peer.peer;
+    async fn run_connection(&self, connection: NewConnection, address: SocketAddr, dialled: bool) {
+        let peer = connection.peer;
         self.0.packet_filter.exempt_address(unmap_ipv4_address(address));
-        let id = ConnectionId(self.0.connections.fetch_add(1, Ordering::Relaxed));
+        let id = ConnectionId(self.0.next_connection_id.fetch_add(1, Ordering::Relaxed));
         let site = self.clone();
-        let (link, work) = connected_peer.into_link(id, move |event| site.handle_link_event(peer, event));
+        let (link, io_task) = connection.into_link(id, move |event| site.handle_link_event(peer, event));
         let path = link.latency_measurements();
         self.0.lock_state().links.entry(peer).or_default().push(link);
         self.0.feed_state_machine(Input::Connected { peer, connection: id, address: Some(address), dialled });
         self.0.feed_state_machine(Input::Paths(vec![(peer, path)]));
-        work.await;
+        io_task.await;
         // Report the closed connection, unless the cluster state machine itself requested the disconnection. In that
         // case the connection has already been removed from `links`.
         if self.0.lock_state().remove_link(peer, id).is_some() {
@@ -139,11 +139,11 @@ impl Site {
             }
             LinkEvent::Garbled => self.0.feed_state_machine(Input::Garbled(peer)),
             LinkEvent::Request(mut stream) => {
-                let Some(host) = self.0.host.get().cloned() else { return };
+                let Some(callbacks) = self.0.callbacks.get().cloned() else { return };
                 tasks::spawn("peer request", async move {
                     match stream.read_stream_kind().await {
-                        Some(StreamKind::Object) => host.serve(peer, stream).await,
-                        Some(StreamKind::Report) => reports::respond_to_report_query(stream, host.as_ref()).await,
+                        Some(StreamKind::Object) => callbacks.serve(peer, stream).await,
+                        Some(StreamKind::Report) => reports::respond_to_report_query(stream, callbacks.as_ref()).await,
                         Some(StreamKind::Probe) => zones::send_speed_test_data(stream).await,
                         None => {}
                     }
@@ -156,7 +156,7 @@ impl Site {
     /// long as the node runs.
     pub(super) async fn report_load_and_addresses(
         self,
-        host: Arc<dyn SiteCallbacks>,
+        callbacks: Arc<dyn SiteCallbacks>,
         mut addresses: watch::Receiver<Vec<SocketAddr>>,
         mut candidates: mpsc::Receiver<DiscoveredAddress>,
     ) {
@@ -166,10 +166,10 @@ impl Site {
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
-                    let LoadAndCacheUsage { load, free_space, bytes } = host.load();
+                    let LoadAndCacheUsage { load, free_space, bytes } = callbacks.load();
                     self.0.feed_state_machine(Input::Load { load, free_space, bytes });
-                    let users = self.0.lock_state().cluster.nodes_sharing_uplink();
-                    self.0.feed_state_machine(Input::UsesUplink(host.share_upstream_bandwidth_limit(users)));
+                    let sharing_nodes = self.0.lock_state().cluster.nodes_sharing_uplink();
+                    self.0.feed_state_machine(Input::UsesUplink(callbacks.share_upstream_bandwidth_limit(sharing_nodes)));
                     self.record_peer_round_trip_times();
                     self.save_peer_addresses();
                 }
@@ -189,29 +189,29 @@ impl Site {
     }
 
     /// Closes the connections whose local address no longer exists, instead of waiting for them to time out.
-    fn close_links_on_lost_addresses<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
-        let gone: Vec<IpAddr> = gone.map(SocketAddr::ip).collect();
-        let is_gone = |link: &PeerLink| link.local_ip().is_some_and(|ip| gone.contains(&ip));
+    fn close_links_on_lost_addresses<'a>(&self, lost: impl Iterator<Item = &'a SocketAddr>) {
+        let lost: Vec<IpAddr> = lost.map(SocketAddr::ip).collect();
+        let uses_lost_address = |link: &PeerLink| link.local_ip().is_some_and(|ip| lost.contains(&ip));
         let links: Vec<PeerLink> =
-            self.0.lock_state().links.values().flatten().filter(|link| is_gone(link)).cloned().collect();
+            self.0.lock_state().links.values().flatten().filter(|link| uses_lost_address(link)).cloned().collect();
         links.iter().for_each(PeerLink::close_after_address_loss);
     }
 
     /// Saves the peers' current addresses, which are tried first after the next start.
     fn save_peer_addresses(&self) {
         let members = self.0.lock_state().cluster.status().members;
-        let good: BTreeMap<NodeId, SocketAddr> = (members.iter().filter(|member| member.connected))
+        let connected: BTreeMap<NodeId, SocketAddr> = (members.iter().filter(|member| member.connected))
             .filter_map(|member| Some((member.node, member.address?)))
             .collect();
-        let mut met = self.0.met.lock();
-        if met.len() >= REMEMBERED_PEER_ADDRESSES_MAX {
-            met.clear();
+        let mut last_peer_addresses = self.0.last_peer_addresses.lock();
+        if last_peer_addresses.len() >= REMEMBERED_PEER_ADDRESSES_MAX {
+            last_peer_addresses.clear();
         }
-        met.extend(&good);
+        last_peer_addresses.extend(&connected);
         let left: Vec<SocketAddr> =
-            met.iter().filter(|(node, _)| self.has_announced_shutdown(**node)).map(|(_, address)| *address).collect();
-        if let Some(discovery) = self.0.lock_discovery().as_ref().filter(|_| !(good.is_empty() && left.is_empty())) {
-            discovery.save_member_addresses(good.into_values().collect(), left);
+            last_peer_addresses.iter().filter(|(node, _)| self.has_announced_shutdown(**node)).map(|(_, address)| *address).collect();
+        if let Some(discovery) = self.0.lock_discovery().as_ref().filter(|_| !(connected.is_empty() && left.is_empty())) {
+            discovery.save_member_addresses(connected.into_values().collect(), left);
         }
     }
 }
@@ -219,8 +219,8 @@ impl Site {
 impl SiteState {
     pub(super) fn remove_link(&mut self, peer: NodeId, id: ConnectionId) -> Option<PeerLink> {
         let links = self.links.get_mut(&peer)?;
-        let place = links.iter().position(|link| link.id == id)?;
-        let link = links.remove(place);
+        let index = links.iter().position(|link| link.id == id)?;
+        let link = links.remove(index);
         if links.is_empty() {
             self.links.remove(&peer);
         }

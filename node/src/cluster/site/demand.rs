@@ -34,38 +34,38 @@ pub struct ObjectRequestCounter {
     key: Key,
     /// The package name, if the object is a package.
     name: Option<Arc<str>>,
-    times: AtomicU32,
+    count: AtomicU32,
 }
 
 impl ObjectRequestCounter {
     pub fn new(key: &KeyHash, name: Option<Arc<str>>) -> Arc<Self> {
-        Arc::new(Self { key: to_protocol_key(key), name, times: AtomicU32::new(0) })
+        Arc::new(Self { key: to_protocol_key(key), name, count: AtomicU32::new(0) })
     }
 }
 
 impl Site {
-    /// Adds one client request to an object's request counter `tally`. The first request also queues the counter for
+    /// Adds one client request to an object's request counter. The first request also queues the counter for
     /// the cluster state machine. Until that queue is processed, each further request costs one atomic increment.
-    pub fn count_client_request(&self, tally: &Arc<ObjectRequestCounter>) {
-        if tally.times.fetch_add(1, Ordering::Relaxed) > 0 {
+    pub fn count_client_request(&self, counter: &Arc<ObjectRequestCounter>) {
+        if counter.count.fetch_add(1, Ordering::Relaxed) > 0 {
             return;
         }
-        let mut requests = self.0.requests.lock();
-        if requests.len() < PENDING_REQUEST_COUNTERS_MAX {
-            requests.push(tally.clone());
+        let mut pending_request_counters = self.0.pending_request_counters.lock();
+        if pending_request_counters.len() < PENDING_REQUEST_COUNTERS_MAX {
+            pending_request_counters.push(counter.clone());
         } else {
-            tally.times.store(0, Ordering::Relaxed);
+            counter.count.store(0, Ordering::Relaxed);
         }
     }
 
     /// Returns the most requested packages in the site, in descending order.
     pub fn popular_packages(&self, count: usize) -> Vec<PackagePopularity> {
-        let latest = self.0.lock_latest_package_objects();
+        let latest_package_keys = self.0.lock_latest_package_objects();
         let state = self.0.lock_state();
         let copies = |key: &Key| usize::from(state.cluster.has_cached(*key)) + state.cluster.peer_copy_count(*key);
         let popular = state.cluster.popular_package_names(count).into_iter().map(|(name, amount)| PackagePopularity {
             demand: amount as f64 / f64::from(COUNTER_UNITS_PER_REQUEST),
-            copies: latest.get(name.as_str()).map_or(0, copies),
+            copies: latest_package_keys.get(name.as_str()).map_or(0, copies),
             name,
         });
         popular.collect()
@@ -106,12 +106,12 @@ impl Site {
     }
 
     pub(super) fn flush_request_counts(&self) {
-        let requests = std::mem::take(&mut *self.0.requests.lock());
+        let pending_request_counters = std::mem::take(&mut *self.0.pending_request_counters.lock());
         let mut sums: BTreeMap<Key, (u32, Option<Arc<str>>)> = BTreeMap::new();
-        for tally in requests {
-            let (times, name) = sums.entry(tally.key).or_default();
-            *times = times.saturating_add(tally.times.swap(0, Ordering::Relaxed));
-            *name = name.take().or_else(|| tally.name.clone());
+        for counter in pending_request_counters {
+            let (times, name) = sums.entry(counter.key).or_default();
+            *times = times.saturating_add(counter.count.swap(0, Ordering::Relaxed));
+            *name = name.take().or_else(|| counter.name.clone());
         }
         for (key, (times, name)) in sums {
             self.0.feed_state_machine(Input::RequestedOften { key, times });
@@ -126,11 +126,11 @@ impl Site {
 
 impl SiteInner {
     pub(super) fn record_last_requested_package_key(&self, name: &Arc<str>, key: Key) {
-        let mut latest = self.lock_latest_package_objects();
-        if latest.insert(name.clone(), key).is_none() && latest.len() > SAVED_PACKAGE_COUNTS_MAX * 2 {
+        let mut latest_package_keys = self.lock_latest_package_objects();
+        if latest_package_keys.insert(name.clone(), key).is_none() && latest_package_keys.len() > SAVED_PACKAGE_COUNTS_MAX * 2 {
             let names = self.lock_state().cluster.popular_package_names(SAVED_PACKAGE_COUNTS_MAX);
             let popular: BTreeSet<&str> = names.iter().map(|(name, _)| name.as_str()).collect();
-            latest.retain(|name, _| popular.contains(&**name));
+            latest_package_keys.retain(|name, _| popular.contains(&**name));
         }
     }
 }

@@ -24,36 +24,36 @@ pub(super) enum BackgroundJob {
     Dial(SocketAddr),
     Probe(NodeId),
     Copy { key: Key, from: NodeId },
-    Purge { id: u64, order: PeerPurgeRequest },
+    Purge { id: u64, request: PeerPurgeRequest },
 }
 
 impl Site {
     pub(super) async fn run_state_machine(
         self,
         mut jobs: mpsc::UnboundedReceiver<BackgroundJob>,
-        host: Arc<dyn SiteCallbacks>,
+        callbacks: Arc<dyn SiteCallbacks>,
     ) {
         loop {
             let deadline = {
                 let mut state = self.0.lock_state();
-                state.planned = state.cluster.poll_deadline();
-                state.planned
+                state.next_deadline = state.cluster.poll_deadline();
+                state.next_deadline
             };
             let Some(deadline) = deadline else { return };
             tokio::select! {
                 job = jobs.recv() => if let Some(job) = job {
-                    self.spawn_background_job(job, host.as_ref());
+                    self.spawn_background_job(job, callbacks.as_ref());
                 },
-                () = tokio::time::sleep_until(self.0.origin + Duration::from_micros(deadline.as_micros())) => {
+                () = tokio::time::sleep_until(self.0.started_at + Duration::from_micros(deadline.as_micros())) => {
                     self.flush_request_counts();
                     self.0.feed_state_machine(Input::Tick);
                 }
-                () = self.0.sooner.notified() => {}
+                () = self.0.deadline_changed.notified() => {}
             }
         }
     }
 
-    fn spawn_background_job(&self, job: BackgroundJob, host: &dyn SiteCallbacks) {
+    fn spawn_background_job(&self, job: BackgroundJob, callbacks: &dyn SiteCallbacks) {
         let site = self.clone();
         match job {
             BackgroundJob::Dial(address) => {
@@ -63,16 +63,16 @@ impl Site {
                 drop(tasks::spawn("probe a link", async move { site.probe_link_speed(peer).await }))
             }
             BackgroundJob::Copy { key, from } => {
-                let copied = host.copy_from_peer(KeyHash(key.0), from);
+                let copied = callbacks.copy_from_peer(KeyHash(key.0), from);
                 tasks::spawn("copy", async move {
                     let done = copied.await;
                     site.0.feed_state_machine(Input::Copied { key, done });
                 });
             }
-            BackgroundJob::Purge { id, order } => {
-                let forgotten = host.purge(order);
+            BackgroundJob::Purge { id, request } => {
+                let purging = callbacks.purge(request);
                 tasks::spawn("forget", async move {
-                    let objects = forgotten.await;
+                    let objects = purging.await;
                     site.0.feed_state_machine(Input::Purged { id, objects });
                 });
             }
@@ -91,9 +91,9 @@ impl SiteInner {
         let deadline = state.cluster.poll_deadline();
         // Wake the task that runs the state machine's timers if the deadline has moved earlier. Also wake the task if
         // there is no deadline, so that it exits after the node has left the site.
-        if deadline.is_none() || deadline < state.planned {
-            state.planned = deadline;
-            self.sooner.notify_one();
+        if deadline.is_none() || deadline < state.next_deadline {
+            state.next_deadline = deadline;
+            self.deadline_changed.notify_one();
         }
     }
 
@@ -108,12 +108,12 @@ impl SiteInner {
             Output::Dial(address) => drop(self.jobs.send(BackgroundJob::Dial(address))),
             Output::Probe(peer) => drop(self.jobs.send(BackgroundJob::Probe(peer))),
             Output::Copy { key, from } => drop(self.jobs.send(BackgroundJob::Copy { key, from })),
-            Output::Purge { id, target: what, cause, age } => {
-                drop(self.jobs.send(BackgroundJob::Purge { id, order: PeerPurgeRequest { target: what, cause, age } }));
+            Output::Purge { id, target, cause, age } => {
+                drop(self.jobs.send(BackgroundJob::Purge { id, request: PeerPurgeRequest { target, cause, age } }));
             }
             Output::PurgeFinished { id, objects, nodes, silent } => {
-                if let Some(order) = state.orders.remove(&id) {
-                    let _ = order.send(PurgeResult { objects, nodes, silent });
+                if let Some(sender) = state.pending_purges.remove(&id) {
+                    let _ = sender.send(PurgeResult { objects, nodes, silent });
                 }
             }
             Output::Disconnect { peer, connection, why } => {
@@ -136,8 +136,8 @@ impl SiteInner {
                 state.respond_to_revalidation_waiters(key, Some((version, age, by)))
             }
             Output::HandedOver { key, to } => {
-                if let Some(offer) = state.offers.remove(&key) {
-                    let _ = offer.send(to);
+                if let Some(sender) = state.pending_handovers.remove(&key) {
+                    let _ = sender.send(to);
                 }
             }
             Output::MemberUp { peer, address } => {
@@ -161,7 +161,7 @@ impl SiteInner {
                 state.left.insert(peer);
             }
             Output::Rejoined(_) => tracing::info!("this node has rejoined after its peers marked it as down"),
-            Output::DuplicateIdentity => self.warn_rate_limited(PeerWarning::Duplicate, || {
+            Output::DuplicateIdentity => self.warn_rate_limited(PeerWarning::DuplicateIdentity, || {
                 tracing::error!(
                     "another node has the same identity as this node. On one of the two, stop imirror, remove \
                  node.key from the state directory, and start imirror again"
@@ -170,7 +170,7 @@ impl SiteInner {
             Output::Misbehaved { peer, why } => {
                 self.counters.misbehaved.fetch_add(1, Ordering::Relaxed);
                 self.warn_rate_limited(
-                    PeerWarning::Peer(peer, why),
+                    PeerWarning::ProtocolViolation(peer, why),
                     || tracing::warn!(node = %peer, "a peer violated the protocol: {why}"),
                 );
             }
@@ -179,7 +179,7 @@ impl SiteInner {
     }
 
     fn publish_membership_change(&self, state: &SiteState) {
-        self.alone.store(state.cluster.members().len() == 0, Ordering::Relaxed);
+        self.has_no_peers.store(state.cluster.members().len() == 0, Ordering::Relaxed);
         self.changes.send_modify(|changes| *changes += 1);
     }
 }

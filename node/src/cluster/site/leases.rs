@@ -30,7 +30,7 @@ pub enum DownloadLeaseOutcome {
     Granted(DownloadLease),
     /// This node reads from the given peer, which has the object or is downloading it.
     Follow(NodeId),
-    /// This node downloads the object on behalf of other nodes. The `Route` specifies whether it downloads from
+    /// This node downloads the object on behalf of other nodes. The route specifies whether it downloads from
     /// upstream or through a peer.
     Routed(DownloadLease, DownloadRoute),
 }
@@ -66,16 +66,16 @@ impl Site {
         details: LeaseRequestDetails,
     ) -> DownloadLeaseOutcome {
         let key = to_protocol_key(key);
-        let (response, answered) = oneshot::channel();
-        self.0.lock_state().lease_requests.entry(key).or_default().push(response);
+        let (sender, receiver) = oneshot::channel();
+        self.0.lock_state().lease_requests.entry(key).or_default().push(sender);
         self.0.feed_state_machine(Input::RequestLease { key, broken, details });
-        let is_young = self.0.origin.elapsed() < Duration::from_secs(1);
-        let timeout = if is_young { STARTUP_LEASE_RESPONSE_TIMEOUT } else { LEASE_RESPONSE_TIMEOUT };
+        let has_just_started = self.0.started_at.elapsed() < Duration::from_secs(1);
+        let timeout = if has_just_started { STARTUP_LEASE_RESPONSE_TIMEOUT } else { LEASE_RESPONSE_TIMEOUT };
         // Extend the timeout by four responses from the slowest peer. The request goes to the node that grants download
         // leases for this key and, if that node is silent, to its backup. This can happen twice: once within this
         // node's zone, and once for the whole site.
         let timeout = timeout + 4 * self.0.lock_state().cluster.longest_response_timeout();
-        let response = tokio::time::timeout(timeout, answered).await;
+        let response = tokio::time::timeout(timeout, receiver).await;
         let lease = || DownloadLease { site: self.clone(), key, stored: false, reported_at: self.0.now() };
         match response {
             Ok(Ok(DownloadLeaseResponse::Follow(peer))) => DownloadLeaseOutcome::Follow(peer),
@@ -87,7 +87,7 @@ impl Site {
     /// Checks whether any node has revalidated `key` within `age`, waiting for a revalidation that is in progress.
     pub async fn query_peer_revalidation(&self, key: &KeyHash, age: Duration) -> RevalidationQueryOutcome {
         let key = to_protocol_key(key);
-        let ask = || {
+        let revalidate_locally = || {
             RevalidationQueryOutcome::Revalidate(RevalidationLease {
                 site: self.clone(),
                 key,
@@ -96,14 +96,14 @@ impl Site {
             })
         };
         if self.has_no_peers() {
-            return ask();
+            return revalidate_locally();
         }
-        let (response, answered) = oneshot::channel();
-        self.0.lock_state().freshness_queries.entry(key).or_default().push(response);
+        let (sender, receiver) = oneshot::channel();
+        self.0.lock_state().freshness_queries.entry(key).or_default().push(sender);
         self.0.feed_state_machine(Input::QueryFreshness { key, age });
-        match tokio::time::timeout(PEER_REVALIDATION_QUERY_TIMEOUT, answered).await {
+        match tokio::time::timeout(PEER_REVALIDATION_QUERY_TIMEOUT, receiver).await {
             Ok(Ok(Some((version, age, by)))) => RevalidationQueryOutcome::Known { version, age, by },
-            _ => ask(),
+            _ => revalidate_locally(),
         }
     }
 }
@@ -115,9 +115,9 @@ impl SiteState {
         }
     }
 
-    pub(super) fn respond_to_revalidation_waiters(&mut self, key: Key, known: Option<RevalidationResult>) {
-        for asked in self.freshness_queries.remove(&key).unwrap_or_default() {
-            let _ = asked.send(known);
+    pub(super) fn respond_to_revalidation_waiters(&mut self, key: Key, result: Option<RevalidationResult>) {
+        for waiter in self.freshness_queries.remove(&key).unwrap_or_default() {
+            let _ = waiter.send(result);
         }
     }
 }

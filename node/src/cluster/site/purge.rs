@@ -38,14 +38,14 @@ impl Site {
     /// Asks all other nodes to purge `target`, and waits a few seconds at most for their results. This node's own cache
     /// is not changed; the caller has already purged it.
     pub async fn purge_on_peers(&self, target: PurgeTarget, cause: PurgeCause) -> PurgeResult {
-        let (response, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let [id, _] = split_into_u64s(entropy::random_bytes());
-        self.0.lock_state().orders.insert(id, response);
+        self.0.lock_state().pending_purges.insert(id, sender);
         self.0.feed_state_machine(Input::Purge { id, target, cause, response: true });
         // The timeout is needed because the cluster state machine produces no output once this node has left the site.
-        let answered = tokio::time::timeout(PURGE_RESULT_TIMEOUT, answered).await;
-        self.0.lock_state().orders.remove(&id);
-        answered.ok().and_then(Result::ok).unwrap_or_default()
+        let result = tokio::time::timeout(PURGE_RESULT_TIMEOUT, receiver).await;
+        self.0.lock_state().pending_purges.remove(&id);
+        result.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Tells all other nodes to purge an object that upstream no longer has.
@@ -55,10 +55,10 @@ impl Site {
     }
 
     /// Returns the cause of a site-wide purge that applies to an object, or `None` if there is no such purge. The
-    /// object has the cache keys `names` and the URL `url`, and was last revalidated `age` ago. Only purges issued
+    /// object has the given cache `keys` and the URL `url`, and was last revalidated `age` ago. Only purges issued
     /// since that revalidation apply.
-    pub fn find_recent_purge_cause(&self, names: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
-        let names: Vec<Key> = names.iter().map(to_protocol_key).collect();
-        self.0.lock_state().cluster.matching_purge_cause(&names, url, age)
+    pub fn find_recent_purge_cause(&self, keys: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
+        let keys: Vec<Key> = keys.iter().map(to_protocol_key).collect();
+        self.0.lock_state().cluster.matching_purge_cause(&keys, url, age)
     }
 }

@@ -1,5 +1,5 @@
 //! Reports that one node requests from another to show to a user. The request is a text query, and the response is text
-//! that runs to the end of the stream. The `SiteCallbacks` interprets the query.
+//! that runs to the end of the stream. `SiteCallbacks::report` interprets the query.
 
 use std::io;
 use std::time::Duration;
@@ -25,7 +25,7 @@ impl Site {
     /// Requests a text report, such as the peer's status, from `peer`. Returns `None` if the peer does not respond
     /// within `time_limit` or does not support the query.
     pub async fn request_report_from_peer(&self, peer: NodeId, query: &str, time_limit: Duration) -> Option<Vec<u8>> {
-        let asked = async {
+        let exchange = async {
             let mut stream = self.open_stream(peer, StreamKind::Report).await?;
             stream.write_all(query.as_bytes()).await?;
             stream.shutdown().await?;
@@ -33,23 +33,23 @@ impl Site {
             stream.take(PEER_REPORT_BYTES_MAX + 1).read_to_end(&mut response).await?;
             io::Result::Ok(response)
         };
-        let response = timeout(time_limit, asked).await.ok()?.ok()?;
+        let response = timeout(time_limit, exchange).await.ok()?.ok()?;
         (!response.is_empty() && response.len() as u64 <= PEER_REPORT_BYTES_MAX).then_some(response)
     }
 }
 
 /// Responds to a peer's request for a text report. The response is empty if this node does not recognise the query.
-pub(super) async fn respond_to_report_query(mut stream: PeerStream, host: &dyn SiteCallbacks) {
+pub(super) async fn respond_to_report_query(mut stream: PeerStream, callbacks: &dyn SiteCallbacks) {
     let mut query = Vec::new();
-    let mut reading = (&mut stream).take(PEER_REPORT_QUERY_BYTES_MAX as u64 + 1);
+    let mut limited_reader = (&mut stream).take(PEER_REPORT_QUERY_BYTES_MAX as u64 + 1);
     if !matches!(
-        timeout(REPORT_IO_TIMEOUT, reading.read_to_end(&mut query)).await,
+        timeout(REPORT_IO_TIMEOUT, limited_reader.read_to_end(&mut query)).await,
         Ok(Ok(..=PEER_REPORT_QUERY_BYTES_MAX))
     ) {
         return;
     }
     let text = match String::from_utf8(query) {
-        Ok(query) => host.report(query).await,
+        Ok(query) => callbacks.report(query).await,
         Err(_) => None,
     };
     let writing = async {

@@ -66,7 +66,7 @@ impl SiteCallbacks for FixedResponseCallbacks {
 struct TestNode {
     site: Site,
     address: SocketAddr,
-    sharers: Arc<AtomicUsize>,
+    sharing_nodes: Arc<AtomicUsize>,
     _dir: TempDir,
 }
 
@@ -75,15 +75,15 @@ impl TestNode {
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = random_loopback_address();
-        let profile = NodeSettings { name: "lab".into(), zone: None, listen: address, copies_max: 0 };
-        let site = Site::open(&example_identity(dir.path(), token), profile, &Clock::system());
+        let settings = NodeSettings { name: "lab".into(), zone: None, listen: address, copies_max: 0 };
+        let site = Site::open(&example_identity(dir.path(), token), settings, &Clock::system());
         assert!(site.0.endpoint.is_some());
         let seeds = seeds.iter().map(SocketAddr::to_string).collect();
         let remembered_file = dir.path().join("peers");
-        let host = FixedResponseCallbacks::default();
-        let sharers = host.0.clone();
-        site.start(Arc::new(host), DiscoveryOptions { mdns: false, seeds, remembered_file });
-        Self { site, address, sharers, _dir: dir }
+        let callbacks = FixedResponseCallbacks::default();
+        let sharing_nodes = callbacks.0.clone();
+        site.start(Arc::new(callbacks), DiscoveryOptions { mdns: false, seeds, remembered_file });
+        Self { site, address, sharing_nodes, _dir: dir }
     }
 
     /// Returns the warnings that the node has logged, with their times.
@@ -110,7 +110,7 @@ struct ScriptedPeer {
     connection: Connection,
     control: SendStream,
     /// The node's control stream, which is kept open but never read.
-    _theirs: RecvStream,
+    _node_control: RecvStream,
     _endpoint: Endpoint,
     _dir: TempDir,
 }
@@ -124,9 +124,9 @@ impl ScriptedPeer {
         let connection = endpoint.connect(node.address, TLS_SERVER_NAME).unwrap().await.unwrap();
         let mut control = connection.open_uni().await.unwrap();
         control.write_all(&[CONTROL_STREAM_FIRST_BYTE]).await.unwrap();
-        let mut theirs = connection.accept_uni().await.unwrap();
-        assert_eq!(theirs.read_u8().await.unwrap(), CONTROL_STREAM_FIRST_BYTE);
-        Self { node: identity.node, connection, control, _theirs: theirs, _endpoint: endpoint, _dir: dir }
+        let mut node_control = connection.accept_uni().await.unwrap();
+        assert_eq!(node_control.read_u8().await.unwrap(), CONTROL_STREAM_FIRST_BYTE);
+        Self { node: identity.node, connection, control, _node_control: node_control, _endpoint: endpoint, _dir: dir }
     }
 
     /// Writes `bytes` to the control stream.
@@ -169,9 +169,9 @@ async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(EXPECTED_EVENT_TIMEOUT, work).await.expect("the operation timed out")
 }
 
-async fn wait_until(mut is_so: impl FnMut() -> bool) {
+async fn wait_until(mut condition: impl FnMut() -> bool) {
     with_timeout(async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     })
@@ -216,15 +216,15 @@ async fn node_with_another_token_is_refused() {
     let a = TestNode::start(&example_site_token(1), &[]);
     let b = TestNode::start(&example_site_token(1), &[a.address]);
     wait_until_all_connected(&[&a, &b]).await;
-    let stranger = TestNode::start(&example_site_token(2), &[a.address]);
+    let other_site_node = TestNode::start(&example_site_token(2), &[a.address]);
     wait_until(|| a.site.peer_traffic_counters().handshakes_refused >= 1 && !a.logged_warnings().is_empty()).await;
     let first = a.logged_warnings();
     assert!(first.keys().eq(&[PeerWarning::UnknownPeer]));
     // A second connection attempt with the wrong token is counted but not logged.
     wait_until(|| a.site.peer_traffic_counters().handshakes_refused >= 2).await;
     assert_eq!(a.logged_warnings(), first);
-    assert!(stranger.site.has_no_peers());
-    wait_until(|| stranger.logged_warnings().keys().eq(&[PeerWarning::OtherSite])).await;
+    assert!(other_site_node.site.has_no_peers());
+    wait_until(|| other_site_node.logged_warnings().keys().eq(&[PeerWarning::OtherSite])).await;
     assert!(a.has_member(&b) && b.has_member(&a) && with_timeout(a.gets_response_from(&b)).await);
     assert_eq!(a.site.status().members.len(), 1);
     assert_eq!(b.site.peer_traffic_counters().handshakes_refused, 0);
@@ -233,13 +233,13 @@ async fn node_with_another_token_is_refused() {
 #[tokio::test]
 async fn downloading_nodes_share_the_upstream_bandwidth_limit() {
     let a = TestNode::start(&example_site_token(1), &[]);
-    let sharers = |node: &TestNode| node.sharers.load(Ordering::Relaxed);
-    wait_until(|| sharers(&a) == 1).await;
+    let sharing_nodes = |node: &TestNode| node.sharing_nodes.load(Ordering::Relaxed);
+    wait_until(|| sharing_nodes(&a) == 1).await;
     let b = TestNode::start(&example_site_token(1), &[a.address]);
     let c = TestNode::start(&example_site_token(1), &[a.address]);
-    wait_until(|| [&a, &b, &c].iter().all(|node| sharers(node) == 3)).await;
+    wait_until(|| [&a, &b, &c].iter().all(|node| sharing_nodes(node) == 3)).await;
     with_timeout(c.site.leave()).await;
-    wait_until(|| sharers(&a) == 2 && sharers(&b) == 2).await;
+    wait_until(|| sharing_nodes(&a) == 2 && sharing_nodes(&b) == 2).await;
 }
 
 #[tokio::test]
@@ -247,9 +247,9 @@ async fn peer_responds_only_to_known_report_queries() {
     let a = TestNode::start(&example_site_token(1), &[]);
     let b = TestNode::start(&example_site_token(1), &[a.address]);
     wait_until_all_connected(&[&a, &b]).await;
-    let ask =
+    let request_report =
         |query: &'static str| a.site.request_report_from_peer(b.site.own_node_id(), query, EXPECTED_EVENT_TIMEOUT);
-    assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
+    assert_eq!(request_report("how are you").await.as_deref(), Some(&b"well"[..]));
     let longest = "how are you".to_owned() + &"?".repeat(reports::PEER_REPORT_QUERY_BYTES_MAX - "how are you".len());
     assert_eq!(
         a.site.request_report_from_peer(b.site.own_node_id(), &longest, EXPECTED_EVENT_TIMEOUT).await.as_deref(),
@@ -257,10 +257,10 @@ async fn peer_responds_only_to_known_report_queries() {
     );
     let too_long = longest + "?";
     let too_long = a.site.request_report_from_peer(b.site.own_node_id(), &too_long, EXPECTED_EVENT_TIMEOUT);
-    assert_eq!((ask("who are you").await, ask("").await, too_long.await), (None, None, None));
-    let nobody = a.site.request_report_from_peer(a.site.own_node_id(), "how are you", EXPECTED_EVENT_TIMEOUT);
-    assert_eq!(nobody.await, None);
-    assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
+    assert_eq!((request_report("who are you").await, request_report("").await, too_long.await), (None, None, None));
+    let report_from_self = a.site.request_report_from_peer(a.site.own_node_id(), "how are you", EXPECTED_EVENT_TIMEOUT);
+    assert_eq!(report_from_self.await, None);
+    assert_eq!(request_report("how are you").await.as_deref(), Some(&b"well"[..]));
 }
 
 #[tokio::test]
@@ -271,18 +271,18 @@ async fn invalid_certificate_is_refused_counted_and_logged_once() {
     let mut refused = 0;
     for (issuer, expired) in [(1, true), (2, false)] {
         // The peer accepts the node's certificate, but the node must reject the peer's.
-        let shown = Identity::with_certificate_issued_by(&example_site_token(1), &example_site_token(issuer), expired);
+        let invalid_identity = Identity::with_certificate_issued_by(&example_site_token(1), &example_site_token(issuer), expired);
         let address = random_loopback_address();
-        let endpoint = endpoint::open_quic_endpoint(&shown, address, &Arc::default()).unwrap();
+        let endpoint = endpoint::open_quic_endpoint(&invalid_identity, address, &Arc::default()).unwrap();
         let mut warnings = BTreeMap::new();
-        for time in 0..3 {
+        for attempt in 0..3 {
             if let Ok(connection) = with_timeout(endpoint.connect(a.address, TLS_SERVER_NAME).unwrap()).await {
                 assert!(with_timeout(connection.accept_uni()).await.is_err(), "a rejected node receives no stream");
             }
             refused += 1;
-            let is_complained_of = || a.logged_warnings().contains_key(&PeerWarning::UnknownPeer);
-            wait_until(|| a.site.peer_traffic_counters().handshakes_refused >= refused && is_complained_of()).await;
-            if time > 0 {
+            let is_logged = || a.logged_warnings().contains_key(&PeerWarning::UnknownPeer);
+            wait_until(|| a.site.peer_traffic_counters().handshakes_refused >= refused && is_logged()).await;
+            if attempt > 0 {
                 assert_eq!(a.logged_warnings(), warnings, "a repeated rejection is not logged again");
             }
             warnings = a.logged_warnings();
@@ -302,7 +302,7 @@ async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
     let a = TestNode::start(&example_site_token(1), &[]);
     let b = TestNode::start(&example_site_token(1), &[a.address]);
     wait_until_all_connected(&[&a, &b]).await;
-    let noise = UdpSocket::bind(random_loopback_address()).unwrap();
+    let socket = UdpSocket::bind(random_loopback_address()).unwrap();
     assert_eq!(a.site.peer_traffic_counters().noise, 0);
     let mut packet = [0; 1400];
     for i in 0..2000 {
@@ -311,7 +311,7 @@ async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
             // Make the packet look like a QUIC version 1 Initial packet.
             packet[..6].copy_from_slice(&[0xc0, 0, 0, 0, 1, 8]);
         }
-        noise.send_to(&packet[..i * 7 % 1400], a.address).unwrap();
+        socket.send_to(&packet[..i * 7 % 1400], a.address).unwrap();
     }
     assert!(
         a.has_member(&b)
@@ -337,8 +337,8 @@ async fn peer_sending_malformed_frames_is_banned() {
     assert_eq!(peer.wait_for_close_reason().await, PeerFault::Banned.to_string());
     assert_eq!(a.site.peer_traffic_counters().misbehaved, 4);
     assert_eq!(a.logged_warnings().len(), 1, "the violations are logged once");
-    let sound = TestNode::start(&example_site_token(1), &[a.address]);
-    wait_until_all_connected(&[&a, &sound]).await;
+    let healthy = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &healthy]).await;
 }
 
 #[tokio::test]
@@ -377,8 +377,8 @@ async fn unknown_frame_kinds_and_streams_are_ignored() {
     let (mut send, mut receive) = peer.connection.open_bi().await.unwrap();
     send.write_all(&[77]).await.unwrap();
     assert!(with_timeout(send.stopped()).await.unwrap().is_some());
-    let nothing = with_timeout(receive.read_to_end(100)).await;
-    assert!(matches!(&nothing, Ok(bytes) if bytes.is_empty()) || matches!(nothing, Err(ReadToEndError::Read(_))));
+    let response = with_timeout(receive.read_to_end(100)).await;
+    assert!(matches!(&response, Ok(bytes) if bytes.is_empty()) || matches!(response, Err(ReadToEndError::Read(_))));
     assert!(peer.gets_response_from_node().await);
     assert_eq!(a.site.peer_traffic_counters().misbehaved, 0);
 }
@@ -392,8 +392,8 @@ async fn flooding_peer_is_banned() {
     let flood = async { while peer.connection.send_datagram_wait(datagram.clone()).await.is_ok() {} };
     with_timeout(flood).await;
     assert_eq!(peer.wait_for_close_reason().await, PeerFault::Banned.to_string());
-    let sound = TestNode::start(&example_site_token(1), &[a.address]);
-    wait_until_all_connected(&[&a, &sound]).await;
+    let healthy = TestNode::start(&example_site_token(1), &[a.address]);
+    wait_until_all_connected(&[&a, &healthy]).await;
 }
 
 #[tokio::test]
@@ -429,8 +429,8 @@ async fn replayed_messages_are_ignored_without_banning_the_peer() {
     let hello = hello.encode();
     peer.send_message(&hello).await;
     peer.send_message(&heads(3)).await;
-    let known = || a.site.status().members.iter().find(|member| member.node == node).map(|member| member.head);
-    wait_until(|| known() == Some(Some(head(3)))).await;
+    let known_status = || a.site.status().members.iter().find(|member| member.node == node).map(|member| member.head);
+    wait_until(|| known_status() == Some(Some(head(3)))).await;
     // Resend messages that the node has already processed many times, both on the control stream and as datagrams.
     for old in [hello, heads(1), heads(2), heads(3)] {
         for _ in 0..100 {
@@ -441,7 +441,7 @@ async fn replayed_messages_are_ignored_without_banning_the_peer() {
     // Send a new message after the replayed ones. The control stream is ordered, so once the new message takes effect,
     // the node has processed all replayed messages on that stream.
     peer.send_message(&heads(4)).await;
-    wait_until(|| known() == Some(Some(head(4)))).await;
+    wait_until(|| known_status() == Some(Some(head(4)))).await;
     assert_eq!((a.site.peer_traffic_counters().misbehaved, a.logged_warnings().len()), (0, 0));
     assert!(peer.gets_response_from_node().await && a.has_member(&b) && with_timeout(a.gets_response_from(&b)).await);
 }
@@ -454,7 +454,7 @@ async fn replayed_udp_packets_are_ignored() {
     let relay = tokio::net::UdpSocket::bind(random_loopback_address()).await.unwrap();
     let address = relay.local_addr().unwrap();
     let b = TestNode::start(&example_site_token(1), &[address]);
-    let kept = Mutex::new(Vec::new());
+    let recorded_packets = Mutex::new(Vec::new());
     let forward = async {
         let mut packet = vec![0; 1 << 16];
         loop {
@@ -463,7 +463,7 @@ async fn replayed_udp_packets_are_ignored() {
             if from == a.address {
                 relay.send_to(packet, b.address).await.unwrap();
             } else {
-                kept.lock().push(packet.to_vec());
+                recorded_packets.lock().push(packet.to_vec());
                 relay.send_to(packet, a.address).await.unwrap();
             }
         }
@@ -472,11 +472,11 @@ async fn replayed_udp_packets_are_ignored() {
         wait_until_all_connected(&[&a, &b]).await;
         assert!(with_timeout(b.gets_response_from(&a)).await);
         // Replay the packets from the relay's address and from a different one.
-        let elsewhere = tokio::net::UdpSocket::bind(random_loopback_address()).await.unwrap();
-        let packets = kept.lock().clone();
+        let other_socket = tokio::net::UdpSocket::bind(random_loopback_address()).await.unwrap();
+        let packets = recorded_packets.lock().clone();
         for packet in packets.iter().cycle().take(packets.len() * 3) {
             relay.send_to(packet, a.address).await.unwrap();
-            elsewhere.send_to(packet, a.address).await.unwrap();
+            other_socket.send_to(packet, a.address).await.unwrap();
         }
         // Both nodes must still respond to each other after the replayed UDP packets have arrived.
         assert!(with_timeout(b.gets_response_from(&a)).await && with_timeout(a.gets_response_from(&b)).await);
@@ -487,7 +487,7 @@ async fn replayed_udp_packets_are_ignored() {
         with_timeout(b.site.leave()).await;
         with_timeout(async {
             while a.site.peer_traffic_counters().handshakes_refused == 0 {
-                elsewhere.send_to(&packets[0], a.address).await.unwrap();
+                other_socket.send_to(&packets[0], a.address).await.unwrap();
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         })
@@ -543,15 +543,15 @@ fn download_proceeds_when_the_node_that_grants_leases_is_frozen() {
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let a = runtime.block_on(async { TestNode::start(&example_site_token(1), &[]) });
     let b = PausableNode::start(&example_site_token(1), &[a.address]);
-    let held = KeyHash([1; 16]);
+    let leased_key = KeyHash([1; 16]);
     // While both nodes are running, the second node that requests the download lease is told to read from the first
     // node.
     let _grant = b.run(async {
         wait_until_all_connected(&[&a, &b.node]).await;
-        let lease = with_timeout(b.node.site.request_download_lease(&held, None, Default::default())).await;
+        let lease = with_timeout(b.node.site.request_download_lease(&leased_key, None, Default::default())).await;
         assert!(matches!(lease, DownloadLeaseOutcome::Granted(_)), "{lease:?}");
         let site = a.site.clone();
-        let second = runtime.spawn(async move { site.request_download_lease(&held, None, Default::default()).await });
+        let second = runtime.spawn(async move { site.request_download_lease(&leased_key, None, Default::default()).await });
         let second = with_timeout(second).await.unwrap();
         assert!(
             matches!(second, DownloadLeaseOutcome::Follow(peer) if peer == b.node.site.own_node_id()),
@@ -568,7 +568,7 @@ fn download_proceeds_when_the_node_that_grants_leases_is_frozen() {
             assert!(matches!(outcome, DownloadLeaseOutcome::Granted(_)), "{outcome:?}");
         }
         let outcome =
-            with_timeout(a.site.request_download_lease(&held, Some(b.node.site.own_node_id()), Default::default()))
+            with_timeout(a.site.request_download_lease(&leased_key, Some(b.node.site.own_node_id()), Default::default()))
                 .await;
         assert!(matches!(outcome, DownloadLeaseOutcome::Granted(_)), "{outcome:?}");
         assert!(a.site.0.lock_state().lease_requests.is_empty());

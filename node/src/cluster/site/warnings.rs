@@ -21,9 +21,9 @@ pub(super) enum PeerWarning {
     UnknownPeer,
     /// This node dialled a node of another site.
     OtherSite,
-    Peer(NodeId, PeerFault),
-    NoUdp(SocketAddr),
-    Duplicate,
+    ProtocolViolation(NodeId, PeerFault),
+    UdpBlocked(SocketAddr),
+    DuplicateIdentity,
 }
 
 impl SiteInner {

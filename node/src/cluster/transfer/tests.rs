@@ -68,31 +68,31 @@ fn object_request(known: KnownContentHashes, spans: &[Range<u64>]) -> ObjectRequ
 
 /// Returns both ends of a stream on which the peer has already sent `bytes`.
 async fn stream_with_peer_bytes(bytes: &[u8]) -> (DuplexStream, DuplexStream) {
-    let (mine, mut theirs) = duplex(bytes.len() + 4096);
-    theirs.write_all(bytes).await.unwrap();
-    (mine, theirs)
+    let (local_end, mut peer_end) = duplex(bytes.len() + 4096);
+    peer_end.write_all(bytes).await.unwrap();
+    (local_end, peer_end)
 }
 
 /// Runs a transfer in which the peer sends `bytes`. Returns the delivered pieces with their offsets, and the final
 /// result.
 async fn run_transfer(bytes: &[u8], request: &ObjectRequest) -> (Vec<(u64, Bytes)>, Result<(), TransferError>) {
-    let (mine, mut theirs) = stream_with_peer_bytes(bytes).await;
-    theirs.shutdown().await.unwrap();
-    let mut passed_on = Vec::new();
-    let mut reply = match send_object_request(PEER_ID, mine, request, TransferTimeouts::default()).await {
-        Ok(reply) => reply,
-        Err(failure) => return (passed_on, Err(failure)),
+    let (local_end, mut peer_end) = stream_with_peer_bytes(bytes).await;
+    peer_end.shutdown().await.unwrap();
+    let mut delivered = Vec::new();
+    let mut peer_response = match send_object_request(PEER_ID, local_end, request, TransferTimeouts::default()).await {
+        Ok(peer_response) => peer_response,
+        Err(failure) => return (delivered, Err(failure)),
     };
     loop {
-        let next = match &mut reply {
-            PeerResponse::Finished(incoming) => incoming.next_chunk().await,
-            PeerResponse::Partial(following) => following.next_chunk().await,
+        let next = match &mut peer_response {
+            PeerResponse::Finished(complete) => complete.next_chunk().await,
+            PeerResponse::Partial(partial) => partial.next_chunk().await,
             other => panic!("{other:?}"),
         };
         match next {
-            Ok(Some(piece)) => passed_on.push(piece),
-            Ok(None) => return (passed_on, Ok(())),
-            Err(failure) => return (passed_on, Err(failure)),
+            Ok(Some(piece)) => delivered.push(piece),
+            Ok(None) => return (delivered, Ok(())),
+            Err(failure) => return (delivered, Err(failure)),
         }
     }
 }
@@ -112,8 +112,8 @@ async fn correct_object_is_delivered_and_trailing_bytes_are_ignored() {
         [0, 1, HASH_BLOCK_LEN - 1, HASH_BLOCK_LEN, HASH_BLOCK_LEN + 1, 2 * HASH_BLOCK_LEN, 3 * HASH_BLOCK_LEN + 5]
     {
         let content = example_content(len);
-        let endless = [valid_response(&content), vec![0; 3 * HASH_BLOCK_LEN]].concat();
-        let (pieces, end) = run_transfer(&endless, &object_request(KnownContentHashes::Nothing, &[])).await;
+        let with_trailing_bytes = [valid_response(&content), vec![0; 3 * HASH_BLOCK_LEN]].concat();
+        let (pieces, end) = run_transfer(&with_trailing_bytes, &object_request(KnownContentHashes::Nothing, &[])).await;
         assert_eq!((concatenate_chunks(&pieces) == content, end), (true, Ok(())), "{len}");
     }
 }
@@ -122,13 +122,13 @@ async fn correct_object_is_delivered_and_trailing_bytes_are_ignored() {
 async fn corrupt_block_is_detected_before_delivery() {
     for len in [1, HASH_BLOCK_LEN, 2 * HASH_BLOCK_LEN, 3 * HASH_BLOCK_LEN + 5] {
         let content = example_content(len);
-        let right = valid_response(&content);
-        let begin = right.len() - len;
+        let valid = valid_response(&content);
+        let content_start = valid.len() - len;
         for block in 0..len.div_ceil(HASH_BLOCK_LEN) {
             for at in [block * HASH_BLOCK_LEN, ((block + 1) * HASH_BLOCK_LEN).min(len) - 1] {
-                let mut wrong = right.clone();
-                wrong[begin + at] ^= 1;
-                let (pieces, end) = run_transfer(&wrong, &object_request(KnownContentHashes::Nothing, &[])).await;
+                let mut corrupt = valid.clone();
+                corrupt[content_start + at] ^= 1;
+                let (pieces, end) = run_transfer(&corrupt, &object_request(KnownContentHashes::Nothing, &[])).await;
                 assert!(is_invalid_data_error(&end), "{len}, byte {at}: {end:?}");
                 assert_eq!(concatenate_chunks(&pieces), content[..block * HASH_BLOCK_LEN], "{len}, byte {at}");
             }
@@ -139,12 +139,12 @@ async fn corrupt_block_is_detected_before_delivery() {
 #[tokio::test]
 async fn corrupt_hash_list_is_detected_before_any_content() {
     let content = example_content(3 * HASH_BLOCK_LEN + 5);
-    let right = valid_response(&content);
-    let begin = right.len() - content.len();
-    for at in (begin - 4 * 32..begin).step_by(31) {
-        let mut wrong = right.clone();
-        wrong[at] ^= 1;
-        let (pieces, end) = run_transfer(&wrong, &object_request(KnownContentHashes::Nothing, &[])).await;
+    let valid = valid_response(&content);
+    let content_start = valid.len() - content.len();
+    for at in (content_start - 4 * 32..content_start).step_by(31) {
+        let mut corrupt = valid.clone();
+        corrupt[at] ^= 1;
+        let (pieces, end) = run_transfer(&corrupt, &object_request(KnownContentHashes::Nothing, &[])).await;
         assert!(is_invalid_data_error(&end) && pieces.is_empty(), "byte {at}: {end:?}");
     }
 }
@@ -161,9 +161,9 @@ async fn wrong_announced_size_never_delivers_a_corrupt_block() {
         (1, 0),
         (HASH_BLOCK_LEN, 0),
     ] {
-        let lie = CompleteObjectInfo { size: size as u64, ..complete_object_info(&content) };
+        let invalid = CompleteObjectInfo { size: size as u64, ..complete_object_info(&content) };
         let sent = [
-            encode_frame(&ResponseFrame::Finished(lie)),
+            encode_frame(&ResponseFrame::Finished(invalid)),
             block_hashes_of(&content),
             content.clone(),
             vec![0; HASH_BLOCK_LEN],
@@ -178,25 +178,25 @@ async fn wrong_announced_size_never_delivers_a_corrupt_block() {
 #[tokio::test]
 async fn truncated_stream_delivers_only_whole_blocks() {
     let content = example_content(2 * HASH_BLOCK_LEN + 5);
-    let right = valid_response(&content);
-    let begin = right.len() - content.len();
+    let valid = valid_response(&content);
+    let content_start = valid.len() - content.len();
     for cut in [
         0,
         1,
         2,
-        begin - 97,
-        begin - 1,
-        begin,
-        begin + 1,
-        begin + HASH_BLOCK_LEN,
-        begin + HASH_BLOCK_LEN + 1,
-        right.len() - 1,
+        content_start - 97,
+        content_start - 1,
+        content_start,
+        content_start + 1,
+        content_start + HASH_BLOCK_LEN,
+        content_start + HASH_BLOCK_LEN + 1,
+        valid.len() - 1,
     ] {
-        let (pieces, end) = run_transfer(&right[..cut], &object_request(KnownContentHashes::Nothing, &[])).await;
+        let (pieces, end) = run_transfer(&valid[..cut], &object_request(KnownContentHashes::Nothing, &[])).await;
         assert_eq!(end.unwrap_err().kind, TransferErrorKind::Broken, "{cut}");
         assert_eq!(
             concatenate_chunks(&pieces),
-            content[..cut.saturating_sub(begin) / HASH_BLOCK_LEN * HASH_BLOCK_LEN],
+            content[..cut.saturating_sub(content_start) / HASH_BLOCK_LEN * HASH_BLOCK_LEN],
             "{cut}"
         );
     }
@@ -214,16 +214,16 @@ async fn object_with_an_unexpected_hash_is_refused() {
 #[tokio::test]
 async fn transfer_resumes_at_any_block_if_block_hashes_are_known() {
     let content = example_content(3 * HASH_BLOCK_LEN + 5);
-    let (mine, _theirs) = stream_with_peer_bytes(&valid_response(&content)).await;
-    let reply = send_object_request(
+    let (local_end, _peer_end) = stream_with_peer_bytes(&valid_response(&content)).await;
+    let peer_response = send_object_request(
         PEER_ID,
-        mine,
+        local_end,
         &object_request(KnownContentHashes::Nothing, &[]),
         TransferTimeouts::default(),
     )
     .await
     .unwrap();
-    let PeerResponse::Finished(first) = reply else { panic!("{reply:?}") };
+    let PeerResponse::Finished(first) = peer_response else { panic!("{peer_response:?}") };
     for block in 0..4 {
         let rest = [
             &encode_frame(&ResponseFrame::Finished(complete_object_info(&content))),
@@ -231,29 +231,29 @@ async fn transfer_resumes_at_any_block_if_block_hashes_are_known() {
         ]
         .concat();
         let from = (block * HASH_BLOCK_LEN) as u64 + 1;
-        let asked = object_request(
+        let request = object_request(
             KnownContentHashes::GroupList(first.block_hashes().clone()),
             std::slice::from_ref(&(from..u64::MAX)),
         );
-        let (pieces, end) = run_transfer(&rest, &asked).await;
+        let (pieces, end) = run_transfer(&rest, &request).await;
         assert_eq!((concatenate_chunks(&pieces) == content[block * HASH_BLOCK_LEN..], end), (true, Ok(())), "{block}");
     }
 }
 
 #[tokio::test]
 async fn missing_object_and_busy_peer_are_distinguished_and_unknown_frames_skipped() {
-    let later = [99, 2, 0, 0];
+    let unknown_frame = [99, 2, 0, 0];
     for (response, busy) in [(ResponseFrame::NotHere, false), (ResponseFrame::Busy, true)] {
-        let (mine, _theirs) = stream_with_peer_bytes(&[&later[..], &encode_frame(&response)].concat()).await;
-        let reply = send_object_request(
+        let (local_end, _peer_end) = stream_with_peer_bytes(&[&unknown_frame[..], &encode_frame(&response)].concat()).await;
+        let peer_response = send_object_request(
             PEER_ID,
-            mine,
+            local_end,
             &object_request(KnownContentHashes::Nothing, &[]),
             TransferTimeouts::default(),
         )
         .await
         .unwrap();
-        assert_eq!((matches!(reply, PeerResponse::Busy), matches!(reply, PeerResponse::NotHere)), (busy, !busy));
+        assert_eq!((matches!(peer_response, PeerResponse::Busy), matches!(peer_response, PeerResponse::NotHere)), (busy, !busy));
     }
     let (_, end) =
         run_transfer(&encode_frame(&ResponseFrame::Interrupted), &object_request(KnownContentHashes::Nothing, &[]))
@@ -264,47 +264,47 @@ async fn missing_object_and_busy_peer_are_distinguished_and_unknown_frames_skipp
 #[tokio::test(start_paused = true)]
 async fn stall_at_any_point_times_out() {
     let content = example_content(2 * HASH_BLOCK_LEN);
-    let right = valid_response(&content);
-    for silent_after in [0, 1, right.len() - content.len() - 1, right.len() - HASH_BLOCK_LEN - 1, right.len() - 1] {
-        let (mine, _theirs) = stream_with_peer_bytes(&right[..silent_after]).await;
+    let valid = valid_response(&content);
+    for silent_after in [0, 1, valid.len() - content.len() - 1, valid.len() - HASH_BLOCK_LEN - 1, valid.len() - 1] {
+        let (local_end, _peer_end) = stream_with_peer_bytes(&valid[..silent_after]).await;
         let timeout = TransferTimeouts { first_byte: Duration::from_secs(5), stall: Duration::from_secs(3) };
-        let trouble = async {
-            let PeerResponse::Finished(mut incoming) =
-                send_object_request(PEER_ID, mine, &object_request(KnownContentHashes::Nothing, &[]), timeout).await?
+        let transfer = async {
+            let PeerResponse::Finished(mut complete) =
+                send_object_request(PEER_ID, local_end, &object_request(KnownContentHashes::Nothing, &[]), timeout).await?
             else {
                 panic!("expected a finished object")
             };
-            while incoming.next_chunk().await?.is_some() {}
+            while complete.next_chunk().await?.is_some() {}
             Ok::<_, TransferError>(())
         };
         let waited = if silent_after < 2 { timeout.first_byte } else { timeout.stall };
-        assert_eq!(trouble.await.unwrap_err().kind, TransferErrorKind::Stalled(waited), "{silent_after}");
+        assert_eq!(transfer.await.unwrap_err().kind, TransferErrorKind::Stalled(waited), "{silent_after}");
     }
 }
 
 #[tokio::test]
 async fn cancelled_read_loses_no_data() {
     let content = example_content(2 * HASH_BLOCK_LEN);
-    let right = valid_response(&content);
-    let (mine, mut theirs) = duplex(right.len());
-    theirs.write_all(&right[..right.len() - HASH_BLOCK_LEN - 7]).await.unwrap();
-    let reply = send_object_request(
+    let valid = valid_response(&content);
+    let (local_end, mut peer_end) = duplex(valid.len());
+    peer_end.write_all(&valid[..valid.len() - HASH_BLOCK_LEN - 7]).await.unwrap();
+    let peer_response = send_object_request(
         PEER_ID,
-        mine,
+        local_end,
         &object_request(KnownContentHashes::Nothing, &[]),
         TransferTimeouts::default(),
     )
     .await
     .unwrap();
-    let PeerResponse::Finished(mut incoming) = reply else { panic!("{reply:?}") };
-    assert!(incoming.next_chunk().now_or_never().is_none(), "seven bytes are missing");
-    theirs.write_all(&right[right.len() - HASH_BLOCK_LEN - 7..]).await.unwrap();
-    assert_eq!(incoming.next_chunk().await.unwrap().unwrap(), (0, content[..HASH_BLOCK_LEN].to_vec().into()));
+    let PeerResponse::Finished(mut complete) = peer_response else { panic!("{peer_response:?}") };
+    assert!(complete.next_chunk().now_or_never().is_none(), "seven bytes are missing");
+    peer_end.write_all(&valid[valid.len() - HASH_BLOCK_LEN - 7..]).await.unwrap();
+    assert_eq!(complete.next_chunk().await.unwrap().unwrap(), (0, content[..HASH_BLOCK_LEN].to_vec().into()));
     assert_eq!(
-        incoming.next_chunk().await.unwrap().unwrap(),
+        complete.next_chunk().await.unwrap().unwrap(),
         (VERIFICATION_BLOCK_BYTES, content[HASH_BLOCK_LEN..].to_vec().into())
     );
-    assert_eq!(incoming.next_chunk().await, Ok(None));
+    assert_eq!(complete.next_chunk().await, Ok(None));
 }
 
 fn response_for_partial_object(total: Option<u64>) -> Vec<u8> {
@@ -337,7 +337,7 @@ async fn interrupted_partial_object_keeps_the_received_bytes() {
 async fn partial_object_with_a_wrong_size_or_unexpected_frame_is_rejected() {
     let piece = encode_frame(&ResponseFrame::Piece(b"abcd".to_vec()));
     let complete = |size| encode_frame(&ResponseFrame::Complete(Some(([3; 32], size))));
-    let lies = [
+    let invalid_frames = [
         (Some(3), piece.clone()),
         (Some(5), complete(4)),
         (Some(5), complete(5)),
@@ -346,10 +346,10 @@ async fn partial_object_with_a_wrong_size_or_unexpected_frame_is_rejected() {
         (None, encode_frame(&ResponseFrame::Complete(None))),
         (None, encode_frame(&ResponseFrame::Busy)),
     ];
-    for (total, lie) in lies {
-        let sent = [response_for_partial_object(total), piece.clone(), lie.clone()].concat();
+    for (total, invalid) in invalid_frames {
+        let sent = [response_for_partial_object(total), piece.clone(), invalid.clone()].concat();
         let (_, end) = run_transfer(&sent, &object_request(KnownContentHashes::Nothing, &[])).await;
-        assert!(is_invalid_data_error(&end), "{total:?} {lie:?}: {end:?}");
+        assert!(is_invalid_data_error(&end), "{total:?} {invalid:?}: {end:?}");
     }
 }
 
@@ -368,10 +368,10 @@ proptest! {
 
     #[test]
     fn range_request_delivers_the_blocks_that_cover_the_ranges(
-        blocks in 0..4usize, more in 0..3usize,
+        blocks in 0..4usize, extra_bytes in 0..3usize,
         spans in prop::collection::vec((0u64..5 * VERIFICATION_BLOCK_BYTES, 0u64..2 * VERIFICATION_BLOCK_BYTES), 1..4),
     ) {
-        let content = example_content((blocks * HASH_BLOCK_LEN + more).saturating_sub(1));
+        let content = example_content((blocks * HASH_BLOCK_LEN + extra_bytes).saturating_sub(1));
         let spans: Vec<_> = spans.into_iter().map(|(start, length)| start..start + length).collect();
         let wire: Vec<_> = spans.iter().map(|span| RequestedByteRange { start: span.start, end: span.end }).collect();
         let wanted: Vec<_> = blocks_covering_ranges(&wire, content.len() as u64).into_iter().flatten().collect();
@@ -393,13 +393,13 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let partial = [response_for_partial_object(None), bytes.clone()].concat();
         for sent in [bytes, partial] {
-            let asked = object_request(KnownContentHashes::Nothing, &[]);
-            let (mine, mut theirs) = duplex(4096);
+            let request = object_request(KnownContentHashes::Nothing, &[]);
+            let (local_end, mut peer_end) = duplex(4096);
             runtime.block_on(async {
-                theirs.write_all(&sent).await.unwrap();
-                theirs.shutdown().await.unwrap();
-                if let Ok(PeerResponse::Partial(mut following)) = send_object_request(PEER_ID, mine, &asked, TransferTimeouts::default()).await {
-                    while matches!(following.next_chunk().await, Ok(Some(_))) {}
+                peer_end.write_all(&sent).await.unwrap();
+                peer_end.shutdown().await.unwrap();
+                if let Ok(PeerResponse::Partial(mut partial)) = send_object_request(PEER_ID, local_end, &request, TransferTimeouts::default()).await {
+                    while matches!(partial.next_chunk().await, Ok(Some(_))) {}
                 }
             });
         }
