@@ -64,6 +64,7 @@ fn file_purged_during_its_download_is_not_stored() {
     let body = pseudo_random_bytes(1, 4_000_000);
     let (url, dir) = (origin.url(RPM_PATH), origin.url("/Packages"));
     for arguments in [&["purge", &url][..], &["purge", "--repo", &dir]] {
+        origin.stall_responses_again();
         origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
         let mut client = send_request(&node, &url, "");
         client.read_head().unwrap();
@@ -120,6 +121,8 @@ fn closed_connection_is_not_taken_for_the_end_of_the_file() {
         assert!((0..2).all(|_| node.get(&url).body == *whole.body), "{path}");
         assert_eq!(node.cached_object_paths().len(), 1);
         node.command(&["purge", &url]).status().unwrap();
+        // If the purged file is still being synced to disk, it is deleted only after that sync.
+        node.wait_for(|| node.cached_object_paths().is_empty());
     }
     // This file name contains the file's digest, so the node can detect truncation even without a `Content-Length`.
     let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256_hex(&whole.body));

@@ -68,6 +68,9 @@ fn one_command_turns_an_empty_machine_into_a_node() {
 
     machine.shell(&line);
     trial.download_test_package();
+    // The status counts an object only after it has been synced to disk and written to the index.
+    let files_on_disk = || machine.shell("find /var/cache/imirror/objects -type f ! -name '*.*'").lines().count();
+    machine.wait_for("all cached files are counted", || trial.status()["cache"]["objects"] == files_on_disk());
     let first = trial.status();
     let pid = || machine.shell("systemctl show -P MainPID imirror");
     trial.wait_until_joined();

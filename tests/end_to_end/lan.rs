@@ -33,10 +33,16 @@ fn is_echoed_back(stream: &mut TcpStream, text: &[u8]) -> bool {
     })
 }
 
-/// Returns whether `from` can open a TCP connection to `to`. The timeout is far longer than an unblocked connection
-/// needs.
+/// Returns whether `from` can open a TCP connection to `to`. After an outage, this can take a second, because the
+/// kernel repeats an unanswered ARP request only once per second.
 fn can_connect(from: &Host, to: SocketAddr) -> bool {
-    from.run_in_network_namespace(|| TcpStream::connect_timeout(&to, Duration::from_millis(300)).is_ok())
+    from.connect(to).is_ok()
+}
+
+/// Returns whether a TCP connection from `from` to `to` fails. The timeout is far longer than an unblocked connection
+/// normally needs.
+fn is_blocked(from: &Host, to: SocketAddr) -> bool {
+    from.run_in_network_namespace(|| TcpStream::connect_timeout(&to, Duration::from_millis(300)).is_err())
 }
 
 #[test]
@@ -48,7 +54,7 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
     assert!(can_connect(lan.internet_host(), server), "the uplink reaches the host");
 
     lan.disconnect_host(0);
-    assert!(![lan.host(1), lan.host(2), lan.internet_host()].iter().any(|host| can_connect(host, server)));
+    assert!([lan.host(1), lan.host(2), lan.internet_host()].iter().all(|host| is_blocked(host, server)));
     assert!(can_connect(lan.host(0), server), "the host can still reach itself");
     stream.write_all(b"lost and ").unwrap();
     lan.reconnect_host(0);
@@ -57,7 +63,8 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
     assert!(&back == b"lost and " && is_echoed_back(&mut stream, b"found"), "the connection survived the outage");
 
     lan.partition(&[0], &[1]);
-    assert_eq!([1, 2].map(|i| can_connect(lan.host(i), server)), [false, true]);
+    assert!(is_blocked(lan.host(1), server));
+    assert!(can_connect(lan.host(2), server), "a host outside the partition is not affected");
     lan.remove_partitions();
     assert!(is_echoed_back(&mut stream, b"after") && can_connect(lan.host(1), server));
 }

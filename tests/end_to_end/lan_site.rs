@@ -228,9 +228,10 @@ fn popular_object_stays_cached_after_the_node_that_fetched_it_is_lost() {
     for _ in 0..20 {
         assert!(site[0].get(&url).body == body);
     }
-    site[2].wait_for(|| {
-        knows_object_count_of_peer(&site[2], NODE_NAMES[1], 1) || knows_object_count_of_peer(&site[2], NODE_NAMES[2], 1)
-    });
+    // The random node IDs decide which node gets the copy. Both remaining nodes must know about that copy.
+    for node in &site[1..] {
+        node.wait_for(|| NODE_NAMES[1..3].iter().any(|holder| knows_object_count_of_peer(node, holder, 1)));
+    }
     site[0].kill();
     origin.set_down(true);
     assert!(site[1].get(&url).body == body && site[2].get(&url).body == body);

@@ -119,6 +119,9 @@ fn generated_metalink_gets_new_digests_when_the_upstream_metalink_is_reloaded() 
     assert!(!get_node_list(&node, "/-/metalink/lab/below").contains("<hash"));
     origin.put("/list", metalink_page(&origin, &digest("new")));
     node.signal("-HUP");
+    // A request for the metalink briefly locks the mirror list, and a reload skips a locked list. Send no request until
+    // the reload has begun.
+    node.wait_for(|| origin.requests("/list").len() >= 2);
     node.wait_for(|| get_node_list(&node, "/-/metalink/lab").contains(&digest("new")));
 }
 

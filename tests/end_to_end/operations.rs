@@ -100,7 +100,8 @@ fn second_signal_stops_the_node_at_once_and_loses_nothing() {
     let mut node = Node::start(&[origin.address()], "");
     let body = pseudo_random_bytes(3, 3_000_000);
     origin.put("/p_1.deb", Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
-    let (mut connection, part, length) = begin_stalled_download(&node, &origin, "/p_1.deb", 1_500_000);
+    // Read up to the stall, so that the node has received all of these bytes before it is stopped.
+    let (mut connection, part, length) = begin_stalled_download(&node, &origin, "/p_1.deb", 2_000_000);
     node.signal("-TERM");
     node.wait_for_log("stopping");
     node.signal("-TERM");
