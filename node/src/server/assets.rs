@@ -22,12 +22,12 @@ const WEB_UI_ASSETS: [(&str, &str, &str); 6] = [
 /// Serves the asset at `path`, with 304 if the client's `ETag` matches. Returns `None` for other paths.
 pub(super) fn serve_web_ui_asset(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
     let name = path.split('?').next()?.strip_prefix("/-/assets/")?;
-    let (_, kind, content) = WEB_UI_ASSETS.into_iter().find(|(asset_name, ..)| *asset_name == name)?;
+    let (_, content_type, content) = WEB_UI_ASSETS.into_iter().find(|(asset_name, ..)| *asset_name == name)?;
     let tag = format!("\"{}\"", blake3::hash(content.as_bytes()).to_hex().get(..16)?);
     let client_etags = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
     let mut response = match client_etags.is_some_and(|tags| tags.split(',').any(|etag| etag.trim() == tag)) {
-        true => text_response(StatusCode::NOT_MODIFIED, kind, Bytes::new()),
-        false => text_response(StatusCode::OK, kind, Bytes::from_static(content.as_bytes())),
+        true => text_response(StatusCode::NOT_MODIFIED, content_type, Bytes::new()),
+        false => text_response(StatusCode::OK, content_type, Bytes::from_static(content.as_bytes())),
     };
     let headers = response.headers_mut();
     // An upgrade can change the assets, so browsers must revalidate them on every use.
@@ -48,8 +48,8 @@ mod tests {
         for (tags, status) in [("\"other\"", 200), ("\"other\", TAG", 304)] {
             let tags = tags.replace("TAG", first.headers()[ETAG].to_str().unwrap());
             headers.insert(IF_NONE_MATCH, HeaderValue::try_from(tags).unwrap());
-            let again = serve_web_ui_asset("/-/assets/page.css", &headers).unwrap();
-            assert_eq!((again.status().as_u16(), again.body().is_empty()), (status, status == 304));
+            let revalidated = serve_web_ui_asset("/-/assets/page.css", &headers).unwrap();
+            assert_eq!((revalidated.status().as_u16(), revalidated.body().is_empty()), (status, status == 304));
         }
         assert!(serve_web_ui_asset("/-/assets/../secret", &headers).is_none());
     }
@@ -57,8 +57,8 @@ mod tests {
     #[test]
     fn assets_use_no_external_urls_or_dynamic_code() {
         for (name, _, content) in WEB_UI_ASSETS.iter().filter(|(name, ..)| name.starts_with("page.")) {
-            for word in ["http:", "https:", "@import", "eval(", "new Function", "document.write"] {
-                assert!(!content.contains(word), "{name} has {word}");
+            for forbidden in ["http:", "https:", "@import", "eval(", "new Function", "document.write"] {
+                assert!(!content.contains(forbidden), "{name} has {forbidden}");
             }
         }
     }

@@ -64,9 +64,9 @@ impl BinaryInfo {
 
 /// Returns the shell script that downloads the imirror binary from `node`, which is a `HOST:PORT`, and installs it.
 pub fn install_script(binaries: &BinaryInfo, node: &str) -> String {
-    let from = format!("http://{node}{}", BINARIES_URL_PREFIX.trim_end_matches('/'));
+    let base_url = format!("http://{node}{}", BINARIES_URL_PREFIX.trim_end_matches('/'));
     let script = include_str!("../../../deploy/install.sh");
-    script.replace("@FROM@", &from).replace("@PROGRAMS@", &binaries.checksum_lines())
+    script.replace("@FROM@", &base_url).replace("@PROGRAMS@", &binaries.checksum_lines())
 }
 
 /// Returns the URL of the install script at the node with this `HOST:PORT`.
@@ -90,16 +90,16 @@ pub(super) async fn serve_binary_or_install_script(path: &str, node: &str) -> Op
 }
 
 async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
-    let requested = file_name.strip_prefix(BINARY_NAME_PREFIX).unwrap_or_default().to_owned();
-    let content = match requested == cpu_architecture() {
+    let architecture = file_name.strip_prefix(BINARY_NAME_PREFIX).unwrap_or_default().to_owned();
+    let content = match architecture == cpu_architecture() {
         true => Some(read_running_binary().map_err(|error| unreadable_binary_fault(&error))?),
-        false => read_on_blocking_thread(move || OTHER_ARCHITECTURE_BINARIES.read_binary(&requested)).await?,
+        false => read_on_blocking_thread(move || OTHER_ARCHITECTURE_BINARIES.read_binary(&architecture)).await?,
     };
     if let Some(content) = content {
         return Ok(text_response(StatusCode::OK, "application/octet-stream", content));
     }
-    let own = describe_served_binaries().await?;
-    let paths: Vec<&str> = std::iter::once(&own).chain(&own.others).map(|binary| &*binary.path).collect();
+    let running_binary = describe_served_binaries().await?;
+    let paths: Vec<&str> = std::iter::once(&running_binary).chain(&running_binary.others).map(|binary| &*binary.path).collect();
     let message = format!(
         "This node serves only these binaries: {}. To add another architecture, copy its binary from the release to \
          {OTHER_ARCHITECTURES_DIR}/ on the node.\n",
@@ -113,10 +113,10 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
 pub(super) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
     static RUNNING_BINARY_SHA256: OnceCell<String> = OnceCell::const_new();
     let hash = || read_on_blocking_thread(|| read_running_binary().map(|content| sha256_hex(&content)));
-    let mut own = BinaryInfo::new(&cpu_architecture(), RUNNING_BINARY_SHA256.get_or_try_init(hash).await?);
+    let mut running_binary = BinaryInfo::new(&cpu_architecture(), RUNNING_BINARY_SHA256.get_or_try_init(hash).await?);
     let others = read_on_blocking_thread(|| Ok(OTHER_ARCHITECTURE_BINARIES.describe_binaries())).await?;
-    own.others = others.into_iter().filter(|other| other.machine != own.machine).collect();
-    Ok(own)
+    running_binary.others = others.into_iter().filter(|other| other.machine != running_binary.machine).collect();
+    Ok(running_binary)
 }
 
 /// Returns the SHA-256 of `content` in hexadecimal.
@@ -156,11 +156,11 @@ mod tests {
 
     #[tokio::test]
     async fn served_binary_matches_running_executable() {
-        let program = describe_served_binaries().await.unwrap();
-        let served = serve_binary_or_install_script(&program.path, "").await.unwrap();
+        let binary_info = describe_served_binaries().await.unwrap();
+        let served = serve_binary_or_install_script(&binary_info.path, "").await.unwrap();
         assert_eq!(served.status(), StatusCode::OK);
         assert!(served.body()[..] == std::fs::read(std::env::current_exe().unwrap()).unwrap());
-        assert_eq!(program.sha256, sha256_hex(served.body()));
+        assert_eq!(binary_info.sha256, sha256_hex(served.body()));
     }
 
     #[tokio::test]

@@ -27,7 +27,7 @@ const BODY_CHUNK_BYTES_MAX: u64 = 2 * 1024 * 1024;
 pub(super) struct ResponseBody {
     source: BodySource,
     segments: RemainingBodySegments,
-    meter: ResponseRecorder,
+    recorder: ResponseRecorder,
 }
 
 enum BodySource {
@@ -42,7 +42,7 @@ enum BodySource {
 }
 
 impl ResponseBody {
-    pub(super) fn new(content: ResponseContent, meter: ResponseRecorder) -> Self {
+    pub(super) fn new(content: ResponseContent, recorder: ResponseRecorder) -> Self {
         let (source, segments) = match content {
             ResponseContent::Empty => (BodySource::Done, RemainingBodySegments::default()),
             ResponseContent::Text(text) if text.is_empty() => (BodySource::Done, RemainingBodySegments::default()),
@@ -50,11 +50,11 @@ impl ResponseBody {
             ResponseContent::Stored(stored, segments) => (BodySource::Stored(stored), segments),
             ResponseContent::Partial(reader, segments) => (BodySource::Partial(reader), segments),
             ResponseContent::PassedThrough(body) => (BodySource::PassedThrough(body), RemainingBodySegments::default()),
-            ResponseContent::Live(texts) => (BodySource::Live(texts), RemainingBodySegments::default()),
+            ResponseContent::Live(events) => (BodySource::Live(events), RemainingBodySegments::default()),
         };
-        let mut body = Self { source, segments, meter };
+        let mut body = Self { source, segments, recorder };
         if matches!(body.source, BodySource::Done) {
-            body.meter.mark_complete();
+            body.recorder.mark_complete();
         }
         body
     }
@@ -64,9 +64,9 @@ impl ResponseBody {
     fn chunk_if_in_memory(&mut self, range: Range<u64>) -> Option<Bytes> {
         // For the first piece of the body, use the request's start time as the current time. A short response then
         // reads the system clock only once.
-        let now = || match self.meter.sent_bytes() {
-            0 => self.meter.request_start_time(),
-            _ => self.meter.client().service.clock.now(),
+        let now = || match self.recorder.sent_bytes() {
+            0 => self.recorder.request_start_time(),
+            _ => self.recorder.client().service.clock.now(),
         };
         let bytes = match &self.source {
             BodySource::Stored(stored) => stored.blob.try_read_bytes(range, now())?,
@@ -86,7 +86,7 @@ impl ResponseBody {
             _ => None,
         };
         if let Some(mapping) = mapping {
-            self.meter.client().outbox.register(mapping);
+            self.recorder.client().sendfile_queue.register(mapping);
         }
     }
 
@@ -94,7 +94,7 @@ impl ResponseBody {
     fn start_reading_range(&mut self, range: Range<u64>) {
         self.source = match std::mem::replace(&mut self.source, BodySource::Done) {
             BodySource::Stored(stored) => {
-                let proxy = self.meter.client().service.proxy.clone();
+                let proxy = self.recorder.client().service.proxy.clone();
                 BodySource::Waiting(Box::pin(async move {
                     match stored.blob.read_bytes(range.clone()).await {
                         Ok(bytes) => (BodySource::Stored(stored), Ok(Some(bytes))),
@@ -109,19 +109,19 @@ impl ResponseBody {
 
     fn finish<T>(&mut self) -> Poll<Option<T>> {
         self.source = BodySource::Done;
-        self.meter.mark_complete();
+        self.recorder.mark_complete();
         Poll::Ready(None)
     }
 
     fn send_frame(&mut self, bytes: Bytes) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
-        self.meter.add_sent_bytes(bytes.len() as u64);
-        let more_at_hand = matches!(self.source, BodySource::Stored(_))
+        self.recorder.add_sent_bytes(bytes.len() as u64);
+        let more_data_follows = matches!(self.source, BodySource::Stored(_))
             && self.segments.remaining_bytes().is_some_and(|rest| rest > 0);
-        self.meter.client().outbox.set_more_data_follows(more_at_hand);
+        self.recorder.client().sendfile_queue.set_more_data_follows(more_data_follows);
         // Mark the response as complete now, because hyper does not poll the body again once it has received
         // `Content-Length` bytes.
         if self.segments.remaining_bytes() == Some(0) {
-            self.meter.mark_complete();
+            self.recorder.mark_complete();
         }
         Poll::Ready(Some(Ok(Frame::data(bytes))))
     }
@@ -129,7 +129,7 @@ impl ResponseBody {
     /// Aborts the response on the next poll. On an error, hyper discards unsent data, which can include the headers.
     /// Returning `Pending` first makes hyper flush that data.
     fn abort_after_flush(&mut self, fault: Fault, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
-        self.meter.record_failure(&fault);
+        self.recorder.record_failure(&fault);
         self.source = BodySource::Failed(fault);
         cx.waker().wake_by_ref();
         Poll::Pending
@@ -180,23 +180,23 @@ impl Body for ResponseBody {
                     let text = std::mem::take(text);
                     this.source = BodySource::Done;
                     let sent = this.send_frame(text);
-                    this.meter.mark_complete();
+                    this.recorder.mark_complete();
                     return sent;
                 }
                 BodySource::PassedThrough(body) => match ready!(Pin::new(body).poll_frame(cx)) {
                     Some(Ok(frame)) => {
-                        this.meter.add_sent_bytes(frame.data_ref().map_or(0, |data| data.len() as u64));
+                        this.recorder.add_sent_bytes(frame.data_ref().map_or(0, |data| data.len() as u64));
                         if let BodySource::PassedThrough(body) = &this.source
-                            && body.length().is_some_and(|length| this.meter.sent_bytes() >= length)
+                            && body.length().is_some_and(|length| this.recorder.sent_bytes() >= length)
                         {
-                            this.meter.mark_complete();
+                            this.recorder.mark_complete();
                         }
                         return Poll::Ready(Some(Ok(frame)));
                     }
                     Some(Err(fault)) => return this.abort_after_flush(fault, cx),
                     None => return this.finish(),
                 },
-                BodySource::Live(texts) => match ready!(texts.poll_next_unpin(cx)) {
+                BodySource::Live(events) => match ready!(events.poll_next_unpin(cx)) {
                     Some(text) => return this.send_frame(text),
                     None => return this.finish(),
                 },

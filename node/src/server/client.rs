@@ -62,13 +62,13 @@ pub(super) const REQUEST_HEADERS_MAX: usize = 64;
 pub(super) struct ClientConnectionState {
     pub(super) service: Arc<ClientService>,
     pub(super) address: IpAddr,
-    pub(super) caller: ClientConnection,
+    pub(super) connection: ClientConnection,
     /// The node's address on this connection.
     pub(super) local: Option<SocketAddr>,
     /// The client's original destination, which is another machine if a firewall redirected the connection.
     pub(super) destination: Option<IpAddr>,
     pub(super) permitted: bool,
-    pub(super) outbox: SendfileQueue,
+    pub(super) sendfile_queue: SendfileQueue,
     is_active: AtomicBool,
 }
 
@@ -108,7 +108,7 @@ impl ClientService {
         listener: TcpListener,
         mut stop: watch::Receiver<bool>,
     ) {
-        while let Some(in_line) = limiter.reserve_place_in_wait_queue().await {
+        while let Some(queue_permit) = limiter.reserve_place_in_wait_queue().await {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 () = wait_for_shutdown_signal(&mut stop) => break,
@@ -117,8 +117,8 @@ impl ClientService {
                 Ok((stream, peer)) => {
                     let (service, limiter, stop) = (self.clone(), limiter.clone(), stop.clone());
                     tasks::spawn("client", async move {
-                        match limiter.acquire_connection_slot(in_line).await {
-                            Some(_place) => service.serve_connection(stream, peer, &limiter, stop).await,
+                        match limiter.acquire_connection_slot(queue_permit).await {
+                            Some(_slot) => service.serve_connection(stream, peer, &limiter, stop).await,
                             None => service.reject_at_connection_limit(stream, &limiter).await,
                         }
                     });
@@ -150,33 +150,33 @@ impl ClientService {
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(CLIENT_WRITE_TIMEOUT));
         let (local, destination) = (stream.local_addr().ok(), net::original_destination(&stream));
         let mut stream = SendfileStream::new(stream);
-        let outbox = stream.files_queued_for_sendfile();
+        let sendfile_queue = stream.files_queued_for_sendfile();
         let address = peer.ip().to_canonical();
-        let client = ClientConnectionState::new(self, address, local, destination, outbox);
+        let client = ClientConnectionState::new(self, address, local, destination, sendfile_queue);
         let stop_signal = stop.clone();
         let mut stopped = std::pin::pin!(coop::unconstrained(wait_for_shutdown_signal(&mut stop)));
-        let (mut listening, mut is_stopping) = (false, false);
+        let (mut is_waker_registered, mut is_stopping) = (false, false);
         // Poll the shutdown signal once to register the waker, and afterwards only when the signal has changed. Polling
         // the signal on every wake-up measurably slows down cache hits.
-        let mut is_to_stop = |cx: &mut Context<'_>| {
-            if !is_stopping && (!listening || stop_signal.has_changed().unwrap_or(true)) {
-                listening = true;
+        let mut poll_should_stop = |cx: &mut Context<'_>| {
+            if !is_stopping && (!is_waker_registered || stop_signal.has_changed().unwrap_or(true)) {
+                is_waker_registered = true;
                 is_stopping = stopped.as_mut().poll(cx).is_ready();
             }
             is_stopping
         };
         if client.permitted {
-            let mut fast = FastPathConnection::new(&client, &mut stream, limiter.clone());
-            let end = future::poll_fn(|cx| match fast.poll_connection(cx) {
-                Poll::Pending if is_to_stop(cx) && fast.is_between_responses() => Poll::Ready(fast.pass_to_hyper()),
-                end => end,
+            let mut fast_path = FastPathConnection::new(&client, &mut stream, limiter.clone());
+            let exit = future::poll_fn(|cx| match fast_path.poll_connection(cx) {
+                Poll::Pending if poll_should_stop(cx) && fast_path.is_between_responses() => Poll::Ready(fast_path.pass_to_hyper()),
+                exit => exit,
             });
-            if end.await == FastPathExit::Closed {
+            if exit.await == FastPathExit::Closed {
                 return;
             }
         }
         let pipeline = RequestPipeline::new(client.clone());
-        let tap = RequestPeekingStream::new(stream, pipeline.clone());
+        let peeking_stream = RequestPeekingStream::new(stream, pipeline.clone());
         let service = service_fn(|request| pipeline.handle(request));
         let connection = http1::Builder::new()
             .timer(HeaderTimeoutTimer::new(limiter.clone()))
@@ -185,32 +185,32 @@ impl ClientService {
             .header_read_timeout(REQUEST_HEADERS_TIMEOUT)
             .max_buf_size(REQUEST_HEAD_BYTES_MAX)
             .max_headers(REQUEST_HEADERS_MAX)
-            .serve_connection(TokioIo::new(tap.clone()), service)
+            .serve_connection(TokioIo::new(peeking_stream.clone()), service)
             .with_upgrades();
         let mut connection = std::pin::pin!(connection);
-        let (mut was_told, mut last_chance) = (false, None);
-        let ended = future::poll_fn(|cx| {
-            if !was_told && is_to_stop(cx) {
-                was_told = true;
-                last_chance = Some(Box::pin(tokio::time::sleep(SHUTDOWN_FIRST_REQUEST_TIMEOUT)));
+        let (mut is_shutdown_started, mut grace_period) = (false, None);
+        let result = future::poll_fn(|cx| {
+            if !is_shutdown_started && poll_should_stop(cx) {
+                is_shutdown_started = true;
+                grace_period = Some(Box::pin(tokio::time::sleep(SHUTDOWN_FIRST_REQUEST_TIMEOUT)));
             }
             let progress = connection.as_mut().poll(cx);
-            if progress.is_pending() && !was_told {
-                if tap.poll_requests_until_disconnect(cx).is_ready() {
+            if progress.is_pending() && !is_shutdown_started {
+                if peeking_stream.poll_requests_until_disconnect(cx).is_ready() {
                     return Poll::Ready(Ok(()));
                 }
                 pipeline.start_queued_requests(cx);
             }
-            let Some(chance) = last_chance.as_mut().filter(|_| progress.is_pending()) else { return progress };
-            if client.is_active.load(Ordering::Relaxed) || chance.as_mut().poll(cx).is_ready() {
-                last_chance = None;
+            let Some(grace_timer) = grace_period.as_mut().filter(|_| progress.is_pending()) else { return progress };
+            if client.is_active.load(Ordering::Relaxed) || grace_timer.as_mut().poll(cx).is_ready() {
+                grace_period = None;
                 connection.as_mut().graceful_shutdown();
                 return connection.as_mut().poll(cx);
             }
             progress
         })
         .await;
-        if let Err(error) = ended {
+        if let Err(error) = result {
             tracing::debug!(%peer, %error, "a client connection ended with an error");
         }
     }
@@ -222,11 +222,11 @@ impl ClientConnectionState {
         address: IpAddr,
         local: Option<SocketAddr>,
         destination: Option<IpAddr>,
-        outbox: SendfileQueue,
+        sendfile_queue: SendfileQueue,
     ) -> Arc<Self> {
         let permitted = service.clients.permits(address);
-        let (caller, is_active) = (ClientConnection::for_new_connection(address), AtomicBool::new(false));
-        Arc::new(Self { service, address, caller, local, destination, permitted, outbox, is_active })
+        let (connection, is_active) = (ClientConnection::for_new_connection(address), AtomicBool::new(false));
+        Arc::new(Self { service, address, connection, local, destination, permitted, sendfile_queue, is_active })
     }
 
     /// Records that the client has sent a request on this connection. During shutdown, only a connection without any
@@ -253,33 +253,33 @@ impl ClientConnectionState {
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
             .filter(|_| self.permitted)?;
         let now = self.service.clock.now();
-        let found = self.service.proxy.fast_path_hit(line, self.address, now)?;
-        self.service.proxy.record_hit_statistics(&found, now);
-        let mut meter =
+        let hit = self.service.proxy.fast_path_hit(line, self.address, now)?;
+        self.service.proxy.record_hit_statistics(&hit, now);
+        let mut recorder =
             ResponseRecorder::start(self, now, request.method(), |name| request.headers().get(name).cloned());
-        meter.record_fast_path_hit(&found);
-        Some(into_http_response(found.response(), meter, response_needs_keep_alive_header(request.headers())))
+        recorder.record_fast_path_hit(&hit);
+        Some(into_http_response(hit.response(), recorder, response_needs_keep_alive_header(request.headers())))
     }
 
     async fn handle_without_fast_path(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ResponseBody> {
-        let user = extract_url_credentials(request.uri()).filter(|_| request.method() != Method::CONNECT);
-        if let Some((uri, authorization)) = user {
+        let url_credentials = extract_url_credentials(request.uri()).filter(|_| request.method() != Method::CONNECT);
+        if let Some((uri, authorization)) = url_credentials {
             *request.uri_mut() = uri;
             request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
         }
-        let (meter, names_keep_alive) =
+        let (recorder, needs_keep_alive) =
             (self.start_response_recorder(&request), response_needs_keep_alive_header(request.headers()));
-        let (reply, meter) = self.build_response(request.map(Some), meter).await;
-        into_http_response(reply, meter, names_keep_alive)
+        let (proxy_response, recorder) = self.build_response(request.map(Some), recorder).await;
+        into_http_response(proxy_response, recorder, needs_keep_alive)
     }
 
     pub(super) fn start_response_recorder<B>(self: &Arc<Self>, request: &Request<B>) -> ResponseRecorder {
         let header = |name| request.headers().get(name).cloned();
-        let mut meter = ResponseRecorder::start(self, self.service.clock.now(), request.method(), header);
+        let mut recorder = ResponseRecorder::start(self, self.service.clock.now(), request.method(), header);
         // Record the request target before parsing it, so that an invalid target is logged too. Administrators search
         // the access log for mistyped URLs.
-        meter.set_request_target(RequestTarget::Text(request.uri().to_string()), RequestedContentKind::Other);
-        meter
+        recorder.set_request_target(RequestTarget::Text(request.uri().to_string()), RequestedContentKind::Other);
+        recorder
     }
 
     /// Builds the response to a client's request. The request body is `None` for a pipelined request that is started
@@ -287,59 +287,59 @@ impl ClientConnectionState {
     pub(super) async fn build_response(
         &self,
         request: Request<Option<Incoming>>,
-        mut meter: ResponseRecorder,
+        mut recorder: ResponseRecorder,
     ) -> (ProxyResponse, ResponseRecorder) {
         let head_only = request.method() == Method::HEAD;
         let is_connect = request.method() == Method::CONNECT;
         let service = &self.service;
-        let mut reply = match self.permitted {
-            true => service.route(request, self, &mut meter).await.unwrap_or_else(|fault| {
-                service.telemetry.count_and_record_failure(service.clock.now(), meter.request_target(), &fault);
+        let mut proxy_response = match self.permitted {
+            true => service.route(request, self, &mut recorder).await.unwrap_or_else(|fault| {
+                service.telemetry.count_and_record_failure(service.clock.now(), recorder.request_target(), &fault);
                 ProxyResponse::from_fault(&fault, "this request", &service.name)
             }),
             false => service.access_denied_response(self.address, request.uri().path()),
         };
         if head_only {
-            reply.content = ResponseContent::Empty;
+            proxy_response.content = ResponseContent::Empty;
         }
-        if is_connect && !reply.status.is_success() {
+        if is_connect && !proxy_response.status.is_success() {
             // After a refused CONNECT, close the connection. Otherwise, data that the client has already sent for the
             // tunnel would be parsed as further requests.
-            reply.headers.insert(CONNECTION, HeaderValue::from_static("close"));
+            proxy_response.headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        (reply, meter)
+        (proxy_response, recorder)
     }
 }
 
 /// Moves the credentials in a URL into an `Authorization` value. apt puts a repository's password in the URL when it
 /// uses a proxy.
 fn extract_url_credentials(uri: &Uri) -> Option<(Uri, HeaderValue)> {
-    let (user, host) = uri.authority()?.as_str().rsplit_once('@')?;
-    let colon = if user.contains(':') { "" } else { ":" };
-    let credentials = BASE64.encode(pages::percent_decode(user) + colon);
+    let (userinfo, host) = uri.authority()?.as_str().rsplit_once('@')?;
+    let colon = if userinfo.contains(':') { "" } else { ":" };
+    let credentials = BASE64.encode(pages::percent_decode(userinfo) + colon);
     let mut parts = uri.clone().into_parts();
     parts.authority = Some(host.parse().ok()?);
     Some((Uri::from_parts(parts).ok()?, HeaderValue::try_from(format!("Basic {credentials}")).ok()?))
 }
 
 pub(super) fn into_http_response(
-    reply: ProxyResponse,
-    mut meter: ResponseRecorder,
-    names_keep_alive: bool,
+    proxy_response: ProxyResponse,
+    mut recorder: ResponseRecorder,
+    needs_keep_alive: bool,
 ) -> Response<ResponseBody> {
-    meter.record_response(&reply);
-    let mut response = Response::new(ResponseBody::new(reply.content, meter));
-    if reply.outcome == Outcome::Tunnel {
+    recorder.record_response(&proxy_response);
+    let mut response = Response::new(ResponseBody::new(proxy_response.content, recorder));
+    if proxy_response.outcome == Outcome::Tunnel {
         // Use the customary reason phrase for CONNECT. With any other phrase, librepo (dnf's download library) mistakes
         // this response for the response to its download, and then rejects a redirect.
         response.extensions_mut().insert(ReasonPhrase::from_static(b"Connection established"));
     }
-    if matches!(reply.outcome, Outcome::Error | Outcome::Denied) {
+    if matches!(proxy_response.outcome, Outcome::Error | Outcome::Denied) {
         response.extensions_mut().insert(NodeGeneratedErrorMarker);
     }
-    *response.status_mut() = reply.status;
-    *response.headers_mut() = reply.headers;
-    if names_keep_alive {
+    *response.status_mut() = proxy_response.status;
+    *response.headers_mut() = proxy_response.headers;
+    if needs_keep_alive {
         response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("keep-alive"));
     }
     response
@@ -367,13 +367,13 @@ mod tests {
 
     #[test]
     fn url_credentials_become_authorization_header() {
-        let taken = |uri: &'static str| extract_url_credentials(&Uri::from_static(uri));
-        let (uri, header) = taken("http://lab:s3%40ret@example.org:81/a?b").unwrap();
+        let extract = |uri: &'static str| extract_url_credentials(&Uri::from_static(uri));
+        let (uri, header) = extract("http://lab:s3%40ret@example.org:81/a?b").unwrap();
         assert_eq!(
             (uri.to_string().as_str(), header.to_str().unwrap()),
             ("http://example.org:81/a?b", "Basic bGFiOnMzQHJldA==")
         );
-        assert_eq!(taken("http://lab@example.org/").unwrap().1, "Basic bGFiOg==");
-        assert!(taken("http://example.org/").is_none() && taken("/a@b").is_none());
+        assert_eq!(extract("http://lab@example.org/").unwrap().1, "Basic bGFiOg==");
+        assert!(extract("http://example.org/").is_none() && extract("/a@b").is_none());
     }
 }

@@ -35,10 +35,10 @@ pub(super) struct ConnectionLimiter {
 }
 
 impl ConnectionLimiter {
-    pub(super) fn new(places_max: usize) -> Self {
-        let (places, waiting) =
-            (Arc::new(Semaphore::new(places_max)), Arc::new(Semaphore::new(WAITING_CONNECTIONS_MAX)));
-        Self { slots: places, slots_max: places_max, waiting }
+    pub(super) fn new(slots_max: usize) -> Self {
+        let (slots, waiting) =
+            (Arc::new(Semaphore::new(slots_max)), Arc::new(Semaphore::new(WAITING_CONNECTIONS_MAX)));
+        Self { slots, slots_max, waiting }
     }
 
     /// Returns the idle timeout for client connections, which is shorter while the node is at its connection limit.
@@ -53,17 +53,17 @@ impl ConnectionLimiter {
     }
 
     /// Waits for a connection slot. Returns `None` if none becomes free within `CONNECTION_SLOT_TIMEOUT`.
-    pub(super) async fn acquire_connection_slot(&self, in_line: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
-        let place = timeout(CONNECTION_SLOT_TIMEOUT, self.slots.clone().acquire_owned()).await;
-        drop(in_line);
-        place.ok()?.ok()
+    pub(super) async fn acquire_connection_slot(&self, queue_permit: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
+        let slot = timeout(CONNECTION_SLOT_TIMEOUT, self.slots.clone().acquire_owned()).await;
+        drop(queue_permit);
+        slot.ok()?.ok()
     }
 
     /// Waits until all connections have ended, including accepted ones that are still waiting for a slot.
     pub(super) async fn wait_until_all_connections_end(&self) {
-        let all = |places: usize| u32::try_from(places).unwrap_or(u32::MAX);
-        let _nobody_waits = self.waiting.acquire_many(all(WAITING_CONNECTIONS_MAX)).await;
-        let _ = self.slots.acquire_many(all(self.slots_max)).await;
+        let permit_count = |slots: usize| u32::try_from(slots).unwrap_or(u32::MAX);
+        let _queue_permits = self.waiting.acquire_many(permit_count(WAITING_CONNECTIONS_MAX)).await;
+        let _ = self.slots.acquire_many(permit_count(self.slots_max)).await;
     }
 
     /// Returns the message for a client that is rejected because the node is at its connection limit.
@@ -77,13 +77,13 @@ impl ConnectionLimiter {
         let head =
             "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 10\r\nConnection: close\r\nContent-Type: text/plain\r\n";
         let response = format!("{head}Content-Length: {}\r\n\r\n{text}", text.len());
-        let talk = async {
+        let send_rejection = async {
             // Read the request first. Closing with unread input would reset the connection and discard the response.
             let _ = stream.read(&mut [0; 4096]).await;
             stream.write_all(response.as_bytes()).await?;
             stream.shutdown().await
         };
-        let _ = timeout(REJECTION_SEND_TIMEOUT, talk).await;
+        let _ = timeout(REJECTION_SEND_TIMEOUT, send_rejection).await;
     }
 }
 
@@ -96,11 +96,11 @@ mod tests {
     #[tokio::test]
     async fn shutdown_waits_for_accepted_connections() {
         let limiter = ConnectionLimiter::new(2);
-        let in_line = limiter.reserve_place_in_wait_queue().await.unwrap();
+        let queue_permit = limiter.reserve_place_in_wait_queue().await.unwrap();
         assert!(limiter.wait_until_all_connections_end().now_or_never().is_none(), "a queued connection counts");
-        let place = limiter.acquire_connection_slot(in_line).await.unwrap();
+        let slot = limiter.acquire_connection_slot(queue_permit).await.unwrap();
         assert!(limiter.wait_until_all_connections_end().now_or_never().is_none(), "an active connection counts");
-        drop(place);
+        drop(slot);
         limiter.wait_until_all_connections_end().await;
     }
 }

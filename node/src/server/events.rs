@@ -64,29 +64,29 @@ impl EventBroadcaster {
     /// Returns a stream of server-sent events for one browser, whose first event is the result of `json`. Returns
     /// `None` if too many browsers are connected, or if the broadcaster has been closed.
     pub(super) fn subscribe(&self, json: impl FnOnce() -> String) -> Option<BoxStream<'static, Bytes>> {
-        let seat = self.slots.clone().try_acquire_owned().ok()?;
+        let slot = self.slots.clone().try_acquire_owned().ok()?;
         let updates = self.latest.subscribe();
         if matches!(*updates.borrow(), LatestEvent::Closed) {
             return None;
         }
-        let listener = EventStreamState { first: Some(format_event(&json())), updates, _slot: seat };
-        Some(stream::unfold(listener, next_event).boxed())
+        let state = EventStreamState { first: Some(format_event(&json())), updates, _slot: slot };
+        Some(stream::unfold(state, next_event).boxed())
     }
 }
 
-async fn next_event(mut listener: EventStreamState) -> Option<(Bytes, EventStreamState)> {
-    if let Some(first) = listener.first.take() {
-        return Some((first, listener));
+async fn next_event(mut state: EventStreamState) -> Option<(Bytes, EventStreamState)> {
+    if let Some(first) = state.first.take() {
+        return Some((first, state));
     }
-    let text = match tokio::time::timeout(HEARTBEAT_INTERVAL, listener.updates.changed()).await {
+    let text = match tokio::time::timeout(HEARTBEAT_INTERVAL, state.updates.changed()).await {
         Err(_) => Bytes::from_static(b":\n\n"),
         Ok(Err(_)) => return None,
-        Ok(Ok(())) => match &*listener.updates.borrow_and_update() {
+        Ok(Ok(())) => match &*state.updates.borrow_and_update() {
             LatestEvent::Event(event) => event.clone(),
             LatestEvent::None | LatestEvent::Closed => return None,
         },
     };
-    Some((text, listener))
+    Some((text, state))
 }
 
 /// Formats JSON as a server-sent event. Compact JSON contains no line breaks, so a single `data` line is enough.
@@ -107,9 +107,9 @@ mod tests {
         events.broadcast(|| "2".into());
         events.broadcast(|| "3".into());
         assert_eq!(listener.next().await.unwrap(), "data: 3\n\n", "a superseded event is skipped");
-        let asked = tokio::time::Instant::now();
+        let idle_since = tokio::time::Instant::now();
         assert_eq!(listener.next().await.unwrap(), ":\n\n");
-        assert_eq!(asked.elapsed(), HEARTBEAT_INTERVAL);
+        assert_eq!(idle_since.elapsed(), HEARTBEAT_INTERVAL);
         events.close();
         assert_eq!(listener.next().await, None);
         assert!(events.subscribe(|| "4".into()).is_none());

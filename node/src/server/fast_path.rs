@@ -65,7 +65,7 @@ pub(super) enum FastPathExit {
 struct PartlySentResponse {
     head: Bytes,
     body: Bytes,
-    meter: ResponseRecorder,
+    recorder: ResponseRecorder,
     /// Keeps the cached file from being evicted while the response is being sent.
     _blob: Arc<Blob>,
 }
@@ -114,12 +114,12 @@ impl<'a> FastPathConnection<'a> {
     /// Serves simple requests from the cache. Returns `Ready` when the connection has closed or must be handed over to
     /// hyper.
     pub(super) fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<FastPathExit> {
-        let end = self.poll_requests(cx);
-        if end.is_pending() && self.sending.is_none() {
+        let exit = self.poll_requests(cx);
+        if exit.is_pending() && self.sending.is_none() {
             let clock = &self.client.service.clock;
             return self.timeout.poll_expired(cx, || clock.now()).map(|()| FastPathExit::Closed);
         }
-        end
+        exit
     }
 
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<FastPathExit> {
@@ -131,18 +131,18 @@ impl<'a> FastPathConnection<'a> {
                 return Poll::Ready(FastPathExit::Closed);
             }
         }
-        let mut space = [MaybeUninit::uninit(); REQUEST_BUFFER_BYTES];
-        let mut input = ReadBuf::uninit(&mut space);
+        let mut buffer = [MaybeUninit::uninit(); REQUEST_BUFFER_BYTES];
+        let mut input = ReadBuf::uninit(&mut buffer);
         input.put_slice(&self.unread);
         self.unread.clear();
-        let mut answered = 0;
+        let mut consumed = 0;
         loop {
             let mut headers = [MaybeUninit::uninit(); FAST_PATH_HEADER_COUNT_MAX];
-            match FastPathRequest::parse(&input.filled()[answered..], &mut headers) {
-                Some(Status::Complete((plain, len))) => match self.respond(cx, &plain) {
-                    FastPathRequestOutcome::Sent => answered += len,
+            match FastPathRequest::parse(&input.filled()[consumed..], &mut headers) {
+                Some(Status::Complete((request, len))) => match self.respond(cx, &request) {
+                    FastPathRequestOutcome::Sent => consumed += len,
                     FastPathRequestOutcome::Pending => {
-                        self.unread.extend_from_slice(&input.filled()[answered + len..]);
+                        self.unread.extend_from_slice(&input.filled()[consumed + len..]);
                         return Poll::Pending;
                     }
                     FastPathRequestOutcome::NeedsHyper => break,
@@ -150,8 +150,8 @@ impl<'a> FastPathConnection<'a> {
                 },
                 Some(Status::Partial) => {
                     let len = input.filled().len();
-                    input.initialized_mut().copy_within(answered..len, 0);
-                    input.set_filled(len - std::mem::take(&mut answered));
+                    input.initialized_mut().copy_within(consumed..len, 0);
+                    input.set_filled(len - std::mem::take(&mut consumed));
                     if input.remaining() == 0 {
                         break;
                     }
@@ -168,39 +168,39 @@ impl<'a> FastPathConnection<'a> {
                 None => break,
             }
         }
-        self.unread.extend_from_slice(&input.filled()[answered..]);
+        self.unread.extend_from_slice(&input.filled()[consumed..]);
         Poll::Ready(self.pass_to_hyper())
     }
 
-    fn respond(&mut self, cx: &mut Context<'_>, plain: &FastPathRequest<'_, '_>) -> FastPathRequestOutcome {
+    fn respond(&mut self, cx: &mut Context<'_>, request: &FastPathRequest<'_, '_>) -> FastPathRequestOutcome {
         let service = &self.client.service;
         let now = service.clock.now();
-        let Some(found) = service.proxy.fast_path_hit(plain.line, self.client.address, now) else {
+        let Some(hit) = service.proxy.fast_path_hit(request.line, self.client.address, now) else {
             return FastPathRequestOutcome::NeedsHyper;
         };
-        let (blob, len) = (&found.hot.blob, found.hot.entry.size);
-        let Some(ready) = Some(0..len)
+        let (blob, len) = (&hit.hot.blob, hit.hot.entry.size);
+        let Some(location) = Some(0..len)
             .filter(|_| len <= FAST_PATH_OBJECT_BYTES_MAX)
-            .and_then(|all| blob.locate_verified_bytes(&all, now))
+            .and_then(|range| blob.locate_verified_bytes(&range, now))
         else {
             return FastPathRequestOutcome::NeedsHyper;
         };
-        service.proxy.record_hit_statistics(&found, now);
+        service.proxy.record_hit_statistics(&hit, now);
         self.client.mark_request_received();
         self.timeout.idle_since = now;
-        let mut meter = ResponseRecorder::start(self.client, now, &Method::GET, |name| plain.header(&name));
-        meter.record_fast_path_hit(&found);
-        meter.add_sent_bytes(len);
+        let mut recorder = ResponseRecorder::start(self.client, now, &Method::GET, |name| request.header(&name));
+        recorder.record_fast_path_hit(&hit);
+        recorder.add_sent_bytes(len);
 
-        let always = found.fast_path_entry.serialised_head(|headers| render_constant_headers(headers, len));
-        let mut now_only = [0; 160];
-        let now_only = self.write_per_request_headers(&mut now_only, &found, plain, now);
-        let head = [IoSlice::new(always), IoSlice::new(now_only)];
-        let sent = match ready {
+        let constant_headers = hit.fast_path_entry.serialised_head(|headers| render_constant_headers(headers, len));
+        let mut per_request_headers = [0; 160];
+        let per_request_headers = self.write_per_request_headers(&mut per_request_headers, &hit, request, now);
+        let head = [IoSlice::new(constant_headers), IoSlice::new(per_request_headers)];
+        let sent = match location {
             VerifiedBytesLocation::File(mapping) => self.stream.poll_write_mapped(cx, &head, mapping, 0, len as usize),
             VerifiedBytesLocation::Memory(bytes) => {
-                let [always, now_only] = head;
-                Pin::new(&mut *self.stream).poll_write_vectored(cx, &[always, now_only, IoSlice::new(bytes)])
+                let [constant_headers, per_request_headers] = head;
+                Pin::new(&mut *self.stream).poll_write_vectored(cx, &[constant_headers, per_request_headers, IoSlice::new(bytes)])
             }
         };
         let sent = match sent {
@@ -208,22 +208,22 @@ impl<'a> FastPathConnection<'a> {
             Poll::Ready(Err(_)) => return FastPathRequestOutcome::Failed,
             Poll::Pending => 0,
         };
-        let head_len = always.len() + now_only.len();
+        let head_len = constant_headers.len() + per_request_headers.len();
         if sent == head_len + len as usize {
-            meter.mark_complete();
+            recorder.mark_complete();
             return FastPathRequestOutcome::Sent;
         }
-        let mut head = Bytes::from([always, now_only].concat());
-        let mut body = match ready {
+        let mut head = Bytes::from([constant_headers, per_request_headers].concat());
+        let mut body = match location {
             VerifiedBytesLocation::File(mapping) => {
-                self.client.outbox.register(mapping);
+                self.client.sendfile_queue.register(mapping);
                 mapping.bytes(0..len)
             }
             VerifiedBytesLocation::Memory(bytes) => bytes.clone(),
         };
         head.advance(sent.min(head_len));
         body.advance(sent.saturating_sub(head_len));
-        let mut sending = PartlySentResponse { head, body, meter, _blob: blob.clone() };
+        let mut sending = PartlySentResponse { head, body, recorder, _blob: blob.clone() };
         match sending.poll_send(cx, self.stream) {
             Poll::Ready(Ok(())) => FastPathRequestOutcome::Sent,
             Poll::Ready(Err(_)) => FastPathRequestOutcome::Failed,
@@ -234,25 +234,25 @@ impl<'a> FastPathConnection<'a> {
         }
     }
 
-    /// Writes the response headers that change with each request (`Age`, `Date` and `Connection`) to the buffer `into`.
+    /// Writes the response headers that change with each request (`Age`, `Date` and `Connection`) to `buffer`.
     /// Returns the filled part of the buffer.
     fn write_per_request_headers<'b>(
         &mut self,
-        into: &'b mut [u8],
-        found: &FastPathHit,
-        plain: &FastPathRequest<'_, '_>,
+        buffer: &'b mut [u8],
+        hit: &FastPathHit,
+        request: &FastPathRequest<'_, '_>,
         now: Timestamp,
     ) -> &'b [u8] {
-        let len = into.len();
-        let mut rest = &mut *into;
-        let keep_alive_line = if plain.needs_keep_alive_header { "Connection: keep-alive\r\n" } else { "" };
-        let written = match found.fast_path_entry.is_dated {
-            true => write!(rest, "Age: {}\r\n{keep_alive_line}\r\n", found.age),
-            false => write!(rest, "Age: {}\r\nDate: {}\r\n{keep_alive_line}\r\n", found.age, self.date.text(now)),
+        let len = buffer.len();
+        let mut rest = &mut *buffer;
+        let keep_alive_line = if request.needs_keep_alive_header { "Connection: keep-alive\r\n" } else { "" };
+        let written = match hit.fast_path_entry.is_dated {
+            true => write!(rest, "Age: {}\r\n{keep_alive_line}\r\n", hit.age),
+            false => write!(rest, "Age: {}\r\nDate: {}\r\n{keep_alive_line}\r\n", hit.age, self.date.text(now)),
         };
         debug_assert!(written.is_ok(), "the buffer is large enough for these headers");
         let len = len - rest.len();
-        &into[..len]
+        &buffer[..len]
     }
 }
 
@@ -264,11 +264,11 @@ impl PartlySentResponse {
             if sent == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            let of_head = sent.min(self.head.len());
-            self.head.advance(of_head);
-            self.body.advance(sent - of_head);
+            let head_bytes_sent = sent.min(self.head.len());
+            self.head.advance(head_bytes_sent);
+            self.body.advance(sent - head_bytes_sent);
         }
-        self.meter.mark_complete();
+        self.recorder.mark_complete();
         Pin::new(stream).poll_flush(cx)
     }
 }
@@ -300,18 +300,18 @@ struct FastPathRequest<'h, 'b> {
 impl<'h, 'b> FastPathRequest<'h, 'b> {
     /// Parses a request and returns it with its length. Returns `None` for a complex or invalid request, which hyper
     /// must handle.
-    fn parse(input: &'b [u8], space: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
+    fn parse(input: &'b [u8], header_buffer: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
         let mut request = httparse::Request::new(&mut []);
-        let len = match request.parse_with_uninit_headers(input, space).ok()? {
+        let len = match request.parse_with_uninit_headers(input, header_buffer).ok()? {
             Status::Complete(len) => len,
             Status::Partial => return Some(Status::Partial),
         };
         let (method, target, headers) = (request.method?, request.path?, &*request.headers);
         let line =
             RequestLineRef::from_parts(method, target, headers.iter().map(|header| (header.name, header.value)))?;
-        let needs_keep_alive_field = needs_keep_alive_header(|name| find_header(headers, name.as_str()));
-        let plain = Self { line, headers, needs_keep_alive_header: needs_keep_alive_field };
-        (request.version == Some(1)).then_some(Status::Complete((plain, len)))
+        let needs_keep_alive = needs_keep_alive_header(|name| find_header(headers, name.as_str()));
+        let parsed = Self { line, headers, needs_keep_alive_header: needs_keep_alive };
+        (request.version == Some(1)).then_some(Status::Complete((parsed, len)))
     }
 
     fn header(&self, name: &HeaderName) -> Option<HeaderValue> {
@@ -328,10 +328,10 @@ fn find_header<'b>(headers: &[Header<'b>], name: &str) -> Option<&'b [u8]> {
 fn render_constant_headers(headers: &HeaderMap, length: u64) -> Box<[u8]> {
     let mut text = b"HTTP/1.1 200 OK\r\n".to_vec();
     for (name, value) in headers.iter().filter(|(name, _)| *name != CONTENT_LENGTH) {
-        let mut starts = true;
+        let mut is_word_start = true;
         text.extend(name.as_str().bytes().map(|byte| {
-            let byte = if starts { byte.to_ascii_uppercase() } else { byte };
-            starts = byte == b'-';
+            let byte = if is_word_start { byte.to_ascii_uppercase() } else { byte };
+            is_word_start = byte == b'-';
             byte
         }));
         text.extend_from_slice(b": ");

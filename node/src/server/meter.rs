@@ -19,14 +19,14 @@ pub(super) struct ResponseRecorder {
     started: Timestamp,
     method: Method,
     target: RequestTarget,
-    subject: RequestedContentKind,
+    content_kind: RequestedContentKind,
     status: StatusCode,
     outcome: Outcome,
     bytes: u64,
     fault: Option<&'static str>,
     ended: bool,
     is_suspended: bool,
-    line: Option<Box<AccessLogDetails>>,
+    log_details: Option<Box<AccessLogDetails>>,
 }
 
 /// The URL or other target of a request, as it is logged.
@@ -35,7 +35,7 @@ pub(super) enum RequestTarget {
     Url(Url),
     /// The URL of a repeated cache hit. It is shared with the response that the node keeps ready for such hits, so that
     /// the URL is not copied for each request.
-    Known(Arc<FastPathEntry>),
+    FastPath(Arc<FastPathEntry>),
     Text(String),
 }
 
@@ -56,7 +56,7 @@ impl ResponseRecorder {
         method: &Method,
         header: impl Fn(HeaderName) -> Option<HeaderValue>,
     ) -> Self {
-        let line = client.service.telemetry.access_log().map(|_| {
+        let log_details = client.service.telemetry.access_log().map(|_| {
             Box::new(AccessLogDetails {
                 user_agent: header(USER_AGENT),
                 referer: header(REFERER),
@@ -68,14 +68,14 @@ impl ResponseRecorder {
             started,
             method: method.clone(),
             target: RequestTarget::Text(String::new()),
-            subject: RequestedContentKind::Other,
+            content_kind: RequestedContentKind::Other,
             status: StatusCode::OK,
             outcome: Outcome::Error,
             bytes: 0,
             fault: None,
             ended: false,
             is_suspended: false,
-            line,
+            log_details,
         }
     }
 
@@ -91,32 +91,32 @@ impl ResponseRecorder {
         (self.is_suspended, self.started) = (false, started);
     }
 
-    pub(super) fn set_request_target(&mut self, target: RequestTarget, subject: RequestedContentKind) {
+    pub(super) fn set_request_target(&mut self, target: RequestTarget, content_kind: RequestedContentKind) {
         self.target = target;
-        self.subject = subject;
+        self.content_kind = content_kind;
     }
 
-    pub(super) fn record_response(&mut self, reply: &ProxyResponse) {
-        self.status = reply.status;
+    pub(super) fn record_response(&mut self, response: &ProxyResponse) {
+        self.status = response.status;
         // Clients probe for files that may not exist. No cache could serve a nonexistent file, so a 404 or 410 does not
         // count as a cache miss.
-        let is_absent = matches!(reply.status, StatusCode::NOT_FOUND | StatusCode::GONE);
-        self.outcome = if is_absent && reply.outcome == Outcome::Miss { Outcome::Pass } else { reply.outcome };
-        if let Some(line) = &mut self.line {
-            line.content_type = reply.headers.get(CONTENT_TYPE).cloned();
-            line.from.clone_from(&reply.from);
+        let is_absent = matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
+        self.outcome = if is_absent && response.outcome == Outcome::Miss { Outcome::Pass } else { response.outcome };
+        if let Some(log_details) = &mut self.log_details {
+            log_details.content_type = response.headers.get(CONTENT_TYPE).cloned();
+            log_details.from.clone_from(&response.from);
         }
     }
 
     /// Records the URL and the outcome of a cache hit that is served from a response that the node kept ready.
-    pub(super) fn record_fast_path_hit(&mut self, found: &FastPathHit) {
+    pub(super) fn record_fast_path_hit(&mut self, hit: &FastPathHit) {
         self.set_request_target(
-            RequestTarget::Known(found.fast_path_entry.clone()),
-            found.fast_path_entry.class.into(),
+            RequestTarget::FastPath(hit.fast_path_entry.clone()),
+            hit.fast_path_entry.class.into(),
         );
-        self.outcome = found.fast_path_entry.outcome;
-        if let Some(line) = &mut self.line {
-            line.content_type = found.hot.entry.head.headers.get(CONTENT_TYPE).cloned();
+        self.outcome = hit.fast_path_entry.outcome;
+        if let Some(log_details) = &mut self.log_details {
+            log_details.content_type = hit.hot.entry.head.headers.get(CONTENT_TYPE).cloned();
         }
     }
 
@@ -128,7 +128,7 @@ impl ResponseRecorder {
             Outcome::Pass => Some(ByteSource::Upstream),
             _ => None,
         };
-        self.client.service.telemetry.count_bytes_sent_to_client(self.subject, origin, bytes);
+        self.client.service.telemetry.count_bytes_sent_to_client(self.content_kind, origin, bytes);
     }
 
     /// Returns the URL or other target of the request, or an empty string if it is not known yet.
@@ -171,7 +171,7 @@ impl Drop for ResponseRecorder {
             return;
         }
         let service = &self.client.service;
-        service.telemetry.count_request(self.outcome, self.subject, !self.ended, self.fault);
+        service.telemetry.count_request(self.outcome, self.content_kind, !self.ended, self.fault);
         if !matches!(self.outcome, Outcome::Own | Outcome::Denied) {
             service.telemetry.record_served_response(
                 self.started,
@@ -183,9 +183,9 @@ impl Drop for ResponseRecorder {
         }
         if self.ended && self.fault.is_none() && self.status.as_u16() < 400 {
             let (now, url) = (service.clock.now(), self.target.as_str());
-            service.telemetry.record_recent_request(now, url, self.subject, self.outcome, self.bytes);
+            service.telemetry.record_recent_request(now, url, self.content_kind, self.outcome, self.bytes);
         }
-        let (Some(line), Some(log)) = (&self.line, service.telemetry.access_log()) else { return };
+        let (Some(log_details), Some(log)) = (&self.log_details, service.telemetry.access_log()) else { return };
         log.write(&AccessRecord {
             finished: service.clock.wall_time(),
             elapsed: service.clock.now().since(self.started),
@@ -195,11 +195,11 @@ impl Drop for ResponseRecorder {
             status: self.status.as_u16(),
             bytes: self.bytes,
             outcome: self.outcome,
-            subject: self.subject,
-            from: line.from.as_deref(),
-            content_type: header_text(line.content_type.as_ref()),
-            user_agent: header_text(line.user_agent.as_ref()),
-            referer: header_text(line.referer.as_ref()),
+            subject: self.content_kind,
+            from: log_details.from.as_deref(),
+            content_type: header_text(log_details.content_type.as_ref()),
+            user_agent: header_text(log_details.user_agent.as_ref()),
+            referer: header_text(log_details.referer.as_ref()),
             aborted: !self.ended,
             fault: self.fault,
         });
@@ -214,7 +214,7 @@ impl RequestTarget {
     fn upstream_host(&self) -> Option<&str> {
         match self {
             Self::Url(url) => Some(url.host()),
-            Self::Known(entry) => Some(entry.url.host()),
+            Self::FastPath(entry) => Some(entry.url.host()),
             Self::Text(_) => None,
         }
     }
@@ -222,7 +222,7 @@ impl RequestTarget {
     fn as_str(&self) -> &str {
         match self {
             Self::Url(url) => url.as_str(),
-            Self::Known(entry) => entry.url.as_str(),
+            Self::FastPath(entry) => entry.url.as_str(),
             Self::Text(text) => text,
         }
     }

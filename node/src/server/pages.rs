@@ -124,71 +124,71 @@ pub enum RequestSender<'a> {
 
 /// Serves a page or an API endpoint.
 pub async fn serve_page_or_api(
-    operations: &dyn WebApiBackend,
+    backend: &dyn WebApiBackend,
     method: &Method,
     path: &str,
-    reader: RequestSender<'_>,
+    sender: RequestSender<'_>,
 ) -> Response<Bytes> {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
-    let reads = method == Method::GET || method == Method::HEAD;
-    let trusted = reader == RequestSender::Operator;
-    let is_local = trusted || reader == RequestSender::LocalUser;
+    let is_read = method == Method::GET || method == Method::HEAD;
+    let trusted = sender == RequestSender::Operator;
+    let is_local = trusted || sender == RequestSender::LocalUser;
     if let Some(page) = AutoUpdatingPage::at_path(path) {
-        if !reads {
+        if !is_read {
             return method_not_allowed("GET, HEAD", METHOD_NOT_ALLOWED_MESSAGE);
         }
-        operations.refresh_peer_status_reports().await;
-        return html_response(with_site_snapshot(operations, |view| page.render(view)));
+        backend.refresh_peer_status_reports().await;
+        return html_response(with_site_snapshot(backend, |snapshot| page.render(snapshot)));
     }
     match path {
-        "/-/clients" if reads => {
-            let status = operations.status();
-            let address = match reader {
+        "/-/clients" if is_read => {
+            let status = backend.status();
+            let address = match sender {
                 RequestSender::Operator | RequestSender::LocalUser => &status.node.address,
                 RequestSender::Client(address) => address,
             };
             let (binaries, site_key) =
-                (binary::describe_served_binaries().await.ok(), operations.site_key().to_string());
+                (binary::describe_served_binaries().await.ok(), backend.site_key().to_string());
             let checked_command =
                 |address: &str| setup::command_with_checksum_check(address, binaries.as_ref(), &site_key);
-            html_response(page::setup_page(&status, address, checked_command, operations.now()))
+            html_response(page::setup_page(&status, address, checked_command, backend.now()))
         }
-        "/-/why" if reads => {
+        "/-/why" if is_read => {
             let name = form_parameter(query, "name").unwrap_or_default();
             let explanation = match name.as_str() {
                 "" => Ok(WhyCommandResult::default()),
-                name => operations
+                name => backend
                     .explain_how_files_were_served(name.into())
                     .await
                     .map(WhyCommandResult::without_private_details),
             };
-            html_response(page::render_why_page(&operations.status(), &name, &explanation, operations.now()))
+            html_response(page::render_why_page(&backend.status(), &name, &explanation, backend.now()))
         }
-        "/-/files" if reads => {
+        "/-/files" if is_read => {
             let (listing, query) =
-                (list_files(operations, query).await, parse_file_list_query(query).unwrap_or_default());
-            html_response(page::files_page(&operations.status(), &query, &listing, operations.now()))
+                (list_files(backend, query).await, parse_file_list_query(query).unwrap_or_default());
+            html_response(page::files_page(&backend.status(), &query, &listing, backend.now()))
         }
-        "/-/api/list" if reads => json_or_error_response(list_files(operations, query).await),
-        "/-/api/history" if reads => match query.strip_prefix("span=").and_then(ChartTimeSpan::from_name) {
-            Some(span) => json_response(&operations.series(span).await),
+        "/-/api/list" if is_read => json_or_error_response(list_files(backend, query).await),
+        "/-/api/history" if is_read => match query.strip_prefix("span=").and_then(ChartTimeSpan::from_name) {
+            Some(span) => json_response(&backend.series(span).await),
             None => text_response(
                 StatusCode::BAD_REQUEST,
                 "text/plain",
                 "Invalid time span. Use span=hour, days or month.\n",
             ),
         },
-        "/-/api/status" if reads => {
-            operations.refresh_peer_status_reports().await;
-            json_response(&operations.status())
+        "/-/api/status" if is_read => {
+            backend.refresh_peer_status_reports().await;
+            json_response(&backend.status())
         }
-        "/-/api/health" if reads => json_response(&operations.health()),
-        "/-/metrics" if reads => text_response(StatusCode::OK, "text/plain; version=0.0.4", operations.metrics()),
-        "/-/health" if reads => health_response(&operations.health()),
-        "/-/api/program" if reads && trusted => json_or_error_response(binary::describe_served_binaries().await),
-        "/-/api/lookup" if reads && is_local => json_or_error_response(operations.lookup(percent_decode(query)).await),
-        "/-/api/why" if reads && is_local => {
-            let explanation = operations.explain_how_files_were_served(percent_decode(query)).await;
+        "/-/api/health" if is_read => json_response(&backend.health()),
+        "/-/metrics" if is_read => text_response(StatusCode::OK, "text/plain; version=0.0.4", backend.metrics()),
+        "/-/health" if is_read => health_response(&backend.health()),
+        "/-/api/program" if is_read && trusted => json_or_error_response(binary::describe_served_binaries().await),
+        "/-/api/lookup" if is_read && is_local => json_or_error_response(backend.lookup(percent_decode(query)).await),
+        "/-/api/why" if is_read && is_local => {
+            let explanation = backend.explain_how_files_were_served(percent_decode(query)).await;
             json_or_error_response(if trusted {
                 explanation
             } else {
@@ -197,32 +197,32 @@ pub async fn serve_page_or_api(
         }
         "/-/api/remove-node" if method == Method::POST && trusted => {
             let node = (query != "self").then(|| form_parameter(query, "node").unwrap_or_default());
-            json_or_error_response(operations.remove_node(node).await)
+            json_or_error_response(backend.remove_node(node).await)
         }
-        "/-/api/store-ids" if reads => {
-            json_response(&operations.store_ids(query.split('&').map(percent_decode).collect()))
+        "/-/api/store-ids" if is_read => {
+            json_response(&backend.store_ids(query.split('&').map(percent_decode).collect()))
         }
         "/-/api/purge" if method == Method::POST && trusted => {
             let (url, prefix) = query.strip_prefix("prefix=").map_or((query, false), |rest| (rest, true));
-            json_or_error_response(operations.purge(percent_decode(url), prefix).await)
+            json_or_error_response(backend.purge(percent_decode(url), prefix).await)
         }
-        "/-/api/verify" if method == Method::POST && trusted => json_response(&operations.start_cache_verification()),
-        "/-/api/verify" if reads && trusted => match operations.verify_progress() {
+        "/-/api/verify" if method == Method::POST && trusted => json_response(&backend.start_cache_verification()),
+        "/-/api/verify" if is_read && trusted => match backend.verify_progress() {
             Some(verify) => json_response(&verify),
             None => text_response(StatusCode::NOT_FOUND, "text/plain", "No verification has been started.\n"),
         },
-        "/-/api/prefetch" if method == Method::POST && trusted => json_response(&operations.trigger_prefetch()),
-        "/-/api/prefetch" if reads && trusted => json_response(&operations.prefetches()),
+        "/-/api/prefetch" if method == Method::POST && trusted => json_response(&backend.trigger_prefetch()),
+        "/-/api/prefetch" if is_read && trusted => json_response(&backend.prefetches()),
         "/-/api/import" if method == Method::POST && trusted => {
-            json_response(&operations.begin_import(percent_decode(query)))
+            json_response(&backend.begin_import(percent_decode(query)))
         }
-        "/-/api/import" if reads && trusted => match operations.import_progress() {
+        "/-/api/import" if is_read && trusted => match backend.import_progress() {
             Some(import) => json_response(&import),
             None => text_response(StatusCode::NOT_FOUND, "text/plain", "No import has been started.\n"),
         },
-        "/-/api/drain" if method == Method::POST && trusted => json_response(&operations.begin_drain()),
-        "/-/api/drain" if method == Method::DELETE && trusted => json_response(&operations.cancel_drain()),
-        "/-/api/drain" if reads && trusted => match operations.drain_progress() {
+        "/-/api/drain" if method == Method::POST && trusted => json_response(&backend.begin_drain()),
+        "/-/api/drain" if method == Method::DELETE && trusted => json_response(&backend.cancel_drain()),
+        "/-/api/drain" if is_read && trusted => match backend.drain_progress() {
             Some(drain) => json_response(&drain),
             None => text_response(StatusCode::NOT_FOUND, "text/plain", "The node is not being drained.\n"),
         },
@@ -236,8 +236,8 @@ pub async fn serve_page_or_api(
 
 const METHOD_NOT_ALLOWED_MESSAGE: &str = "This page supports only GET and HEAD.\n";
 
-async fn list_files(operations: &dyn WebApiBackend, query: &str) -> Result<FileListing, Fault> {
-    operations.list_files(parse_file_list_query(query)?).await
+async fn list_files(backend: &dyn WebApiBackend, query: &str) -> Result<FileListing, Fault> {
+    backend.list_files(parse_file_list_query(query)?).await
 }
 
 /// The URL path of the server-sent events that update the web UI.
@@ -246,13 +246,13 @@ pub(super) const EVENT_STREAM_URL_PATH: &str = "/-/api/events";
 /// Subscribes a browser to the web UI's live updates. Returns the HTTP response and, unless the request is rejected,
 /// the stream of server-sent events that forms its body.
 pub(super) fn subscribe_to_events(
-    operations: &dyn WebApiBackend,
+    backend: &dyn WebApiBackend,
     method: &Method,
 ) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
     if method != Method::GET {
         return (method_not_allowed("GET", "The event stream supports only GET.\n"), None);
     }
-    match operations.events().subscribe(|| live_update_json(operations)) {
+    match backend.events().subscribe(|| live_update_json(backend)) {
         Some(events) => (text_response(StatusCode::OK, "text/event-stream", ""), Some(events)),
         None => (
             text_response(
@@ -266,15 +266,15 @@ pub(super) fn subscribe_to_events(
 }
 
 /// Returns the JSON of a live update for the web UI, with the site's current state.
-pub fn live_update_json(operations: &dyn WebApiBackend) -> String {
-    with_site_snapshot(operations, |view| page::render_live_update_json(view, &operations.latest_traffic_rates()))
+pub fn live_update_json(backend: &dyn WebApiBackend) -> String {
+    with_site_snapshot(backend, |snapshot| page::render_live_update_json(snapshot, &backend.latest_traffic_rates()))
 }
 
-fn with_site_snapshot(operations: &dyn WebApiBackend, show: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
+fn with_site_snapshot(backend: &dyn WebApiBackend, render: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
     // Read the hourly traffic before the status. The counters keep growing, so in the opposite order the hours could
     // add up to more than the totals in the status.
-    let (hours, status, health) = (operations.hourly_traffic(), operations.status(), operations.health());
-    show(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: operations.now() })
+    let (hours, status, health) = (backend.hourly_traffic(), backend.status(), backend.health());
+    render(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: backend.now() })
 }
 
 /// The characters to percent-encode in the query string of a request to the node's API: all except letters, digits and
@@ -318,11 +318,11 @@ fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
 }
 
 /// Builds a response with security headers. A page can load resources only from this node and cannot be framed.
-pub(super) fn text_response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
+pub(super) fn text_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
@@ -350,9 +350,9 @@ pub(super) mod tests {
     #[test]
     fn encoded_query_round_trips() {
         for text in ["http://example.org/a?b=c&d#e", "é %41", ""] {
-            let there = percent_encode(text);
-            assert!(there.is_ascii() && !there.contains(['?', '&', '#', ' ']), "{there}");
-            assert_eq!(percent_decode(&there), text);
+            let encoded = percent_encode(text);
+            assert!(encoded.is_ascii() && !encoded.contains(['?', '&', '#', ' ']), "{encoded}");
+            assert_eq!(percent_decode(&encoded), text);
         }
     }
 
@@ -505,8 +505,8 @@ pub(super) mod tests {
 
     async fn send_request(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let reader = if trusted { RequestSender::Operator } else { RequestSender::Client("lab1.example.org:3142") };
-        let response = serve_page_or_api(node, &method, path, reader).await;
+        let sender = if trusted { RequestSender::Operator } else { RequestSender::Client("lab1.example.org:3142") };
+        let response = serve_page_or_api(node, &method, path, sender).await;
         assert!(response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().starts_with("default-src 'none'"));
         assert_eq!(response.headers().contains_key(ALLOW), response.status() == StatusCode::METHOD_NOT_ALLOWED);
         (response.status().as_u16(), String::from_utf8(response.into_body().to_vec()).unwrap())

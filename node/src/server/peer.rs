@@ -87,8 +87,8 @@ struct PeerTransferServiceInner {
 /// The number of transfers in progress, in total and per peer.
 #[derive(Default)]
 struct ActiveTransferCounts {
-    all: u32,
-    to: BTreeMap<NodeId, u32>,
+    total: u32,
+    per_peer: BTreeMap<NodeId, u32>,
 }
 
 impl PeerTransferService {
@@ -99,32 +99,32 @@ impl PeerTransferService {
     /// Serves one request for a file from `peer`. Each stream between nodes begins with a tag that gives its purpose,
     /// and that tag must already have been read from `stream`. The future can be cancelled at any time.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> TransferOutcome {
-        let mut talk = PeerRequestStream { stream, service: self };
-        let ended = self.handle_request(peer, &mut talk).await.unwrap_or(TransferOutcome::PeerLeft);
-        if matches!(ended, TransferOutcome::Sent | TransferOutcome::NotHere | TransferOutcome::Busy)
-            && talk.finish().await.is_err()
+        let mut stream = PeerRequestStream { stream, service: self };
+        let outcome = self.handle_request(peer, &mut stream).await.unwrap_or(TransferOutcome::PeerLeft);
+        if matches!(outcome, TransferOutcome::Sent | TransferOutcome::NotHere | TransferOutcome::Busy)
+            && stream.finish().await.is_err()
         {
             return TransferOutcome::PeerLeft;
         }
-        ended
+        outcome
     }
 
     async fn handle_request<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         peer: NodeId,
-        talk: &mut PeerRequestStream<'_, S>,
+        stream: &mut PeerRequestStream<'_, S>,
     ) -> io::Result<TransferOutcome> {
         // Read the request even if the node is too busy to serve it. If the stream were closed while the peer is still
         // writing, the peer would consider this node broken rather than busy.
-        let get = match timeout(self.0.limits.request, talk.read_request()).await {
-            Ok(Ok(Some(get))) => get,
+        let request = match timeout(self.0.limits.request, stream.read_request()).await {
+            Ok(Ok(Some(request))) => request,
             // The peer runs a later version and sent a request type that this version does not know.
-            Ok(Ok(None)) => return talk.send_object_not_found().await,
+            Ok(Ok(None)) => return stream.send_object_not_found().await,
             Ok(Err(_)) | Err(_) => return Ok(TransferOutcome::BadRequest),
         };
         match self.acquire_transfer_slot(peer) {
-            Some(_place) => self.respond(talk, &get).await,
-            None => talk.send_frame(&ResponseFrame::Busy).await.map(|()| TransferOutcome::Busy),
+            Some(_slot) => self.respond(stream, &request).await,
+            None => stream.send_frame(&ResponseFrame::Busy).await.map(|()| TransferOutcome::Busy),
         }
     }
 
@@ -133,12 +133,12 @@ impl PeerTransferService {
     fn acquire_transfer_slot(&self, peer: NodeId) -> Option<TransferSlot<'_>> {
         let limits = &self.0.limits;
         let mut in_progress = self.lock_transfer_counts();
-        let to_this_one = in_progress.to.get(&peer).copied().unwrap_or(0);
-        if in_progress.all >= limits.transfers || to_this_one >= limits.transfers_per_peer {
+        let to_peer = in_progress.per_peer.get(&peer).copied().unwrap_or(0);
+        if in_progress.total >= limits.transfers || to_peer >= limits.transfers_per_peer {
             return None;
         }
-        in_progress.all += 1;
-        in_progress.to.insert(peer, to_this_one + 1);
+        in_progress.total += 1;
+        in_progress.per_peer.insert(peer, to_peer + 1);
         Some(TransferSlot { service: self, peer })
     }
 
@@ -148,33 +148,33 @@ impl PeerTransferService {
 
     async fn respond<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        talk: &mut PeerRequestStream<'_, S>,
-        get: &GetRequest,
+        stream: &mut PeerRequestStream<'_, S>,
+        request: &GetRequest,
     ) -> io::Result<TransferOutcome> {
-        let key = KeyHash(get.key.0);
-        let mut here = pin!(async {
-            match &get.delegation.0 {
+        let key = KeyHash(request.key.0);
+        let mut content = pin!(async {
+            match &request.delegation.0 {
                 Some(delegation) => self.0.fetcher.fetch_for_other_zone(&key, delegation).await,
-                None => self.0.fetcher.find_content_for_peer(&key, get.known_object.map(ObjectId)).await,
+                None => self.0.fetcher.find_content_for_peer(&key, request.known_object.map(ObjectId)).await,
             }
         });
-        let here = loop {
-            match timeout(KEEP_ALIVE_INTERVAL, here.as_mut()).await {
-                Ok(here) => break here,
-                Err(_) => talk.send(&data_frame_header(0)).await?,
+        let content = loop {
+            match timeout(KEEP_ALIVE_INTERVAL, content.as_mut()).await {
+                Ok(content) => break content,
+                Err(_) => stream.send(&data_frame_header(0)).await?,
             }
         };
-        match here {
-            Ok(ContentForPeer::Stored(entry, blob)) => self.send_cached_object(talk, get, &entry, &blob).await,
-            Ok(ContentForPeer::Partial(reader)) => self.send_running_download(talk, get, reader).await,
-            Ok(ContentForPeer::Nothing) | Err(_) => talk.send_object_not_found().await,
+        match content {
+            Ok(ContentForPeer::Stored(entry, blob)) => self.send_cached_object(stream, request, &entry, &blob).await,
+            Ok(ContentForPeer::Partial(reader)) => self.send_running_download(stream, request, reader).await,
+            Ok(ContentForPeer::Nothing) | Err(_) => stream.send_object_not_found().await,
         }
     }
 
     async fn send_cached_object<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        talk: &mut PeerRequestStream<'_, S>,
-        get: &GetRequest,
+        stream: &mut PeerRequestStream<'_, S>,
+        request: &GetRequest,
         entry: &CacheEntry,
         blob: &Arc<Blob>,
     ) -> io::Result<TransferOutcome> {
@@ -190,29 +190,29 @@ impl PeerTransferService {
                 })
             });
         let frame = response.filter(|_| entry.size <= OBJECT_BYTES_MAX).and_then(|response| response.encode().ok());
-        let Some(frame) = frame else { return talk.send_object_not_found().await };
-        talk.send(&frame).await?;
-        if get.want == RequestedPart::Head {
+        let Some(frame) = frame else { return stream.send_object_not_found().await };
+        stream.send(&frame).await?;
+        if request.want == RequestedPart::Head {
             return Ok(TransferOutcome::Sent);
         }
-        if get.needs_block_hashes {
-            talk.send(blob.block_hash_bytes()).await?;
+        if request.needs_block_hashes {
+            stream.send(blob.block_hash_bytes()).await?;
         }
-        for groups in blocks_covering_ranges(&get.spans, entry.size) {
-            let (mut at, end) =
-                (groups.start * VERIFICATION_BLOCK_BYTES, (groups.end * VERIFICATION_BLOCK_BYTES).min(entry.size));
-            while at < end {
-                let piece = match blob.read_bytes(at..end.min(at + PEER_WRITE_BYTES_MAX)).await {
-                    Ok(piece) => piece,
+        for blocks in blocks_covering_ranges(&request.spans, entry.size) {
+            let (mut offset, end) =
+                (blocks.start * VERIFICATION_BLOCK_BYTES, (blocks.end * VERIFICATION_BLOCK_BYTES).min(entry.size));
+            while offset < end {
+                let chunk = match blob.read_bytes(offset..end.min(offset + PEER_WRITE_BYTES_MAX)).await {
+                    Ok(chunk) => chunk,
                     Err(fault) => {
                         self.0.telemetry.count_and_record_failure(self.0.clock.now(), entry.url.as_str(), &fault);
                         self.0.fetcher.components().store.remove_if_damaged(entry, &fault);
                         return Ok(TransferOutcome::Interrupted);
                     }
                 };
-                talk.send(&piece).await?;
-                self.0.telemetry.count_bytes_to_peers(piece.len() as u64);
-                at += piece.len() as u64;
+                stream.send(&chunk).await?;
+                self.0.telemetry.count_bytes_to_peers(chunk.len() as u64);
+                offset += chunk.len() as u64;
             }
         }
         Ok(TransferOutcome::Sent)
@@ -220,49 +220,49 @@ impl PeerTransferService {
 
     async fn send_running_download<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        talk: &mut PeerRequestStream<'_, S>,
-        get: &GetRequest,
+        stream: &mut PeerRequestStream<'_, S>,
+        request: &GetRequest,
         mut reader: Box<DownloadReader>,
     ) -> io::Result<TransferOutcome> {
-        let plan = reader.download.object_plan();
+        let metadata = reader.download.object_plan();
         let total = reader.download.total_len();
-        let response = encode_object_metadata(&plan.url, &plan.head, plan.class, plan.digest.as_ref())
+        let response = encode_object_metadata(&metadata.url, &metadata.head, metadata.class, metadata.digest.as_ref())
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total }));
         let is_size_allowed = total.is_none_or(|total| total <= OBJECT_BYTES_MAX);
         let frame = response.filter(|_| is_size_allowed).and_then(|response| response.encode().ok());
-        let Some(frame) = frame else { return talk.send_object_not_found().await };
-        talk.send(&frame).await?;
-        if get.want == RequestedPart::Head {
+        let Some(frame) = frame else { return stream.send_object_not_found().await };
+        stream.send(&frame).await?;
+        if request.want == RequestedPart::Head {
             return Ok(TransferOutcome::Sent);
         }
-        let RequestedByteRange { start: mut at, end } =
-            get.spans.first().copied().unwrap_or(RequestedByteRange { start: 0, end: u64::MAX });
-        while at < end {
-            let range = at..end.min(at.saturating_add(DATA_FRAME_BYTES_MAX as u64));
+        let RequestedByteRange { start: mut offset, end } =
+            request.spans.first().copied().unwrap_or(RequestedByteRange { start: 0, end: u64::MAX });
+        while offset < end {
+            let range = offset..end.min(offset.saturating_add(DATA_FRAME_BYTES_MAX as u64));
             let mut next = pin!(reader.next_chunk_without_fallback(range));
             let arrived = loop {
                 match timeout(KEEP_ALIVE_INTERVAL, next.as_mut()).await {
                     Ok(arrived) => break arrived,
                     // Sending the keep-alive also detects a peer that has disconnected.
-                    Err(_) => talk.send(&data_frame_header(0)).await?,
+                    Err(_) => stream.send(&data_frame_header(0)).await?,
                 }
             };
             match arrived {
-                Ok(Some(piece)) => {
-                    talk.send(&data_frame_header(piece.len())).await?;
-                    talk.send(&piece).await?;
-                    self.0.telemetry.count_bytes_to_peers(piece.len() as u64);
-                    at += piece.len() as u64;
+                Ok(Some(chunk)) => {
+                    stream.send(&data_frame_header(chunk.len())).await?;
+                    stream.send(&chunk).await?;
+                    self.0.telemetry.count_bytes_to_peers(chunk.len() as u64);
+                    offset += chunk.len() as u64;
                 }
                 Ok(None) => break,
                 Err(_) => {
-                    talk.send_frame(&ResponseFrame::Interrupted).await?;
+                    stream.send_frame(&ResponseFrame::Interrupted).await?;
                     return Ok(TransferOutcome::Interrupted);
                 }
             }
         }
         let complete = reader.download.committed_cache_entry().map(|entry| (entry.object.0, entry.size));
-        talk.send_frame(&ResponseFrame::Complete(complete)).await.map(|()| TransferOutcome::Sent)
+        stream.send_frame(&ResponseFrame::Complete(complete)).await.map(|()| TransferOutcome::Sent)
     }
 }
 
@@ -275,11 +275,11 @@ struct TransferSlot<'a> {
 impl Drop for TransferSlot<'_> {
     fn drop(&mut self) {
         let mut in_progress = self.service.lock_transfer_counts();
-        in_progress.all -= 1;
-        if let Some(count) = in_progress.to.get_mut(&self.peer) {
+        in_progress.total -= 1;
+        if let Some(count) = in_progress.per_peer.get_mut(&self.peer) {
             *count -= 1;
             if *count == 0 {
-                in_progress.to.remove(&self.peer);
+                in_progress.per_peer.remove(&self.peer);
             }
         }
     }
@@ -322,8 +322,8 @@ impl<S: AsyncWrite + Unpin> PeerRequestStream<'_, S> {
     }
 
     async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        for piece in bytes.chunks(PEER_WRITE_BYTES_MAX as usize) {
-            timeout(self.service.0.limits.stall, self.stream.write_all(piece)).await??;
+        for chunk in bytes.chunks(PEER_WRITE_BYTES_MAX as usize) {
+            timeout(self.service.0.limits.stall, self.stream.write_all(chunk)).await??;
         }
         Ok(())
     }

@@ -82,12 +82,12 @@ struct QueuedRequest {
 
 struct EarlyStartedRequest {
     request: Request<()>,
-    /// Receives the response from the task that handles the request early. This field is declared before `turn`, so
-    /// that it is dropped first when the client disconnects. Otherwise, the task would see `turn` dropped first, and
-    /// wrongly conclude that the response is about to be sent.
+    /// Receives the response from the task that handles the request early. This field is declared before `due_sender`,
+    /// so that it is dropped first when the client disconnects. Otherwise, the task would see `due_sender` dropped
+    /// first, and wrongly conclude that the response is about to be sent.
     response: oneshot::Receiver<(ProxyResponse, ResponseRecorder)>,
     /// Dropping this sender tells the task that handles the request that all earlier responses have been sent.
-    turn: oneshot::Sender<()>,
+    due_sender: oneshot::Sender<()>,
 }
 
 /// Describes the client's input after the last complete pipelined request that was queued.
@@ -155,16 +155,16 @@ impl RequestPipeline {
             let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
             queue.considered += 1;
             if let Some(request) = parse_request(&queued.head).filter(|request| self.should_start_early(request)) {
-                let ((turn, is_turn), (respond, response)) = (oneshot::channel(), oneshot::channel());
+                let ((due_sender, due_receiver), (response_sender, response)) = (oneshot::channel(), oneshot::channel());
                 let work = handle_request_early(
                     self.client.clone(),
                     request.clone(),
-                    is_turn,
-                    respond,
+                    due_receiver,
+                    response_sender,
                     self.tasks.subscribe(),
                 );
                 queue.running.push(tasks::spawn("read ahead", work));
-                queued.started = Some(Box::new(EarlyStartedRequest { request, turn, response }));
+                queued.started = Some(Box::new(EarlyStartedRequest { request, due_sender, response }));
             }
         }
     }
@@ -200,8 +200,8 @@ impl RequestPipeline {
         }
         let (pipeline, request) = (self.clone(), request.map(drop));
         Either::Right(Box::pin(async move {
-            let (reply, meter) = pipeline.response_with_overload_retry(&request, started).await;
-            Ok(into_http_response(reply, meter, response_needs_keep_alive_header(request.headers())))
+            let (proxy_response, recorder) = pipeline.response_with_overload_retry(&request, started).await;
+            Ok(into_http_response(proxy_response, recorder, response_needs_keep_alive_header(request.headers())))
         }))
     }
 
@@ -215,32 +215,32 @@ impl RequestPipeline {
     ) -> (ProxyResponse, ResponseRecorder) {
         let (client, clock) = (&self.client, &self.client.service.clock);
         // This recorder logs the request if the client disconnects before there is a response.
-        let mut waiting = client.start_response_recorder(request);
+        let mut abort_recorder = client.start_response_recorder(request);
         let was_started = started.is_some();
         let prepared = match started.map(|started| *started) {
-            Some(EarlyStartedRequest { turn, response, .. }) => {
-                drop(turn);
+            Some(EarlyStartedRequest { due_sender, response, .. }) => {
+                drop(due_sender);
                 response.await.ok()
             }
             None => None,
         };
-        let (mut reply, mut meter) = match prepared {
+        let (mut proxy_response, mut recorder) = match prepared {
             Some(prepared) => prepared,
             None => build_unrecorded_response(client, request.clone()).await,
         };
         let had_other_requests = was_started || self.tasks.receiver_count() > 0;
-        if reply.may_indicate_server_overload()
+        if proxy_response.may_indicate_server_overload()
             && had_other_requests
-            && clock.now().since(waiting.request_start_time()) < RETRYABLE_REQUEST_AGE_MAX
+            && clock.now().since(abort_recorder.request_start_time()) < RETRYABLE_REQUEST_AGE_MAX
         {
-            drop(reply);
+            drop(proxy_response);
             self.queue.lock().is_paused = true;
             let _ = timeout(OVERLOAD_RETRY_DELAY_MAX, self.tasks.closed()).await;
-            (reply, meter) = build_unrecorded_response(client, request.clone()).await;
+            (proxy_response, recorder) = build_unrecorded_response(client, request.clone()).await;
         }
-        waiting.suspend_recording();
-        meter.resume_recording(waiting.request_start_time());
-        (reply, meter)
+        abort_recorder.suspend_recording();
+        recorder.resume_recording(abort_recorder.request_start_time());
+        (proxy_response, recorder)
     }
 }
 
@@ -250,9 +250,9 @@ async fn build_unrecorded_response(
     client: &Arc<ClientConnectionState>,
     request: Request<()>,
 ) -> (ProxyResponse, ResponseRecorder) {
-    let mut meter = client.start_response_recorder(&request);
-    meter.suspend_recording();
-    client.build_response(request.map(|()| None), meter).await
+    let mut recorder = client.start_response_recorder(&request);
+    recorder.suspend_recording();
+    client.build_response(request.map(|()| None), recorder).await
 }
 
 /// Handles a pipelined request while the responses to earlier requests are still being sent. The node limits the number
@@ -261,36 +261,36 @@ async fn build_unrecorded_response(
 async fn handle_request_early(
     client: Arc<ClientConnectionState>,
     request: Request<()>,
-    mut is_turn: oneshot::Receiver<()>,
-    mut respond: oneshot::Sender<(ProxyResponse, ResponseRecorder)>,
+    mut due_receiver: oneshot::Receiver<()>,
+    mut response_sender: oneshot::Sender<(ProxyResponse, ResponseRecorder)>,
     _running: watch::Receiver<()>,
 ) -> ReadAheadOutcome {
     // The node limits how many pipelined requests it handles early. Stop waiting for that limit once all earlier
     // responses have been sent, because the request is then no longer early.
     let slot = tokio::select! {
         biased;
-        _ = &mut is_turn => None,
+        _ = &mut due_receiver => None,
         slot = client.service.read_ahead.acquire(request.uri().to_string()) => slot,
     };
-    let (reply, meter) = tokio::select! {
+    let (proxy_response, recorder) = tokio::select! {
         biased;
-        () = respond.closed() => return ReadAheadOutcome::None,
+        () = response_sender.closed() => return ReadAheadOutcome::None,
         prepared = build_unrecorded_response(&client, request) => prepared,
     };
-    let (is_refused, download, since) = (reply.may_indicate_server_overload(), reply.download(), Instant::now());
+    let (may_be_overloaded, download, download_start) = (proxy_response.may_indicate_server_overload(), proxy_response.download(), Instant::now());
     if slot.is_some()
-        && reply.blocks_upstream_until_read()
-        && timeout(UNREAD_EARLY_RESPONSE_TIMEOUT, is_turn).await.is_err()
+        && proxy_response.blocks_upstream_until_read()
+        && timeout(UNREAD_EARLY_RESPONSE_TIMEOUT, due_receiver).await.is_err()
     {
         return ReadAheadOutcome::Downloaded(UNREAD_EARLY_RESPONSE_TIMEOUT);
     }
-    let _ = respond.send((reply, meter));
+    let _ = response_sender.send((proxy_response, recorder));
     match download {
         Some(download) => {
             download.wait_for_completion().await;
-            ReadAheadOutcome::Downloaded(since.elapsed())
+            ReadAheadOutcome::Downloaded(download_start.elapsed())
         }
-        None if is_refused => ReadAheadOutcome::Refused,
+        None if may_be_overloaded => ReadAheadOutcome::Refused,
         None => ReadAheadOutcome::None,
     }
 }
@@ -350,8 +350,8 @@ fn is_bodiless(request: &Request<Incoming>) -> bool {
     hyper::body::Body::is_end_stream(request.body())
 }
 
-fn is_same_request(ours: &Request<()>, hypers: &Request<Incoming>) -> bool {
-    (ours.method(), ours.uri(), ours.headers()) == (hypers.method(), hypers.uri(), hypers.headers())
+fn is_same_request(queued: &Request<()>, parsed: &Request<Incoming>) -> bool {
+    (queued.method(), queued.uri(), queued.headers()) == (parsed.method(), parsed.uri(), parsed.headers())
 }
 
 #[cfg(test)]

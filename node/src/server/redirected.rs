@@ -96,20 +96,20 @@ impl ClientService {
         let upstreams = &self.proxy.components().upstreams;
         // A host name that resolves to this machine is an alias of this node. So is a host name that resolves to the
         // client, because the client is then a reverse proxy in front of this node.
-        let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_own_address(*address);
-        if upstreams.resolved_addresses(url.host()).await.iter().any(is_near) {
+        let is_node_or_client = |address: &IpAddr| address.to_canonical() == client || net::is_own_address(*address);
+        if upstreams.resolved_addresses(url.host()).await.iter().any(is_node_or_client) {
             return Some(true);
         }
-        let query = url.with_path_and_query(HEALTH_ENDPOINT_PATH).ok()?;
-        if upstreams.known_outage_error(&query).is_some() {
+        let probe_url = url.with_path_and_query(HEALTH_ENDPOINT_PATH).ok()?;
+        if upstreams.known_outage_error(&probe_url).is_some() {
             return None;
         }
         let (upstreams, hosts, clock) = (upstreams.clone(), self.hosts.clone(), self.clock.clone());
         // Probe in a separate task, so that a late result is still cached for the next request.
         let probe = tasks::spawn("probe whether a host is a node", async move {
-            let (host, headers) = (query.host().to_owned(), HeaderMap::new());
-            let timeout = Timeouts::PACKAGE_MANAGER_DEFAULTS;
-            let request = Request { method: Method::GET, url: query, headers, body: None, timeouts: timeout };
+            let (host, headers) = (probe_url.host().to_owned(), HeaderMap::new());
+            let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
+            let request = Request { method: Method::GET, url: probe_url, headers, body: None, timeouts };
             let is_node = is_node_health_response(upstreams.send(request).await.ok()?).await?;
             hosts.0.insert(host, (clock.now(), is_node));
             Some(is_node)
@@ -121,8 +121,8 @@ impl ClientService {
 /// Builds the URL that a redirected client requested, from the request's path and `Host` header. Returns `None` unless
 /// the port is 80. Also returns `None` for paths under `/HTTPS//`, because only nodes have such paths.
 fn url_from_host_header(uri: &Uri, headers: &HeaderMap) -> Option<Url> {
-    let is_any = |path: &&str| path.starts_with('/') && !path.starts_with("/HTTPS//");
-    let path = uri.path_and_query().map(|path| path.as_str()).filter(is_any)?;
+    let can_be_upstream_path = |path: &&str| path.starts_with('/') && !path.starts_with("/HTTPS//");
+    let path = uri.path_and_query().map(|path| path.as_str()).filter(can_be_upstream_path)?;
     let mut hosts = headers.get_all(HOST).iter();
     let (host, None) = (hosts.next()?.to_str().ok()?, hosts.next()) else { return None };
     let url = Url::from_parts(false, host, path).ok()?;

@@ -35,7 +35,7 @@ impl ClientService {
         &self,
         request: Request<Option<Incoming>>,
         client: &ClientConnectionState,
-        meter: &mut ResponseRecorder,
+        recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         let (method, headers) = (request.method(), request.headers());
         let is_repo = |name: &str| self.repos.has_configured_repository(name);
@@ -45,8 +45,8 @@ impl ClientService {
             return Err(Fault::bad_request("an HTTP/1.1 request requires a Host header"));
         }
         let is_own = |host: &str| self.is_own_host_name(host);
-        let read = |uri: &Uri| parse_target(method, uri, headers, is_repo, is_own, client.local);
-        let by_path = read(request.uri());
+        let parse = |uri: &Uri| parse_target(method, uri, headers, is_repo, is_own, client.local);
+        let by_path = parse(request.uri());
         let server = match self.determine_intended_server(request.uri(), headers, client).await {
             IntendedServer::Server(url) => Some(url),
             // Paths under `/-/` belong to the node, even if they are malformed.
@@ -56,72 +56,72 @@ impl ClientService {
             }
             IntendedServer::Node => None,
         };
-        let names_node = request.uri().authority().is_none() && server.is_none();
+        let is_addressed_to_node = request.uri().authority().is_none() && server.is_none();
         let target = match server.map(|url| url.as_str().parse()) {
-            Some(uri) => read(&uri.map_err(|_| Fault::bad_request("the request target is malformed"))?),
+            Some(uri) => parse(&uri.map_err(|_| Fault::bad_request("the request target is malformed"))?),
             None => by_path,
         };
         match target? {
             ParsedTarget::Resource(url) => {
-                let named = self.repos.resolve(&url);
+                let resolved = self.repos.resolve(&url);
                 // Rewrite the links in a Python index page only if the client addressed the node directly. A client
                 // that uses the node as its proxy needs the original links.
-                if names_node && indexes::is_python_index_request(&url, headers) {
-                    let (asked, _) = into_client_request(request, url, named, meter);
-                    return Ok(indexes::serve_python_index_page(&self.proxy, &asked).await);
+                if is_addressed_to_node && indexes::is_python_index_request(&url, headers) {
+                    let (client_request, _) = into_client_request(request, url, resolved, recorder);
+                    return Ok(indexes::serve_python_index_page(&self.proxy, &client_request).await);
                 }
                 // Some package managers cannot fall back to upstream by themselves. If the node cannot get a file for
                 // such a client, it responds with a redirect to the upstream URL. A client that uses the node as its
                 // proxy is never redirected, because it would send the new request to the node again.
                 let manager = headers
                     .get(USER_AGENT)
-                    .filter(|_| names_node)
+                    .filter(|_| is_addressed_to_node)
                     .and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
                 let server = manager.filter(|manager| !manager.falls_back).map(|_| url.clone());
-                let reply = self.serve_through_cache(request, url, named, meter).await;
+                let response = self.serve_through_cache(request, url, resolved, recorder).await;
                 Ok(match server {
-                    Some(server) => reply.or_redirect_to_upstream(&server),
-                    None => reply,
+                    Some(server) => response.or_redirect_to_upstream(&server),
+                    None => response,
                 })
             }
             ParsedTarget::Repo { name, rest } => {
-                let named = self.repos.resolve_path(&name, &rest)?;
-                Ok(self.serve_through_cache(request, named.sources[0].clone(), named, meter).await)
+                let resolved = self.repos.resolve_path(&name, &rest)?;
+                Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await)
             }
-            ParsedTarget::AboveRepo(path) => self.forward_path_outside_repository(request, client, &path, meter).await,
+            ParsedTarget::AboveRepo(path) => self.forward_path_outside_repository(request, client, &path, recorder).await,
             ParsedTarget::Registry(path) => match registries::RegistryRequest::parse(&path) {
                 Some(registries::RegistryRequest::VersionCheck) => Ok(registries::api_version_check_response()),
                 Some(registries::RegistryRequest::Content(url)) => {
-                    let named = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
-                    let (asked, _) = into_client_request(request, url, named, meter);
+                    let resolved = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
+                    let (client_request, _) = into_client_request(request, url, resolved, recorder);
                     // Setting `line` to `None` keeps container registry content off the fast path, which serves
                     // repeated cache hits with pre-rendered headers. Those headers lack `Docker-Content-Digest`, which
                     // some clients require.
-                    Ok(registries::handle_registry_request(&self.proxy, ClientRequest { line: None, ..asked }).await)
+                    Ok(registries::handle_registry_request(&self.proxy, ClientRequest { line: None, ..client_request }).await)
                 }
-                None => self.forward_path_outside_repository(request, client, &path, meter).await,
+                None => self.forward_path_outside_repository(request, client, &path, recorder).await,
             },
             ParsedTarget::ByDigest(_) if method != Method::GET && method != Method::HEAD => Ok(into_proxy_response(
                 pages::method_not_allowed("GET, HEAD", "Digest URLs support only GET and HEAD.\n"),
             )),
             ParsedTarget::ByDigest(cache_url) => {
                 let resolved = self.repos.resolve(&cache_url);
-                Ok(self.proxy.handle_by_digest(into_client_request(request, cache_url, resolved, meter).0).await)
+                Ok(self.proxy.handle_by_digest(into_client_request(request, cache_url, resolved, recorder).0).await)
             }
             ParsedTarget::MirrorList { list, rest } => {
-                meter.set_request_target(RequestTarget::Text(list.to_string()), RequestedContentKind::Own);
-                self.serve_file_via_mirror_list(request, &list, &rest, meter).await
+                recorder.set_request_target(RequestTarget::Text(list.to_string()), RequestedContentKind::Own);
+                self.serve_file_via_mirror_list(request, &list, &rest, recorder).await
             }
             ParsedTarget::Tunnel { host, port } => {
-                meter.set_request_target(RequestTarget::Text(format!("{host}:{port}")), RequestedContentKind::Other);
+                recorder.set_request_target(RequestTarget::Text(format!("{host}:{port}")), RequestedContentKind::Other);
                 self.open_connect_tunnel(request, &host, port).await
             }
             ParsedTarget::Own(path) => {
-                meter.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
+                recorder.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
                 self.serve_node_endpoint(&path, method, headers, client).await
             }
             ParsedTarget::Foreign(path) => {
-                meter.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
+                recorder.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
                 redirect_to_own_address(&path, client.local)
             }
             ParsedTarget::Server => Ok(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
@@ -137,7 +137,7 @@ impl ClientService {
     ) -> Result<ProxyResponse, Fault> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
         let requester = NodeListRequester { address: client.address, local: client.local, host };
-        let reads = method == Method::GET || method == Method::HEAD;
+        let is_read = method == Method::GET || method == Method::HEAD;
         let site_for_client = || setup::SetupScriptVariables {
             nodes: lists::nodes_for_setup_script(&requester, &*self.operations),
             source: requester.node_address_used_by_client(),
@@ -151,24 +151,24 @@ impl ClientService {
                 self.proxy.snapshots.record_previous_node(client.address, node);
             }
             (lists::serve_node_list(list, method, &requester, &*self.operations, &self.repos).await?, None)
-        } else if let Some(asset) = assets::serve_web_ui_asset(path, headers).filter(|_| reads) {
+        } else if let Some(asset) = assets::serve_web_ui_asset(path, headers).filter(|_| is_read) {
             (asset, None)
-        } else if let Some(script) = setup::serve_setup_script(path, site_for_client).await.filter(|_| reads) {
+        } else if let Some(script) = setup::serve_setup_script(path, site_for_client).await.filter(|_| is_read) {
             (script, None)
-        } else if let Some(program) =
+        } else if let Some(binary_response) =
             binary::serve_binary_or_install_script(path, &requester.node_address_used_by_client())
                 .await
-                .filter(|_| reads)
+                .filter(|_| is_read)
         {
-            (program, None)
+            (binary_response, None)
         } else if path == pages::EVENT_STREAM_URL_PATH {
             pages::subscribe_to_events(&*self.operations, method)
         } else {
-            let reader = RequestSender::Client(&requester.node_address_used_by_client());
-            (pages::serve_page_or_api(&*self.operations, method, path, reader).await, None)
+            let sender = RequestSender::Client(&requester.node_address_used_by_client());
+            (pages::serve_page_or_api(&*self.operations, method, path, sender).await, None)
         };
-        let reply = into_proxy_response(page);
-        Ok(ProxyResponse { content: live.map_or(reply.content, ResponseContent::Live), ..reply })
+        let response = into_proxy_response(page);
+        Ok(ProxyResponse { content: live.map_or(response.content, ResponseContent::Live), ..response })
     }
 
     /// Serves the file at the path `rest` from the mirrors in the mirror list `list`. For the path `/`, returns the
@@ -178,7 +178,7 @@ impl ClientService {
         request: Request<Option<Incoming>>,
         list: &Url,
         rest: &str,
-        meter: &mut ResponseRecorder,
+        recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
             return Ok(into_proxy_response(pages::method_not_allowed(
@@ -187,7 +187,7 @@ impl ClientService {
             )));
         }
         let repo = self.operations.load_mirror_list_repository(list).await?;
-        let named = repo.resolve_path(rest)?;
+        let resolved = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
             mirrors.sort_by_cached_key(|mirror| self.proxy.components().upstreams.known_outage_error(mirror).is_some());
@@ -195,9 +195,9 @@ impl ClientService {
             return Ok(into_proxy_response(pages::text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
         if rest == metalink::REPOMD_PATH {
-            self.operations.count_client(list, meter.client().address, request.headers().get(USER_AGENT));
+            self.operations.count_client(list, recorder.client().address, request.headers().get(USER_AGENT));
         }
-        Ok(self.serve_through_cache(request, named.sources[0].clone(), named, meter).await)
+        Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await)
     }
 
     /// Serves a request whose path starts with neither a repository name nor a fully qualified host name. Either the
@@ -208,32 +208,32 @@ impl ClientService {
         request: Request<Option<Incoming>>,
         client: &ClientConnectionState,
         path: &str,
-        meter: &mut ResponseRecorder,
+        recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
-        if let Some(named) = self.proxy.resolve_path_outside_repository(client.caller, path) {
-            return Ok(self.serve_through_cache(request, named.sources[0].clone(), named, meter).await);
+        if let Some(resolved) = self.proxy.resolve_path_outside_repository(client.connection, path) {
+            return Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await);
         }
         let url = url_for_unqualified_host(path).ok_or_else(|| unknown_path_error(path))?;
         if self.proxy.components().upstreams.resolved_addresses(url.host()).await.is_empty() {
             return Err(unknown_path_error(path));
         }
-        let named = self.repos.resolve(&url);
-        Ok(self.serve_through_cache(request, url, named, meter).await)
+        let resolved = self.repos.resolve(&url);
+        Ok(self.serve_through_cache(request, url, resolved, recorder).await)
     }
 
     async fn serve_through_cache(
         &self,
         request: Request<Option<Incoming>>,
         url: Url,
-        named: ResolvedUrl,
-        meter: &mut ResponseRecorder,
+        resolved: ResolvedUrl,
+        recorder: &mut ResponseRecorder,
     ) -> ProxyResponse {
-        if let Some(repo) = self.repos.find_by_repomd_url(&named.key) {
+        if let Some(repo) = self.repos.find_by_repomd_url(&resolved.key) {
             self.operations.refresh_mirror_list(&repo).await;
         }
-        let (asked, body) = into_client_request(request, url, named, meter);
+        let (client_request, body) = into_client_request(request, url, resolved, recorder);
         let body = body.filter(|body| !hyper::body::Body::is_end_stream(body));
-        self.proxy.handle(asked, body.map(|body| MinimumRateRequestBody::new(body).boxed_unsync())).await
+        self.proxy.handle(client_request, body.map(|body| MinimumRateRequestBody::new(body).boxed_unsync())).await
     }
 
     /// Opens an uncached CONNECT tunnel, if the port is allowed.
@@ -264,11 +264,11 @@ impl ClientService {
                 telemetry.count_tunnelled_bytes(up + down);
             }
         });
-        let mut reply = ProxyResponse::text(StatusCode::OK, "", Outcome::Tunnel);
-        reply.headers.clear();
-        reply.content = ResponseContent::Empty;
-        reply.from = Some(hop.to_string());
-        Ok(reply)
+        let mut response = ProxyResponse::text(StatusCode::OK, "", Outcome::Tunnel);
+        response.headers.clear();
+        response.content = ResponseContent::Empty;
+        response.from = Some(hop.to_string());
+        Ok(response)
     }
 
     /// Rejects a client whose address is not allowed. For `/-/setup`, the response is a 200 with a script that prints
@@ -292,16 +292,16 @@ impl ClientService {
 fn into_client_request(
     request: Request<Option<Incoming>>,
     url: Url,
-    named: ResolvedUrl,
-    meter: &mut ResponseRecorder,
+    resolved: ResolvedUrl,
+    recorder: &mut ResponseRecorder,
 ) -> (ClientRequest, Option<Incoming>) {
     let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
         .map(RequestLineRef::to_owned_request_line);
     let (parts, body) = request.into_parts();
-    meter.set_request_target(RequestTarget::Url(url.clone()), classify_url(&named.key).class.into());
-    let client = Some(meter.client().caller.ignoring_connection_if_proxied(&parts.headers));
+    recorder.set_request_target(RequestTarget::Url(url.clone()), classify_url(&resolved.key).class.into());
+    let client = Some(recorder.client().connection.ignoring_connection_if_proxied(&parts.headers));
     let (method, headers) = (parts.method, parts.headers);
-    (ClientRequest { method, url, key: named.key, sources: named.sources, headers, line, client }, body)
+    (ClientRequest { method, url, key: resolved.key, sources: resolved.sources, headers, line, client }, body)
 }
 
 /// Converts one of the node's own pages into a `ProxyResponse`.
@@ -314,14 +314,14 @@ fn into_proxy_response(page: Response<Bytes>) -> ProxyResponse {
 /// Redirects to the same page at the node's IP address. This defeats DNS rebinding, because the browser treats the IP
 /// address as a different origin.
 fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<ProxyResponse, Fault> {
-    let foreign = || Fault::bad_request("this page is available only at the node's address or its configured `name`");
-    let local = local.ok_or_else(foreign)?;
-    let place = format!("http://{}{path}", SocketAddr::new(local.ip().to_canonical(), local.port()));
-    let header = HeaderValue::try_from(&place).map_err(|_| foreign())?;
-    let text = format!("This page is available only at the node's address or its configured `name`: {place}\n");
-    let mut reply = ProxyResponse::text(StatusCode::TEMPORARY_REDIRECT, text, Outcome::Own);
-    reply.headers.insert(LOCATION, header);
-    Ok(reply)
+    let wrong_host_fault = || Fault::bad_request("this page is available only at the node's address or its configured `name`");
+    let local = local.ok_or_else(wrong_host_fault)?;
+    let location = format!("http://{}{path}", SocketAddr::new(local.ip().to_canonical(), local.port()));
+    let header = HeaderValue::try_from(&location).map_err(|_| wrong_host_fault())?;
+    let text = format!("This page is available only at the node's address or its configured `name`: {location}\n");
+    let mut response = ProxyResponse::text(StatusCode::TEMPORARY_REDIRECT, text, Outcome::Own);
+    response.headers.insert(LOCATION, header);
+    Ok(response)
 }
 
 /// Rejects any transfer coding other than a single `chunked`, which parsers could interpret differently (RFC 9112,

@@ -94,11 +94,11 @@ pub(super) async fn serve_setup_script(
     Some(text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script))
 }
 
-/// Returns a shell script that prints the error `why` and exits with status 1. The scripts on clients recognise such a
-/// script by its first line, `# Refused: ...`.
-pub(super) fn error_script(why: &str) -> String {
-    let line = why.trim_end().replace('\n', " ");
-    format!("# Refused: {line}\ncat >&2 <<'END'\n{}\nEND\nexit 1\n", why.trim_end())
+/// Returns a shell script that prints the error `message` and exits with status 1. The scripts on clients recognise
+/// such a script by its first line, `# Refused: ...`.
+pub(super) fn error_script(message: &str) -> String {
+    let line = message.trim_end().replace('\n', " ");
+    format!("# Refused: {line}\ncat >&2 <<'END'\n{}\nEND\nexit 1\n", message.trim_end())
 }
 
 fn is_shell_safe(nodes: &str) -> bool {

@@ -50,8 +50,8 @@ impl RequestPeekingStream {
         // Read only if pipelined requests are waiting. Otherwise, hyper is still reading from the socket itself.
         let has_queued_requests = inner.pipeline.as_ref().is_some_and(|pipeline| pipeline.has_queued_requests());
         while (has_queued_requests || !inner.incomplete.is_empty()) && inner.unread.len() < REQUEST_HEAD_BYTES_MAX {
-            let mut space = [MaybeUninit::uninit(); SOCKET_READ_BUFFER_BYTES];
-            let mut buf = ReadBuf::uninit(&mut space);
+            let mut buffer = [MaybeUninit::uninit(); SOCKET_READ_BUFFER_BYTES];
+            let mut buf = ReadBuf::uninit(&mut buffer);
             if ready!(inner.poll_read(cx, &mut buf)).is_err() || buf.filled().is_empty() {
                 return Poll::Ready(());
             }

@@ -17,13 +17,13 @@ const UPLOAD_BYTES_PER_WINDOW_MIN: u64 = 1024;
 
 pub(super) struct MinimumRateRequestBody {
     incoming: Incoming,
-    span_ends: Pin<Box<Sleep>>,
-    in_span: u64,
+    window_end: Pin<Box<Sleep>>,
+    bytes_in_window: u64,
 }
 
 impl MinimumRateRequestBody {
     pub(super) fn new(incoming: Incoming) -> Self {
-        Self { incoming, span_ends: Box::pin(tokio::time::sleep(UPLOAD_RATE_WINDOW)), in_span: 0 }
+        Self { incoming, window_end: Box::pin(tokio::time::sleep(UPLOAD_RATE_WINDOW)), bytes_in_window: 0 }
     }
 }
 
@@ -32,17 +32,17 @@ impl Body for MinimumRateRequestBody {
     type Error = Box<dyn std::error::Error + Send + Sync>;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.span_ends.as_mut().poll(cx).is_ready() {
-            if self.in_span < UPLOAD_BYTES_PER_WINDOW_MIN {
+        if self.window_end.as_mut().poll(cx).is_ready() {
+            if self.bytes_in_window < UPLOAD_BYTES_PER_WINDOW_MIN {
                 return Poll::Ready(Some(Err("the client is sending the request body too slowly".into())));
             }
-            self.in_span = 0;
-            self.span_ends.as_mut().reset(Instant::now() + UPLOAD_RATE_WINDOW);
-            let _ = self.span_ends.as_mut().poll(cx);
+            self.bytes_in_window = 0;
+            self.window_end.as_mut().reset(Instant::now() + UPLOAD_RATE_WINDOW);
+            let _ = self.window_end.as_mut().poll(cx);
         }
         let frame = ready!(Pin::new(&mut self.incoming).poll_frame(cx));
         if let Some(Ok(frame)) = &frame {
-            self.in_span += frame.data_ref().map_or(0, |data| data.len() as u64);
+            self.bytes_in_window += frame.data_ref().map_or(0, |data| data.len() as u64);
         }
         Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
     }

@@ -21,12 +21,12 @@ const MAX_BINARY_BYTES: u64 = 512 << 20;
 /// or unreadable has none.
 pub fn binary_paths_by_architecture(directory: &Path) -> BTreeMap<String, PathBuf> {
     let binary = |entry: fs::DirEntry| {
-        let machine = entry.file_name().to_str()?.strip_prefix(BINARY_NAME_PREFIX)?.to_owned();
+        let architecture = entry.file_name().to_str()?.strip_prefix(BINARY_NAME_PREFIX)?.to_owned();
         // Accept only letters, digits and `_`, because the architecture name is inserted into a shell script. This
         // check also excludes leftover files such as `imirror-aarch64.dpkg-new`.
-        let is_plain = !machine.is_empty() && machine.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        let is_shell_safe = !architecture.is_empty() && architecture.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
         let metadata = fs::metadata(entry.path()).ok()?;
-        (is_plain && metadata.is_file() && metadata.len() <= MAX_BINARY_BYTES).then(|| (machine, entry.path()))
+        (is_shell_safe && metadata.is_file() && metadata.len() <= MAX_BINARY_BYTES).then(|| (architecture, entry.path()))
     };
     fs::read_dir(directory).into_iter().flatten().flatten().filter_map(binary).collect()
 }
@@ -62,17 +62,17 @@ impl BinaryDirectory {
 
     /// Returns the URL path, architecture and checksum of each readable binary in the directory.
     pub(super) fn describe_binaries(&self) -> Vec<BinaryInfo> {
-        let describe = |(machine, path): (String, PathBuf)| {
+        let describe = |(architecture, path): (String, PathBuf)| {
             let sha256 = self.with_current_checksum(&path, |file| Ok(file.sha256.clone()));
             let sha256 = sha256.inspect_err(|error| tracing::warn!("cannot read {}: {error}", path.display())).ok()?;
-            Some(BinaryInfo::new(&machine, &sha256))
+            Some(BinaryInfo::new(&architecture, &sha256))
         };
         binary_paths_by_architecture(&self.path).into_iter().filter_map(describe).collect()
     }
 
     /// Returns the binary for an architecture, or `None` if there is none.
-    pub(super) fn read_binary(&self, machine: &str) -> io::Result<Option<Bytes>> {
-        let Some(path) = binary_paths_by_architecture(&self.path).remove(machine) else { return Ok(None) };
+    pub(super) fn read_binary(&self, architecture: &str) -> io::Result<Option<Bytes>> {
+        let Some(path) = binary_paths_by_architecture(&self.path).remove(architecture) else { return Ok(None) };
         self.with_current_checksum(&path, |file| {
             let content = match file.content.upgrade() {
                 Some(content) => content,

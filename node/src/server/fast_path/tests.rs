@@ -55,11 +55,11 @@ impl TestNode {
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let mut services = components_caching_in(&dir, &clock);
-        services.options.freshness.package = FreshnessWindow::For(Duration::from_secs(1000));
+        let mut components = components_caching_in(&dir, &clock);
+        components.options.freshness.package = FreshnessWindow::For(Duration::from_secs(1000));
         let (store, telemetry, repos) =
-            (services.store.clone(), services.telemetry.clone(), services.options.repos.clone());
-        let proxy = Proxy::new(services);
+            (components.store.clone(), components.telemetry.clone(), components.options.repos.clone());
+        let proxy = Proxy::new(components);
         let allow = vec![ClientNetwork::Net("127.0.0.0/8".parse().unwrap())];
         let clients = config::Clients { allow, connect_ports: Vec::new() };
         let operations = Arc::new(FakeNode::default());
@@ -92,7 +92,7 @@ impl TestNode {
         }
         let head = CachedResponseHead { status: http::StatusCode::OK, headers };
         let class = classify_url(&url).class;
-        let plan = NewObjectMetadata {
+        let metadata = NewObjectMetadata {
             key: url.key_hash(),
             url,
             class,
@@ -101,7 +101,7 @@ impl TestNode {
             digest: None,
             confirmed_at: None,
         };
-        let partial = self.store.begin_download(plan).unwrap();
+        let partial = self.store.begin_download(metadata).unwrap();
         partial.write_at(0, &object_content(size)).unwrap();
         partial.finish_and_verify_hashes(size).unwrap();
         partial.commit_to_cache().unwrap();
@@ -117,14 +117,14 @@ impl TestNode {
             RequestLineRef::from_request(&Method::GET, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         assert!(line.is_some());
         let (key, sources) = (cache_key_url(&url), vec![url.clone()]);
-        let asked = ClientRequest { method: Method::GET, key, sources, url, headers, line, client: None };
-        assert_eq!(self.service.proxy.handle(asked, None).await.status, 200);
+        let request = ClientRequest { method: Method::GET, key, sources, url, headers, line, client: None };
+        assert_eq!(self.service.proxy.handle(request, None).await.status, 200);
     }
 
     /// Opens a loopback connection. Returns the node's state for the client, the node's end and the client's end.
     async fn open_loopback_connection(&self) -> (Arc<ClientConnectionState>, SendfileStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let theirs = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let client_socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stream = SendfileStream::new(listener.accept().await.unwrap().0);
         let client = ClientConnectionState::new(
             self.service.clone(),
@@ -133,7 +133,7 @@ impl TestNode {
             None,
             stream.files_queued_for_sendfile(),
         );
-        (client, stream, theirs)
+        (client, stream, client_socket)
     }
 
     fn cache_hit_count(&self) -> u64 {
@@ -158,7 +158,7 @@ async fn read_response(stream: &mut (impl AsyncReadExt + Unpin), with_body: bool
 async fn simple_requests_are_served_and_remaining_input_passes_to_hyper_unchanged() {
     let node = TestNode::new().await;
     let before = node.cache_hit_count();
-    let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
+    let (client, mut stream, mut client_socket) = node.open_loopback_connection().await;
     let rest = format!(
         "GET {} HTTP/1.1\r\nHost: example.org\r\nRange: bytes=0-9\r\n\r\n{}half a",
         object_url(5000),
@@ -166,11 +166,11 @@ async fn simple_requests_are_served_and_remaining_input_passes_to_hyper_unchange
     );
     let reader = tasks::spawn("test", async move {
         for size in &OBJECT_SIZES[..4] {
-            theirs.write_all(apt_get_request(*size).as_bytes()).await.unwrap();
+            client_socket.write_all(apt_get_request(*size).as_bytes()).await.unwrap();
         }
-        theirs.write_all(rest.as_bytes()).await.unwrap();
+        client_socket.write_all(rest.as_bytes()).await.unwrap();
         for size in &OBJECT_SIZES[..4] {
-            let (head, body) = read_response(&mut theirs, true).await;
+            let (head, body) = read_response(&mut client_socket, true).await;
             assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
             for line in ["Content-Type: application/vnd.debian.binary-package", "X-Seen-By: nobody", "Age: 0"] {
                 assert_eq!(head.lines().filter(|l| *l == line).count(), 1, "{line}: {head}");
@@ -178,14 +178,14 @@ async fn simple_requests_are_served_and_remaining_input_passes_to_hyper_unchange
             assert_eq!(head.lines().filter(|l| l.starts_with("Date: ")).count(), 1, "{head}");
             assert!(body == object_content(*size), "{size}");
         }
-        theirs.shutdown().await.unwrap();
+        client_socket.shutdown().await.unwrap();
         rest
     });
-    let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
-    assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::PassedToHyper);
-    let mut left = Vec::new();
-    stream.read_to_end(&mut left).await.unwrap();
-    assert_eq!(String::from_utf8(left).unwrap(), reader.await.unwrap());
+    let mut fast_path = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
+    assert_eq!(std::future::poll_fn(|cx| fast_path.poll_connection(cx)).await, FastPathExit::PassedToHyper);
+    let mut unread = Vec::new();
+    stream.read_to_end(&mut unread).await.unwrap();
+    assert_eq!(String::from_utf8(unread).unwrap(), reader.await.unwrap());
     assert_eq!(node.cache_hit_count() - before, 4);
 }
 
@@ -216,14 +216,14 @@ async fn unusual_requests_pass_to_hyper() {
         "\u{16}\u{3}\u{1}\0\u{5}hello".into(),
     ] {
         let before = node.cache_hit_count();
-        let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
-        theirs.write_all(request.as_bytes()).await.unwrap();
-        theirs.shutdown().await.unwrap();
-        let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
-        assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::PassedToHyper, "{request}");
-        let mut left = Vec::new();
-        stream.read_to_end(&mut left).await.unwrap();
-        assert_eq!(String::from_utf8(left).unwrap(), request);
+        let (client, mut stream, mut client_socket) = node.open_loopback_connection().await;
+        client_socket.write_all(request.as_bytes()).await.unwrap();
+        client_socket.shutdown().await.unwrap();
+        let mut fast_path = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
+        assert_eq!(std::future::poll_fn(|cx| fast_path.poll_connection(cx)).await, FastPathExit::PassedToHyper, "{request}");
+        let mut unread = Vec::new();
+        stream.read_to_end(&mut unread).await.unwrap();
+        assert_eq!(String::from_utf8(unread).unwrap(), request);
         assert_eq!(node.cache_hit_count(), before, "{request}");
     }
 }
@@ -231,14 +231,14 @@ async fn unusual_requests_pass_to_hyper() {
 #[tokio::test]
 async fn request_that_needs_revalidation_or_disk_access_passes_to_hyper() {
     let node = TestNode::new().await;
-    let end = async || {
-        let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
-        theirs.write_all(apt_get_request(20_000).as_bytes()).await.unwrap();
-        theirs.shutdown().await.unwrap();
-        let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
-        std::future::poll_fn(|cx| fast.poll_connection(cx)).await
+    let run_fast_path = async || {
+        let (client, mut stream, mut client_socket) = node.open_loopback_connection().await;
+        client_socket.write_all(apt_get_request(20_000).as_bytes()).await.unwrap();
+        client_socket.shutdown().await.unwrap();
+        let mut fast_path = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
+        std::future::poll_fn(|cx| fast_path.poll_connection(cx)).await
     };
-    assert_eq!(end().await, FastPathExit::Closed, "the client disconnects after its response");
+    assert_eq!(run_fast_path().await, FastPathExit::Closed, "the client disconnects after its response");
     // If a cached file's modification time changes, the node must verify the file again, which the fast path cannot do.
     let object =
         node.store.lookup_open_object(&Url::parse(&object_url(20_000)).unwrap().key_hash()).unwrap().entry.object;
@@ -248,55 +248,55 @@ async fn request_that_needs_revalidation_or_disk_access_passes_to_hyper() {
     let modified = file.metadata().unwrap().modified().unwrap();
     file.set_modified(modified + Duration::from_secs(5)).unwrap();
     node.clock.advance(Duration::from_secs(1));
-    assert_eq!(end().await, FastPathExit::PassedToHyper);
+    assert_eq!(run_fast_path().await, FastPathExit::PassedToHyper);
     file.set_modified(modified).unwrap();
-    assert_eq!(end().await, FastPathExit::Closed, "the file has its original timestamp again");
+    assert_eq!(run_fast_path().await, FastPathExit::Closed, "the file has its original timestamp again");
     node.clock.advance(Duration::from_secs(1000));
-    assert_eq!(end().await, FastPathExit::PassedToHyper, "the object needs revalidation");
+    assert_eq!(run_fast_path().await, FastPathExit::PassedToHyper, "the object needs revalidation");
 }
 
 #[tokio::test]
 async fn stalled_client_keeps_its_object_open_and_gets_every_response() {
     let node = TestNode::new().await;
-    let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
+    let (client, mut stream, mut client_socket) = node.open_loopback_connection().await;
     let size = FAST_PATH_OBJECT_BYTES_MAX;
     let count = 100;
-    theirs.write_all(apt_get_request(size).repeat(count).as_bytes()).await.unwrap();
-    let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
+    client_socket.write_all(apt_get_request(size).repeat(count).as_bytes()).await.unwrap();
+    let mut fast_path = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
     // The client does not read, so the socket buffer eventually fills up.
-    let mut turns = 0;
-    while fast.is_between_responses() {
-        let end = std::future::poll_fn(|cx| Poll::Ready(fast.poll_connection(cx))).await;
+    let mut polls = 0;
+    while fast_path.is_between_responses() {
+        let end = std::future::poll_fn(|cx| Poll::Ready(fast_path.poll_connection(cx))).await;
         assert!(end.is_pending());
-        turns += 1;
-        assert!(turns < 1000);
+        polls += 1;
+        assert!(polls < 1000);
         tokio::task::yield_now().await;
     }
     let hot = node.store.lookup_open_object(&Url::parse(&object_url(size)).unwrap().key_hash()).unwrap();
     assert!(Arc::strong_count(&hot.blob) > 1, "the pending response holds the object");
     drop(hot);
     let reader = tasks::spawn("test", async move {
-        let wanted = object_content(size);
+        let expected = object_content(size);
         for _ in 0..count {
-            assert!(read_response(&mut theirs, true).await.1 == wanted);
+            assert!(read_response(&mut client_socket, true).await.1 == expected);
         }
     });
-    assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::Closed);
+    assert_eq!(std::future::poll_fn(|cx| fast_path.poll_connection(cx)).await, FastPathExit::Closed);
     reader.await.unwrap();
 }
 
 #[tokio::test]
 async fn disconnect_during_a_response_counts_as_an_abort() {
     let node = TestNode::new().await;
-    let (client, mut stream, mut theirs) = node.open_loopback_connection().await;
-    theirs.write_all(apt_get_request(FAST_PATH_OBJECT_BYTES_MAX).repeat(100).as_bytes()).await.unwrap();
-    let mut fast = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
-    while fast.is_between_responses() {
-        assert!(std::future::poll_fn(|cx| Poll::Ready(fast.poll_connection(cx))).await.is_pending());
+    let (client, mut stream, mut client_socket) = node.open_loopback_connection().await;
+    client_socket.write_all(apt_get_request(FAST_PATH_OBJECT_BYTES_MAX).repeat(100).as_bytes()).await.unwrap();
+    let mut fast_path = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
+    while fast_path.is_between_responses() {
+        assert!(std::future::poll_fn(|cx| Poll::Ready(fast_path.poll_connection(cx))).await.is_pending());
         tokio::task::yield_now().await;
     }
-    drop(theirs);
-    assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::Closed);
+    drop(client_socket);
+    assert_eq!(std::future::poll_fn(|cx| fast_path.poll_connection(cx)).await, FastPathExit::Closed);
     let metrics = metrics::render_metrics(
         &node.service.telemetry,
         &status::Status::example(),
@@ -316,16 +316,16 @@ async fn idle_timeout_runs_from_the_last_request() {
         is_armed: false,
     };
     let start = Instant::now();
-    let mut asked = [30, 50, 100].map(Duration::from_secs).into_iter();
-    let mut next = asked.next();
+    let mut request_times = [30, 50, 100].map(Duration::from_secs).into_iter();
+    let mut next = request_times.next();
     std::future::poll_fn(|cx| {
         clock.advance(start.elapsed().saturating_sub(clock.now().since(Timestamp(0))));
         while let Some(at) = next.filter(|at| start.elapsed() >= *at) {
             timeout.idle_since = Timestamp(0) + at;
-            next = asked.next();
+            next = request_times.next();
         }
-        let over = timeout.poll_expired(cx, || clock.now());
-        if over.is_pending() && next.is_some() {
+        let expired = timeout.poll_expired(cx, || clock.now());
+        if expired.is_pending() && next.is_some() {
             // Poll the idle timer again at the time of the next simulated request.
             let waker = cx.waker().clone();
             let at = next;
@@ -334,7 +334,7 @@ async fn idle_timeout_runs_from_the_last_request() {
                 waker.wake();
             });
         }
-        over
+        expired
     })
     .await;
     assert_eq!(start.elapsed().as_secs(), 160);
@@ -354,7 +354,7 @@ async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
     // The first client is idle, so the node closes its connection and serves the second.
     let mut second = TcpStream::connect(address).await.unwrap();
     second.write_all(apt_get_request(5000).as_bytes()).await.unwrap();
-    let ticking = tasks::spawn("clock", {
+    let clock_task = tasks::spawn("clock", {
         let clock = node.clock.clone();
         async move {
             loop {
@@ -373,7 +373,7 @@ async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
     assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
     assert!(String::from_utf8(body).unwrap().contains("all 1 client connections of this node are in use"));
     assert!(node.service.telemetry.recent_failures()[0].what.contains("client connections"));
-    ticking.abort();
+    clock_task.abort();
     service.abort();
 }
 
@@ -387,10 +387,10 @@ fn pipelined_requests_get_responses_in_order_from_fast_path_and_hyper() {
     let (_stop, stopping) = watch::channel(false);
     let service = runtime.spawn(node.service.clone().serve(listener, stopping));
     let requests = prop::collection::vec((0..OBJECT_SIZES.len(), 0..6u8), 1..14);
-    proptest!(ProptestConfig::with_cases(150), |(row in requests, cut in any::<prop::sample::Index>())| {
+    proptest!(ProptestConfig::with_cases(150), |(sequence in requests, cut in any::<prop::sample::Index>())| {
         let mut text = String::new();
-        for (which, kind) in &row {
-            let request = apt_get_request(OBJECT_SIZES[*which]);
+        for (size_index, kind) in &sequence {
+            let request = apt_get_request(OBJECT_SIZES[*size_index]);
             text += &match kind {
                 0 => request.replace("Host:", "Range: bytes=100-4099\r\nHost:"),
                 1 => request.replace("GET", "HEAD"),
@@ -401,27 +401,27 @@ fn pipelined_requests_get_responses_in_order_from_fast_path_and_hyper() {
         runtime.block_on(async {
             let stream = TcpStream::connect(address).await.unwrap();
             stream.set_nodelay(true).unwrap();
-            let (reading, mut writing) = stream.into_split();
+            let (read_half, mut write_half) = stream.into_split();
             let (first, second) = (first.to_owned(), second.to_owned());
             let writer = tasks::spawn("test", async move {
-                writing.write_all(first.as_bytes()).await.unwrap();
+                write_half.write_all(first.as_bytes()).await.unwrap();
                 tokio::task::yield_now().await;
-                writing.write_all(second.as_bytes()).await.unwrap();
-                writing
+                write_half.write_all(second.as_bytes()).await.unwrap();
+                write_half
             });
-            let mut reading = tokio::io::BufReader::new(reading);
-            for (which, kind) in row {
-                let whole = object_content(OBJECT_SIZES[which]);
-                let (status, wanted) = match kind {
+            let mut read_half = tokio::io::BufReader::new(read_half);
+            for (size_index, kind) in sequence {
+                let whole = object_content(OBJECT_SIZES[size_index]);
+                let (status, expected) = match kind {
                     0 => (206, &whole[100..4100]),
                     1 => (200, &[][..]),
                     _ => (200, &whole[..]),
                 };
-                let (head, body) = read_response(&mut reading, kind != 1).await;
-                assert!(head.starts_with(&format!("HTTP/1.1 {status} ")) && body == wanted, "{kind} {head}");
+                let (head, body) = read_response(&mut read_half, kind != 1).await;
+                assert!(head.starts_with(&format!("HTTP/1.1 {status} ")) && body == expected, "{kind} {head}");
             }
             drop(writer.await.unwrap());
-            assert_eq!(reading.read(&mut [0]).await.unwrap(), 0, "no further data follows");
+            assert_eq!(read_half.read(&mut [0]).await.unwrap(), 0, "no further data follows");
         });
     });
     service.abort();
@@ -430,7 +430,7 @@ fn pipelined_requests_get_responses_in_order_from_fast_path_and_hyper() {
 proptest! {
     #[test]
     fn request_is_partial_until_its_headers_end(sizes in prop::collection::vec(0..OBJECT_SIZES.len(), 1..4)) {
-        let text: String = sizes.iter().map(|which| apt_get_request(OBJECT_SIZES[*which])).collect();
+        let text: String = sizes.iter().map(|size_index| apt_get_request(OBJECT_SIZES[*size_index])).collect();
         let first = apt_get_request(OBJECT_SIZES[sizes[0]]).len();
         for end in 0..text.len() {
             let mut headers = [MaybeUninit::uninit(); FAST_PATH_HEADER_COUNT_MAX];

@@ -42,15 +42,15 @@ impl CentralProxyClient {
     /// Fails if the proxy is unreachable or rejects the forwarded client address.
     pub async fn check_reachable_and_accepts_node(&self) -> Result<(), Fault> {
         let mut stream = self.connect().await?;
-        let here = stream.local_addr().unwrap_or_else(|_| SocketAddr::from(([127, 0, 0, 1], 0)));
+        let local_address = stream.local_addr().unwrap_or_else(|_| SocketAddr::from(([127, 0, 0, 1], 0)));
         // Request the central proxy's own host name with `only-if-cached`, so that the proxy responds without
         // contacting another server.
-        let query =
+        let probe_request =
             format!("HEAD http://{0}/ HTTP/1.1\r\nHost: {0}\r\nCache-Control: only-if-cached\r\n\r\n", self.address);
-        let request = self.add_forwarded_for_header(query.into(), here.ip());
+        let request = self.add_forwarded_for_header(probe_request.into(), local_address.ip());
         let mut response = vec![0; 8 * 1024];
         let probe = async {
-            stream.write_all(&[self.proxy_protocol_line(here, here).as_bytes(), &request].concat()).await?;
+            stream.write_all(&[self.proxy_protocol_line(local_address, local_address).as_bytes(), &request].concat()).await?;
             stream.read(&mut response).await
         };
         match timeout(CONNECT_TIMEOUT, probe).await {
@@ -62,7 +62,7 @@ impl CentralProxyClient {
             },
             Ok(_) => Err(self.rejected_by_proxy_fault(&format!(
                 "the proxy closed the connection from {} without a response",
-                here.ip().to_canonical()
+                local_address.ip().to_canonical()
             ))),
             Err(_) => Err(self.timeout_fault()),
         }
@@ -78,12 +78,12 @@ impl CentralProxyClient {
 
     /// Returns the PROXY protocol version 1 line that starts a connection, or an empty string if that protocol is not
     /// used.
-    pub(super) fn proxy_protocol_line(&self, client: SocketAddr, here: SocketAddr) -> String {
+    pub(super) fn proxy_protocol_line(&self, client: SocketAddr, local_address: SocketAddr) -> String {
         match self.client_address {
             ClientAddressForwarding::ForwardedFor => String::new(),
             ClientAddressForwarding::ProxyProtocol => {
                 let family = if client.is_ipv4() { "TCP4" } else { "TCP6" };
-                format!("PROXY {family} {} {} {} {}\r\n", client.ip(), here.ip(), client.port(), here.port())
+                format!("PROXY {family} {} {} {} {}\r\n", client.ip(), local_address.ip(), client.port(), local_address.port())
             }
         }
     }
@@ -114,9 +114,9 @@ impl CentralProxyClient {
 
     /// Returns whether the request comes from a node that uses this node as its central proxy, which would loop
     /// forever.
-    pub(super) fn is_forwarding_loop(&self, request: &RawMessageHeaders<'_>, here: IpAddr) -> bool {
+    pub(super) fn is_forwarding_loop(&self, request: &RawMessageHeaders<'_>, local_address: IpAddr) -> bool {
         let (method, ..) = request.request_line();
-        method == b"PROXY" || request.header_contains_token(FORWARDED_FOR_HEADER, &here.to_string())
+        method == b"PROXY" || request.header_contains_token(FORWARDED_FOR_HEADER, &local_address.to_string())
     }
 
     /// Creates the fault for a forwarding loop, naming the misconfigured node.
@@ -159,13 +159,13 @@ impl CentralProxyClient {
 /// A loopback client is therefore reported with the address that it would have if it connected to the proxy directly.
 pub(super) fn client_addresses_for_central_proxy(
     client: SocketAddr,
-    here: SocketAddr,
+    local_address: SocketAddr,
     outgoing: IpAddr,
 ) -> (SocketAddr, SocketAddr) {
     if client.ip().is_loopback() && !outgoing.is_loopback() {
-        return (SocketAddr::new(outgoing, client.port()), SocketAddr::new(outgoing, here.port()));
+        return (SocketAddr::new(outgoing, client.port()), SocketAddr::new(outgoing, local_address.port()));
     }
-    (client, here)
+    (client, local_address)
 }
 
 #[cfg(test)]
@@ -175,15 +175,15 @@ mod tests {
     use crate::upstream::ListenAddress;
 
     fn central_proxy_client(client_address: ClientAddressForwarding) -> CentralProxyClient {
-        let own = ListenAddress { port: 3142, addresses: Vec::new() };
+        let listen_address = ListenAddress { port: 3142, addresses: Vec::new() };
         let config = config::Upstream { proxy: None, allow: Vec::new(), rate_limit: None, no_proxy: Vec::new() };
         let address = config::HostPort { host: "squid.example.org".into(), port: 3129 };
-        CentralProxyClient { address, client_address, upstreams: UpstreamClient::new(&config, own, Clock::system()) }
+        CentralProxyClient { address, client_address, upstreams: UpstreamClient::new(&config, listen_address, Clock::system()) }
     }
 
     #[test]
     fn loopback_client_is_reported_to_a_remote_proxy_with_the_node_address() {
-        for (client, here, outgoing, expected) in [
+        for (client, local_address, outgoing, expected) in [
             ("127.0.0.1:40000", "127.0.0.1:3128", "192.0.2.1", "TCP4 192.0.2.1 192.0.2.1"),
             ("[::1]:40000", "[::1]:3128", "192.0.2.1", "TCP4 192.0.2.1 192.0.2.1"),
             ("127.0.0.9:40000", "192.0.2.1:3128", "2001:db8::1", "TCP6 2001:db8::1 2001:db8::1"),
@@ -192,12 +192,12 @@ mod tests {
             // unchanged.
             ("127.0.0.9:40000", "127.0.0.1:3128", "127.0.0.1", "TCP4 127.0.0.9 127.0.0.1"),
         ] {
-            let (client, here) = client_addresses_for_central_proxy(
+            let (client, local_address) = client_addresses_for_central_proxy(
                 client.parse().unwrap(),
-                here.parse().unwrap(),
+                local_address.parse().unwrap(),
                 outgoing.parse().unwrap(),
             );
-            let line = central_proxy_client(ClientAddressForwarding::ProxyProtocol).proxy_protocol_line(client, here);
+            let line = central_proxy_client(ClientAddressForwarding::ProxyProtocol).proxy_protocol_line(client, local_address);
             assert_eq!(line, format!("PROXY {expected} 40000 3128\r\n"));
         }
     }
@@ -205,18 +205,18 @@ mod tests {
     #[test]
     fn client_address_is_sent_by_proxy_protocol_or_header() {
         let request = Bytes::from_static(b"GET http://a/ HTTP/1.1\r\nX-Forwarded-For: 192.0.2.9\r\n\r\n");
-        let (client, here) = ("192.0.2.7:40000".parse().unwrap(), "192.0.2.1:3128".parse().unwrap());
+        let (client, local_address) = ("192.0.2.7:40000".parse().unwrap(), "192.0.2.1:3128".parse().unwrap());
         let by_protocol = central_proxy_client(ClientAddressForwarding::ProxyProtocol);
-        assert_eq!(by_protocol.proxy_protocol_line(client, here), "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n");
+        assert_eq!(by_protocol.proxy_protocol_line(client, local_address), "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n");
         assert_eq!(by_protocol.add_forwarded_for_header(request.clone(), client.ip()), request);
-        let by_field = central_proxy_client(ClientAddressForwarding::ForwardedFor);
-        assert_eq!(by_field.proxy_protocol_line(client, here), "");
-        let signed = by_field.add_forwarded_for_header(request, client.ip());
-        let (head, len) = RawMessageHeaders::parse(&signed).unwrap();
+        let by_header = central_proxy_client(ClientAddressForwarding::ForwardedFor);
+        assert_eq!(by_header.proxy_protocol_line(client, local_address), "");
+        let forwarded = by_header.add_forwarded_for_header(request, client.ip());
+        let (head, len) = RawMessageHeaders::parse(&forwarded).unwrap();
         assert_eq!(
             (head.header_values(FORWARDED_FOR_HEADER).collect::<Vec<_>>(), len),
-            (vec![&b"192.0.2.9"[..], b"unknown, 192.0.2.7"], signed.len())
+            (vec![&b"192.0.2.9"[..], b"unknown, 192.0.2.7"], forwarded.len())
         );
-        assert!(by_field.is_forwarding_loop(&head, client.ip()) && !by_field.is_forwarding_loop(&head, here.ip()));
+        assert!(by_header.is_forwarding_loop(&head, client.ip()) && !by_header.is_forwarding_loop(&head, local_address.ip()));
     }
 }

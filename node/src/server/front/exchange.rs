@@ -15,7 +15,7 @@ pub(super) struct MessageBoundaryTracker {
     response: ResponseState,
     is_head: bool,
     is_connect: bool,
-    is_open: bool,
+    is_unparsed: bool,
     /// Whether bytes that the node has not parsed must never be forwarded to the central proxy. The restriction ends
     /// once a tunnel is established.
     is_strict: bool,
@@ -59,7 +59,7 @@ impl MessageBoundaryTracker {
         let (method, ..) = request.request_line();
         let body = BodyParserState::from_framing(request.framing(), BodyParserState::Length(0));
         Self {
-            is_open: body.is_none(),
+            is_unparsed: body.is_none(),
             request: body.unwrap_or(BodyParserState::Rest),
             response: ResponseState::Head(Vec::new()),
             is_head: method == b"HEAD",
@@ -89,26 +89,26 @@ impl MessageBoundaryTracker {
     /// Creates the state for a connection whose bytes are all relayed to the central proxy without being parsed.
     pub(super) fn without_parsing() -> Self {
         let (request, response) = (BodyParserState::Rest, ResponseState::Head(Vec::new()));
-        Self { request, response, is_head: false, is_connect: false, is_open: true, is_strict: false, is_last: true }
+        Self { request, response, is_head: false, is_connect: false, is_unparsed: true, is_strict: false, is_last: true }
     }
 
     /// Returns whether parsing has stopped because of a tunnel, a protocol upgrade or ambiguous framing.
     pub(super) fn is_relaying_unparsed(&self) -> bool {
-        self.is_open
+        self.is_unparsed
     }
 
     /// Returns whether both the request and the response are complete.
     pub(super) fn is_complete(&self) -> bool {
-        !self.is_open && self.request.is_done() && matches!(&self.response, ResponseState::Body(body) if body.is_done())
+        !self.is_unparsed && self.request.is_done() && matches!(&self.response, ResponseState::Body(body) if body.is_done())
     }
 
     /// Parses the next bytes from the client, and returns how many of them may be forwarded to the central proxy as
     /// part of the current request.
     pub(super) fn consume_request_bytes(&mut self, bytes: &[u8]) -> usize {
         match self.request.consume(bytes) {
-            Some(taken) if !self.is_open => taken,
+            Some(consumed) if !self.is_unparsed => consumed,
             _ => {
-                self.is_open = true;
+                self.is_unparsed = true;
                 if self.is_strict { 0 } else { bytes.len() }
             }
         }
@@ -116,26 +116,26 @@ impl MessageBoundaryTracker {
 
     /// Parses the next response bytes from the central proxy, to find where the response ends.
     pub(super) fn consume_response_bytes(&mut self, mut bytes: &[u8]) {
-        while !self.is_open && !bytes.is_empty() {
-            let taken = match &mut self.response {
-                ResponseState::Body(body) => body.consume(bytes).filter(|taken| *taken > 0),
-                ResponseState::Head(begun) => {
-                    let before = begun.len();
+        while !self.is_unparsed && !bytes.is_empty() {
+            let consumed = match &mut self.response {
+                ResponseState::Body(body) => body.consume(bytes).filter(|consumed| *consumed > 0),
+                ResponseState::Head(buffered) => {
+                    let before = buffered.len();
                     let all: Cow<'_, [u8]> =
-                        if before == 0 { bytes.into() } else { [begun.as_slice(), bytes].concat().into() };
+                        if before == 0 { bytes.into() } else { [buffered.as_slice(), bytes].concat().into() };
                     match RawMessageHeaders::parse(&all) {
                         Some((head, len)) => self.handle_response_headers(&head).then_some(len - before),
                         None if all.len() < head::MESSAGE_HEAD_BYTES_MAX => {
-                            *begun = all.into_owned();
+                            *buffered = all.into_owned();
                             return;
                         }
                         None => None,
                     }
                 }
             };
-            match taken {
-                Some(taken) => bytes = &bytes[taken..],
-                None => self.is_open = true,
+            match consumed {
+                Some(consumed) => bytes = &bytes[consumed..],
+                None => self.is_unparsed = true,
             }
         }
     }
@@ -158,16 +158,16 @@ impl MessageBoundaryTracker {
             Some(_) => BodyParserState::from_framing(head.framing(), BodyParserState::Rest),
         };
         self.is_last |= head.ends_connection();
-        let is_clear = body.is_some();
+        let is_unambiguous = body.is_some();
         self.response = ResponseState::Body(body.unwrap_or(BodyParserState::Rest));
-        is_clear
+        is_unambiguous
     }
 }
 
 impl BodyParserState {
-    fn from_framing(framing: BodyFraming, unsaid: Self) -> Option<Self> {
+    fn from_framing(framing: BodyFraming, default: Self) -> Option<Self> {
         match framing {
-            BodyFraming::Unspecified => Some(unsaid),
+            BodyFraming::Unspecified => Some(default),
             BodyFraming::Length(length) => Some(Self::Length(length)),
             BodyFraming::Chunked => Some(Self::Chunks(ChunkedParserState::Size(None))),
             BodyFraming::Ambiguous => None,
@@ -182,33 +182,33 @@ impl BodyParserState {
     fn consume(&mut self, bytes: &[u8]) -> Option<usize> {
         match self {
             Self::Rest => Some(bytes.len()),
-            Self::Length(left) => Some(consume_remaining_length(left, bytes)),
+            Self::Length(remaining) => Some(consume_remaining_length(remaining, bytes)),
             Self::Chunks(chunks) => chunks.consume(bytes),
         }
     }
 }
 
-fn consume_remaining_length(left: &mut u64, bytes: &[u8]) -> usize {
-    let taken = usize::try_from(*left).unwrap_or(usize::MAX).min(bytes.len());
-    *left -= taken as u64;
-    taken
+fn consume_remaining_length(remaining: &mut u64, bytes: &[u8]) -> usize {
+    let consumed = usize::try_from(*remaining).unwrap_or(usize::MAX).min(bytes.len());
+    *remaining -= consumed as u64;
+    consumed
 }
 
 impl ChunkedParserState {
     fn consume(&mut self, bytes: &[u8]) -> Option<usize> {
-        let mut at = 0;
-        while at < bytes.len() && *self != Self::Done {
-            if let Self::Data(left) = self {
-                at += consume_remaining_length(left, &bytes[at..]);
-                if *left == 0 {
+        let mut offset = 0;
+        while offset < bytes.len() && *self != Self::Done {
+            if let Self::Data(remaining) = self {
+                offset += consume_remaining_length(remaining, &bytes[offset..]);
+                if *remaining == 0 {
                     *self = Self::DataEnd;
                 }
                 continue;
             }
-            *self = self.next_state(bytes[at])?;
-            at += 1;
+            *self = self.next_state(bytes[offset])?;
+            offset += 1;
         }
-        Some(at)
+        Some(offset)
     }
 
     fn next_state(self, byte: u8) -> Option<Self> {
@@ -240,18 +240,18 @@ mod tests {
         MessageBoundaryTracker::for_request(&RawMessageHeaders::parse(request.as_bytes()).unwrap().0)
     }
 
-    /// Feeds a request body and a response to the parser, `piece` bytes at a time. Returns the number of request body
-    /// bytes that may be forwarded, and a label for the parser's final state.
-    fn feed_request_and_response(request: &str, body: &str, response: &str, piece: usize) -> (usize, &'static str) {
+    /// Feeds a request body and a response to the parser, `chunk_size` bytes at a time. Returns the number of request
+    /// body bytes that may be forwarded, and a label for the parser's final state.
+    fn feed_request_and_response(request: &str, body: &str, response: &str, chunk_size: usize) -> (usize, &'static str) {
         let mut exchange = tracker_for_request(request);
-        let taken = body.as_bytes().chunks(piece).map(|bytes| exchange.consume_request_bytes(bytes)).sum();
-        response.as_bytes().chunks(piece).for_each(|bytes| exchange.consume_response_bytes(bytes));
+        let consumed = body.as_bytes().chunks(chunk_size).map(|bytes| exchange.consume_request_bytes(bytes)).sum();
+        response.as_bytes().chunks(chunk_size).for_each(|bytes| exchange.consume_response_bytes(bytes));
         let state = match (exchange.is_relaying_unparsed(), exchange.is_complete()) {
             (true, _) => "open",
             (_, true) => "complete",
             _ => "goes on",
         };
-        (taken, state)
+        (consumed, state)
     }
 
     const GET_REQUEST: &str = "GET http://a/ HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -283,11 +283,11 @@ mod tests {
                 (5, "complete"),
             ),
         ] {
-            for piece in [1, 2, 7, 1000] {
+            for chunk_size in [1, 2, 7, 1000] {
                 assert_eq!(
-                    feed_request_and_response(request, body, response, piece),
+                    feed_request_and_response(request, body, response, chunk_size),
                     expected,
-                    "{request:?} {body:?} {response:?} by {piece}"
+                    "{request:?} {body:?} {response:?} by {chunk_size}"
                 );
             }
         }

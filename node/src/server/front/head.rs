@@ -87,19 +87,19 @@ impl<'a> RawMessageHeaders<'a> {
 
     /// Returns the values of all headers with this name.
     pub(super) fn header_values(&self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
-        self.headers().filter(move |(named, _)| named.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
+        self.headers().filter(move |(header_name, _)| header_name.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
     }
 
-    /// Returns whether the comma-separated header `name` contains `word`, ignoring case.
-    pub(super) fn header_contains_token(&self, name: &'a str, word: &str) -> bool {
-        let mut words = self.header_values(name).flat_map(|value| value.split(|byte| *byte == b','));
-        words.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
+    /// Returns whether the comma-separated header `name` contains `token`, ignoring case.
+    pub(super) fn header_contains_token(&self, name: &'a str, token: &str) -> bool {
+        let mut tokens = self.header_values(name).flat_map(|value| value.split(|byte| *byte == b','));
+        tokens.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(token.as_bytes()))
     }
 
     pub(super) fn framing(&self) -> BodyFraming {
         let mut framing = BodyFraming::Unspecified;
         for (name, value) in self.headers() {
-            let said = match name {
+            let declared = match name {
                 // Parsers disagree about folded lines and about whitespace before the colon.
                 name if name.iter().any(u8::is_ascii_whitespace) => BodyFraming::Ambiguous,
                 name if name.eq_ignore_ascii_case(b"transfer-encoding") => match value.eq_ignore_ascii_case(b"chunked")
@@ -111,7 +111,7 @@ impl<'a> RawMessageHeaders<'a> {
                 _ => continue,
             };
             framing =
-                if framing == BodyFraming::Unspecified || framing == said { said } else { BodyFraming::Ambiguous };
+                if framing == BodyFraming::Unspecified || framing == declared { declared } else { BodyFraming::Ambiguous };
         }
         framing
     }

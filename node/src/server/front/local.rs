@@ -53,11 +53,11 @@ impl PackageRequestHandler {
     pub(super) fn new(
         service: &Arc<ClientService>,
         address: IpAddr,
-        here: SocketAddr,
+        local_address: SocketAddr,
         stream: &SendfileStream,
     ) -> Self {
         let client =
-            ClientConnectionState::new(service.clone(), address, Some(here), None, stream.files_queued_for_sendfile());
+            ClientConnectionState::new(service.clone(), address, Some(local_address), None, stream.files_queued_for_sendfile());
         Self { pipeline: RequestPipeline::new(client.clone()), client }
     }
 
@@ -68,7 +68,7 @@ impl PackageRequestHandler {
         }
         self.pipeline.clear_queue_unless_first_request_is(head);
         let served = OnceLock::new();
-        let one = SingleRequestStream {
+        let single_request = SingleRequestStream {
             stream,
             pipeline: &self.pipeline,
             address: self.client.address,
@@ -77,13 +77,13 @@ impl PackageRequestHandler {
             next: Vec::new(),
         };
         let service = service_fn(|request: Request<Incoming>| {
-            let may_stay = request.version() == Version::HTTP_11 && !has_connection_close(request.headers());
+            let is_keep_alive = request.version() == Version::HTTP_11 && !has_connection_close(request.headers());
             let served = &served;
-            self.pipeline.handle(request).map(move |answered| {
-                let Ok(response) = answered;
+            self.pipeline.handle(request).map(move |handled| {
+                let Ok(response) = handled;
                 let serve_outcome = match response.extensions().get::<NodeGeneratedErrorMarker>() {
                     Some(NodeGeneratedErrorMarker) => PackageRequestOutcome::NotServed,
-                    None if may_stay && !has_connection_close(response.headers()) => PackageRequestOutcome::KeepAlive,
+                    None if is_keep_alive && !has_connection_close(response.headers()) => PackageRequestOutcome::KeepAlive,
                     None => PackageRequestOutcome::Close,
                 };
                 match served.get_or_init(|| serve_outcome) {
@@ -99,24 +99,24 @@ impl PackageRequestHandler {
             .half_close(false)
             .header_read_timeout(None)
             .max_buf_size(REQUEST_HEAD_BYTES_MAX)
-            .serve_connection(TokioIo::new(one), service);
-        let mut is_told = false;
-        let ended = poll_fn(|cx| {
-            let ended = connection.poll_without_shutdown(cx);
+            .serve_connection(TokioIo::new(single_request), service);
+        let mut is_shutdown_started = false;
+        let result = poll_fn(|cx| {
+            let result = connection.poll_without_shutdown(cx);
             // Make hyper stop after this response, so that the next request can be routed separately. hyper has already
             // written the response headers, so the shutdown does not add `Connection: close` to them.
-            if ended.is_pending() && served.get().is_some() && !std::mem::replace(&mut is_told, true) {
+            if result.is_pending() && served.get().is_some() && !std::mem::replace(&mut is_shutdown_started, true) {
                 Pin::new(&mut connection).graceful_shutdown();
                 return connection.poll_without_shutdown(cx);
             }
-            ended
+            result
         })
         .await;
         let SingleRequestStream { stream, next, .. } = connection.into_parts().io.into_inner();
         stream.push_back_bytes(next);
         match served.get() {
             Some(PackageRequestOutcome::NotServed) => PackageRequestOutcome::NotServed,
-            Some(served) if ended.is_ok() => *served,
+            Some(served) if result.is_ok() => *served,
             _ => PackageRequestOutcome::Close,
         }
     }
@@ -169,8 +169,8 @@ impl AsyncRead for SingleRequestStream<'_> {
         }
         let before = self.next.len();
         while self.next.len() < PIPELINED_REQUEST_BYTES_MAX {
-            let mut space = [MaybeUninit::uninit(); SOCKET_READ_BUFFER_BYTES];
-            let mut next = ReadBuf::uninit(&mut space);
+            let mut buffer = [MaybeUninit::uninit(); SOCKET_READ_BUFFER_BYTES];
+            let mut next = ReadBuf::uninit(&mut buffer);
             if Pin::new(&mut *self.stream).poll_read(cx, &mut next)?.is_pending() {
                 break;
             }

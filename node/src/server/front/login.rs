@@ -69,7 +69,7 @@ pub(super) fn refusal_response_for<'a>(request: &RawMessageHeaders<'_>, refusal:
 pub(super) fn build_access_check_request(request: &RawMessageHeaders<'_>) -> Bytes {
     let (_, target, version) = request.request_line();
     let is_relevant_header = |name: &[u8]| {
-        HEADERS_COPIED_TO_ACCESS_CHECK.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()))
+        HEADERS_COPIED_TO_ACCESS_CHECK.iter().any(|relevant| name.eq_ignore_ascii_case(relevant.as_bytes()))
     };
     let mut text = [b"GET ", target, b" ", version, b"\r\n"].concat();
     for (name, value) in request.headers().filter(|(name, _)| is_relevant_header(name)) {
@@ -110,39 +110,39 @@ impl AccessDecisionCacheKeys {
 }
 
 pub(super) struct AccessDecisionCache {
-    known: Cache<KeyHash, (Timestamp, ProxyAccessDecision)>,
+    decisions: Cache<KeyHash, (Timestamp, ProxyAccessDecision)>,
     clock: Clock,
 }
 
 impl AccessDecisionCache {
     pub(super) fn new(clock: Clock) -> Self {
-        Self { known: Cache::new(CACHED_ACCESS_DECISIONS_MAX), clock }
+        Self { decisions: Cache::new(CACHED_ACCESS_DECISIONS_MAX), clock }
     }
 
-    pub(super) fn get(&self, scope: &AccessDecisionCacheKeys) -> Option<ProxyAccessDecision> {
-        [scope.url, scope.server].iter().find_map(|key| {
-            let (at, verdict) = self.known.get(key)?;
-            let lasts = if verdict == ProxyAccessDecision::Permitted {
+    pub(super) fn get(&self, keys: &AccessDecisionCacheKeys) -> Option<ProxyAccessDecision> {
+        [keys.url, keys.server].iter().find_map(|key| {
+            let (cached_at, decision) = self.decisions.get(key)?;
+            let ttl = if decision == ProxyAccessDecision::Permitted {
                 ACCESS_GRANTED_CACHE_TTL
             } else {
                 ACCESS_DENIED_CACHE_TTL
             };
-            (self.clock.now().since(at) < lasts).then_some(verdict)
+            (self.clock.now().since(cached_at) < ttl).then_some(decision)
         })
     }
 
-    pub(super) fn insert(&self, scope: &AccessDecisionCacheKeys, verdict: ProxyAccessDecision) {
+    pub(super) fn insert(&self, keys: &AccessDecisionCacheKeys, decision: ProxyAccessDecision) {
         let is_digest = |challenge: &[u8]| challenge.to_ascii_lowercase().starts_with(b"digest");
-        let key = match &verdict {
-            ProxyAccessDecision::Permitted => scope.server,
+        let key = match &decision {
+            ProxyAccessDecision::Permitted => keys.server,
             ProxyAccessDecision::Refused(response) => match RawMessageHeaders::parse(response) {
                 // Do not cache a Digest authentication challenge, because its nonce can be used only once.
                 Some((head, _)) if head.header_values("proxy-authenticate").any(is_digest) => return,
-                Some((head, _)) if head.status() == Some(407) => scope.server,
-                _ => scope.url,
+                Some((head, _)) if head.status() == Some(407) => keys.server,
+                _ => keys.url,
             },
         };
-        self.known.insert(key, (self.clock.now(), verdict));
+        self.decisions.insert(key, (self.clock.now(), decision));
     }
 }
 
@@ -203,17 +203,17 @@ mod tests {
 
     #[test]
     fn cached_permission_applies_only_to_the_same_login_client_and_server() {
-        let verdicts = AccessDecisionCache::new(Clock::manual(Timestamp(0)));
+        let cache = AccessDecisionCache::new(Clock::manual(Timestamp(0)));
         let login = "Proxy-Authorization: basic eDp5\r\n";
-        verdicts.insert(&cache_keys_for("http://a/x.deb", login, 1), ProxyAccessDecision::Permitted);
-        assert_eq!(verdicts.get(&cache_keys_for("http://a/y.deb", login, 1)), Some(ProxyAccessDecision::Permitted));
+        cache.insert(&cache_keys_for("http://a/x.deb", login, 1), ProxyAccessDecision::Permitted);
+        assert_eq!(cache.get(&cache_keys_for("http://a/y.deb", login, 1)), Some(ProxyAccessDecision::Permitted));
         for other in [
             cache_keys_for("http://b/x.deb", login, 1),
             cache_keys_for("http://a:81/x.deb", login, 1),
             cache_keys_for("http://a/x.deb", login, 2),
             cache_keys_for("http://a/x.deb", "", 1),
         ] {
-            assert_eq!(verdicts.get(&other), None);
+            assert_eq!(cache.get(&other), None);
         }
         assert!(has_connection_bound_login(&parse_headers(
             "GET http://a/ HTTP/1.1\r\nProxy-Authorization: Negotiate YII=\r\n\r\n"
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn central_proxy_response_is_cached_per_server_or_per_url_until_it_expires() {
         let clock = Clock::manual(Timestamp(0));
-        let verdicts = AccessDecisionCache::new(clock.clone());
+        let cache = AccessDecisionCache::new(clock.clone());
         let (url, neighbour) = (cache_keys_for("http://a/x.deb", "", 1), cache_keys_for("http://a/y.deb", "", 1));
         for (response, is_permitted, covered) in [
             ("504 Gateway Timeout", true, [true, true]),
@@ -233,12 +233,12 @@ mod tests {
             ("403 Forbidden", false, [true, false]),
             ("302 Found\r\nLocation: http://example.org/blocked", false, [true, false]),
         ] {
-            let verdict = ProxyAccessDecision::from_response(format!("HTTP/1.1 {response}\r\n\r\n").into()).unwrap();
-            assert_eq!(verdict == ProxyAccessDecision::Permitted, is_permitted, "{response}");
-            verdicts.insert(&url, verdict);
-            assert_eq!([url, neighbour].map(|scope| verdicts.get(&scope).is_some()), covered, "{response}");
+            let decision = ProxyAccessDecision::from_response(format!("HTTP/1.1 {response}\r\n\r\n").into()).unwrap();
+            assert_eq!(decision == ProxyAccessDecision::Permitted, is_permitted, "{response}");
+            cache.insert(&url, decision);
+            assert_eq!([url, neighbour].map(|keys| cache.get(&keys).is_some()), covered, "{response}");
             clock.advance(ACCESS_GRANTED_CACHE_TTL);
-            assert_eq!(verdicts.get(&url), None);
+            assert_eq!(cache.get(&url), None);
         }
     }
 }

@@ -60,7 +60,7 @@ pub struct CentralProxyFrontEnd {
     service: Arc<ClientService>,
     central: CentralProxyClient,
     /// The central proxy's cached decisions to permit or refuse requests. `None` unless packages require a proxy login.
-    verdicts: Option<AccessDecisionCache>,
+    access_decisions: Option<AccessDecisionCache>,
     slots: Arc<Semaphore>,
     /// Shutdown waits until all permits of this semaphore are returned. Each client connection holds one permit, unless
     /// the connection has become a tunnel.
@@ -72,9 +72,9 @@ impl CentralProxyFrontEnd {
     /// `None` if `[central_proxy] address` is not set.
     pub fn new(service: Arc<ClientService>, config: &config::CentralProxy) -> Option<Arc<Self>> {
         let central = CentralProxyClient::new(config, service.proxy.components().upstreams.clone())?;
-        let places = || Arc::new(Semaphore::new(FRONT_END_CONNECTIONS_MAX));
-        let verdicts = config.login_for_packages.then(|| AccessDecisionCache::new(service.clock.clone()));
-        Some(Arc::new(Self { service, central, verdicts, slots: places(), unfinished: places() }))
+        let new_semaphore = || Arc::new(Semaphore::new(FRONT_END_CONNECTIONS_MAX));
+        let access_decisions = config.login_for_packages.then(|| AccessDecisionCache::new(service.clock.clone()));
+        Some(Arc::new(Self { service, central, access_decisions, slots: new_semaphore(), unfinished: new_semaphore() }))
     }
 
     /// Serves connections until `stop` is set and the responses in progress have finished.
@@ -83,7 +83,7 @@ impl CentralProxyFrontEnd {
             tracing::info!("listening at {address} for clients of {}", self.central.name_for_messages());
         }
         // At the connection limit, new clients wait in the kernel's accept queue.
-        while let Ok(place) = self.slots.clone().acquire_owned().await {
+        while let Ok(slot) = self.slots.clone().acquire_owned().await {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
                 _ = stop.wait_for(|stop| *stop) => break,
@@ -95,7 +95,7 @@ impl CentralProxyFrontEnd {
                         if let Some(connection) = FrontEndConnection::new(&front, stream, peer) {
                             connection.serve(stop).await;
                         }
-                        drop(place);
+                        drop(slot);
                     });
                 }
                 Err(error) => net::back_off_after_accept_error("the central proxy's port", &error).await,
@@ -113,14 +113,14 @@ struct FrontEndConnection<'a> {
     client: SendfileStream,
     peer: SocketAddr,
     /// The node's address on the client connection.
-    here: SocketAddr,
+    local_address: SocketAddr,
     central: Option<TcpStream>,
-    guest: Option<PackageRequestHandler>,
+    package_handler: Option<PackageRequestHandler>,
     /// Whether the client has used a login that is bound to this connection, such as NTLM.
     has_connection_login: bool,
     /// A hash of the upstream server that the central proxy last allowed this client to use. It is set only for logins
     /// such as NTLM, whose result is valid for one connection and so must not be cached for other connections.
-    permitted: Option<KeyHash>,
+    permitted_server: Option<KeyHash>,
     unfinished: Option<OwnedSemaphorePermit>,
 }
 
@@ -128,13 +128,13 @@ struct FrontEndConnection<'a> {
 enum ClientInput {
     Request(Bytes),
     /// The input is not HTTP, or its headers are too long.
-    Unclear(Bytes),
+    Unparsable(Bytes),
 }
 
 impl<'a> FrontEndConnection<'a> {
     fn new(front: &'a CentralProxyFrontEnd, stream: TcpStream, peer: SocketAddr) -> Option<Self> {
         let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
-        let here = canonical(stream.local_addr().ok()?);
+        let local_address = canonical(stream.local_addr().ok()?);
         configure_socket(&stream);
         let unfinished = front.unfinished.clone().try_acquire_owned().ok();
         let client = SendfileStream::new(stream);
@@ -142,32 +142,32 @@ impl<'a> FrontEndConnection<'a> {
             front,
             client,
             peer: canonical(peer),
-            here,
+            local_address,
             central: None,
-            guest: None,
+            package_handler: None,
             has_connection_login: false,
-            permitted: None,
+            permitted_server: None,
             unfinished,
         })
     }
 
     async fn serve(mut self, mut stop: watch::Receiver<bool>) {
         loop {
-            let wanted = tokio::select! {
-                wanted = timeout(NEXT_REQUEST_TIMEOUT, self.read_next_request()) => wanted,
+            let input = tokio::select! {
+                input = timeout(NEXT_REQUEST_TIMEOUT, self.read_next_request()) => input,
                 _ = stop.wait_for(|stop| *stop) => break,
             };
-            let goes_on = match wanted {
+            let keep_alive = match input {
                 Ok(Some(ClientInput::Request(request))) => self.handle(request).await,
-                Ok(Some(ClientInput::Unclear(_))) if self.front.central.uses_forwarded_for_header() => {
+                Ok(Some(ClientInput::Unparsable(_))) if self.front.central.uses_forwarded_for_header() => {
                     self.send_error_page(&ambiguous_request_fault()).await
                 }
-                Ok(Some(ClientInput::Unclear(bytes))) => {
+                Ok(Some(ClientInput::Unparsable(bytes))) => {
                     self.relay_to_central_proxy(bytes, MessageBoundaryTracker::without_parsing()).await
                 }
                 Ok(None) | Err(_) => false,
             };
-            if !goes_on {
+            if !keep_alive {
                 break;
             }
         }
@@ -195,14 +195,14 @@ impl<'a> FrontEndConnection<'a> {
     /// central proxy closes a connection to which the client's login was bound, because the client must then reconnect
     /// and log in again.
     async fn read_next_request(&mut self) -> Option<ClientInput> {
-        let mut begun = Vec::new();
+        let mut buffer = Vec::new();
         loop {
             let read = tokio::select! {
                 // Check first whether the central proxy has closed its connection, so that a pipelined request is never
                 // forwarded over a closed connection.
                 biased;
                 () = wait_for_central_proxy_close(self.central.as_mut()) => None,
-                read = self.client.read_buf(&mut begun) => Some(read),
+                read = self.client.read_buf(&mut buffer) => Some(read),
             };
             match read {
                 None if !self.has_connection_login => {
@@ -212,15 +212,15 @@ impl<'a> FrontEndConnection<'a> {
                 Some(Ok(1..)) => {}
                 _ => return None,
             }
-            if let Some((_, len)) = RawMessageHeaders::parse(&begun) {
-                let request = Bytes::from(begun);
+            if let Some((_, len)) = RawMessageHeaders::parse(&buffer) {
+                let request = Bytes::from(buffer);
                 self.client.push_back_bytes(request.slice(len..));
                 return Some(ClientInput::Request(request.slice(..len)));
             }
             // Every HTTP method begins with a letter, so any other first byte means that the input is not HTTP.
-            let is_request = begun.trim_ascii_start().first().is_none_or(u8::is_ascii_alphabetic);
-            if !is_request || begun.len() > head::MESSAGE_HEAD_BYTES_MAX {
-                return Some(ClientInput::Unclear(begun.into()));
+            let is_request = buffer.trim_ascii_start().first().is_none_or(u8::is_ascii_alphabetic);
+            if !is_request || buffer.len() > head::MESSAGE_HEAD_BYTES_MAX {
+                return Some(ClientInput::Unparsable(buffer.into()));
             }
         }
     }
@@ -229,13 +229,13 @@ impl<'a> FrontEndConnection<'a> {
     /// be used for another request.
     async fn handle(&mut self, request: Bytes) -> bool {
         let Some((head, _)) = RawMessageHeaders::parse(&request) else { return false };
-        if self.front.central.is_forwarding_loop(&head, self.here.ip()) {
+        if self.front.central.is_forwarding_loop(&head, self.local_address.ip()) {
             return self.send_error_page(&CentralProxyClient::forwarding_loop_fault(self.peer.ip())).await;
         }
         self.has_connection_login |= login::has_connection_bound_login(&head);
         if is_public_repository_request(&head) {
             // Box these large futures, so that they take no memory in connections that only carry a tunnel.
-            if self.front.verdicts.is_some()
+            if self.front.access_decisions.is_some()
                 && let ProxyAccessDecision::Refused(reply) = Box::pin(self.check_access_with_central_proxy(&head)).await
             {
                 let (response, is_reusable) = login::refusal_response_for(&head, &reply);
@@ -259,36 +259,36 @@ impl<'a> FrontEndConnection<'a> {
     }
 
     async fn serve_package(&mut self, request: &Bytes) -> PackageRequestOutcome {
-        let new = || PackageRequestHandler::new(&self.front.service, self.peer.ip(), self.here, &self.client);
-        let guest = self.guest.get_or_insert_with(new);
-        guest.respond(&mut self.client, request).await
+        let new = || PackageRequestHandler::new(&self.front.service, self.peer.ip(), self.local_address, &self.client);
+        let package_handler = self.package_handler.get_or_insert_with(new);
+        package_handler.respond(&mut self.client, request).await
     }
 
     /// Returns whether the central proxy would permit this request. The proxy is queried only if no earlier decision is
     /// cached.
     async fn check_access_with_central_proxy(&mut self, request: &RawMessageHeaders<'_>) -> ProxyAccessDecision {
-        let Some(verdicts) = &self.front.verdicts else { return ProxyAccessDecision::Permitted };
-        let scope = AccessDecisionCacheKeys::from_request(request, self.peer.ip());
-        let remembered = match self.has_connection_login {
-            true => (self.permitted == Some(scope.server)).then_some(ProxyAccessDecision::Permitted),
-            false => verdicts.get(&scope),
+        let Some(access_decisions) = &self.front.access_decisions else { return ProxyAccessDecision::Permitted };
+        let keys = AccessDecisionCacheKeys::from_request(request, self.peer.ip());
+        let cached = match self.has_connection_login {
+            true => (self.permitted_server == Some(keys.server)).then_some(ProxyAccessDecision::Permitted),
+            false => access_decisions.get(&keys),
         };
-        if let Some(verdict) = remembered {
-            return verdict;
+        if let Some(decision) = cached {
+            return decision;
         }
         let response = self.send_access_check(login::build_access_check_request(request)).await;
-        let verdict = match response.and_then(|response| {
+        let decision = match response.and_then(|response| {
             ProxyAccessDecision::from_response(response)
                 .ok_or_else(|| self.front.central.closed_without_response_fault())
         }) {
-            Ok(verdict) => verdict,
+            Ok(decision) => decision,
             Err(fault) => return ProxyAccessDecision::Refused(self.record_fault_and_build_response(&fault).into()),
         };
         match self.has_connection_login {
-            true => self.permitted = (verdict == ProxyAccessDecision::Permitted).then_some(scope.server),
-            false => verdicts.insert(&scope, verdict.clone()),
+            true => self.permitted_server = (decision == ProxyAccessDecision::Permitted).then_some(keys.server),
+            false => access_decisions.insert(&keys, decision.clone()),
         }
-        verdict
+        decision
     }
 
     /// Sends the central proxy a test request that shows whether the client is permitted, and returns the proxy's
@@ -298,10 +298,10 @@ impl<'a> FrontEndConnection<'a> {
             .map_or_else(MessageBoundaryTracker::without_parsing, |(head, _)| {
                 MessageBoundaryTracker::for_request(&head)
             });
-        let first = self.connect_to_central_proxy(request).await?;
+        let initial_bytes = self.connect_to_central_proxy(request).await?;
         let Some(central) = &mut self.central else { return Ok(Bytes::new()) };
         let mut response = ProxyResponseCollector::default();
-        let mut relay = CentralProxyRelay::new(&mut response, central, first);
+        let mut relay = CentralProxyRelay::new(&mut response, central, initial_bytes);
         let result = timeout(central::CONNECT_TIMEOUT, relay.relay_request_and_response(&mut exchange)).await;
         // Keep the connection to the central proxy only if the client's login is bound to that connection.
         if !self.has_connection_login || !matches!(result, Ok(RelayOutcome::Next(_))) {
@@ -313,12 +313,12 @@ impl<'a> FrontEndConnection<'a> {
     /// Relays a request to the central proxy. Returns whether the client's connection can be used for another request.
     async fn relay_to_central_proxy(&mut self, request: Bytes, mut exchange: MessageBoundaryTracker) -> bool {
         let is_new = self.central.is_none();
-        let first = match self.connect_to_central_proxy(request).await {
-            Ok(first) => first,
+        let initial_bytes = match self.connect_to_central_proxy(request).await {
+            Ok(initial_bytes) => initial_bytes,
             Err(fault) => return self.send_error_page(&fault).await,
         };
         let Some(central) = &mut self.central else { return false };
-        let mut relay = CentralProxyRelay::new(&mut self.client, central, first);
+        let mut relay = CentralProxyRelay::new(&mut self.client, central, initial_bytes);
         match relay.relay_request_and_response(&mut exchange).await {
             RelayOutcome::Next(bytes) => {
                 self.client.push_back_bytes(bytes);
@@ -332,7 +332,7 @@ impl<'a> FrontEndConnection<'a> {
             RelayOutcome::Ambiguous => return self.send_error_page(&ambiguous_request_fault()).await,
             RelayOutcome::Closed => {}
         }
-        if is_new && !relay.has_responded && !relay.has_left {
+        if is_new && !relay.has_responded && !relay.is_client_gone {
             return self.send_error_page(&self.front.central.closed_without_response_fault()).await;
         }
         false
@@ -348,10 +348,10 @@ impl<'a> FrontEndConnection<'a> {
         };
         let outgoing = stream.local_addr().map_err(|_| central.closed_without_response_fault())?.ip().to_canonical();
         self.central = Some(stream);
-        let (client, here) = central::client_addresses_for_central_proxy(self.peer, self.here, outgoing);
+        let (client, local_address) = central::client_addresses_for_central_proxy(self.peer, self.local_address, outgoing);
         let request = central.add_forwarded_for_header(request, client.ip());
         Ok(if is_new {
-            [central.proxy_protocol_line(client, here).as_bytes(), &request].concat().into()
+            [central.proxy_protocol_line(client, local_address).as_bytes(), &request].concat().into()
         } else {
             request
         })

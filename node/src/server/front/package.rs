@@ -14,20 +14,20 @@ use crate::rules::carries_credentials;
 pub(super) fn is_public_repository_request(request: &RawMessageHeaders<'_>) -> bool {
     let (method, target, _) = request.request_line();
     let has_body = !matches!(request.framing(), BodyFraming::Unspecified | BodyFraming::Length(0));
-    let is_ours = || {
+    let is_repository_content = || {
         let url = std::str::from_utf8(target).ok().and_then(|target| Url::parse(target).ok());
         url.is_some_and(|url| classify_url(&url).class.is_repository_content())
     };
     matches!(method, b"GET" | b"HEAD")
         && !has_body
-        && is_ours()
+        && is_repository_content()
         && request.headers().all(header_allows_serving_from_cache)
 }
 
 fn header_allows_serving_from_cache((name, value): (&[u8], &[u8])) -> bool {
-    let is_of_node = || name.eq_ignore_ascii_case(b"via") && value.windows(9).any(|word| word == b"(imirror)");
+    let is_from_node = || name.eq_ignore_ascii_case(b"via") && value.windows(9).any(|word| word == b"(imirror)");
     let is_upgrade = || name.eq_ignore_ascii_case(b"upgrade");
-    HeaderName::from_bytes(name).is_ok_and(|name| !carries_credentials(&name)) && !is_of_node() && !is_upgrade()
+    HeaderName::from_bytes(name).is_ok_and(|name| !carries_credentials(&name)) && !is_from_node() && !is_upgrade()
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub(super) struct CentralProxyRelay<'a, C, P> {
     /// Whether the client is still sending and the central proxy still accepts data.
     is_sending: bool,
     /// Whether the client has disconnected or no longer accepts data.
-    pub(super) has_left: bool,
+    pub(super) is_client_gone: bool,
     /// Whether the central proxy has sent anything.
     pub(super) has_responded: bool,
 }
@@ -54,7 +54,7 @@ enum CopyStopReason {
     /// Writing to the receiver failed.
     Refused,
     /// The client has sent these bytes after the end of its current request.
-    Others(Bytes),
+    ExcessBytes(Bytes),
 }
 
 impl<'a, C, P> CentralProxyRelay<'a, C, P>
@@ -62,15 +62,15 @@ where
     C: AsyncRead + AsyncWrite + Unpin,
     P: AsyncRead + AsyncWrite + Unpin,
 {
-    /// Creates a relay that sends `first` to the central proxy before anything else.
-    pub(super) fn new(client: &'a mut C, central: &'a mut P, first: Bytes) -> Self {
+    /// Creates a relay that sends `initial_bytes` to the central proxy before anything else.
+    pub(super) fn new(client: &'a mut C, central: &'a mut P, initial_bytes: Bytes) -> Self {
         Self {
             client,
             central,
             to_client: Bytes::new(),
-            to_central: first,
+            to_central: initial_bytes,
             is_sending: true,
-            has_left: false,
+            is_client_gone: false,
             has_responded: false,
         }
     }
@@ -83,8 +83,8 @@ where
             if self.poll_copy_to_client(cx, |bytes| exchange.consume_response_bytes(bytes)).is_ready() {
                 // The central proxy may have closed its connection as idle while a slow client was still reading the
                 // response. If the response is complete, the client's connection stays usable.
-                let goes_on = exchange.permits_next_request() && self.is_sending && !self.has_left;
-                return Poll::Ready(if goes_on {
+                let keep_alive = exchange.permits_next_request() && self.is_sending && !self.is_client_gone;
+                return Poll::Ready(if keep_alive {
                     RelayOutcome::Next(std::mem::take(&mut next))
                 } else {
                     RelayOutcome::Closed
@@ -92,10 +92,10 @@ where
             }
             // Keep reading from the client until its next request begins, to detect a disconnect.
             if next.is_empty()
-                && let Poll::Ready(others) =
+                && let Poll::Ready(excess) =
                     self.poll_copy_to_central_proxy(cx, |bytes| exchange.consume_request_bytes(bytes))
             {
-                next = others;
+                next = excess;
             }
             if exchange.is_relaying_unparsed() && exchange.forbids_unparsed_forwarding() {
                 return Poll::Ready(RelayOutcome::Ambiguous);
@@ -111,7 +111,7 @@ where
                     Poll::Ready(RelayOutcome::Next(std::mem::take(&mut next)))
                 }
                 true => Poll::Ready(RelayOutcome::Closed),
-                false if self.has_left => Poll::Ready(RelayOutcome::Closed),
+                false if self.is_client_gone => Poll::Ready(RelayOutcome::Closed),
                 false => Poll::Pending,
             }
         })
@@ -125,7 +125,7 @@ where
                 return Poll::Ready(());
             }
             let _ = self.poll_copy_to_central_proxy(cx, <[u8]>::len);
-            if self.has_left { Poll::Ready(()) } else { Poll::Pending }
+            if self.is_client_gone { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
@@ -138,30 +138,30 @@ where
 
     /// Relays data to the client. Returns `Ready` when the central proxy has closed or the client no longer
     /// accepts data.
-    fn poll_copy_to_client(&mut self, cx: &mut Context<'_>, mut look: impl FnMut(&[u8])) -> Poll<()> {
-        let has_answered = &mut self.has_responded;
+    fn poll_copy_to_client(&mut self, cx: &mut Context<'_>, mut inspect: impl FnMut(&[u8])) -> Poll<()> {
+        let has_responded = &mut self.has_responded;
         let stop = ready!(poll_copy(cx, &mut self.to_client, self.central, self.client, |bytes| {
-            *has_answered = true;
-            look(bytes);
+            *has_responded = true;
+            inspect(bytes);
             bytes.len()
         }));
-        self.has_left |= matches!(stop, CopyStopReason::Refused);
+        self.is_client_gone |= matches!(stop, CopyStopReason::Refused);
         Poll::Ready(())
     }
 
     /// Relays data to the central proxy, and forwards a half-close. Returns `Ready` with any bytes that follow the
     /// current request.
-    fn poll_copy_to_central_proxy(&mut self, cx: &mut Context<'_>, count: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
+    fn poll_copy_to_central_proxy(&mut self, cx: &mut Context<'_>, bytes_to_forward: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
         if !self.is_sending {
             return Poll::Pending;
         }
-        match ready!(poll_copy(cx, &mut self.to_central, self.client, self.central, count)) {
-            CopyStopReason::Others(bytes) => return Poll::Ready(bytes),
+        match ready!(poll_copy(cx, &mut self.to_central, self.client, self.central, bytes_to_forward)) {
+            CopyStopReason::ExcessBytes(bytes) => return Poll::Ready(bytes),
             CopyStopReason::Ended => {
                 // Shutting down a TCP stream completes immediately, so one poll is enough.
                 let _ = Pin::new(&mut *self.central).poll_shutdown(cx);
             }
-            CopyStopReason::Lost => self.has_left = true,
+            CopyStopReason::Lost => self.is_client_gone = true,
             // Keep reading from the central proxy, which may have sent an error response.
             CopyStopReason::Refused => self.to_central.clear(),
         }
@@ -170,54 +170,54 @@ where
     }
 }
 
-/// Copies bytes from `from` to `to` until either would block. `count` returns how many bytes of each read to forward,
-/// and `held` buffers the bytes that are not written yet.
+/// Copies bytes from `from` to `to` until either would block. `bytes_to_forward` returns how many bytes of each read to
+/// forward, and `unwritten` buffers the bytes that are not written yet.
 fn poll_copy(
     cx: &mut Context<'_>,
-    held: &mut Bytes,
+    unwritten: &mut Bytes,
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),
-    mut count: impl FnMut(&[u8]) -> usize,
+    mut bytes_to_forward: impl FnMut(&[u8]) -> usize,
 ) -> Poll<CopyStopReason> {
     loop {
-        if ready!(poll_write_buffered_bytes(cx, held, to)).is_err() {
+        if ready!(poll_write_buffered_bytes(cx, unwritten, to)).is_err() {
             return Poll::Ready(CopyStopReason::Refused);
         }
-        let mut space = [MaybeUninit::uninit(); RELAY_BUFFER_BYTES];
-        let mut piece = ReadBuf::uninit(&mut space);
-        if ready!(Pin::new(&mut *from).poll_read(cx, &mut piece)).is_err() {
+        let mut buffer = [MaybeUninit::uninit(); RELAY_BUFFER_BYTES];
+        let mut read_buf = ReadBuf::uninit(&mut buffer);
+        if ready!(Pin::new(&mut *from).poll_read(cx, &mut read_buf)).is_err() {
             return Poll::Ready(CopyStopReason::Lost);
         }
-        let read = piece.filled();
+        let read = read_buf.filled();
         if read.is_empty() {
             return Poll::Ready(CopyStopReason::Ended);
         }
-        let (passed, others) = read.split_at(count(read));
-        if !passed.is_empty() {
-            let sent = match Pin::new(&mut *to).poll_write(cx, passed) {
+        let (forwarded, excess) = read.split_at(bytes_to_forward(read));
+        if !forwarded.is_empty() {
+            let sent = match Pin::new(&mut *to).poll_write(cx, forwarded) {
                 Poll::Ready(Ok(sent)) => sent,
                 Poll::Ready(Err(_)) => return Poll::Ready(CopyStopReason::Refused),
                 Poll::Pending => 0,
             };
-            if sent < passed.len() {
-                *held = Bytes::copy_from_slice(&passed[sent..]);
+            if sent < forwarded.len() {
+                *unwritten = Bytes::copy_from_slice(&forwarded[sent..]);
             }
         }
-        if !others.is_empty() {
-            return Poll::Ready(CopyStopReason::Others(Bytes::copy_from_slice(others)));
+        if !excess.is_empty() {
+            return Poll::Ready(CopyStopReason::ExcessBytes(Bytes::copy_from_slice(excess)));
         }
     }
 }
 
 fn poll_write_buffered_bytes(
     cx: &mut Context<'_>,
-    held: &mut Bytes,
+    unwritten: &mut Bytes,
     to: &mut (impl AsyncWrite + Unpin),
 ) -> Poll<io::Result<()>> {
-    while !held.is_empty() {
-        match ready!(Pin::new(&mut *to).poll_write(cx, held))? {
+    while !unwritten.is_empty() {
+        match ready!(Pin::new(&mut *to).poll_write(cx, unwritten))? {
             0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-            sent => held.advance(sent),
+            sent => unwritten.advance(sent),
         }
     }
     Poll::Ready(Ok(()))

@@ -105,7 +105,7 @@ pub(super) async fn serve_node_list(
     list: NodeListKind<'_>,
     method: &Method,
     requester: &NodeListRequester<'_>,
-    operations: &dyn WebApiBackend,
+    backend: &dyn WebApiBackend,
     repos: &KnownRepositories,
 ) -> Result<Response<Bytes>, Fault> {
     if method != Method::GET && method != Method::HEAD {
@@ -113,22 +113,22 @@ pub(super) async fn serve_node_list(
     }
     if let NodeListKind::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
-        && !operations.is_reachable(&url).await
+        && !backend.is_reachable(&url).await
     {
-        let why = format!("this node cannot currently reach {}\n", url.host());
+        let message = format!("this node cannot currently reach {}\n", url.host());
         // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
-        return Ok(text_response(StatusCode::BAD_GATEWAY, "text/plain", why));
+        return Ok(text_response(StatusCode::BAD_GATEWAY, "text/plain", message));
     }
     let nodes = || {
         render::reachable_nodes(
-            &operations.nodes(requester.client_address_hash()),
+            &backend.nodes(requester.client_address_hash()),
             &requester.node_address_used_by_client(),
             requester.address,
         )
     };
-    let (kind, body) = match list {
+    let (content_type, body) = match list {
         NodeListKind::Signed(query) => {
-            ("text/plain; charset=utf-8", signed::render_signed_node_list(query, requester, operations)?)
+            ("text/plain; charset=utf-8", signed::render_signed_node_list(query, requester, backend)?)
         }
         NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes())),
         NodeListKind::Mirrorlist(path) => {
@@ -136,51 +136,51 @@ pub(super) async fn serve_node_list(
             ("text/plain; charset=utf-8", render::mirrorlist(&nodes(), path))
         }
         NodeListKind::AptMirrors(path) => {
-            let place = ResolvedRepositoryPath::parse(path, repos)?;
-            ("text/plain; charset=utf-8", render::apt_mirror_list(&nodes(), path, &place.upstreams))
+            let resolved = ResolvedRepositoryPath::parse(path, repos)?;
+            ("text/plain; charset=utf-8", render::apt_mirror_list(&nodes(), path, &resolved.upstreams))
         }
         NodeListKind::Metalink(path) => {
             let path = metalink_file_path(path, repos)?;
-            let place = ResolvedRepositoryPath::parse(&path, repos)?;
-            let repo = repos.find_by_repomd_url(&place.key);
+            let resolved = ResolvedRepositoryPath::parse(&path, repos)?;
+            let repo = repos.find_by_repomd_url(&resolved.key);
             if let Some(repo) = &repo {
-                operations.refresh_mirror_list(repo).await;
+                backend.refresh_mirror_list(repo).await;
             }
             let repomd = match repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
                 Some(permitted) => Some(permitted),
-                None => operations
-                    .metalink_version(&place.key)
+                None => backend
+                    .metalink_version(&resolved.key)
                     .await
                     .map(|current| RepomdVersions { current, older: Vec::new() }.into()),
             };
-            ("application/metalink+xml", render::metalink(&nodes(), &path, &place.upstreams, repomd.as_deref()))
+            ("application/metalink+xml", render::metalink(&nodes(), &path, &resolved.upstreams, repomd.as_deref()))
         }
     };
-    Ok(text_response(StatusCode::OK, kind, body))
+    Ok(text_response(StatusCode::OK, content_type, body))
 }
 
 /// Returns up to two node addresses for the setup script to configure on a client. The first is the node on the
 /// client's own machine, or else a node that is chosen so that clients are spread evenly. The node that serves the
 /// script is always included, because the host name that the user typed probably stays valid longer than the IP
 /// addresses of other nodes.
-pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, operations: &dyn WebApiBackend) -> Vec<String> {
-    let own = requester.node_address_used_by_client();
+pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, backend: &dyn WebApiBackend) -> Vec<String> {
+    let own_address = requester.node_address_used_by_client();
     let mut nodes = render::reachable_nodes(
-        &operations.nodes_for_new_client(requester.client_address_hash()),
-        &own,
+        &backend.nodes_for_new_client(requester.client_address_hash()),
+        &own_address,
         requester.address,
     );
-    let is_here = requester.local.is_some_and(|local| local.ip().to_canonical() == requester.address);
-    let runs_there = |node: &String| match *node == own {
-        true => is_here,
+    let client_runs_this_node = requester.local.is_some_and(|local| local.ip().to_canonical() == requester.address);
+    let runs_on_client = |node: &String| match *node == own_address {
+        true => client_runs_this_node,
         false => node.parse().is_ok_and(|node: SocketAddr| node.ip() == requester.address),
     };
-    if let Some(place) = nodes.iter().position(runs_there) {
-        nodes.rotate_left(place);
+    if let Some(index) = nodes.iter().position(runs_on_client) {
+        nodes.rotate_left(index);
     }
-    if nodes.first() != Some(&own) {
+    if nodes.first() != Some(&own_address) {
         nodes.truncate(1);
-        nodes.push(own);
+        nodes.push(own_address);
     }
     nodes.truncate(2);
     nodes
@@ -233,12 +233,12 @@ impl ResolvedRepositoryPath {
             None,
         )? {
             ParsedTarget::Resource(url) => {
-                let named = repos.resolve(&url);
-                Ok(Self { upstreams: named.sources, key: named.key })
+                let resolved = repos.resolve(&url);
+                Ok(Self { upstreams: resolved.sources, key: resolved.key })
             }
             ParsedTarget::Repo { name, rest } => {
-                let named = repos.resolve_path(&name, rest.trim_end_matches('/'))?;
-                Ok(Self { upstreams: named.sources, key: named.key })
+                let resolved = repos.resolve_path(&name, rest.trim_end_matches('/'))?;
+                Ok(Self { upstreams: resolved.sources, key: resolved.key })
             }
             ParsedTarget::AboveRepo(path) | ParsedTarget::Registry(path) => Err(unknown_path_error(&path)),
             ParsedTarget::Own(_)

@@ -10,13 +10,13 @@ use crate::repository::metalink::{RepomdVersion, RepomdVersions};
 const LISTED_NODES_MAX: usize = 32;
 
 /// Returns the `HOST:PORT` of each node that this client can reach, in order of preference. In `nodes`, `None` means
-/// this node, which is listed under the name `own`. An IPv4 client gets no IPv6 addresses, and an IPv6 client gets IPv4
-/// addresses last.
-pub(super) fn reachable_nodes(nodes: &[Option<SocketAddr>], own: &str, client: IpAddr) -> Vec<String> {
+/// this node, which is listed under the name `own_address`. An IPv4 client gets no IPv6 addresses, and an IPv6 client
+/// gets IPv4 addresses last.
+pub(super) fn reachable_nodes(nodes: &[Option<SocketAddr>], own_address: &str, client: IpAddr) -> Vec<String> {
     let mut ranked: Vec<(bool, String)> = Vec::new();
     for node in nodes {
         let listed = match node {
-            None => Some((false, own.to_owned())),
+            None => Some((false, own_address.to_owned())),
             Some(address) => list_entry_for_peer(*address, client),
         };
         ranked.extend(listed.filter(|(_, node)| ranked.iter().all(|(_, known)| known != node)));

@@ -39,11 +39,11 @@ pub struct NodeListCandidate {
 pub(super) fn render_signed_node_list(
     query: &str,
     requester: &NodeListRequester<'_>,
-    operations: &dyn WebApiBackend,
+    backend: &dyn WebApiBackend,
 ) -> Result<String, Fault> {
     let request = NodeListRequest::parse(query)
         .ok_or_else(|| Fault::bad_request("the node list request has a malformed nonce or site key"))?;
-    let (site, keys) = (operations.site_nodes(), operations.site_keys());
+    let (site, keys) = (backend.site_nodes(), backend.site_keys());
     let (signer, client) = (site.own_id.clone(), requester.address);
     let nodes = node_list_entries(site, requester.local, client);
     let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, nodes };
@@ -79,10 +79,10 @@ fn truncate_node_list(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
     let own_zone = nodes.iter().find(|node| node.id == own_id).map(|node| node.zone.clone());
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     let rank = |node: ListedNode| {
-        let place = counts.entry(node.zone.clone()).or_default();
-        *place += 1;
-        let is_first = *place == 1;
-        ((node.id != own_id, !is_first, Some(&node.zone) != own_zone.as_ref(), *place), node)
+        let rank_in_zone = counts.entry(node.zone.clone()).or_default();
+        *rank_in_zone += 1;
+        let is_first = *rank_in_zone == 1;
+        ((node.id != own_id, !is_first, Some(&node.zone) != own_zone.as_ref(), *rank_in_zone), node)
     };
     let mut ranked: Vec<_> = nodes.into_iter().map(rank).collect();
     ranked.sort_by_key(|(rank, _)| *rank);

@@ -12,29 +12,29 @@ use crate::telemetry::status::{DownloadProgress, RecentFailure, RecentRequest};
 /// Maximum number of recent requests on the activity page.
 const SHOWN_RECENT_REQUESTS_MAX: usize = 50;
 
-pub(super) fn render_recent_requests_preview(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn render_recent_requests_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row =
-        |(_, request): &(&str, &RecentRequest)| request_row(view, request, Cell::text(&display_name(&request.url)));
+        |(_, request): &(&str, &RecentRequest)| request_row(snapshot, request, Cell::text(&display_name(&request.url)));
     let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Minor("When")]);
     table
         .with_rows(
             OVERVIEW_TABLE_ROWS_MAX,
-            view.status.site_recent_requests().iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row),
+            snapshot.status.site_recent_requests().iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row),
         )
         .render()
 }
 
-pub(super) fn render_recent_requests(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row = |(node, request): &(&str, &RecentRequest)| {
-        let mut row = request_row(view, request, Cell::file_name_and_directory(&request.url));
+        let mut row = request_row(snapshot, request, Cell::file_name_and_directory(&request.url));
         row.push(Cell::text(node));
         row
     };
     let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Number("When")])
-        .with_column_if(view.status.has_peers(), Text("Node"))
+        .with_column_if(snapshot.status.has_peers(), Text("Node"))
         .with_rows(
             SHOWN_RECENT_REQUESTS_MAX,
-            view.status.site_recent_requests().iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row),
+            snapshot.status.site_recent_requests().iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row),
         );
     table.render()
         + &render_small_print(
@@ -43,7 +43,7 @@ pub(super) fn render_recent_requests(view: &SiteSnapshot<'_>) -> Markup {
         )
 }
 
-fn request_row(view: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
+fn request_row(snapshot: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
     let source = match request.outcome {
         Outcome::PeerHit => Cell::badge("other node", "good"),
         Outcome::Collapsed => Cell::badge("shared download", "good"),
@@ -51,10 +51,10 @@ fn request_row(view: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell) -> 
         outcome if outcome.is_hit() => Cell::badge("cache", "good"),
         _ => Cell::badge("upstream", "warn"),
     };
-    vec![file, source, Cell::formatted_size(request.bytes), Cell::time_ago(view.now.since(request.at))]
+    vec![file, source, Cell::formatted_size(request.bytes), Cell::time_ago(snapshot.now.since(request.at))]
 }
 
-pub(super) fn render_downloads(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
+pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |(node, download): &(&str, &DownloadProgress)| {
         let progress = match download.total.filter(|total| *total > 0) {
             Some(total) => format!(
@@ -82,22 +82,22 @@ pub(super) fn render_downloads(view: &SiteSnapshot<'_>, limit: usize) -> Markup 
         "Downloads in progress",
         &[Text("File"), Text("Progress"), Minor("Rate"), Minor("Readers"), Text("From")],
     )
-    .with_column_if(view.status.has_peers(), Text("To"))
-    .with_rows(limit, view.status.site_downloads().iter().map(row))
+    .with_column_if(snapshot.status.has_peers(), Text("To"))
+    .with_rows(limit, snapshot.status.site_downloads().iter().map(row))
     .render()
 }
 
-pub(super) fn render_recent_errors(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
+pub(super) fn render_recent_errors(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |(node, failure): &(&str, &RecentFailure)| {
-        let node = view.status.has_peers().then(|| format!("<small>at {}</small>", HtmlEscaped(node)));
+        let node = snapshot.status.has_peers().then(|| format!("<small>at {}</small>", HtmlEscaped(node)));
         let reason = Cell::from_html(format!("{}{}", HtmlEscaped(&failure.why), node.unwrap_or_default()));
         vec![
             Cell::file_name_and_directory(&failure.what),
             reason,
             Cell::formatted_number(failure.times),
-            Cell::time_ago(view.now.since(failure.at)),
+            Cell::time_ago(snapshot.now.since(failure.at)),
         ]
     };
     let table = Table::new("Recent errors", &[Text("Request"), Prose("Error"), Minor("Times"), Minor("Last")]);
-    table.with_rows(limit, view.status.site_errors().iter().map(row)).render()
+    table.with_rows(limit, snapshot.status.site_errors().iter().map(row)).render()
 }

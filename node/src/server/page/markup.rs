@@ -41,13 +41,13 @@ pub(super) fn escape(text: &str) -> Markup {
 }
 
 /// Turns a command-line message into an HTML sentence. Text in backticks is rendered as code.
-pub(super) fn message_to_html_sentence(words: &str) -> Markup {
-    let words = escape(words);
-    let mut parts = words.split('`');
+pub(super) fn message_to_html_sentence(message: &str) -> Markup {
+    let message = escape(message);
+    let mut parts = message.split('`');
     let first = parts.next().unwrap_or_default();
-    let begin = first.chars().next().map_or(0, char::len_utf8);
+    let first_char_len = first.chars().next().map_or(0, char::len_utf8);
     let rest = parts.enumerate().map(|(i, part)| if i % 2 == 0 { format!("<code>{part}</code>") } else { part.into() });
-    format!("{}{}{}.", first[..begin].to_uppercase(), &first[begin..], rest.collect::<Markup>())
+    format!("{}{}{}.", first[..first_char_len].to_uppercase(), &first[first_char_len..], rest.collect::<Markup>())
 }
 
 /// Renders plain text as a command with a copy button, which stays hidden without JavaScript. The text is never
@@ -79,8 +79,8 @@ pub(super) fn format_bytes(bytes: u64) -> String {
     format!("{value:.decimals$} {}", SIZE_UNITS[unit])
 }
 
-pub(super) fn format_percent(part: Option<f64>) -> String {
-    part.map_or_else(|| "–".into(), |part| format!("{:.0} %", part * 100.0))
+pub(super) fn format_percent(fraction: Option<f64>) -> String {
+    fraction.map_or_else(|| "–".into(), |fraction| format!("{:.0} %", fraction * 100.0))
 }
 
 /// Formats a number with thousands separators, such as `12,345`.
@@ -96,8 +96,8 @@ pub(super) fn format_number(number: u64) -> String {
     out
 }
 
-pub(super) fn format_count_with_noun(count: u64, one: &str) -> String {
-    format!("{} {one}{}", format_number(count), if count == 1 { "" } else { "s" })
+pub(super) fn format_count_with_noun(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", format_number(count), if count == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

@@ -86,14 +86,14 @@ const OVERVIEW_PAGE: AutoUpdatingPage = AutoUpdatingPage {
             activity::render_recent_requests_preview,
         ),
         page_section("clients", Linked("Top clients", "/-/machines", "All clients"), clients::render_top_clients),
-        page_section("downloads", Plain("Downloads in progress"), |view| {
-            activity::render_downloads(view, OVERVIEW_TABLE_ROWS_MAX)
+        page_section("downloads", Plain("Downloads in progress"), |snapshot| {
+            activity::render_downloads(snapshot, OVERVIEW_TABLE_ROWS_MAX)
         }),
-        page_section("errors", Linked("Recent errors", "/-/activity", "All errors"), |view| {
-            activity::render_recent_errors(view, 4)
+        page_section("errors", Linked("Recent errors", "/-/activity", "All errors"), |snapshot| {
+            activity::render_recent_errors(snapshot, 4)
         }),
-        page_section("popular", Linked("Popular packages", "/-/repositories", "All packages"), |view| {
-            repositories::render_popular_packages(view, OVERVIEW_TABLE_ROWS_MAX)
+        page_section("popular", Linked("Popular packages", "/-/repositories", "All packages"), |snapshot| {
+            repositories::render_popular_packages(snapshot, OVERVIEW_TABLE_ROWS_MAX)
         }),
     ],
 };
@@ -102,11 +102,11 @@ const ACTIVITY_PAGE: AutoUpdatingPage = AutoUpdatingPage {
     path: "/-/activity",
     title: "Activity",
     sections: &[
-        page_section("downloads", Plain("Downloads in progress"), |view| {
-            activity::render_downloads(view, TABLE_ROWS_MAX)
+        page_section("downloads", Plain("Downloads in progress"), |snapshot| {
+            activity::render_downloads(snapshot, TABLE_ROWS_MAX)
         }),
         page_section("requests", Plain("Recent requests"), activity::render_recent_requests),
-        page_section("errors", Plain("Recent errors"), |view| activity::render_recent_errors(view, 100)),
+        page_section("errors", Plain("Recent errors"), |snapshot| activity::render_recent_errors(snapshot, 100)),
     ],
 };
 
@@ -145,8 +145,8 @@ static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 6] = [
         sections: &[
             page_section("repositories", Unseen("All repositories"), repositories::repository_table),
             page_section("prefetcher", Plain("Prefetcher"), repositories::render_prefetcher_progress),
-            page_section("popular", Plain("Popular packages"), |view| {
-                repositories::render_popular_packages(view, TABLE_ROWS_MAX)
+            page_section("popular", Plain("Popular packages"), |snapshot| {
+                repositories::render_popular_packages(snapshot, TABLE_ROWS_MAX)
             }),
         ],
     },
@@ -182,17 +182,17 @@ impl AutoUpdatingPage {
             .find(|page| page.path == path || page.path == OVERVIEW_PAGE.path && matches!(path, "/" | "/-"))
     }
 
-    pub(super) fn render(&self, view: &SiteSnapshot<'_>) -> Markup {
+    pub(super) fn render(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
         let chart = if self.path == ACTIVITY_PAGE.path { TRAFFIC_CHART_HTML } else { "" };
-        let sections: Markup = self.sections.iter().map(|section| section.render_with_heading(view)).collect();
+        let sections: Markup = self.sections.iter().map(|section| section.render_with_heading(snapshot)).collect();
         let no_script = "<noscript><p class=note>Reload the page to update the numbers.</p></noscript>";
-        render_page(view.status, view.now, self.path, self.title, &[chart, &sections, no_script].concat())
+        render_page(snapshot.status, snapshot.now, self.path, self.title, &[chart, &sections, no_script].concat())
     }
 }
 
 impl Section {
-    fn render_with_heading(&self, view: &SiteSnapshot<'_>) -> Markup {
-        let (id, body) = (self.id, (self.render)(view));
+    fn render_with_heading(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
+        let (id, body) = (self.id, (self.render)(snapshot));
         let heading = match self.heading {
             Plain(text) => format!("<div class=head><h2 id={id}-heading>{text}</h2></div>"),
             Unseen(text) => format!("<h2 id={id}-heading class=unseen>{text}</h2>"),
@@ -219,9 +219,9 @@ struct LiveUpdateEvent<'a> {
 }
 
 /// Renders the current contents of the Overview page as the JSON of a server-sent event.
-pub fn render_live_update_json(view: &SiteSnapshot<'_>, recent: &TrafficRateSeries) -> String {
-    let sections = OVERVIEW_PAGE.sections.iter().map(|section| (section.id, (section.render)(view))).collect();
-    let up = format_rough_duration(view.now.since(view.status.node.started));
+pub fn render_live_update_json(snapshot: &SiteSnapshot<'_>, recent: &TrafficRateSeries) -> String {
+    let sections = OVERVIEW_PAGE.sections.iter().map(|section| (section.id, (section.render)(snapshot))).collect();
+    let up = format_rough_duration(snapshot.now.since(snapshot.status.node.started));
     serde_json::to_string(&LiveUpdateEvent { sections, up, recent }).unwrap_or_default()
 }
 

@@ -35,8 +35,8 @@ struct DisplayedNode<'a> {
 
 impl<'a> DisplayedNode<'a> {
     /// Returns all nodes, sorted by zone and name.
-    fn all(view: &SiteSnapshot<'a>) -> Vec<Self> {
-        let status = view.status;
+    fn all(snapshot: &SiteSnapshot<'a>) -> Vec<Self> {
+        let status = snapshot.status;
         let running = status.site.nodes.iter().map(|member| {
             let (cache, downloads) = match &member.report {
                 _ if member.id == status.node.id => (Some(&status.cache), &status.downloads[..]),
@@ -65,8 +65,8 @@ impl<'a> DisplayedNode<'a> {
     }
 
     /// Renders the node's name. The name of a running peer links to its web UI.
-    fn name_with_web_ui_link(&self, view: &SiteSnapshot<'_>) -> Markup {
-        match self.member.is_some_and(|member| member.id != view.status.node.id) && !self.address.is_empty() {
+    fn name_with_web_ui_link(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
+        match self.member.is_some_and(|member| member.id != snapshot.status.node.id) && !self.address.is_empty() {
             true => format!("<a href=\"http://{}/-/\">{}</a>", HtmlEscaped(self.address), HtmlEscaped(self.name)),
             false => escape(self.name),
         }
@@ -77,17 +77,17 @@ impl<'a> DisplayedNode<'a> {
     }
 }
 
-pub(super) fn node_table(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn node_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row = |node: &DisplayedNode<'_>| {
-        let this = if node.member.is_some_and(|member| member.id == view.status.node.id) { ", this node" } else { "" };
+        let suffix = if node.member.is_some_and(|member| member.id == snapshot.status.node.id) { ", this node" } else { "" };
         let measured = |cell: &dyn Fn(&SiteMemberStatus) -> Option<Cell>| {
             node.member.and_then(cell).unwrap_or_else(Cell::unknown_value)
         };
         let round_trip = |ms: f64| Cell::text(&format!("{ms:.1} ms")).with_sort_value((ms * 1e3) as u64);
         vec![
             Cell::from_html(format!(
-                "{}<small>{}{this}</small>",
-                node.name_with_web_ui_link(view),
+                "{}<small>{}{suffix}</small>",
+                node.name_with_web_ui_link(snapshot),
                 HtmlEscaped(node.address)
             )),
             Cell::from_html(node.with_state_indicator(&escape(&node.state.1))),
@@ -113,13 +113,13 @@ pub(super) fn node_table(view: &SiteSnapshot<'_>) -> Markup {
         Number("Load"),
         Number("Round trip"),
     ];
-    let shares = view
+    let shares = snapshot
         .status
         .cache
         .describe_usage_by_content_kind(format_bytes)
         .map(|shares| format!(" This node's cache contains: {}.", escape(&shares)));
     Table::new("Nodes of the site", &columns)
-        .with_rows(TABLE_ROWS_MAX, DisplayedNode::all(view).iter().map(row))
+        .with_rows(TABLE_ROWS_MAX, DisplayedNode::all(snapshot).iter().map(row))
         .render()
         + &render_small_print(&format!(
             "A node's weight is its estimated capacity in Mbit/s. Clients choose among the nearby nodes in proportion \
@@ -145,13 +145,13 @@ fn group_nodes_by_zone<'a, 'n>(nodes: &'a [DisplayedNode<'n>]) -> BTreeMap<&'n s
     zones
 }
 
-pub(super) fn zone_table(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn zone_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row = |(zone, nodes): (&str, Vec<&DisplayedNode<'_>>)| {
         let best = |rate: fn(&NodeVersionAndNetwork) -> Option<u64>| {
             nodes.iter().filter_map(|node| rate(node.details)).max().map_or_else(Cell::unknown_value, link_speed_cell)
         };
         let role = match nodes.iter().any(|node| node.details.is_parent) {
-            _ if zone == view.status.site.own_zone() => "This node's zone",
+            _ if zone == snapshot.status.site.own_zone() => "This node's zone",
             true => "Parent zone: downloads from upstream on behalf of this node's zone",
             false => "",
         };
@@ -160,27 +160,27 @@ pub(super) fn zone_table(view: &SiteSnapshot<'_>) -> Markup {
     };
     let columns =
         [Text("Zone"), Number("Nodes"), Number("From upstream"), Number("To this node's zone"), Prose("Role")];
-    let nodes = DisplayedNode::all(view);
+    let nodes = DisplayedNode::all(snapshot);
     Table::new("Zones", &columns).with_rows(TABLE_ROWS_MAX, group_nodes_by_zone(&nodes).into_iter().map(row)).render()
         + &render_small_print(
             "A zone is a group of nodes that are near each other. Speeds are the highest recently measured.",
         )
 }
 
-pub(super) fn render_site_diagram_preview(view: &SiteSnapshot<'_>) -> Markup {
-    render_site_diagram(view, OVERVIEW_DIAGRAM_NODES_MAX)
+pub(super) fn render_site_diagram_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
+    render_site_diagram(snapshot, OVERVIEW_DIAGRAM_NODES_MAX)
 }
 
-pub(super) fn render_full_site_diagram(view: &SiteSnapshot<'_>) -> Markup {
-    render_site_diagram(view, FULL_DIAGRAM_NODES_MAX)
+pub(super) fn render_full_site_diagram(snapshot: &SiteSnapshot<'_>) -> Markup {
+    render_site_diagram(snapshot, FULL_DIAGRAM_NODES_MAX)
 }
 
 /// Renders the diagram of the site. Each node has one line to a bar that represents upstream, and one line to a bar
 /// that represents the other nodes. A line is labelled with today's bytes, and is animated during a download.
-fn render_site_diagram(view: &SiteSnapshot<'_>, nodes_max: usize) -> Markup {
-    let mut nodes = DisplayedNode::all(view);
+fn render_site_diagram(snapshot: &SiteSnapshot<'_>, nodes_max: usize) -> Markup {
+    let mut nodes = DisplayedNode::all(snapshot);
     let omitted = nodes.drain(nodes_max.min(nodes.len())..).count();
-    let (today, has_peers) = (&view.status.site.history.today, view.status.has_peers());
+    let (today, has_peers) = (&snapshot.status.site.history.today, snapshot.status.has_peers());
     let peer_bytes = |today: &TrafficTotals| today.bytes_from_peers.saturating_add(today.bytes_to_peers);
     let busiest = nodes.iter().map(|node| node.today.bytes_from_upstream.max(peer_bytes(&node.today))).max();
     let link = |kind: &str, bytes: u64, is_active: bool, labels: Markup| {
@@ -199,7 +199,7 @@ fn render_site_diagram(view: &SiteSnapshot<'_>, nodes_max: usize) -> Markup {
         let state = (node.state.0 != "alive").then(|| format!("<small>{}</small>", escape(&node.state.1)));
         format!(
             "<li>{upstream}<div class=node>{}{}<small>{} to clients</small></div>{}</li>",
-            node.with_state_indicator(&node.name_with_web_ui_link(view)),
+            node.with_state_indicator(&node.name_with_web_ui_link(snapshot)),
             state.unwrap_or_default(),
             format_bytes(bytes_to_clients),
             peers.unwrap_or_default(),

@@ -19,20 +19,20 @@ const WARNING_ICON_SVG: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true>\
     <path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path></svg>";
 
 /// Renders "Healthy" or "Needs attention" for the whole site, followed by any problems.
-pub(super) fn render_site_health(view: &SiteSnapshot<'_>) -> Markup {
-    let site = &view.status.site;
+pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
+    let site = &snapshot.status.site;
     let summary = match (site.running_node_count(), site.nodes.len() + site.down.len()) {
-        (1, 1) => format!("{} is running.", HtmlEscaped(&view.status.node.name)),
+        (1, 1) => format!("{} is running.", HtmlEscaped(&snapshot.status.node.name)),
         (running, all) if running == all => format!("All {all} nodes are running."),
         (1, all) => format!("1 of {all} nodes is running."),
         (running, all) => format!("{running} of {all} nodes are running."),
     };
-    let mut items = problem_messages(view);
+    let mut items = problem_messages(snapshot);
     let (class, icon, verdict) = match items.is_empty() {
         true => ("healthy", CHECK_MARK_ICON_SVG, "Healthy"),
         false => ("attention", WARNING_ICON_SVG, "Needs attention"),
     };
-    items.extend(informational_messages(view));
+    items.extend(informational_messages(snapshot));
     if items.len() > LISTED_PROBLEMS_MAX {
         let more = items.drain(LISTED_PROBLEMS_MAX..).count();
         items.push(format!("And {more} more. Run <code>imirror doctor</code> on a node to see them."));
@@ -44,8 +44,8 @@ pub(super) fn render_site_health(view: &SiteSnapshot<'_>) -> Markup {
 
 /// Returns a message for each problem that an administrator should fix, such as a stopped node or an unreachable
 /// upstream server.
-fn problem_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
-    let site = &view.status.site;
+fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
+    let site = &snapshot.status.site;
     let down = site.down.iter().map(|node| {
         let (name, state) = (HtmlEscaped(&node.name), node.describe_state());
         let (verb, advice) = match node.state {
@@ -59,12 +59,12 @@ fn problem_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
         format!("<strong>{name} does not respond.</strong> If it is running, allow UDP on its port in both directions.")
     });
     let degraded =
-        view.status.site_health_problems(view.health, |health| &health.degraded).into_iter().map(|(node, reason)| {
+        snapshot.status.site_health_problems(snapshot.health, |health| &health.degraded).into_iter().map(|(node, reason)| {
             let (node, reason) = (HtmlEscaped(node), message_to_html_sentence(reason));
             format!("<strong>{node} is degraded.</strong> {reason} Run <code>imirror doctor</code> on that machine.")
         });
     let unreachable =
-        view.status.site_health_problems(view.health, |health| &health.unreachable).into_iter().map(|(node, entry)| {
+        snapshot.status.site_health_problems(snapshot.health, |health| &health.unreachable).into_iter().map(|(node, entry)| {
             let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
             format!(
                 "<strong>{} cannot reach {}.</strong> {}.",
@@ -78,8 +78,8 @@ fn problem_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
 
 /// Returns messages about events that do not make the site unhealthy, such as a checksum mismatch at a mirror or a
 /// refused client.
-fn informational_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
-    let mismatches = view.status.site_health_problems(view.health, |health| &health.checksum_mismatches);
+fn informational_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
+    let mismatches = snapshot.status.site_health_problems(snapshot.health, |health| &health.checksum_mismatches);
     let mismatches = mismatches.into_iter().map(|(node, entry)| {
         let (server, node) = (HtmlEscaped(entry.split(": ").next().unwrap_or(entry)), HtmlEscaped(node));
         format!(
@@ -88,7 +88,7 @@ fn informational_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
         )
     });
     let mut notices: Vec<Markup> = mismatches.collect();
-    if !view.status.site_refused_clients().is_empty() {
+    if !snapshot.status.site_refused_clients().is_empty() {
         notices.push(
             "<a href=/-/machines>Some clients were refused</a>, because <code>[clients] allow</code> does not \
              include their addresses."
@@ -97,20 +97,20 @@ fn informational_messages(view: &SiteSnapshot<'_>) -> Vec<Markup> {
     }
     // Separate sites can deliberately share a network. Mention other sites only if this node has no peers, because its
     // administrator may then have meant to join one of those sites.
-    if !view.status.has_peers() {
+    if !snapshot.status.has_peers() {
         notices.extend(
-            view.status.site.describe_other_discovered_sites().iter().map(|site| message_to_html_sentence(site)),
+            snapshot.status.site.describe_other_discovered_sites().iter().map(|site| message_to_html_sentence(site)),
         );
     }
     notices
 }
 
 /// Renders setup instructions for a new site. They disappear after the first client request.
-pub(super) fn render_initial_setup_instructions(view: &SiteSnapshot<'_>) -> Markup {
-    if view.status.site.history.total.requests > 0 {
+pub(super) fn render_initial_setup_instructions(snapshot: &SiteSnapshot<'_>) -> Markup {
+    if snapshot.status.site.history.total.requests > 0 {
         return Markup::new();
     }
-    let address = &view.status.node.address;
+    let address = &snapshot.status.node.address;
     format!(
         "<p>No clients have used this site yet. Run this command on each client:</p>{}{}{}",
         render_copyable_command(&setup::setup_command(address)),
@@ -121,12 +121,12 @@ pub(super) fn render_initial_setup_instructions(view: &SiteSnapshot<'_>) -> Mark
     )
 }
 
-pub(super) fn render_summary_statistics(view: &SiteSnapshot<'_>) -> Markup {
-    let (site, today) = (&view.status.site, &view.status.site.history.today);
+pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
+    let (site, today) = (&snapshot.status.site, &snapshot.status.site.history.today);
     let tile = |name: &str, value: String, note: String| {
         format!("<div><dt>{name}</dt><dd>{value}</dd><dd class=note>{note}</dd></div>")
     };
-    let clients = view.status.site_clients();
+    let clients = snapshot.status.site_clients();
     let clients_today = clients.iter().filter(|(_, client)| client.last_seen >= site.history.midnight).count();
     let (objects, bytes) = site.nodes.iter().fold((0u64, 0u64), |(objects, bytes), node| {
         (objects.saturating_add(node.objects), bytes.saturating_add(node.bytes))
@@ -135,12 +135,12 @@ pub(super) fn render_summary_statistics(view: &SiteSnapshot<'_>) -> Markup {
         None => "no requests for cacheable content".into(),
         ratio => format!("{} of cacheable requests were hits", format_percent(ratio)),
     };
-    let cached_files = match view.status.has_peers() {
+    let cached_files = match snapshot.status.has_peers() {
         true => format!("{} on running nodes", format_count_with_noun(objects, "object")),
         false => format!(
             "{}, limit {}",
             format_count_with_noun(objects, "object"),
-            format_bytes(view.status.cache.limit_bytes)
+            format_bytes(snapshot.status.cache.limit_bytes)
         ),
     };
     let sent = format!("of {} sent to clients", format_bytes(today.bytes_to_clients));

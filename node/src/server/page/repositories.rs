@@ -18,13 +18,13 @@ use crate::telemetry::text::format_rough_duration;
 /// maximum length of each node's list.
 const SHOWN_NOT_FOUND_PACKAGES_MAX: usize = 10;
 
-pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn repository_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row = |repo: &&RepositoryStatus| {
         // A repository without a `[repos.NAME]` section is named by its URL, and the node has no `/NAME/` path for it.
         let name = match repo.name.contains('/') {
             true => escape(&repo.name),
             false => {
-                format!("{0}<small>http://{1}/{0}/</small>", escape(&repo.name), escape(&view.status.node.address))
+                format!("{0}<small>http://{1}/{0}/</small>", escape(&repo.name), escape(&snapshot.status.node.address))
             }
         };
         let upstream = match (&repo.metalink, repo.upstreams.as_slice()) {
@@ -38,7 +38,7 @@ pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
         vec![
             Cell::from_html(name),
             repo.newest_publication_time()
-                .map_or_else(Cell::unknown_value, |published| Cell::time_ago(view.now.since(published))),
+                .map_or_else(Cell::unknown_value, |published| Cell::time_ago(snapshot.now.since(published))),
             if repo.has_parsed_package_index() {
                 Cell::formatted_number(repo.package_count())
             } else {
@@ -47,7 +47,7 @@ pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
             Cell::text(&upstream),
         ]
     };
-    let repos = view.status.site_repos();
+    let repos = snapshot.status.site_repos();
     if repos.is_empty() {
         return render_small_print("A repository appears here when a client first requests its metadata.");
     }
@@ -55,22 +55,22 @@ pub(super) fn repository_table(view: &SiteSnapshot<'_>) -> Markup {
     Table::new("Repositories", &columns).with_rows(TABLE_ROWS_MAX, repos.iter().map(row)).render()
 }
 
-pub(super) fn render_popular_packages(view: &SiteSnapshot<'_>, limit: usize) -> Markup {
+pub(super) fn render_popular_packages(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |package: &PopularPackage| {
         let copies = if package.copies == 0 { Cell::unknown_value() } else { Cell::formatted_number(package.copies) };
         let requests = Cell::formatted_number(package.demand.max(1.0).round() as u64);
         vec![Cell::from_html(link_to_why_page(&package.name, &package.name)), requests, copies]
     };
     let table = Table::new("Popular packages", &[Text("Package"), Number("Recent requests"), Number("Copies")]);
-    table.with_rows(limit, view.status.popular.iter().take(limit).map(row)).render()
+    table.with_rows(limit, snapshot.status.popular.iter().take(limit).map(row)).render()
 }
 
-pub(super) fn render_prefetcher_progress(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn render_prefetcher_progress(snapshot: &SiteSnapshot<'_>) -> Markup {
     let describe = |(node, prefetcher): (&str, &PrefetcherStatus)| {
-        let heading = view.status.has_peers().then(|| format!("<p><strong>{}</strong></p>", HtmlEscaped(node)));
+        let heading = snapshot.status.has_peers().then(|| format!("<p><strong>{}</strong></p>", HtmlEscaped(node)));
         heading.unwrap_or_default() + &describe_prefetcher(prefetcher)
     };
-    view.status.site_prefetchers().into_iter().map(describe).collect()
+    snapshot.status.site_prefetchers().into_iter().map(describe).collect()
 }
 
 fn describe_prefetcher(prefetcher: &PrefetcherStatus) -> Markup {

@@ -90,8 +90,8 @@ fn render_savings_table(
     .render()
 }
 
-pub(super) fn render_savings_by_server(view: &SiteSnapshot<'_>) -> Markup {
-    let rows = view.status.site.servers.iter().map(|server| {
+pub(super) fn render_savings_by_server(snapshot: &SiteSnapshot<'_>) -> Markup {
+    let rows = snapshot.status.site.servers.iter().map(|server| {
         (
             Cell::text(&server.name),
             TrafficRow { requests: server.requests, sent: server.bytes, saved: server.bytes_saved },
@@ -99,24 +99,24 @@ pub(super) fn render_savings_by_server(view: &SiteSnapshot<'_>) -> Markup {
     });
     let remainder =
         "Other<small>Tunnels, failed and unfinished requests, and traffic whose server was not recorded</small>";
-    let total = &view.status.site.history.total;
+    let total = &snapshot.status.site.history.total;
     render_savings_table("Savings by server", "Server", &rows.collect::<Vec<_>>(), total, remainder)
         + &render_small_print("A byte counts as saved if a client received it without another download from upstream.")
 }
 
-pub(super) fn render_savings_by_day(view: &SiteSnapshot<'_>) -> Markup {
+pub(super) fn render_savings_by_day(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row = |(day, totals): &(Timestamp, TrafficTotals)| {
         (Cell::text(&day.format_local("%a %Y-%m-%d")).with_sort_value(day.0), TrafficRow::from(totals))
     };
-    let days = daily_traffic_totals(view);
+    let days = daily_traffic_totals(snapshot);
     let rows: Vec<_> = days.iter().filter(|(_, totals)| totals.requests > 0).map(row).collect();
     let remainder = "Earlier<small>More than 30 days ago, or on a node whose history is unavailable</small>";
-    render_savings_table("Savings by day", "Day", &rows, &view.status.site.history.total, remainder)
+    render_savings_table("Savings by day", "Day", &rows, &snapshot.status.site.history.total, remainder)
 }
 
-pub(super) fn render_savings_by_hour(view: &SiteSnapshot<'_>) -> Markup {
-    let history = &view.status.site.history;
-    let hours = view.hours.iter().filter(|(hour, totals)| *hour >= history.midnight && totals.requests > 0);
+pub(super) fn render_savings_by_hour(snapshot: &SiteSnapshot<'_>) -> Markup {
+    let history = &snapshot.status.site.history;
+    let hours = snapshot.hours.iter().filter(|(hour, totals)| *hour >= history.midnight && totals.requests > 0);
     let rows: Vec<_> =
         hours.map(|(hour, totals)| (Cell::text(&hour.format_local("%H:%M")), TrafficRow::from(totals))).collect();
     let remainder = "Other<small>Traffic for which no hourly history is available</small>";
@@ -124,22 +124,22 @@ pub(super) fn render_savings_by_hour(view: &SiteSnapshot<'_>) -> Markup {
 }
 
 /// Returns the start and the traffic of each of the last [`CHART_DAY_COUNT`] days, today first.
-fn daily_traffic_totals(view: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
-    let history = &view.status.site.history;
+fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficTotals)> {
+    let history = &snapshot.status.site.history;
     let (mut days, mut end) = (vec![(history.midnight, history.today)], history.midnight);
     while days.len() < CHART_DAY_COUNT {
         // Look up the previous midnight instead of subtracting 24 hours, because days differ in length when daylight
         // saving time begins or ends.
         let start = end.earlier_by(Duration::from_secs(1)).start_of_local_day();
-        let hours = view.hours.iter().filter(|(hour, _)| (start..end).contains(hour));
+        let hours = snapshot.hours.iter().filter(|(hour, _)| (start..end).contains(hour));
         days.push((start, hours.fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals))));
         end = start;
     }
     days
 }
 
-pub(super) fn render_total_savings_and_chart(view: &SiteSnapshot<'_>) -> Markup {
-    let total = &view.status.site.history.total;
+pub(super) fn render_total_savings_and_chart(snapshot: &SiteSnapshot<'_>) -> Markup {
+    let total = &snapshot.status.site.history.total;
     let time = total.download_time_saved().filter(|time| time.as_secs() >= 60);
     let time = time.map(|time| format!(", or about {} of download time", format_rough_duration(time)));
     let explanation = match total.byte_hit_ratio() {
@@ -151,7 +151,7 @@ pub(super) fn render_total_savings_and_chart(view: &SiteSnapshot<'_>) -> Markup 
             time.unwrap_or_default()
         ),
     };
-    let (saved, chart) = (total.bytes_saved, render_daily_savings_chart(&daily_traffic_totals(view)));
+    let (saved, chart) = (total.bytes_saved, render_daily_savings_chart(&daily_traffic_totals(snapshot)));
     format!("<p class=headline data-value={saved}>{}</p><p>{explanation}</p>{chart}", format_bytes(saved))
 }
 

@@ -19,8 +19,8 @@ pub(in crate::server) fn setup_page(
     now: Timestamp,
 ) -> Markup {
     // Avoid showing a loopback address, because any other machine would connect to itself.
-    let is_useless = is_loopback(requested_address) && !is_loopback(&status.node.address);
-    let address = if is_useless { &status.node.address } else { requested_address };
+    let use_node_address = is_loopback(requested_address) && !is_loopback(&status.node.address);
+    let address = if use_node_address { &status.node.address } else { requested_address };
     let section = |id: &str, title: &str, body: &str| {
         format!("<section aria-labelledby={id}><h2 id={id}>{}</h2>{body}</section>\n", escape(title))
     };

@@ -65,8 +65,8 @@ impl Cell {
         Self::from_html(format_bytes(bytes)).with_sort_value(bytes)
     }
 
-    pub(super) fn percent(part: Option<f64>) -> Self {
-        Self::from_html(format_percent(part)).with_sort_value((part.unwrap_or(0.0) * 1e4) as u64)
+    pub(super) fn percent(fraction: Option<f64>) -> Self {
+        Self::from_html(format_percent(fraction)).with_sort_value((fraction.unwrap_or(0.0) * 1e4) as u64)
     }
 
     pub(super) fn time_ago(age: Duration) -> Self {

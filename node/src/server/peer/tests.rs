@@ -30,7 +30,7 @@ use crate::upstream::{self, UpstreamClient};
 const REQUESTING_PEER_ID: NodeId = NodeId([1; 16]);
 const OTHER_NODE_ID: NodeId = NodeId([2; 16]);
 const PACKAGE_URL: &str = "http://example.org/a.rpm";
-const HASH_GROUP_BYTES: usize = VERIFICATION_BLOCK_BYTES as usize;
+const BLOCK_BYTES: usize = VERIFICATION_BLOCK_BYTES as usize;
 
 /// A timeout that never expires in a passing test.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
@@ -59,16 +59,16 @@ impl TestNode {
 
     fn with_limits(dir: &TempDir, limits: TransferLimits) -> Self {
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
-        let services = components_caching_in(dir, &clock);
+        let components = components_caching_in(dir, &clock);
         let (store, upstreams, telemetry) =
-            (services.store.clone(), services.upstreams.clone(), services.telemetry.clone());
-        let fetcher = Fetcher::new(services);
+            (components.store.clone(), components.upstreams.clone(), components.telemetry.clone());
+        let fetcher = Fetcher::new(components);
         let service = PeerTransferService::new(fetcher.clone(), telemetry.clone(), clock.clone(), limits);
         Self { store, fetcher, upstreams, telemetry, clock, service }
     }
 
     fn cache_object(&self, content: &[u8]) -> Arc<CacheEntry> {
-        let partial = self.store.begin_download(example_object_plan(PACKAGE_URL, Some(content.len()))).unwrap();
+        let partial = self.store.begin_download(example_object_metadata(PACKAGE_URL, Some(content.len()))).unwrap();
         partial.write_at(0, content).unwrap();
         partial.hash_received_blocks().unwrap();
         partial.finish_and_verify_hashes(content.len() as u64).unwrap();
@@ -102,9 +102,9 @@ impl TestNode {
             timeouts: timeout,
         };
         let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.accept_and_send_headers(total));
-        let plan = NewObjectMetadata { digest, ..example_object_plan(url.as_str(), total) };
+        let metadata = NewObjectMetadata { digest, ..example_object_metadata(url.as_str(), total) };
         let source = DownloadSource::Upstream(Box::new(response.unwrap()));
-        let mut new_download = DownloadParameters::new(plan, source, vec![url], HeaderMap::new());
+        let mut new_download = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new());
         new_download.options.keep = keep;
         let Ok(download) = self.fetcher.start_download(new_download) else { panic!("the download did not start") };
         (download, server)
@@ -117,11 +117,11 @@ impl TestNode {
         request: ObjectRequest,
         handle_response: impl AsyncFnOnce(Result<PeerResponse<DuplexStream>, TransferError>) -> T,
     ) -> (T, TransferOutcome) {
-        let (mine, theirs) = duplex(16 * 1024);
-        let asked = async {
-            handle_response(transfer::send_object_request(OTHER_NODE_ID, mine, &request, long_timeouts()).await).await
+        let (requester_end, server_end) = duplex(16 * 1024);
+        let requester = async {
+            handle_response(transfer::send_object_request(OTHER_NODE_ID, requester_end, &request, long_timeouts()).await).await
         };
-        tokio::join!(asked, self.service.serve(REQUESTING_PEER_ID, theirs))
+        tokio::join!(requester, self.service.serve(REQUESTING_PEER_ID, server_end))
     }
 
     /// Requests a cached object or a part of it, as a peer would. Returns the received chunks, the result on the
@@ -130,10 +130,10 @@ impl TestNode {
         &self,
         request: ObjectRequest,
     ) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>, TransferOutcome) {
-        let ((pieces, end), ended) = self
+        let ((chunks, end), outcome) = self
             .send_request(request, async |reply| receive_all_chunks(expect_complete_object_response(reply)).await)
             .await;
-        (pieces, end, ended)
+        (chunks, end, outcome)
     }
 }
 
@@ -174,7 +174,7 @@ async fn send_body_part(server: &mut TcpStream, part: &[u8], total: Option<usize
     server.write_all(if total.is_some() { part } else { &framed }).await.unwrap();
 }
 
-fn example_object_plan(url: &str, total: Option<usize>) -> NewObjectMetadata {
+fn example_object_metadata(url: &str, total: Option<usize>) -> NewObjectMetadata {
     let url = Url::parse(url).unwrap();
     let headers = HeaderMap::from_iter([(http::header::ETAG, HeaderValue::from_static("\"1\""))]);
     let head = CachedResponseHead { status: StatusCode::OK, headers };
@@ -219,7 +219,7 @@ fn expect_complete_object_response<S>(reply: Result<PeerResponse<S>, TransferErr
 
 fn expect_running_download_response<S>(reply: Result<PeerResponse<S>, TransferError>) -> PartialObjectTransfer<S> {
     match reply {
-        Ok(PeerResponse::Partial(following)) => following,
+        Ok(PeerResponse::Partial(partial_transfer)) => partial_transfer,
         Ok(_) => panic!("expected a partial object"),
         Err(failure) => panic!("{failure}"),
     }
@@ -228,32 +228,32 @@ fn expect_running_download_response<S>(reply: Result<PeerResponse<S>, TransferEr
 async fn receive_all_chunks(
     mut incoming: CompleteObjectTransfer<DuplexStream>,
 ) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>) {
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     loop {
         match incoming.next_chunk().await {
-            Ok(Some((offset, bytes))) => pieces.push((offset, bytes.to_vec())),
-            Ok(None) => return (pieces, Ok(())),
-            Err(failure) => return (pieces, Err(failure)),
+            Ok(Some((offset, bytes))) => chunks.push((offset, bytes.to_vec())),
+            Ok(None) => return (chunks, Ok(())),
+            Err(failure) => return (chunks, Err(failure)),
         }
     }
 }
 
-/// Receives an object that the serving node is still downloading, until `got` holds `length` bytes.
+/// Receives an object that the serving node is still downloading, until `received` holds `length` bytes.
 async fn read_partial_until_length(
-    following: &mut PartialObjectTransfer<DuplexStream>,
-    got: &mut Vec<u8>,
+    partial_transfer: &mut PartialObjectTransfer<DuplexStream>,
+    received: &mut Vec<u8>,
     length: usize,
 ) {
-    while got.len() < length {
-        let (offset, bytes) = following.next_chunk().await.unwrap().unwrap();
-        assert_eq!(offset, got.len() as u64);
-        got.extend_from_slice(&bytes);
+    while received.len() < length {
+        let (offset, bytes) = partial_transfer.next_chunk().await.unwrap().unwrap();
+        assert_eq!(offset, received.len() as u64);
+        received.extend_from_slice(&bytes);
     }
-    assert_eq!(got.len(), length);
+    assert_eq!(received.len(), length);
 }
 
-fn concatenate_chunks(pieces: &[(u64, Vec<u8>)]) -> Vec<u8> {
-    pieces.iter().flat_map(|(_, bytes)| bytes.clone()).collect()
+fn concatenate_chunks(chunks: &[(u64, Vec<u8>)]) -> Vec<u8> {
+    chunks.iter().flat_map(|(_, bytes)| bytes.clone()).collect()
 }
 
 #[tokio::test]
@@ -261,11 +261,11 @@ async fn stored_object_is_sent_completely_with_its_metadata() {
     for len in [
         0,
         1,
-        HASH_GROUP_BYTES - 1,
-        HASH_GROUP_BYTES,
-        HASH_GROUP_BYTES + 1,
-        3 * HASH_GROUP_BYTES + 5,
-        9 * HASH_GROUP_BYTES,
+        BLOCK_BYTES - 1,
+        BLOCK_BYTES,
+        BLOCK_BYTES + 1,
+        3 * BLOCK_BYTES + 5,
+        9 * BLOCK_BYTES,
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (node, content) = (TestNode::new(&dir), example_content(len));
@@ -276,9 +276,9 @@ async fn stored_object_is_sent_completely_with_its_metadata() {
             let metadata = incoming.object_info().clone();
             (metadata, receive_all_chunks(incoming).await)
         };
-        let ((metadata, (pieces, end)), ended) = node.send_request(object_request(PACKAGE_URL), handle_response).await;
+        let ((metadata, (chunks, end)), outcome) = node.send_request(object_request(PACKAGE_URL), handle_response).await;
         assert_eq!(
-            (concatenate_chunks(&pieces) == content, end, ended),
+            (concatenate_chunks(&chunks) == content, end, outcome),
             (true, Ok(()), TransferOutcome::Sent),
             "{len}"
         );
@@ -294,9 +294,9 @@ async fn stored_object_is_sent_completely_with_its_metadata() {
 }
 
 #[tokio::test]
-async fn requested_ranges_are_extended_to_whole_hash_groups() {
+async fn requested_ranges_are_extended_to_whole_verification_blocks() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, content) = (TestNode::new(&dir), example_content(5 * HASH_GROUP_BYTES + 5));
+    let (node, content) = (TestNode::new(&dir), example_content(5 * BLOCK_BYTES + 5));
     let entry = node.cache_object(&content);
     let (list, _) = node
         .send_request(object_request(PACKAGE_URL), async |reply| {
@@ -305,12 +305,12 @@ async fn requested_ranges_are_extended_to_whole_hash_groups() {
         .await;
     let cases: [(&[Range<usize>], &[usize]); 5] = [
         (std::slice::from_ref(&(0..1)), &[0]),
-        (&[HASH_GROUP_BYTES - 1..HASH_GROUP_BYTES + 1, 5 * HASH_GROUP_BYTES..usize::MAX], &[0, 1, 5]),
-        (&[4 * HASH_GROUP_BYTES..4 * HASH_GROUP_BYTES + 1, 2 * HASH_GROUP_BYTES..3 * HASH_GROUP_BYTES], &[2, 4]),
-        (std::slice::from_ref(&(3 * HASH_GROUP_BYTES..3 * HASH_GROUP_BYTES)), &[]),
-        (std::slice::from_ref(&(6 * HASH_GROUP_BYTES..7 * HASH_GROUP_BYTES)), &[]),
+        (&[BLOCK_BYTES - 1..BLOCK_BYTES + 1, 5 * BLOCK_BYTES..usize::MAX], &[0, 1, 5]),
+        (&[4 * BLOCK_BYTES..4 * BLOCK_BYTES + 1, 2 * BLOCK_BYTES..3 * BLOCK_BYTES], &[2, 4]),
+        (std::slice::from_ref(&(3 * BLOCK_BYTES..3 * BLOCK_BYTES)), &[]),
+        (std::slice::from_ref(&(6 * BLOCK_BYTES..7 * BLOCK_BYTES)), &[]),
     ];
-    for (ranges, groups) in cases {
+    for (ranges, blocks) in cases {
         for known in [
             KnownContentHashes::Nothing,
             KnownContentHashes::Object(entry.object),
@@ -318,15 +318,15 @@ async fn requested_ranges_are_extended_to_whole_hash_groups() {
         ] {
             let request =
                 ObjectRequest { known_content: known, spans: ranges_to_spans(ranges), ..object_request(PACKAGE_URL) };
-            let (pieces, end, ended) = node.download_cached_object(request).await;
-            let group = |index: &usize| {
+            let (chunks, end, outcome) = node.download_cached_object(request).await;
+            let block = |index: &usize| {
                 (
-                    (index * HASH_GROUP_BYTES) as u64,
-                    content[index * HASH_GROUP_BYTES..((index + 1) * HASH_GROUP_BYTES).min(content.len())].to_vec(),
+                    (index * BLOCK_BYTES) as u64,
+                    content[index * BLOCK_BYTES..((index + 1) * BLOCK_BYTES).min(content.len())].to_vec(),
                 )
             };
-            let wanted: Vec<_> = groups.iter().map(group).collect();
-            assert_eq!((pieces == wanted, end, ended), (true, Ok(()), TransferOutcome::Sent), "{ranges:?}");
+            let wanted: Vec<_> = blocks.iter().map(block).collect();
+            assert_eq!((chunks == wanted, end, outcome), (true, Ok(()), TransferOutcome::Sent), "{ranges:?}");
         }
     }
 }
@@ -335,19 +335,19 @@ async fn requested_ranges_are_extended_to_whole_hash_groups() {
 async fn request_for_object_metadata_gets_no_content() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::new(&dir);
-    let entry = node.cache_object(&example_content(3 * HASH_GROUP_BYTES));
+    let entry = node.cache_object(&example_content(3 * BLOCK_BYTES));
     let head = ObjectRequest { want: RequestedPart::Head, ..object_request(PACKAGE_URL) };
-    let (reply, ended) = node.send_request(head, async |reply| reply).await;
+    let (reply, outcome) = node.send_request(head, async |reply| reply).await;
     let Ok(PeerResponse::Head(metadata)) = reply else { panic!("{reply:?}") };
-    assert_eq!((metadata.object, metadata.size, ended), (entry.object.0, entry.size, TransferOutcome::Sent));
+    assert_eq!((metadata.object, metadata.size, outcome), (entry.object.0, entry.size, TransferOutcome::Sent));
     assert_eq!(node.telemetry.traffic_since_start().bytes_to_peers, 0);
 
     let origin = MockUpstream::start().await;
     let (_download, _server) = node.start_cached_download(&origin, Some(5), None).await;
     let head = ObjectRequest { want: RequestedPart::Head, ..object_request(origin.url().as_str()) };
-    let (reply, ended) = node.send_request(head, async |reply| reply).await;
+    let (reply, outcome) = node.send_request(head, async |reply| reply).await;
     assert!(matches!(reply, Ok(PeerResponse::PartialHead(PartialObjectInfo { total: Some(5), .. }))), "{reply:?}");
-    assert_eq!(ended, TransferOutcome::Sent);
+    assert_eq!(outcome, TransferOutcome::Sent);
     node.fetcher.components().downloads.suspend_all().await;
 }
 
@@ -359,9 +359,9 @@ async fn peer_request_for_an_uncached_object_does_not_contact_upstream() {
     let another =
         ObjectRequest { known_content: KnownContentHashes::Object(ObjectId([9; 32])), ..object_request(PACKAGE_URL) };
     for request in [object_request(origin.url().as_str()), another] {
-        let (reply, ended) = node.send_request(request, async |reply| reply).await;
+        let (reply, outcome) = node.send_request(request, async |reply| reply).await;
         assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
-        assert_eq!(ended, TransferOutcome::NotHere);
+        assert_eq!(outcome, TransferOutcome::NotHere);
     }
     assert!(!origin.has_pending_connection());
 }
@@ -369,18 +369,18 @@ async fn peer_request_for_an_uncached_object_does_not_contact_upstream() {
 #[tokio::test]
 async fn running_download_is_streamed_as_it_arrives() {
     for (total, part) in
-        [(Some(2 * HASH_GROUP_BYTES), None), (None, None), (Some(2 * HASH_GROUP_BYTES), Some(HASH_GROUP_BYTES + 7))]
+        [(Some(2 * BLOCK_BYTES), None), (None, None), (Some(2 * BLOCK_BYTES), Some(BLOCK_BYTES + 7))]
     {
         let dir = tempfile::tempdir().unwrap();
         let (node, origin, content) =
-            (TestNode::new(&dir), MockUpstream::start().await, example_content(2 * HASH_GROUP_BYTES));
+            (TestNode::new(&dir), MockUpstream::start().await, example_content(2 * BLOCK_BYTES));
         let (download, mut server) = node.start_cached_download(&origin, total, None).await;
         let spans = part.map_or_else(Vec::new, |end| ranges_to_spans(std::slice::from_ref(&(0..end))));
         let request = ObjectRequest { spans, ..object_request(origin.url().as_str()) };
-        let wanted = part.unwrap_or(2 * HASH_GROUP_BYTES);
+        let wanted = part.unwrap_or(2 * BLOCK_BYTES);
         let handle_response = async |reply| {
-            let (mut following, mut got) = (expect_running_download_response(reply), Vec::new());
-            let metadata = following.object_info().clone();
+            let (mut partial_transfer, mut received) = (expect_running_download_response(reply), Vec::new());
+            let metadata = partial_transfer.object_info().clone();
             assert_eq!(metadata.total, total.map(|total| total as u64));
             assert_eq!(
                 decode_object_metadata(&download.cache_key(), &metadata.description).unwrap().head,
@@ -390,21 +390,21 @@ async fn running_download_is_streamed_as_it_arrives() {
             // are streamed.
             for (from, to) in [
                 (0, 5),
-                (5, HASH_GROUP_BYTES),
-                (HASH_GROUP_BYTES, HASH_GROUP_BYTES + 7),
-                (HASH_GROUP_BYTES + 7, 2 * HASH_GROUP_BYTES),
+                (5, BLOCK_BYTES),
+                (BLOCK_BYTES, BLOCK_BYTES + 7),
+                (BLOCK_BYTES + 7, 2 * BLOCK_BYTES),
             ] {
                 send_body_part(&mut server, &content[from..to], total).await;
-                read_partial_until_length(&mut following, &mut got, to.min(wanted)).await;
+                read_partial_until_length(&mut partial_transfer, &mut received, to.min(wanted)).await;
             }
             send_body_part(&mut server, &[], total).await;
             drop(server);
-            assert_eq!(following.next_chunk().await, Ok(None));
-            assert!(got == content[..wanted]);
-            following.final_hash_and_size()
+            assert_eq!(partial_transfer.next_chunk().await, Ok(None));
+            assert!(received == content[..wanted]);
+            partial_transfer.final_hash_and_size()
         };
-        let (completed, ended) = node.send_request(request, handle_response).await;
-        assert_eq!(ended, TransferOutcome::Sent);
+        let (completed, outcome) = node.send_request(request, handle_response).await;
+        assert_eq!(outcome, TransferOutcome::Sent);
         download.wait_for_completion().await;
         let entry = download.committed_cache_entry().unwrap();
         // A transfer of a byte range ends without waiting for the rest of the download.
@@ -418,18 +418,18 @@ async fn running_download_is_streamed_as_it_arrives() {
 async fn last_bytes_are_withheld_if_the_digest_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin, content) =
-        (TestNode::new(&dir), MockUpstream::start().await, example_content(3 * HASH_GROUP_BYTES));
+        (TestNode::new(&dir), MockUpstream::start().await, example_content(3 * BLOCK_BYTES));
     let digest = Digest::new(Algorithm::Sha256, &[7; 32]);
     let (download, mut server) = node.start_cached_download(&origin, Some(content.len()), digest).await;
     let handle_response = async |reply| {
-        let (mut following, mut got) = (expect_running_download_response(reply), Vec::new());
+        let (mut partial_transfer, mut received) = (expect_running_download_response(reply), Vec::new());
         server.write_all(&content).await.unwrap();
-        read_partial_until_length(&mut following, &mut got, content.len() - WITHHELD_TAIL_BYTES as usize).await;
-        (following.next_chunk().await, got)
+        read_partial_until_length(&mut partial_transfer, &mut received, content.len() - WITHHELD_TAIL_BYTES as usize).await;
+        (partial_transfer.next_chunk().await, received)
     };
-    let ((end, got), ended) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
+    let ((end, received), outcome) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
     assert_eq!(end, Err(TransferError { peer: OTHER_NODE_ID, kind: TransferErrorKind::Broken }));
-    assert_eq!((got == content[..got.len()], ended), (true, TransferOutcome::Interrupted));
+    assert_eq!((received == content[..received.len()], outcome), (true, TransferOutcome::Interrupted));
     download.wait_for_completion().await;
     assert!(download.committed_cache_entry().is_none());
 }
@@ -440,15 +440,15 @@ async fn interrupted_download_is_reported_to_the_peer() {
     let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
     let (_download, mut server) = node.start_cached_download(&origin, Some(100), None).await;
     let handle_response = async |reply| {
-        let mut following = expect_running_download_response(reply);
+        let mut partial_transfer = expect_running_download_response(reply);
         server.write_all(b"abc").await.unwrap();
-        read_partial_until_length(&mut following, &mut Vec::new(), 3).await;
+        read_partial_until_length(&mut partial_transfer, &mut Vec::new(), 3).await;
         node.fetcher.components().downloads.suspend_all().await;
-        following.next_chunk().await
+        partial_transfer.next_chunk().await
     };
-    let (end, ended) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
+    let (end, outcome) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
     assert_eq!(
-        (end, ended),
+        (end, outcome),
         (Err(TransferError { peer: OTHER_NODE_ID, kind: TransferErrorKind::Broken }), TransferOutcome::Interrupted)
     );
 }
@@ -459,21 +459,21 @@ async fn peer_request_waits_for_a_download_that_is_about_to_start() {
     let node = TestNode::new(&dir);
     let announcement =
         node.fetcher.components().downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
-    let (mine, theirs) = duplex(1024);
+    let (requester_end, server_end) = duplex(1024);
     // Keep-alive frames stop the peer's first-byte timeout from expiring.
     let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, stall: LONG_TIMEOUT };
-    let wanted = object_request(PACKAGE_URL);
+    let request = object_request(PACKAGE_URL);
     let cancel_announcement = async {
         tokio::time::sleep(KEEP_ALIVE_INTERVAL * 100).await;
         drop(announcement);
     };
-    let (reply, ended, ()) = tokio::join!(
-        transfer::send_object_request(OTHER_NODE_ID, mine, &wanted, timeout),
-        node.service.serve(REQUESTING_PEER_ID, theirs),
+    let (reply, outcome, ()) = tokio::join!(
+        transfer::send_object_request(OTHER_NODE_ID, requester_end, &request, timeout),
+        node.service.serve(REQUESTING_PEER_ID, server_end),
         cancel_announcement
     );
     assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
-    assert_eq!(ended, TransferOutcome::NotHere);
+    assert_eq!(outcome, TransferOutcome::NotHere);
 }
 
 #[tokio::test]
@@ -483,11 +483,11 @@ async fn transfers_over_the_total_or_per_peer_limit_get_a_busy_response() {
     let to_one = TransferLimits { transfers: 2, transfers_per_peer: 1, ..all };
     for (limits, busy_for_others) in [(all, true), (to_one, false)] {
         let node = TestNode::with_limits(&dir, limits);
-        node.cache_object(&example_content(9 * HASH_GROUP_BYTES));
+        node.cache_object(&example_content(9 * BLOCK_BYTES));
         // This transfer keeps counting towards the limit of concurrent transfers, because the test does not read the
         // response.
-        let (mut mine, theirs) = duplex(16 * 1024);
-        let first = node.service.serve(REQUESTING_PEER_ID, theirs);
+        let (mut requester_end, server_end) = duplex(16 * 1024);
+        let first = node.service.serve(REQUESTING_PEER_ID, server_end);
         let mut first = Box::pin(first);
         assert!(first.as_mut().now_or_never().is_none(), "no request has arrived yet");
         let get = GetRequest {
@@ -498,29 +498,29 @@ async fn transfers_over_the_total_or_per_peer_limit_get_a_busy_response() {
             spans: wire::BoundedVec::truncated([]),
             delegation: Default::default(),
         };
-        mine.write_all(&get.encode()).await.unwrap();
-        let sends = async {
+        requester_end.write_all(&get.encode()).await.unwrap();
+        let first_byte_received = async {
             let mut bytes = [0; 1];
-            mine.read_exact(&mut bytes).await.unwrap();
+            requester_end.read_exact(&mut bytes).await.unwrap();
         };
         tokio::select! {
-            ended = first.as_mut() => panic!("{ended:?}"),
-            () = sends => {}
+            outcome = first.as_mut() => panic!("{outcome:?}"),
+            () = first_byte_received => {}
         }
         for (peer, busy) in [(REQUESTING_PEER_ID, true), (OTHER_NODE_ID, busy_for_others)] {
-            let (mine, theirs) = duplex(16 * 1024);
-            let wanted = ObjectRequest { want: RequestedPart::Head, ..object_request(PACKAGE_URL) };
-            let (reply, ended) = tokio::join!(
-                transfer::send_object_request(OTHER_NODE_ID, mine, &wanted, long_timeouts()),
-                node.service.serve(peer, theirs)
+            let (requester_end, server_end) = duplex(16 * 1024);
+            let request = ObjectRequest { want: RequestedPart::Head, ..object_request(PACKAGE_URL) };
+            let (reply, outcome) = tokio::join!(
+                transfer::send_object_request(OTHER_NODE_ID, requester_end, &request, long_timeouts()),
+                node.service.serve(peer, server_end)
             );
             assert_eq!(matches!(reply, Ok(PeerResponse::Busy)), busy, "{reply:?}");
-            assert_eq!(ended, if busy { TransferOutcome::Busy } else { TransferOutcome::Sent });
+            assert_eq!(outcome, if busy { TransferOutcome::Busy } else { TransferOutcome::Sent });
         }
         // Once the first transfer is dropped, it no longer counts towards the limit of concurrent transfers.
         drop(first);
-        let (_, end, ended) = node.download_cached_object(object_request(PACKAGE_URL)).await;
-        assert_eq!((end, ended), (Ok(()), TransferOutcome::Sent));
+        let (_, end, outcome) = node.download_cached_object(object_request(PACKAGE_URL)).await;
+        assert_eq!((end, outcome), (Ok(()), TransferOutcome::Sent));
         node.store.close();
     }
 }
@@ -529,7 +529,7 @@ async fn transfers_over_the_total_or_per_peer_limit_get_a_busy_response() {
 async fn silent_stalled_or_disconnected_peer_ends_the_transfer() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::with_limits(&dir, TransferLimits::default());
-    node.cache_object(&example_content(9 * HASH_GROUP_BYTES));
+    node.cache_object(&example_content(9 * BLOCK_BYTES));
     let get = GetRequest {
         key: object_request(PACKAGE_URL).key,
         known_object: None,
@@ -539,19 +539,19 @@ async fn silent_stalled_or_disconnected_peer_ends_the_transfer() {
         delegation: Default::default(),
     };
     let request = get.encode();
-    let (silent, theirs) = duplex(1024);
-    assert_eq!(node.service.serve(REQUESTING_PEER_ID, theirs).await, TransferOutcome::BadRequest);
+    let (silent, server_end) = duplex(1024);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, server_end).await, TransferOutcome::BadRequest);
     drop(silent);
-    let (mut half, theirs) = duplex(1024);
+    let (mut half, server_end) = duplex(1024);
     half.write_all(&request[..request.len() - 1]).await.unwrap();
-    assert_eq!(node.service.serve(REQUESTING_PEER_ID, theirs).await, TransferOutcome::BadRequest);
-    let (mut does_not_read, theirs) = duplex(1024);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, server_end).await, TransferOutcome::BadRequest);
+    let (mut does_not_read, server_end) = duplex(1024);
     does_not_read.write_all(&request).await.unwrap();
-    assert_eq!(node.service.serve(REQUESTING_PEER_ID, theirs).await, TransferOutcome::PeerLeft);
-    let (mut leaves, theirs) = duplex(1024);
-    leaves.write_all(&request).await.unwrap();
-    drop(leaves);
-    assert_eq!(node.service.serve(REQUESTING_PEER_ID, theirs).await, TransferOutcome::PeerLeft);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, server_end).await, TransferOutcome::PeerLeft);
+    let (mut disconnecting, server_end) = duplex(1024);
+    disconnecting.write_all(&request).await.unwrap();
+    drop(disconnecting);
+    assert_eq!(node.service.serve(REQUESTING_PEER_ID, server_end).await, TransferOutcome::PeerLeft);
 }
 
 #[tokio::test]
@@ -564,23 +564,23 @@ async fn invalid_request_gets_no_response() {
     let nonsense = [1, 3, 0, 0, 0];
     let endless_length = [1, 0xff, 0xff, 0xff, 0xff, 0xff];
     for garbage in [&too_long[..], &nonsense, &endless_length] {
-        let (mut mine, theirs) = duplex(16 * 1024);
-        mine.write_all(garbage).await.unwrap();
+        let (mut requester_end, server_end) = duplex(16 * 1024);
+        requester_end.write_all(garbage).await.unwrap();
         // The stream stays open, so the rejection cannot be caused by the end of the input.
         assert_eq!(
-            node.service.serve(REQUESTING_PEER_ID, theirs).await,
+            node.service.serve(REQUESTING_PEER_ID, server_end).await,
             TransferOutcome::BadRequest,
             "{:?}",
             &garbage[..3]
         );
         let mut response = Vec::new();
-        mine.read_to_end(&mut response).await.unwrap();
+        requester_end.read_to_end(&mut response).await.unwrap();
         assert!(response.is_empty());
     }
-    let (mut mine, theirs) = duplex(1024);
-    mine.write_all(&[99, 1, 0]).await.unwrap();
+    let (mut requester_end, server_end) = duplex(1024);
+    requester_end.write_all(&[99, 1, 0]).await.unwrap();
     assert_eq!(
-        node.service.serve(REQUESTING_PEER_ID, theirs).await,
+        node.service.serve(REQUESTING_PEER_ID, server_end).await,
         TransferOutcome::NotHere,
         "a request from a later protocol version"
     );
@@ -608,15 +608,15 @@ fn corrupt_cached_file(dir: &Path, length: u64, at: u64) -> u32 {
 #[tokio::test]
 async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
     let dir = tempfile::tempdir().unwrap();
-    let (content, damaged) = (example_content(12 * HASH_GROUP_BYTES + 5), 9);
+    let (content, damaged) = (example_content(12 * BLOCK_BYTES + 5), 9);
     {
         let node = TestNode::new(&dir);
         node.cache_object(&content);
         node.store.close();
     }
-    assert_eq!(corrupt_cached_file(dir.path(), content.len() as u64, (damaged * HASH_GROUP_BYTES) as u64), 1);
+    assert_eq!(corrupt_cached_file(dir.path(), content.len() as u64, (damaged * BLOCK_BYTES) as u64), 1);
     let node = TestNode::new(&dir);
-    let (mut mine, theirs) = duplex(16 * 1024);
+    let (mut requester_end, server_end) = duplex(16 * 1024);
     let get = GetRequest {
         key: object_request(PACKAGE_URL).key,
         known_object: None,
@@ -626,16 +626,16 @@ async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
         delegation: Default::default(),
     };
     let read = async {
-        mine.write_all(&get.encode()).await.unwrap();
+        requester_end.write_all(&get.encode()).await.unwrap();
         let mut bytes = Vec::new();
-        mine.read_to_end(&mut bytes).await.unwrap();
+        requester_end.read_to_end(&mut bytes).await.unwrap();
         bytes
     };
-    let (bytes, ended) = tokio::join!(read, node.service.serve(REQUESTING_PEER_ID, theirs));
-    assert_eq!(ended, TransferOutcome::Interrupted);
+    let (bytes, outcome) = tokio::join!(read, node.service.serve(REQUESTING_PEER_ID, server_end));
+    assert_eq!(outcome, TransferOutcome::Interrupted);
     let header = wire::parse_header(&bytes).unwrap().unwrap();
     let sent = &bytes[header.head + header.body..];
-    assert!(sent.len() >= HASH_GROUP_BYTES && sent.len() <= damaged * HASH_GROUP_BYTES, "{}", sent.len());
+    assert!(sent.len() >= BLOCK_BYTES && sent.len() <= damaged * BLOCK_BYTES, "{}", sent.len());
     assert!(content.starts_with(sent));
     let (reply, _) = node.send_request(object_request(PACKAGE_URL), async |reply| reply).await;
     assert!(matches!(reply, Ok(PeerResponse::NotHere)), "the damaged object was dropped: {reply:?}");
@@ -651,12 +651,12 @@ proptest! {
         runtime.block_on(async {
             let node = TestNode::new(&dir);
             for (bytes, is_get) in all {
-                let (mut mine, theirs) = duplex(64 * 1024);
+                let (mut requester_end, server_end) = duplex(64 * 1024);
                 let sent = if is_get { [&[1, bytes.len() as u8], &bytes[..]].concat() } else { bytes };
-                mine.write_all(&sent).await.unwrap();
-                mine.shutdown().await.unwrap();
-                let ended = node.service.serve(REQUESTING_PEER_ID, theirs).await;
-                assert!(matches!(ended, TransferOutcome::BadRequest | TransferOutcome::NotHere), "{ended:?}");
+                requester_end.write_all(&sent).await.unwrap();
+                requester_end.shutdown().await.unwrap();
+                let outcome = node.service.serve(REQUESTING_PEER_ID, server_end).await;
+                assert!(matches!(outcome, TransferOutcome::BadRequest | TransferOutcome::NotHere), "{outcome:?}");
             }
         });
     }
