@@ -47,12 +47,12 @@ impl Prefetcher {
             }
             let Ok(base) = fetcher.components().options.repos.resolve_path(name, "/") else { continue };
             let (now, views) = (self.0.clock.now(), fetcher.components().options.generations.repository_views());
-            let is_below = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
-            let used: Vec<_> = views.iter().filter(is_below).filter(|view| is_repository_in_use(view, now)).collect();
-            for view in &used {
+            let is_under_base = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
+            let in_use: Vec<_> = views.iter().filter(is_under_base).filter(|view| is_repository_in_use(view, now)).collect();
+            for view in &in_use {
                 self.mark_in_use_and_load_indexes(&view.url).await;
             }
-            if used.is_empty() {
+            if in_use.is_empty() {
                 self.discover_repository(name).await;
             }
         }
@@ -64,28 +64,29 @@ impl Prefetcher {
         let families = || Family::ALL.iter().filter_map(|family| family.metadata_format());
         let mut is_repository = false;
         for family in families() {
-            for row in family.usual_metadata_paths() {
-                is_repository |= self.load_first_existing_metadata(name, family, row).await;
+            for candidate_paths in family.usual_metadata_paths() {
+                is_repository |= self.load_first_existing_metadata(name, family, candidate_paths).await;
             }
         }
-        for tree in [".treeinfo", "treeinfo"] {
-            if self.load_top_level_metadata(name, tree).await {
+        for treeinfo_path in [".treeinfo", "treeinfo"] {
+            if self.load_top_level_metadata(name, treeinfo_path).await {
                 break;
             }
         }
         for family in families().filter(|_| !is_repository) {
-            for row in family.usual_mirror_layouts() {
-                self.load_first_existing_metadata(name, family, row).await;
+            for candidate_paths in family.usual_mirror_layouts() {
+                self.load_first_existing_metadata(name, family, candidate_paths).await;
             }
         }
     }
 
-    /// Loads the first of the top-level metadata paths in `row` that exists. Returns whether any of them exists.
-    async fn load_first_existing_metadata(&self, name: &str, family: &dyn MetadataFormat, row: &[&str]) -> bool {
-        for place in row {
-            let place = place.replace("ARCH", family.distribution_arch_name(ARCH));
-            let paths = match place.split_once('*') {
-                None => vec![place],
+    /// Loads the first of the top-level metadata paths in `candidate_paths` that exists. Returns whether any of them
+    /// exists.
+    async fn load_first_existing_metadata(&self, name: &str, family: &dyn MetadataFormat, candidate_paths: &[&str]) -> bool {
+        for path_pattern in candidate_paths {
+            let path_pattern = path_pattern.replace("ARCH", family.distribution_arch_name(ARCH));
+            let paths = match path_pattern.split_once('*') {
+                None => vec![path_pattern],
                 Some((dir, rest)) => {
                     let releases = self.find_distribution_releases(name, family, dir).await;
                     releases.iter().map(|release| format!("{dir}{release}{rest}")).collect()
@@ -114,12 +115,12 @@ impl Prefetcher {
 
     /// Returns the subdirectories of `dir`, if the first mirror serves a directory listing for it.
     async fn list_remote_dirs(&self, name: &str, dir: &str) -> Option<Vec<String>> {
-        let named = self.0.fetcher.components().options.repos.resolve_path(name, &format!("/{dir}")).ok()?;
-        let (url, headers) = (named.sources.into_iter().next()?, HeaderMap::new());
+        let resolved = self.0.fetcher.components().options.repos.resolve_path(name, &format!("/{dir}")).ok()?;
+        let (url, headers) = (resolved.sources.into_iter().next()?, HeaderMap::new());
         let request = Request::new(Method::GET, url, headers);
         let mut response = self.0.fetcher.components().upstreams.fetch(request).await.ok()?;
-        let (page, end) = response.body.read_up_to(DIRECTORY_LISTING_BYTES_MAX).await;
-        end.ok()?;
+        let (page, read_result) = response.body.read_up_to(DIRECTORY_LISTING_BYTES_MAX).await;
+        read_result.ok()?;
         let dirs = parse_dir_listing(&String::from_utf8_lossy(&page));
         Some(dirs).filter(|dirs| response.status == StatusCode::OK && !dirs.is_empty())
     }
@@ -137,11 +138,11 @@ impl Prefetcher {
         {
             tracing::info!(url = %top_level.key, %fault, "cannot check whether a configured repository has metadata at this URL");
         }
-        let is_there = self.0.fetcher.components().options.generations.has_top_level_metadata(&top_level.key);
-        if is_there {
+        let exists = self.0.fetcher.components().options.generations.has_top_level_metadata(&top_level.key);
+        if exists {
             self.mark_in_use_and_load_indexes(&top_level.key).await;
         }
-        is_there
+        exists
     }
 
     /// Marks the repository with this top-level metadata as recently requested, so that it is considered for
@@ -153,13 +154,13 @@ impl Prefetcher {
 
     /// Downloads an initial set of package indexes for `top_level`, unless one of its indexes has already been parsed.
     pub(super) async fn fetch_initial_indexes(&self, top_level: &Url) {
-        for list in select_initial_indexes(
+        for index in select_initial_indexes(
             top_level,
             self.0.fetcher.components().options.generations.indexes_if_none_parsed(top_level),
             ARCH,
         ) {
-            if let Err(fault) = self.0.snapshots.prefetch_package_index(&list, &self.0.throttle).await {
-                tracing::info!(url = %list.url, %fault, "cannot prefetch a package index");
+            if let Err(fault) = self.0.snapshots.prefetch_package_index(&index, &self.0.throttle).await {
+                tracing::info!(url = %index.url, %fault, "cannot prefetch a package index");
             }
         }
     }
@@ -181,21 +182,21 @@ fn parse_dir_listing(page: &str) -> Vec<String> {
 /// Selects the package indexes that a machine with the CPU architecture `arch` would use, each in its smallest
 /// compression format.
 fn select_initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arch: &'static str) -> Vec<ListedFile> {
-    let Some(metadata) = root::locate_top_level_metadata(top_level).and_then(|place| place.kind.metadata_format())
+    let Some(metadata) = root::locate_top_level_metadata(top_level).and_then(|location| location.kind.metadata_format())
     else {
         return Vec::new();
     };
-    let mut shortest: BTreeMap<String, ListedFile> = BTreeMap::new();
-    for list in package_indexes {
-        let Some((dir, _)) = list.url.as_str().rsplit_once('/') else { continue };
-        let bytes = |list: &ListedFile| list.checksum.size.unwrap_or(u64::MAX);
-        if metadata.is_index_used_by_arch(metadata.distribution_arch_name(arch), list.url.path())
-            && shortest.get(dir).is_none_or(|known| bytes(&list) < bytes(known))
+    let mut smallest: BTreeMap<String, ListedFile> = BTreeMap::new();
+    for index in package_indexes {
+        let Some((dir, _)) = index.url.as_str().rsplit_once('/') else { continue };
+        let bytes = |index: &ListedFile| index.checksum.size.unwrap_or(u64::MAX);
+        if metadata.is_index_used_by_arch(metadata.distribution_arch_name(arch), index.url.path())
+            && smallest.get(dir).is_none_or(|known| bytes(&index) < bytes(known))
         {
-            shortest.insert(dir.to_owned(), list);
+            smallest.insert(dir.to_owned(), index);
         }
     }
-    shortest.into_values().collect()
+    smallest.into_values().collect()
 }
 
 #[cfg(test)]
@@ -232,7 +233,7 @@ mod tests {
                 },
             };
             let chosen = select_initial_indexes(&top_level, package_indexes.iter().map(listed).collect(), "x86_64");
-            chosen.into_iter().map(|list| list.url.path().to_owned()).collect::<Vec<_>>()
+            chosen.into_iter().map(|index| index.url.path().to_owned()).collect::<Vec<_>>()
         };
         let debian = [
             ("dists/s/contrib/binary-all/Packages.gz", 9),

@@ -67,12 +67,12 @@ impl ImportHandle {
             return Err(format!("{} is not an absolute path", dir.display()));
         }
         let views = fetcher.components().options.generations.repository_views();
-        let looked = tasks::run_blocking("look for packages", move || {
+        let scan = tasks::run_blocking("look for packages", move || {
             let files = find_files_recursively(&dir)?;
             let count = files.values().map(Vec::len).sum::<usize>();
             Ok::<_, String>((count, match_files_to_packages(&views, files)))
         });
-        let (total, found) = looked.await.map_err(|panic| panic.to_string())??;
+        let (total, found) = scan.await.map_err(|panic| panic.to_string())??;
         let matched: u64 = found.len() as u64;
         self.update_progress(|import| {
             import.files_total = total as u64;
@@ -89,10 +89,10 @@ impl ImportHandle {
                         import.bytes += candidate.size;
                     }
                     Ok(false) => import.known += 1,
-                    Err(why) => {
+                    Err(reason) => {
                         import.refused_total += 1;
                         if import.refused.len() < REPORTED_REJECTED_FILES_MAX {
-                            import.refused.push(format!("{}: {why}", candidate.path.display()));
+                            import.refused.push(format!("{}: {reason}", candidate.path.display()));
                         }
                     }
                 }
@@ -171,21 +171,21 @@ fn match_files_to_packages(
 ) -> BTreeMap<ImportCandidate, ImportTargets> {
     let mut found: BTreeMap<ImportCandidate, ImportTargets> = BTreeMap::new();
     for view in views {
-        for list in &view.catalogues {
-            for index in 0..list.len() {
-                let Some(brief) = list.package_summary(index) else { continue };
-                let base_name = brief.path.rsplit('/').next().unwrap_or_default();
-                let in_cache = || list.metadata_format().file_name_in_client_cache(&list.package_at_index(index)?);
-                let candidates = files.get(base_name).or_else(|| files.get(&in_cache()?));
-                let Some((candidates, (wanted, checksum))) = candidates.and_then(|candidates| {
-                    let (_, wanted) = plan::planned_file_for_package(view, list, index, plan::PrefetchReason::Listed)?;
-                    let checksum = wanted.checksum.clone()?;
-                    Some((candidates, (wanted, checksum)))
+        for catalogue in &view.catalogues {
+            for index in 0..catalogue.len() {
+                let Some(summary) = catalogue.package_summary(index) else { continue };
+                let base_name = summary.path.rsplit('/').next().unwrap_or_default();
+                let client_cache_name = || catalogue.metadata_format().file_name_in_client_cache(&catalogue.package_at_index(index)?);
+                let candidates = files.get(base_name).or_else(|| files.get(&client_cache_name()?));
+                let Some((candidates, (planned, checksum))) = candidates.and_then(|candidates| {
+                    let (_, planned) = plan::planned_file_for_package(view, catalogue, index, plan::PrefetchReason::Listed)?;
+                    let checksum = planned.checksum.clone()?;
+                    Some((candidates, (planned, checksum)))
                 }) else {
                     continue;
                 };
                 for candidate in candidates {
-                    found.entry(candidate.clone()).or_default().push((wanted.url.clone(), checksum.clone()));
+                    found.entry(candidate.clone()).or_default().push((planned.url.clone(), checksum.clone()));
                 }
             }
         }

@@ -68,7 +68,7 @@ struct PrefetcherInner {
     throttle: Arc<PrefetchThrottle>,
     state: Mutex<PrefetcherState>,
     /// Wakes the prefetcher when a prefetch round is requested manually.
-    call: Notify,
+    trigger: Notify,
 }
 
 #[derive(Default)]
@@ -118,8 +118,8 @@ enum PrefetchItemState {
 impl Prefetcher {
     pub fn new(config: config::Prefetcher, snapshots: RepositorySnapshots, site: Site, clock: Clock) -> Self {
         let throttle = Arc::new(PrefetchThrottle::new(config.rate_limit));
-        let (fetcher, state, call) = (snapshots.fetcher.clone(), Mutex::default(), Notify::new());
-        Self(Arc::new(PrefetcherInner { config, snapshots, fetcher, site, clock, throttle, state, call }))
+        let (fetcher, state, trigger) = (snapshots.fetcher.clone(), Mutex::default(), Notify::new());
+        Self(Arc::new(PrefetcherInner { config, snapshots, fetcher, site, clock, throttle, state, trigger }))
     }
 
     /// Runs the prefetcher until the node stops. If prefetching is disabled, only manually requested rounds run.
@@ -127,26 +127,26 @@ impl Prefetcher {
         let mut changes = self.0.fetcher.components().options.generations.subscribe_to_parsed_metadata();
         let stagger = u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default());
         // Check metadata at startup, to finish what a previous run left undone and to prepare for the first client.
-        let mut looks = self.should_prefetch_configured_repositories();
+        let mut check_metadata = self.should_prefetch_configured_repositories();
         loop {
-            let is_called = std::mem::take(&mut self.lock_state().is_triggered);
-            if is_called || self.0.config.enabled {
-                self.plan_and_prefetch(looks || is_called, is_called).await;
+            let is_triggered = std::mem::take(&mut self.lock_state().is_triggered);
+            if is_triggered || self.0.config.enabled {
+                self.plan_and_prefetch(check_metadata || is_triggered, is_triggered).await;
             }
             // An operator may have requested a prefetch while the previous run was waiting for the configured time of
             // day. That wait consumes the notification, so check the flag.
             if self.lock_state().is_triggered {
                 continue;
             }
-            let until_look = schedule::time_until_metadata_check(self.0.config.interval, self.0.clock.now().0, stagger);
+            let until_check = schedule::time_until_metadata_check(self.0.config.interval, self.0.clock.now().0, stagger);
             changes.mark_unchanged();
             tokio::select! {
-                () = tokio::time::sleep(until_look), if self.0.config.enabled => looks = true,
+                () = tokio::time::sleep(until_check), if self.0.config.enabled => check_metadata = true,
                 Ok(()) = changes.changed(), if self.0.config.enabled => {
                     tokio::time::sleep(DELAY_AFTER_NEW_METADATA).await;
-                    looks = false;
+                    check_metadata = false;
                 }
-                () = self.0.call.notified() => {}
+                () = self.0.trigger.notified() => {}
             }
         }
     }
@@ -158,7 +158,7 @@ impl Prefetcher {
         state.is_triggered = true;
         // Setting `is_urgent` also wakes a round that is waiting for the prefetch window.
         state.is_urgent = true;
-        self.0.call.notify_one();
+        self.0.trigger.notify_one();
         state.rounds + 1 + u64::from(state.activity != PrefetcherActivity::Idle)
     }
 
@@ -173,7 +173,7 @@ impl Prefetcher {
         let current = downloads.into_iter().find(|download| Some(&download.url) == url.as_ref());
         let bytes_wanted = state.items.iter().map(|item| item.file.size).sum();
         let bytes_present = present().map(|item| item.file.size).sum();
-        let still =
+        let bytes_left =
             |current: &status::DownloadProgress| u64::saturating_sub(bytes_wanted, bytes_present + current.bytes);
         status::PrefetcherStatus {
             enabled: self.0.config.enabled,
@@ -183,7 +183,7 @@ impl Prefetcher {
             bytes_wanted,
             bytes_present,
             failed: state.items.iter().filter(|item| matches!(item.phase, PrefetchItemState::Failed(_))).count() as u64,
-            seconds_left: current.as_ref().filter(|it| it.rate > 0).map(|current| still(current) / current.rate),
+            seconds_left: current.as_ref().filter(|it| it.rate > 0).map(|current| bytes_left(current) / current.rate),
             current,
             missing: state.missing.clone(),
             is_cut: state.is_truncated,
@@ -212,16 +212,16 @@ impl Prefetcher {
             }
             .into(),
             error: match &item.phase {
-                PrefetchItemState::Failed(why) => Some(why.clone()),
+                PrefetchItemState::Failed(error) => Some(error.clone()),
                 _ => None,
             },
         };
         self.lock_state().items.iter().map(prefetch).collect()
     }
 
-    fn describe_activity(&self, doing: PrefetcherActivity) -> String {
+    fn describe_activity(&self, activity: PrefetcherActivity) -> String {
         let until_open = || self.time_until_prefetch_hours(self.0.clock.wall_time()).as_secs().div_ceil(60);
-        match doing {
+        match activity {
             PrefetcherActivity::Idle if self.0.config.enabled => "idle".into(),
             PrefetcherActivity::Idle => "off".into(),
             PrefetcherActivity::Checking => "looking for new metadata".into(),
@@ -248,22 +248,22 @@ impl Prefetcher {
             self.0.throttle.set_downloads_allowed(false);
             let activity =
                 if until_open.is_zero() { PrefetcherActivity::Yielding } else { PrefetcherActivity::Waiting };
-            let doing = std::mem::replace(&mut self.lock_state().activity, activity);
+            let previous_activity = std::mem::replace(&mut self.lock_state().activity, activity);
             tokio::select! {
                 // Check again at least once a minute, in case the system clock is changed.
                 () = tokio::time::sleep(if until_open.is_zero() { WAITING_PREFETCH_POLL_INTERVAL } else { until_open.min(Duration::from_secs(60)) }) => {}
-                () = self.0.call.notified() => {}
+                () = self.0.trigger.notified() => {}
             }
-            self.lock_state().activity = doing;
+            self.lock_state().activity = previous_activity;
         }
     }
 
-    /// Runs one prefetch round: checks for new metadata if `looks` is set, makes a plan, and downloads the planned
-    /// files.
-    async fn plan_and_prefetch(&self, looks: bool, is_urgent: bool) {
+    /// Runs one prefetch round: checks for new metadata if `check_metadata` is set, makes a plan, and downloads the
+    /// planned files.
+    async fn plan_and_prefetch(&self, check_metadata: bool, is_urgent: bool) {
         self.lock_state().is_urgent = is_urgent;
         self.wait_until_prefetch_is_allowed().await;
-        if looks {
+        if check_metadata {
             self.refresh_repository_metadata().await;
         }
         loop {
@@ -271,7 +271,7 @@ impl Prefetcher {
             self.update_plan().await;
             // Keep checking the time while downloading, so that downloads pause when the configured hours for
             // prefetching end.
-            let closes = async {
+            let enforce_window = async {
                 loop {
                     self.wait_until_prefetch_is_allowed().await;
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -282,7 +282,7 @@ impl Prefetcher {
                 // New metadata requires a new prefetch plan. The current download continues, and the new plan reuses
                 // that download.
                 Ok(()) = changes.changed() => tokio::time::sleep(DELAY_AFTER_NEW_METADATA).await,
-                () = closes => {}
+                () = enforce_window => {}
             }
         }
         let mut state = self.lock_state();
@@ -309,9 +309,9 @@ impl Prefetcher {
         for view in repositories_in_use() {
             // Clients that already have the package indexes never request them from a new node, so fetch them here.
             self.fetch_initial_indexes(&view.url).await;
-            for list in &view.missing {
-                if let Err(fault) = snapshots.prefetch_package_index(list, &self.0.throttle).await {
-                    tracing::info!(url = %list.url, %fault, "the prefetcher cannot get a package index");
+            for index in &view.missing {
+                if let Err(fault) = snapshots.prefetch_package_index(index, &self.0.throttle).await {
+                    tracing::info!(url = %index.url, %fault, "the prefetcher cannot get a package index");
                 }
             }
         }
@@ -330,24 +330,24 @@ impl Prefetcher {
         let (views, listed) =
             (self.0.fetcher.components().options.generations.repository_views(), self.0.config.prepopulate.clone());
         let bytes_max = self.0.fetcher.components().store.usage().limit_bytes / 100 * PREFETCH_CACHE_PERCENT_MAX;
-        let made = tasks::run_blocking("plan", move || {
+        let new_plan = tasks::run_blocking("plan", move || {
             plan::plan_prefetch(&views, PlanOptions { popular: &popular, listed: &listed, bytes_max }, now)
         });
-        let Ok(made) =
-            made.await.inspect_err(|error| tracing::error!(%error, "the prefetcher cannot plan its downloads"))
+        let Ok(new_plan) =
+            new_plan.await.inspect_err(|error| tracing::error!(%error, "the prefetcher cannot plan its downloads"))
         else {
             return;
         };
         let since: BTreeMap<Url, Timestamp> =
             self.lock_state().items.iter().map(|item| (item.file.url.clone(), item.since)).collect();
-        let mut items = Vec::with_capacity(made.files.len());
-        for wanted in made.files {
-            let is_present = self.0.fetcher.is_cached_on_any_node(&wanted.url, wanted.checksum.as_ref()).await;
+        let mut items = Vec::with_capacity(new_plan.files.len());
+        for file in new_plan.files {
+            let is_present = self.0.fetcher.is_cached_on_any_node(&file.url, file.checksum.as_ref()).await;
             let phase = if is_present { PrefetchItemState::Present } else { PrefetchItemState::Waiting };
-            items.push(PrefetchItem { since: since.get(&wanted.url).copied().unwrap_or(now), file: wanted, phase });
+            items.push(PrefetchItem { since: since.get(&file.url).copied().unwrap_or(now), file, phase });
         }
         let mut state = self.lock_state();
-        (state.items, state.missing, state.is_truncated) = (items, made.missing, made.is_truncated);
+        (state.items, state.missing, state.is_truncated) = (items, new_plan.missing, new_plan.is_truncated);
     }
 
     /// Downloads the files selected for prefetching. Each file is assigned to one node, so this node first downloads
@@ -356,28 +356,28 @@ impl Prefetcher {
         self.lock_state().activity = PrefetcherActivity::Fetching;
         for is_own in [true, false] {
             for index in 0.. {
-                let (wanted, since) = match self.lock_state().items.get(index) {
+                let (file, planned_at) = match self.lock_state().items.get(index) {
                     Some(item) if item.phase == PrefetchItemState::Waiting => (item.file.clone(), item.since),
                     Some(_) => continue,
                     None => break,
                 };
                 let fetcher = &self.0.fetcher;
-                if is_own && !is_urgent && !self.is_responsible_for_file(&wanted) {
+                if is_own && !is_urgent && !self.is_responsible_for_file(&file) {
                     continue;
                 }
-                if !is_own && !is_urgent && self.wait_for_peer_download(&wanted, since).await {
+                if !is_own && !is_urgent && self.wait_for_peer_download(&file, planned_at).await {
                     self.set_item_state(index, PrefetchItemState::Present);
                     continue;
                 }
                 self.set_item_state(index, PrefetchItemState::Fetching);
-                let fetched = match fetcher.is_cached_on_any_node(&wanted.url, wanted.checksum.as_ref()).await {
+                let fetched = match fetcher.is_cached_on_any_node(&file.url, file.checksum.as_ref()).await {
                     true => Ok(()),
-                    false => fetcher.prefetch(&wanted.url, wanted.checksum.as_ref(), &self.0.throttle).await,
+                    false => fetcher.prefetch(&file.url, file.checksum.as_ref(), &self.0.throttle).await,
                 };
                 self.set_item_state(index, match fetched {
                     Ok(()) => PrefetchItemState::Present,
                     Err(fault) => {
-                        tracing::info!(url = %wanted.url, %fault, "the prefetcher cannot download a file; it will retry in the next round");
+                        tracing::info!(url = %file.url, %fault, "the prefetcher cannot download a file; it will retry in the next round");
                         PrefetchItemState::Failed(fault.to_string())
                     }
                 });
@@ -388,20 +388,20 @@ impl Prefetcher {
     /// Returns whether this node is responsible for prefetching the file. All nodes derive the same responsible node
     /// (the coordinator) from the file's cache key. A node whose network zone downloads through another zone is never
     /// responsible.
-    fn is_responsible_for_file(&self, wanted: &PlannedFile) -> bool {
+    fn is_responsible_for_file(&self, file: &PlannedFile) -> bool {
         let (key, classified) =
-            self.0.fetcher.components().options.cache_url_and_expected_content(&wanted.url, wanted.checksum.as_ref());
+            self.0.fetcher.components().options.cache_url_and_expected_content(&file.url, file.checksum.as_ref());
         self.0.site.has_no_peers() || self.0.site.is_first_to_prefetch(&classified.cache_lookup_key(&key))
     }
 
-    /// Waits until `PEER_PREFETCH_TIMEOUT` after `since` for another node to download the file. Returns whether
+    /// Waits until `PEER_PREFETCH_TIMEOUT` after `planned_at` for another node to download the file. Returns whether
     /// any node has now cached the file.
-    async fn wait_for_peer_download(&self, wanted: &PlannedFile, since: Timestamp) -> bool {
+    async fn wait_for_peer_download(&self, file: &PlannedFile, planned_at: Timestamp) -> bool {
         loop {
-            if self.0.fetcher.is_cached_on_any_node(&wanted.url, wanted.checksum.as_ref()).await {
+            if self.0.fetcher.is_cached_on_any_node(&file.url, file.checksum.as_ref()).await {
                 return true;
             }
-            if self.0.clock.now().since(since) >= PEER_PREFETCH_TIMEOUT {
+            if self.0.clock.now().since(planned_at) >= PEER_PREFETCH_TIMEOUT {
                 return false;
             }
             tokio::time::sleep(WAITING_PREFETCH_POLL_INTERVAL).await;

@@ -82,18 +82,18 @@ pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, 
     let (listed, missing) = plan_prepopulate_packages(&in_use, options.listed);
     let (mut seen, mut bytes) = (BTreeSet::new(), 0_u64);
     let mut plan = PrefetchPlan { missing, ..PrefetchPlan::default() };
-    for wanted in plan_popular_packages(&in_use, options.popular).into_iter().chain(listed) {
-        if !seen.insert(wanted.url.clone()) {
+    for file in plan_popular_packages(&in_use, options.popular).into_iter().chain(listed) {
+        if !seen.insert(file.url.clone()) {
             continue;
         }
-        let is_measured = wanted.checksum.as_ref().is_none_or(|checksum| checksum.size.is_some());
-        let with = bytes.saturating_add(if is_measured { wanted.size } else { ASSUMED_INSTALLER_IMAGE_BYTES });
-        if with > options.bytes_max || plan.files.len() >= PLANNED_FILES_MAX {
+        let is_size_known = file.checksum.as_ref().is_none_or(|checksum| checksum.size.is_some());
+        let new_total = bytes.saturating_add(if is_size_known { file.size } else { ASSUMED_INSTALLER_IMAGE_BYTES });
+        if new_total > options.bytes_max || plan.files.len() >= PLANNED_FILES_MAX {
             plan.is_truncated = true;
             continue;
         }
-        bytes = with;
-        plan.files.push(wanted);
+        bytes = new_total;
+        plan.files.push(file);
     }
     plan
 }
@@ -102,39 +102,39 @@ pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, 
 /// yet. The result is sorted with the most requested package first.
 fn plan_popular_packages(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedFile> {
     let demands: HashMap<&str, f64> = popular.iter().map(|(name, demand)| (name.as_str(), *demand)).collect();
-    let mut wanted = Vec::new();
+    let mut planned = Vec::new();
     if demands.is_empty() {
-        return wanted;
+        return planned;
     }
     for view in views.iter().filter(|view| !view.earlier.is_empty()) {
         let mut newest: BTreeMap<&str, (&PackageCatalogue, usize, &str)> = BTreeMap::new();
         for catalogue in &view.catalogues {
-            let briefs = (0..catalogue.len()).filter_map(|index| Some((index, catalogue.package_summary(index)?)));
-            for (index, brief) in briefs {
-                let called = package_name_from_path(&format!("{}{}", view.base, brief.path));
-                let Some((name, _)) = called.and_then(|called| demands.get_key_value(called.as_str())) else {
+            let summaries = (0..catalogue.len()).filter_map(|index| Some((index, catalogue.package_summary(index)?)));
+            for (index, summary) in summaries {
+                let package_name = package_name_from_path(&format!("{}{}", view.base, summary.path));
+                let Some((name, _)) = package_name.and_then(|package_name| demands.get_key_value(package_name.as_str())) else {
                     continue;
                 };
-                let is_newer = |than: &str| catalogue.metadata_format().compare_versions(brief.version, than).is_gt();
+                let is_newer = |than: &str| catalogue.metadata_format().compare_versions(summary.version, than).is_gt();
                 if newest.get(name).is_none_or(|(_, _, version)| is_newer(version)) {
-                    newest.insert(name, (catalogue, index, brief.version));
+                    newest.insert(name, (catalogue, index, summary.version));
                 }
             }
         }
         for (name, (catalogue, index, _)) in newest {
             let demand = demands.get(name).copied().unwrap_or_default();
             let file = planned_file_for_package(view, catalogue, index, PrefetchReason::Popular(demand));
-            let was_there =
+            let was_listed_earlier =
                 |path: &str| view.earlier.iter().any(|earlier| earlier.find_package_by_path(path).is_some());
-            wanted.extend(file.filter(|(path, _)| !was_there(path)).map(|(_, wanted)| wanted));
+            planned.extend(file.filter(|(path, _)| !was_listed_earlier(path)).map(|(_, file)| file));
         }
     }
-    let demand = |wanted: &PlannedFile| match wanted.reason {
+    let demand = |file: &PlannedFile| match file.reason {
         PrefetchReason::Popular(demand) => demand,
         PrefetchReason::Listed | PrefetchReason::Dependency => 0.0,
     };
-    wanted.sort_by(|a, b| demand(b).total_cmp(&demand(a)).then_with(|| a.url.cmp(&b.url)));
-    wanted
+    planned.sort_by(|a, b| demand(b).total_cmp(&demand(a)).then_with(|| a.url.cmp(&b.url)));
+    planned
 }
 
 /// The package indexes used by machines with the same package format, release and architecture.
@@ -147,14 +147,14 @@ struct PackageIndexesForPlatform<'o> {
 /// the files to download and the missing packages.
 fn plan_prepopulate_packages(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let (mut wanted, mut unmet) = (Vec::new(), BTreeSet::new());
+    let (mut planned, mut unmet) = (Vec::new(), BTreeSet::new());
     let mut unknown: BTreeMap<&str, usize> = BTreeMap::new();
     let groups = if names.is_empty() { BTreeMap::new() } else { group_indexes_by_platform(views) };
     for ((family, release, arch), group) in &groups {
         let Some(metadata) = family.metadata_format() else { continue };
-        let stock = CatalogueSet(group.catalogues.iter().map(|(_, catalogue)| *catalogue).collect());
+        let catalogue_set = CatalogueSet(group.catalogues.iter().map(|(_, catalogue)| *catalogue).collect());
         let resolution = resolve::resolve_dependencies(
-            &stock,
+            &catalogue_set,
             metadata,
             Some(arch).filter(|arch| !arch.is_empty()).map(|it| &**it),
             &names,
@@ -162,21 +162,21 @@ fn plan_prepopulate_packages(views: &[&RepositoryView], names: &[String]) -> (Ve
         // Mark every package as a dependency for now. The packages that match `names` get the reason `Listed` in a
         // later loop.
         for index in &resolution.packages {
-            let Some((catalogue, index)) = stock.locate_package(*index) else { continue };
+            let Some((catalogue, index)) = catalogue_set.locate_package(*index) else { continue };
             let Some((view, _)) = group.catalogues.iter().find(|(_, one)| std::ptr::eq(*one, catalogue)) else {
                 continue;
             };
-            wanted.extend(
-                planned_file_for_package(view, catalogue, index, PrefetchReason::Dependency).map(|(_, wanted)| wanted),
+            planned.extend(
+                planned_file_for_package(view, catalogue, index, PrefetchReason::Dependency).map(|(_, file)| file),
             );
         }
         for missing in resolution.missing {
             match (missing.needed_by, names.iter().find(|name| **name == missing.dependency)) {
                 (None, Some(name)) => *unknown.entry(name).or_default() += 1,
-                (by, _) => {
-                    let by = by.unwrap_or_default();
+                (needed_by, _) => {
+                    let needed_by = needed_by.unwrap_or_default();
                     unmet.insert(format!(
-                        "{} (needed by {by}, {} {arch})",
+                        "{} (needed by {needed_by}, {} {arch})",
                         missing.dependency,
                         release.as_deref().unwrap_or("any release")
                     ));
@@ -184,10 +184,10 @@ fn plan_prepopulate_packages(views: &[&RepositoryView], names: &[String]) -> (Ve
             }
         }
     }
-    for wanted in &mut wanted {
-        let name = wanted.name.rsplit_once(':').map_or("", |(name, _)| name);
+    for file in &mut planned {
+        let name = file.name.rsplit_once(':').map_or("", |(name, _)| name);
         if names.iter().any(|pattern| resolve::matches_wildcard_pattern(pattern, name)) {
-            wanted.reason = PrefetchReason::Listed;
+            file.reason = PrefetchReason::Listed;
         }
     }
     let images = plan_installer_images(views, &names);
@@ -195,16 +195,16 @@ fn plan_prepopulate_packages(views: &[&RepositoryView], names: &[String]) -> (Ve
     // Report a package name as missing only if no combination of package format, release and architecture has the
     // package.
     let is_unknown = |name: &str| groups.is_empty() || unknown.get(name) == Some(&groups.len());
-    let nowhere = names.iter().filter(|name| is_unknown(name) && !is_image(name));
-    let missing = nowhere.map(|name| (*name).to_owned()).chain(unmet);
+    let not_found = names.iter().filter(|name| is_unknown(name) && !is_image(name));
+    let missing = not_found.map(|name| (*name).to_owned()).chain(unmet);
     let missing = missing.take(REPORTED_MISSING_PACKAGES_MAX).collect();
-    wanted.extend(images);
-    (wanted, missing)
+    planned.extend(images);
+    (planned, missing)
 }
 
 /// Returns the installer files, such as kernels and boot images, whose file names match one of `names`.
 fn plan_installer_images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
-    let wanted = |image: &ListedFile| {
+    let plan_if_listed = |image: &ListedFile| {
         let name = image.url.as_str().rsplit('/').next()?;
         let (url, checksum, name) = (image.url.clone(), Some(image.checksum.clone()), name.to_owned());
         let size = image.checksum.size.unwrap_or_default();
@@ -218,7 +218,7 @@ fn plan_installer_images(views: &[&RepositoryView], names: &[&str]) -> Vec<Plann
             reason: PrefetchReason::Listed,
         })
     };
-    views.iter().flat_map(|view| &view.images).filter_map(wanted).collect()
+    views.iter().flat_map(|view| &view.images).filter_map(plan_if_listed).collect()
 }
 
 type IndexGroupKey = (Family, Option<String>, String);
@@ -229,7 +229,7 @@ fn group_indexes_by_platform<'o>(
     views: &[&'o RepositoryView],
 ) -> BTreeMap<IndexGroupKey, PackageIndexesForPlatform<'o>> {
     let mut groups: BTreeMap<IndexGroupKey, PackageIndexesForPlatform<'o>> = BTreeMap::new();
-    let mut for_all = Vec::new();
+    let mut without_release = Vec::new();
     for view in views {
         let release = release_from_metadata_url(&view.url);
         for catalogue in &view.catalogues {
@@ -240,19 +240,19 @@ fn group_indexes_by_platform<'o>(
                     .or_default()
                     .catalogues
                     .push((view, catalogue)),
-                None => for_all.push((*view, &**catalogue, arch)),
+                None => without_release.push((*view, &**catalogue, arch)),
             }
         }
     }
-    for (view, catalogue, arch) in for_all {
-        let fits = |kind: &IndexGroupKey| kind.0 == catalogue.family() && (arch.is_empty() || kind.2 == arch);
-        let mut fitting: Vec<&mut PackageIndexesForPlatform<'o>> =
-            groups.iter_mut().filter(|(kind, _)| fits(kind)).map(|(_, group)| group).collect();
-        if fitting.is_empty() {
+    for (view, catalogue, arch) in without_release {
+        let matches_group = |key: &IndexGroupKey| key.0 == catalogue.family() && (arch.is_empty() || key.2 == arch);
+        let mut matching_groups: Vec<&mut PackageIndexesForPlatform<'o>> =
+            groups.iter_mut().filter(|(key, _)| matches_group(key)).map(|(_, group)| group).collect();
+        if matching_groups.is_empty() {
             groups.entry((catalogue.family(), None, arch)).or_default().catalogues.push((view, catalogue));
             continue;
         }
-        fitting.iter_mut().for_each(|group| group.catalogues.push((view, catalogue)));
+        matching_groups.iter_mut().for_each(|group| group.catalogues.push((view, catalogue)));
     }
     groups
 }
@@ -263,8 +263,8 @@ fn most_common_architecture(catalogue: &PackageCatalogue) -> Option<String> {
     let family = catalogue.metadata_format();
     let counted = || catalogue.package_counts_by_arch().iter().filter(|(arch, _)| !family.is_source(arch));
     counted().next()?;
-    let most = counted().filter(|(arch, _)| !family.is_arch_independent(arch)).max_by_key(|(_, count)| **count);
-    Some(most.map(|(arch, _)| arch.clone()).unwrap_or_default())
+    let most_common = counted().filter(|(arch, _)| !family.is_arch_independent(arch)).max_by_key(|(_, count)| **count);
+    Some(most_common.map(|(arch, _)| arch.clone()).unwrap_or_default())
 }
 
 /// Infers a repository's distribution release from the URL of its top-level metadata.
@@ -279,13 +279,13 @@ pub(super) fn planned_file_for_package(
     view: &RepositoryView,
     catalogue: &PackageCatalogue,
     index: usize,
-    why: PrefetchReason,
+    reason: PrefetchReason,
 ) -> Option<(String, PlannedFile)> {
     let package = catalogue.package_at_index(index)?;
     let url = package_request_url(&view.base, &package.path)?;
     let checksum = package.checksum();
     let name = package_name_from_path(url.as_str()).unwrap_or_else(|| format!("{}:{}", package.name, package.arch));
-    Some((package.path, PlannedFile { url, name, version: package.version, size: package.size, checksum, reason: why }))
+    Some((package.path, PlannedFile { url, name, version: package.version, size: package.size, checksum, reason }))
 }
 
 #[cfg(test)]
@@ -308,10 +308,10 @@ mod tests {
         let paragraph = |line: &str| {
             let mut words = line.splitn(5, ' ');
             let mut word = || words.next().unwrap_or_default();
-            let (name, version, arch, size, needs) = (word(), word(), word(), word(), word());
+            let (name, version, arch, size, depends) = (word(), word(), word(), word(), word());
             let sha = blake3::hash(line.as_bytes()).to_hex();
             format!(
-                "Package: {name}\nVersion: {version}\nArchitecture: {arch}\nFilename: pool/{name}_{version}_{arch}.deb\nSize: {size}\nSHA256: {sha}\nDepends: {needs}\n\n"
+                "Package: {name}\nVersion: {version}\nArchitecture: {arch}\nFilename: pool/{name}_{version}_{arch}.deb\nSize: {size}\nSHA256: {sha}\nDepends: {depends}\n\n"
             )
         };
         parse_package_index(Family::Deb, &lines.lines().map(paragraph).collect::<String>())
@@ -346,7 +346,7 @@ mod tests {
     }
 
     fn planned_file_names(plan: &PrefetchPlan) -> Vec<&str> {
-        plan.files.iter().map(|wanted| wanted.url.as_str().rsplit('/').next().unwrap()).collect()
+        plan.files.iter().map(|file| file.url.as_str().rsplit('/').next().unwrap()).collect()
     }
 
     #[test]
@@ -402,8 +402,8 @@ mod tests {
             "libc_5_amd64.deb",
         ];
         assert_eq!(planned_file_names(&planned), expected);
-        let why: Vec<PrefetchReason> = planned.files.iter().take(3).map(|wanted| wanted.reason).collect();
-        assert_eq!(why, [PrefetchReason::Listed, PrefetchReason::Listed, PrefetchReason::Dependency]);
+        let reasons: Vec<PrefetchReason> = planned.files.iter().take(3).map(|file| file.reason).collect();
+        assert_eq!(reasons, [PrefetchReason::Listed, PrefetchReason::Listed, PrefetchReason::Dependency]);
         assert_eq!(planned.missing, ["nothing", "gone (needed by vlc, s amd64)"]);
         assert_eq!(plan_on_day(&[], &[], &["vlc"], 100).missing, ["vlc"]);
     }
@@ -418,7 +418,7 @@ mod tests {
         let mut tree = repository_view("http://a.example.org/os/.treeinfo", &[], &[]);
         tree.images = ["boot.iso", "install.img", "pxeboot/vmlinuz"].map(image).to_vec();
         let options = ["vmlinuz", "install.*", "vlc"].map(str::to_owned);
-        let of = |bytes_max| {
+        let plan_with_limit = |bytes_max| {
             plan_prefetch(
                 &[tree.clone()],
                 PlanOptions { popular: &[], listed: &options, bytes_max },
@@ -426,11 +426,11 @@ mod tests {
             )
         };
         assert_eq!(
-            (planned_file_names(&of(2 * ASSUMED_INSTALLER_IMAGE_BYTES)), of(2 * ASSUMED_INSTALLER_IMAGE_BYTES).missing),
+            (planned_file_names(&plan_with_limit(2 * ASSUMED_INSTALLER_IMAGE_BYTES)), plan_with_limit(2 * ASSUMED_INSTALLER_IMAGE_BYTES).missing),
             (vec!["install.img", "vmlinuz"], vec!["vlc".to_owned()])
         );
         assert_eq!(
-            (planned_file_names(&of(ASSUMED_INSTALLER_IMAGE_BYTES)), of(ASSUMED_INSTALLER_IMAGE_BYTES).is_truncated),
+            (planned_file_names(&plan_with_limit(ASSUMED_INSTALLER_IMAGE_BYTES)), plan_with_limit(ASSUMED_INSTALLER_IMAGE_BYTES).is_truncated),
             (vec!["install.img"], true)
         );
     }

@@ -34,7 +34,7 @@ const WRITE_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// A handle to the access log. Dropping it writes the queued lines.
 #[derive(Debug)]
 pub struct AccessLog {
-    form: config::AccessLog,
+    log_format: config::AccessLog,
     path: PathBuf,
     shared: Arc<SharedWriterState>,
     writer: Option<JoinHandle<()>>,
@@ -64,19 +64,19 @@ struct LineQueue {
 impl AccessLog {
     /// Opens the access log for appending (mode 0640) and starts the thread that writes it. Returns `None` if the log
     /// is disabled.
-    pub fn open(form: config::AccessLog, path: &Path) -> Result<Option<Self>, Fault> {
-        if form == config::AccessLog::Off {
+    pub fn open(log_format: config::AccessLog, path: &Path) -> Result<Option<Self>, Fault> {
+        if log_format == config::AccessLog::Off {
             return Ok(None);
         }
         let operation = || format!("open the access log {}", path.display());
         let file = OpenLogFile::open(path.to_owned()).map_err(|e| Fault::from_disk_error(operation(), &e))?;
         let shared = Arc::new(SharedWriterState::default());
-        let theirs = shared.clone();
+        let writer_state = shared.clone();
         let writer = std::thread::Builder::new()
             .name("access-log".into())
-            .spawn(move || write_until_closed(&theirs, file))
+            .spawn(move || write_until_closed(&writer_state, file))
             .map_err(|e| Fault::internal(format!("cannot start the thread that writes the access log: {e}")))?;
-        Ok(Some(Self { form, path: path.to_owned(), shared, writer: Some(writer) }))
+        Ok(Some(Self { log_format, path: path.to_owned(), shared, writer: Some(writer) }))
     }
 
     /// Formats a finished request as a log line and queues the line for writing. Never blocks on the disk.
@@ -86,7 +86,7 @@ impl AccessLog {
         }
         LINE_BUFFER.with_borrow_mut(|line| {
             line.clear();
-            format::write_log_line(self.form, record, line);
+            format::write_log_line(self.log_format, record, line);
             self.enqueue(line.as_bytes());
         });
     }
@@ -117,11 +117,11 @@ impl AccessLog {
         self.shared.work.notify_one();
     }
 
-    /// Returns the most recent requests whose log line contains `part` and whose URL satisfies `wanted`, newest first.
-    /// Blocks on the disk.
-    pub fn search(&self, part: &str, wanted: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
+    /// Returns the most recent requests whose log line contains `substring` and whose URL satisfies `url_matches`,
+    /// newest first. Blocks on the disk.
+    pub fn search(&self, substring: &str, url_matches: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
         self.flush();
-        log_search::search(&[&rotated_path(&self.path), &self.path], part, wanted)
+        log_search::search(&[&rotated_path(&self.path), &self.path], substring, url_matches)
     }
 
     /// Blocks until all queued lines have been written.
@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn full_queue_drops_and_counts_lines() {
         let log =
-            AccessLog { form: config::AccessLog::Squid, path: PathBuf::new(), shared: Arc::default(), writer: None };
+            AccessLog { log_format: config::AccessLog::Squid, path: PathBuf::new(), shared: Arc::default(), writer: None };
         let url = format!("http://example.org/{}", "x".repeat(3000));
         (0..500).for_each(|_| log.write(&example_record(&url)));
         assert!(log.shared.lock_queue().pending.len() <= QUEUED_LOG_BYTES_MAX);
@@ -336,9 +336,9 @@ mod tests {
 
     #[test]
     fn disabled_log_opens_no_file() {
-        let nowhere = Path::new("/nonexistent/access.log");
-        assert!(AccessLog::open(config::AccessLog::Off, nowhere).unwrap().is_none());
-        let fault = AccessLog::open(config::AccessLog::Squid, nowhere).unwrap_err();
+        let missing_path = Path::new("/nonexistent/access.log");
+        assert!(AccessLog::open(config::AccessLog::Off, missing_path).unwrap().is_none());
+        let fault = AccessLog::open(config::AccessLog::Squid, missing_path).unwrap_err();
         assert!(fault.to_string().contains("/nonexistent/access.log"));
     }
 }

@@ -44,8 +44,8 @@ impl Counter {
         Self::with_labels(name, help, |_| Labels::new())
     }
 
-    pub(super) fn add(&self, by: u64) {
-        self.add_to_series(0, by);
+    pub(super) fn add(&self, amount: u64) {
+        self.add_to_series(0, amount);
     }
 
     pub(super) fn unlabelled_value(&self) -> u64 {
@@ -60,20 +60,20 @@ impl<const N: usize> Counter<N> {
         Self { name, help, labels, shards: std::array::from_fn(shard) }
     }
 
-    pub(super) fn add_to_series(&self, place: usize, by: u64) {
-        self.shards[current_thread_shard()].0[place].fetch_add(by, Ordering::Relaxed);
+    pub(super) fn add_to_series(&self, index: usize, amount: u64) {
+        self.shards[current_thread_shard()].0[index].fetch_add(amount, Ordering::Relaxed);
     }
 
-    pub(super) fn series_value(&self, place: usize) -> u64 {
-        self.shards.iter().map(|shard| shard.0[place].load(Ordering::Relaxed)).sum()
+    pub(super) fn series_value(&self, index: usize) -> u64 {
+        self.shards.iter().map(|shard| shard.0[index].load(Ordering::Relaxed)).sum()
     }
 }
 
 impl<const N: usize> Metric for Counter<N> {
     fn export(&self, page: &mut MetricsPage) {
         page.start_metric_family(self.name, "counter", self.help);
-        for place in 0..N {
-            page.write_sample(&(self.labels)(place), self.series_value(place));
+        for index in 0..N {
+            page.write_sample(&(self.labels)(index), self.series_value(index));
         }
     }
 }
@@ -97,8 +97,8 @@ pub(super) struct SingleLabelCounter {
 }
 
 impl SingleLabelCounter {
-    pub(super) fn new(name: &'static str, help: &'static str, label: &'static str, words: &[&'static str]) -> Self {
-        let counts = words.iter().map(|word| (*word, 0)).collect();
+    pub(super) fn new(name: &'static str, help: &'static str, label: &'static str, label_values: &[&'static str]) -> Self {
+        let counts = label_values.iter().map(|value| (*value, 0)).collect();
         Self { name, help, label, counts: Mutex::new(counts) }
     }
 
@@ -144,12 +144,12 @@ mod tests {
 
     #[test]
     fn series_are_exported_as_zero_before_the_first_event() {
-        let labels = |place| vec![("kind", ["x", "y"][place])];
+        let labels = |index| vec![("kind", ["x", "y"][index])];
         let counter = Counter::<2>::with_labels("b_total", "B.", labels);
-        let words = SingleLabelCounter::new("c_total", "C.", "cause", &["corrupt"]);
+        let single_label = SingleLabelCounter::new("c_total", "C.", "cause", &["corrupt"]);
         assert_eq!(exported_sample_lines(&counter), ["b_total{kind=\"x\"} 0", "b_total{kind=\"y\"} 0"]);
-        assert_eq!(exported_sample_lines(&words), ["c_total{cause=\"corrupt\"} 0"]);
-        words.add("new");
-        assert_eq!(exported_sample_lines(&words), ["c_total{cause=\"corrupt\"} 0", "c_total{cause=\"new\"} 1"]);
+        assert_eq!(exported_sample_lines(&single_label), ["c_total{cause=\"corrupt\"} 0"]);
+        single_label.add("new");
+        assert_eq!(exported_sample_lines(&single_label), ["c_total{cause=\"corrupt\"} 0", "c_total{cause=\"new\"} 1"]);
     }
 }

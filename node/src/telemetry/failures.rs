@@ -29,9 +29,9 @@ impl RecentFailures {
         let subject = truncate_failure_text(subject.split('?').next().unwrap_or_default());
         let why = truncate_failure_text(&fault.to_string());
         let mut failures = self.0.lock();
-        let same = failures.iter().position(|known| known.what == subject && known.why == why);
-        let before = same.and_then(|place| failures.remove(place)).map_or(0, |known| known.times);
-        failures.push_front(RecentFailure { at, what: subject, why, times: before + 1 });
+        let duplicate = failures.iter().position(|known| known.what == subject && known.why == why);
+        let previous_count = duplicate.and_then(|index| failures.remove(index)).map_or(0, |known| known.times);
+        failures.push_front(RecentFailure { at, what: subject, why, times: previous_count + 1 });
         failures.truncate(RECENT_FAILURES_MAX);
     }
 
@@ -55,15 +55,15 @@ mod tests {
     #[test]
     fn repeated_failures_are_merged_and_the_list_is_bounded() {
         let failures = RecentFailures::default();
-        let note = |at: u64, subject: &str, why: &str| failures.record(Timestamp(at), subject, &Fault::internal(why));
-        note(1, "http://example.org/a?key=secret", "x");
-        note(2, "http://example.org/b", "x");
-        note(3, "http://example.org/a", "x");
+        let record = |at: u64, subject: &str, message: &str| failures.record(Timestamp(at), subject, &Fault::internal(message));
+        record(1, "http://example.org/a?key=secret", "x");
+        record(2, "http://example.org/b", "x");
+        record(3, "http://example.org/a", "x");
         failures.record(Timestamp(4), "/", &Fault::bad_request("no path"));
         let seen: Vec<_> = failures.latest().into_iter().map(|f| (f.at.0, f.what, f.times)).collect();
         assert_eq!(seen, [(3, "http://example.org/a".into(), 2), (2, "http://example.org/b".into(), 1)]);
         for i in 0..100 {
-            note(i, &"é".repeat(1000), &i.to_string());
+            record(i, &"é".repeat(1000), &i.to_string());
         }
         let latest = failures.latest();
         assert!(latest.len() == RECENT_FAILURES_MAX && latest[0].what.chars().count() == FAILURE_TEXT_CHARS_MAX + 1);

@@ -17,9 +17,9 @@ const LOGGED_URL_BYTES_MAX: usize = 4096;
 const LOG_FIELD_BYTES_MAX: usize = 256;
 
 /// Appends the log line for a record to `out`, including the newline. Appends nothing if the log is disabled.
-pub(super) fn write_log_line(form: config::AccessLog, record: &AccessRecord<'_>, out: &mut String) {
+pub(super) fn write_log_line(log_format: config::AccessLog, record: &AccessRecord<'_>, out: &mut String) {
     // Writing to a `String` cannot fail.
-    let _ = match form {
+    let _ = match log_format {
         config::AccessLog::Squid => write_squid_line(record, out),
         config::AccessLog::Combined => write_combined_line(record, out),
         config::AccessLog::Json => write_json_line(record, out),
@@ -97,8 +97,8 @@ impl fmt::Display for UnquotedLogField<'_> {
         if self.0.is_empty() {
             return f.write_str("-");
         }
-        let plain = |b: u8| b.is_ascii_graphic() && !matches!(b, b'"' | b'\\');
-        write_escaped(f, self.0, self.1, plain, |f, b| write!(f, "%{b:02X}"))
+        let is_safe = |b: u8| b.is_ascii_graphic() && !matches!(b, b'"' | b'\\');
+        write_escaped(f, self.0, self.1, is_safe, |f, b| write!(f, "%{b:02X}"))
     }
 }
 
@@ -107,8 +107,8 @@ struct QuotedLogField<'a>(&'a str, usize);
 
 impl fmt::Display for QuotedLogField<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let plain = |b: u8| (b.is_ascii_graphic() || b == b' ') && !matches!(b, b'"' | b'\\');
-        write_escaped(f, self.0, self.1, plain, |f, b| write!(f, "\\x{b:02X}"))
+        let is_safe = |b: u8| (b.is_ascii_graphic() || b == b' ') && !matches!(b, b'"' | b'\\');
+        write_escaped(f, self.0, self.1, is_safe, |f, b| write!(f, "\\x{b:02X}"))
     }
 }
 
@@ -117,7 +117,7 @@ struct JsonEscaped<'a>(&'a str, usize);
 
 impl fmt::Display for JsonEscaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (text, cut) = truncate(self.0, self.1);
+        let (text, ellipsis) = truncate(self.0, self.1);
         for c in text.chars() {
             match c {
                 '"' | '\\' => write!(f, "\\{c}")?,
@@ -130,27 +130,27 @@ impl fmt::Display for JsonEscaped<'_> {
                 }
             }
         }
-        f.write_str(cut)
+        f.write_str(ellipsis)
     }
 }
 
-/// Writes `text`, truncated to `max` bytes. Runs of `plain` bytes are written unchanged, and all other bytes are passed
-/// to `escape`.
+/// Writes `text`, truncated to `max` bytes. Bytes that satisfy `is_safe` are written unchanged, and all other bytes are
+/// passed to `escape`.
 fn write_escaped(
     f: &mut fmt::Formatter<'_>,
     text: &str,
     max: usize,
-    plain: impl Fn(u8) -> bool,
+    is_safe: impl Fn(u8) -> bool,
     escape: impl Fn(&mut fmt::Formatter<'_>, u8) -> fmt::Result,
 ) -> fmt::Result {
-    let (text, cut) = truncate(text, max);
-    for piece in text.as_bytes().chunk_by(|a, b| plain(*a) && plain(*b)) {
+    let (text, ellipsis) = truncate(text, max);
+    for piece in text.as_bytes().chunk_by(|a, b| is_safe(*a) && is_safe(*b)) {
         match std::str::from_utf8(piece) {
-            Ok(run) if plain(piece[0]) => f.write_str(run)?,
+            Ok(run) if is_safe(piece[0]) => f.write_str(run)?,
             _ => piece.iter().try_for_each(|b| escape(f, *b))?,
         }
     }
-    f.write_str(cut)
+    f.write_str(ellipsis)
 }
 
 /// Truncates `text` to at most `max` bytes. Also returns the suffix to append, which is `...` if text was removed.
@@ -220,9 +220,9 @@ mod tests {
         }
     }
 
-    fn format_log_line(form: config::AccessLog, record: &AccessRecord<'_>) -> String {
+    fn format_log_line(log_format: config::AccessLog, record: &AccessRecord<'_>) -> String {
         let mut out = String::new();
-        write_log_line(form, record, &mut out);
+        write_log_line(log_format, record, &mut out);
         out
     }
 
@@ -237,16 +237,16 @@ mod tests {
 
     #[test]
     fn hits_aborts_and_tunnels_are_logged_with_squid_result_codes() {
-        let with = |change: &dyn Fn(&mut AccessRecord<'static>)| {
+        let squid_line_with = |change: &dyn Fn(&mut AccessRecord<'static>)| {
             let mut r = example_record();
             change(&mut r);
             format_log_line(config::AccessLog::Squid, &r)
         };
-        insta::assert_snapshot!(with(&|r| {
+        insta::assert_snapshot!(squid_line_with(&|r| {
             (r.outcome, r.from, r.content_type) = (Outcome::MemoryHit, None, Some("text/html; charset=utf-8"));
         }), @r##"1793526185.007     42 192.0.2.7 TCP_MEM_HIT/200 1234567 GET http://example.org/debian/pool/vim_9.1_amd64.deb - HIER_NONE/- text/html"##);
-        insta::assert_snapshot!(with(&|r| (r.aborted, r.bytes) = (true, 17)), @r##"1793526185.007     42 192.0.2.7 TCP_MISS_ABORTED/200 17 GET http://example.org/debian/pool/vim_9.1_amd64.deb - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
-        insta::assert_snapshot!(with(&|r| {
+        insta::assert_snapshot!(squid_line_with(&|r| (r.aborted, r.bytes) = (true, 17)), @r##"1793526185.007     42 192.0.2.7 TCP_MISS_ABORTED/200 17 GET http://example.org/debian/pool/vim_9.1_amd64.deb - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
+        insta::assert_snapshot!(squid_line_with(&|r| {
             (r.method, r.url, r.outcome, r.status) = ("CONNECT", "example.org:443", Outcome::Tunnel, 200);
             (r.content_type, r.from) = (None, Some("FIRSTUP_PARENT/squid"));
         }), @r##"1793526185.007     42 192.0.2.7 TCP_TUNNEL/200 1234567 CONNECT example.org:443 - FIRSTUP_PARENT/squid -"##);
@@ -268,8 +268,8 @@ mod tests {
     fn query_strings_are_redacted_in_every_format() {
         let mut r = example_record();
         (r.url, r.referer) = ("http://example.org/a?key=secret&e=a@b", Some("http://example.org/?secret"));
-        for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
-            let line = format_log_line(form, &r);
+        for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+            let line = format_log_line(log_format, &r);
             assert!(
                 line.contains("http://example.org/a?") && !line.contains("secret") && !line.contains("a@b"),
                 "{line}"
@@ -282,8 +282,8 @@ mod tests {
         let mut r = example_record();
         r.url = "https://dl.example.org/hV7sQ2pLx9KdTz4R/deb/pool/a_1_all.deb";
         r.referer = Some(r.url);
-        for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
-            let line = format_log_line(form, &r);
+        for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+            let line = format_log_line(log_format, &r);
             assert!(
                 line.contains("https://dl.example.org/***/deb/pool/a_1_all.deb") && !line.contains("hV7s"),
                 "{line}"
@@ -296,8 +296,8 @@ mod tests {
         let url = format!("http://example.org/{}", "\u{e9}".repeat(9000));
         let mut r = example_record();
         r.url = &url;
-        for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
-            let line = format_log_line(form, &r);
+        for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+            let line = format_log_line(log_format, &r);
             assert!(line.len() < 3 * LOGGED_URL_BYTES_MAX + 1000, "{}", line.len());
             assert!(line.contains("..."));
         }
@@ -305,12 +305,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_request_is_logged_as_one_printable_ascii_line(url in ".*", method in ".*", agent in ".*", kind in ".*") {
+        fn any_request_is_logged_as_one_printable_ascii_line(url in ".*", method in ".*", agent in ".*", content_type in ".*") {
             let mut r = example_record();
             (r.url, r.method) = (&url, &method);
-            (r.user_agent, r.referer, r.content_type) = (Some(agent.as_str()), Some(url.as_str()), Some(kind.as_str()));
-            for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
-                let line = format_log_line(form, &r);
+            (r.user_agent, r.referer, r.content_type) = (Some(agent.as_str()), Some(url.as_str()), Some(content_type.as_str()));
+            for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+                let line = format_log_line(log_format, &r);
                 let text = line.strip_suffix('\n').unwrap();
                 prop_assert!(text.bytes().all(|b| b.is_ascii_graphic() || b == b' '), "{text}");
             }

@@ -21,15 +21,15 @@ const SEARCH_RESULTS_MAX: usize = 200;
 /// Lines with more bytes than this are skipped, because the node does not write such long lines.
 const LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 
-/// Returns the most recent requests whose log line contains `part` in any letter case and whose URL satisfies `wanted`,
-/// newest first. `files` must be ordered from oldest to newest. Blocks on the disk.
-pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
-    let (mut found, part) = (VecDeque::new(), part.to_ascii_lowercase());
+/// Returns the most recent requests whose log line contains `substring` in any letter case and whose URL satisfies
+/// `url_matches`, newest first. `files` must be ordered from oldest to newest. Blocks on the disk.
+pub(super) fn search(files: &[&Path], substring: &str, url_matches: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
+    let (mut found, substring) = (VecDeque::new(), substring.to_ascii_lowercase());
     for file in files {
         // Errors are ignored, because the rotated file may not exist.
         let _ = for_each_recent_line(file, |line| {
-            let request = Some(line).filter(|line| line.to_ascii_lowercase().contains(&part)).and_then(parse_line);
-            if let Some(request) = request.filter(|request| wanted(&request.url)) {
+            let request = Some(line).filter(|line| line.to_ascii_lowercase().contains(&substring)).and_then(parse_line);
+            if let Some(request) = request.filter(|request| url_matches(&request.url)) {
                 found.push_front(request);
                 found.truncate(SEARCH_RESULTS_MAX);
             }
@@ -38,14 +38,14 @@ pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool)
     found.into()
 }
 
-fn for_each_recent_line(path: &Path, mut each: impl FnMut(&str)) -> io::Result<()> {
+fn for_each_recent_line(path: &Path, mut visit: impl FnMut(&str)) -> io::Result<()> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
     file.seek(SeekFrom::Start(len.saturating_sub(SEARCHED_BYTES_PER_FILE)))?;
     let (mut reader, mut line) = (BufReader::new(file), Vec::new());
     while reader.read_until(b'\n', &mut line)? > 0 {
         if let Some(line) = std::str::from_utf8(&line).ok().filter(|line| line.len() <= LOG_LINE_BYTES_MAX) {
-            each(line);
+            visit(line);
         }
         line.clear();
     }
@@ -62,8 +62,8 @@ fn parse_line(line: &str) -> Option<LoggedRequest> {
 }
 
 fn parse_squid_line(line: &str) -> Option<LoggedRequest> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let [at, _, client, result, bytes, _, url, _, from, _] = words[..] else { return None };
+    let columns: Vec<&str> = line.split_whitespace().collect();
+    let [at, _, client, result, bytes, _, url, _, from, _] = columns[..] else { return None };
     let (seconds, milliseconds) = at.split_once('.')?;
     let (code, status) = result.split_once('/')?;
     let status = status.parse().ok()?;
@@ -156,13 +156,13 @@ mod tests {
     fn lines_of_every_format_can_be_parsed_back() {
         let outcomes =
             [Outcome::MemoryHit, Outcome::Hit, Outcome::Miss, Outcome::Collapsed, Outcome::Stale, Outcome::Error];
-        for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+        for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
             for outcome in outcomes.into_iter().chain([Outcome::PeerHit, Outcome::RefreshModified, Outcome::Denied]) {
                 let from = (outcome == Outcome::PeerHit).then_some("SIBLING_HIT/lab2");
                 let mut line = String::new();
-                format::write_log_line(form, &example_record("http://example.org/a_1.deb", outcome, from), &mut line);
+                format::write_log_line(log_format, &example_record("http://example.org/a_1.deb", outcome, from), &mut line);
                 let request = parse_line(&line).unwrap_or_else(|| panic!("{line}"));
-                let is_combined = form == config::AccessLog::Combined;
+                let is_combined = log_format == config::AccessLog::Combined;
                 assert_eq!(request.outcome, (!is_combined).then_some(outcome), "{line}");
                 assert_eq!(request.from.as_deref(), from.filter(|_| !is_combined).map(|_| "lab2"));
                 assert_eq!(

@@ -19,11 +19,11 @@ pub struct PeerTrafficCounters {
 }
 
 /// Renders the response body for `/-/metrics`.
-pub fn render_metrics(telemetry: &Telemetry, status: &Status, health: &Health, site: PeerTrafficCounters) -> String {
+pub fn render_metrics(telemetry: &Telemetry, status: &Status, health: &Health, peer_counters: PeerTrafficCounters) -> String {
     let mut page = MetricsPage::default();
     write_node_status_metrics(&mut page, status, health);
     write_repository_metrics(&mut page, status);
-    write_peer_metrics(&mut page, site);
+    write_peer_metrics(&mut page, peer_counters);
     telemetry.all_counters().into_iter().for_each(|metric| metric.export(&mut page));
     let dropped = telemetry.access_log().map_or(0, |log| log.dropped_line_count());
     page.write_unlabelled_metric(
@@ -108,29 +108,29 @@ fn write_node_status_metrics(page: &mut MetricsPage, status: &Status, health: &H
 fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
     // Remove duplicate URLs. Two URLs that differ only in a secret are identical after redaction, and Prometheus does
     // not allow the same time series twice.
-    let roots: BTreeMap<&str, &TopLevelMetadataStatus> =
-        status.repos.iter().flat_map(|repo| &repo.roots).map(|root| (root.url.as_str(), root)).collect();
-    let roots = || roots.values();
+    let top_level_files: BTreeMap<&str, &TopLevelMetadataStatus> =
+        status.repos.iter().flat_map(|repo| &repo.roots).map(|top_level| (top_level.url.as_str(), top_level)).collect();
+    let top_level_files = || top_level_files.values();
     page.start_metric_family(
         "imirror_repo_packages",
         "gauge",
         "Files listed in the parsed package indexes of a repository.",
     );
-    roots().for_each(|root| page.write_sample(&[("root", &root.url)], root.packages));
+    top_level_files().for_each(|top_level| page.write_sample(&[("root", &top_level.url)], top_level.packages));
     page.start_metric_family(
         "imirror_repo_made_timestamp_seconds",
         "gauge",
         "Publication time stated in the repository's current metadata.",
     );
-    for (root, made) in roots().filter_map(|root| Some((root, root.made?))) {
-        page.write_sample(&[("root", &root.url)], made);
+    for (top_level, published) in top_level_files().filter_map(|top_level| Some((top_level, top_level.made?))) {
+        page.write_sample(&[("root", &top_level.url)], published);
     }
     page.start_metric_family(
         "imirror_repo_switched_timestamp_seconds",
         "gauge",
         "Time at which the node started serving the repository's current metadata.",
     );
-    roots().for_each(|root| page.write_sample(&[("root", &root.url)], root.since.unix_seconds()));
+    top_level_files().for_each(|top_level| page.write_sample(&[("root", &top_level.url)], top_level.since.unix_seconds()));
     let prefetcher = &status.helper;
     for (name, help, value) in [
         ("imirror_helper_wanted_packages", "Packages selected for prefetching.", prefetcher.wanted),
@@ -155,17 +155,17 @@ fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
     }
 }
 
-fn write_peer_metrics(page: &mut MetricsPage, site: PeerTrafficCounters) {
+fn write_peer_metrics(page: &mut MetricsPage, peer_counters: PeerTrafficCounters) {
     let families = [
         (
             "imirror_handshakes_refused_total",
             "Connections from other nodes that were refused during the handshake.",
-            site.handshakes_refused,
+            peer_counters.handshakes_refused,
         ),
-        ("imirror_frames_received_total", "Messages received from other nodes.", site.frames_received),
-        ("imirror_frames_sent_total", "Messages sent to other nodes.", site.frames_sent),
-        ("imirror_misbehaved_total", "Protocol violations by other nodes.", site.misbehaved),
-        ("imirror_noise_packets_total", "UDP packets received that did not come from a node.", site.noise),
+        ("imirror_frames_received_total", "Messages received from other nodes.", peer_counters.frames_received),
+        ("imirror_frames_sent_total", "Messages sent to other nodes.", peer_counters.frames_sent),
+        ("imirror_misbehaved_total", "Protocol violations by other nodes.", peer_counters.misbehaved),
+        ("imirror_noise_packets_total", "UDP packets received that did not come from a node.", peer_counters.noise),
     ];
     for (name, help, count) in families {
         page.write_unlabelled_metric(name, "counter", help, count);

@@ -58,7 +58,7 @@ pub struct AccessRecord<'a> {
     pub referer: Option<&'a str>,
     /// Whether the client disconnected before the response was complete.
     pub aborted: bool,
-    /// The kind of error (`Fault::label`) that interrupted the response or was sent instead of it.
+    /// The kind of error (`Fault::cause_label`) that interrupted the response or was sent instead of it.
     pub fault: Option<&'static str>,
 }
 
@@ -75,7 +75,7 @@ const BYTE_SOURCE_LABELS: [&str; 4] = ["memory", "disk", "peers", "upstream"];
 const OUTCOME_COUNT: usize = Outcome::ALL.len();
 const CONTENT_KIND_COUNT: usize = RequestedContentKind::ALL.len();
 
-/// All values of `Fault::label`. They are listed here so that each one is exported as zero from startup.
+/// All values of `Fault::cause_label`. They are listed here so that each one is exported as zero from startup.
 const FAULT_LABELS: [&str; 25] = [
     "bad-request",
     "changed",
@@ -136,22 +136,22 @@ impl Telemetry {
             requests: Counter::with_labels(
                 "imirror_requests_total",
                 "Completed requests, by outcome and class.",
-                |place| {
+                |index| {
                     vec![
-                        ("outcome", Outcome::ALL[place / CONTENT_KIND_COUNT].label()),
-                        ("class", RequestedContentKind::ALL[place % CONTENT_KIND_COUNT].label()),
+                        ("outcome", Outcome::ALL[index / CONTENT_KIND_COUNT].label()),
+                        ("class", RequestedContentKind::ALL[index % CONTENT_KIND_COUNT].label()),
                     ]
                 },
             ),
             bytes_to_clients: Counter::with_labels(
                 "imirror_sent_bytes_total",
                 "Response body bytes sent to clients, by class.",
-                |place| vec![("class", RequestedContentKind::ALL[place].label())],
+                |index| vec![("class", RequestedContentKind::ALL[index].label())],
             ),
             bytes_from: Counter::with_labels(
                 "imirror_source_bytes_total",
                 "Response body bytes, by source.",
-                |place| vec![("source", BYTE_SOURCE_LABELS[place])],
+                |index| vec![("source", BYTE_SOURCE_LABELS[index])],
             ),
             bytes_saved: Counter::new(
                 "imirror_saved_bytes_total",
@@ -227,11 +227,11 @@ impl Telemetry {
     pub fn count_request(
         &self,
         outcome: Outcome,
-        subject: RequestedContentKind,
+        content_kind: RequestedContentKind,
         is_aborted: bool,
         fault: Option<&'static str>,
     ) {
-        self.requests.add_to_series(request_counter_index(outcome, subject), 1);
+        self.requests.add_to_series(request_counter_index(outcome, content_kind), 1);
         if is_aborted {
             self.client_aborts.add(1);
         }
@@ -257,8 +257,8 @@ impl Telemetry {
     }
 
     /// Records whether a client updates its list of nodes automatically or has fixed node addresses.
-    pub fn record_node_discovery_method(&self, now: Timestamp, client: IpAddr, setup: NodeDiscoveryMethod) {
-        self.savings.record_node_discovery_method(now, client, setup);
+    pub fn record_node_discovery_method(&self, now: Timestamp, client: IpAddr, method: NodeDiscoveryMethod) {
+        self.savings.record_node_discovery_method(now, client, method);
     }
 
     /// Records that a client was refused because the configuration does not allow its address.
@@ -302,11 +302,11 @@ impl Telemetry {
         &self,
         now: Timestamp,
         url: &str,
-        subject: RequestedContentKind,
+        content_kind: RequestedContentKind,
         outcome: Outcome,
         bytes: u64,
     ) {
-        self.recent_requests.record(now, url, subject, outcome, bytes);
+        self.recent_requests.record(now, url, content_kind, outcome, bytes);
     }
 
     /// Returns the latest requests for repository content, newest first.
@@ -319,12 +319,12 @@ impl Telemetry {
         self.savings.has_served_from_server(server)
     }
 
-    /// Counts response body bytes that were written to a client connection. `origin` is where the bytes were read from.
+    /// Counts response body bytes that were written to a client connection. `source` is where the bytes were read from.
     /// Pass `None` for the bytes of a running download, because their source was already counted when they arrived.
-    pub fn count_bytes_sent_to_client(&self, subject: RequestedContentKind, origin: Option<ByteSource>, bytes: u64) {
-        self.bytes_to_clients.add_to_series(subject as usize, bytes);
-        if let Some(origin) = origin {
-            self.bytes_from.add_to_series(origin as usize, bytes);
+    pub fn count_bytes_sent_to_client(&self, content_kind: RequestedContentKind, source: Option<ByteSource>, bytes: u64) {
+        self.bytes_to_clients.add_to_series(content_kind as usize, bytes);
+        if let Some(source) = source {
+            self.bytes_from.add_to_series(source as usize, bytes);
         }
     }
 
@@ -382,23 +382,23 @@ impl Telemetry {
 
     /// Returns the traffic totals for `imirror status`.
     pub fn traffic_since_start(&self) -> TrafficSinceStart {
-        let requests = |wanted: &dyn Fn(Outcome) -> bool| -> u64 {
-            let outcomes = Outcome::ALL.into_iter().filter(|o| wanted(*o));
+        let requests = |include: &dyn Fn(Outcome) -> bool| -> u64 {
+            let outcomes = Outcome::ALL.into_iter().filter(|o| include(*o));
             outcomes
                 .flat_map(|o| {
                     RequestedContentKind::ALL.map(|s| self.requests.series_value(request_counter_index(o, s)))
                 })
                 .sum()
         };
-        let is = |outcome: Outcome| requests(&|o| o == outcome);
-        let bytes_from = |origin: ByteSource| self.bytes_from.series_value(origin as usize);
+        let count = |outcome: Outcome| requests(&|o| o == outcome);
+        let bytes_from = |source: ByteSource| self.bytes_from.series_value(source as usize);
         TrafficSinceStart {
             requests: requests(&|o| o != Outcome::Own),
             hits: requests(&Outcome::is_hit),
-            peer_hits: is(Outcome::PeerHit),
-            misses: is(Outcome::Miss) + is(Outcome::RefreshModified),
-            stale: is(Outcome::Stale),
-            errors: is(Outcome::Error),
+            peer_hits: count(Outcome::PeerHit),
+            misses: count(Outcome::Miss) + count(Outcome::RefreshModified),
+            stale: count(Outcome::Stale),
+            errors: count(Outcome::Error),
             bytes_to_clients: (RequestedContentKind::ALL.into_iter())
                 .filter(|s| *s != RequestedContentKind::Own)
                 .map(|s| self.bytes_to_clients.series_value(s as usize))
@@ -418,8 +418,8 @@ impl Telemetry {
     }
 }
 
-fn request_counter_index(outcome: Outcome, subject: RequestedContentKind) -> usize {
-    outcome as usize * CONTENT_KIND_COUNT + subject as usize
+fn request_counter_index(outcome: Outcome, content_kind: RequestedContentKind) -> usize {
+    outcome as usize * CONTENT_KIND_COUNT + content_kind as usize
 }
 
 #[cfg(test)]
@@ -469,7 +469,7 @@ mod tests {
         );
     }
 
-    /// Compares `FAULT_LABELS` with the labels in the source of `Fault::label`. A label that is missing from
+    /// Compares `FAULT_LABELS` with the labels in the source of `Fault::cause_label`. A label that is missing from
     /// `FAULT_LABELS` would not be exported until its first occurrence.
     #[test]
     fn every_fault_label_is_exported_from_startup() {

@@ -208,13 +208,13 @@ mod tests {
 
     #[test]
     fn enum_discriminants_match_their_array_positions_and_labels_match_json() {
-        for (place, outcome) in Outcome::ALL.into_iter().enumerate() {
-            assert_eq!(outcome as usize, place);
+        for (index, outcome) in Outcome::ALL.into_iter().enumerate() {
+            assert_eq!(outcome as usize, index);
             assert_eq!(serde_json::to_string(&outcome).unwrap(), format!("\"{}\"", outcome.label()));
         }
-        for (place, subject) in RequestedContentKind::ALL.into_iter().enumerate() {
-            assert_eq!(subject as usize, place);
-            assert_eq!(serde_json::to_string(&subject).unwrap(), format!("\"{}\"", subject.label()));
+        for (index, content_kind) in RequestedContentKind::ALL.into_iter().enumerate() {
+            assert_eq!(content_kind as usize, index);
+            assert_eq!(serde_json::to_string(&content_kind).unwrap(), format!("\"{}\"", content_kind.label()));
         }
     }
 

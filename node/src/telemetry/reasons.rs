@@ -39,17 +39,17 @@ struct UrlLogRecordingLayer;
 /// show them.
 pub fn url_log_recording_layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
     // Enable only the call sites that have a `url` field, so that other debug events cost nothing.
-    let is_of_url = |metadata: &Metadata<'_>| {
+    let has_url_field = |metadata: &Metadata<'_>| {
         metadata.is_event() && *metadata.level() <= Level::DEBUG && metadata.fields().field("url").is_some()
     };
-    UrlLogRecordingLayer.with_filter(filter_fn(is_of_url).with_max_level_hint(LevelFilter::DEBUG))
+    UrlLogRecordingLayer.with_filter(filter_fn(has_url_field).with_max_level_hint(LevelFilter::DEBUG))
 }
 
-/// Returns the remembered events whose URL satisfies `wanted`, newest first.
-pub fn recent_log_events_for_urls(wanted: impl Fn(&str) -> bool) -> Vec<UrlLogEvent> {
+/// Returns the remembered events whose URL satisfies `url_matches`, newest first.
+pub fn recent_log_events_for_urls(url_matches: impl Fn(&str) -> bool) -> Vec<UrlLogEvent> {
     let mut reasons = Vec::new();
     for list in [&RECENT_URL_LOG_EVENTS, &RECENT_DOWNLOAD_SOURCE_EVENTS] {
-        reasons.extend(list.lock().iter().filter(|reason| wanted(&reason.url)).cloned());
+        reasons.extend(list.lock().iter().filter(|reason| url_matches(&reason.url)).cloned());
     }
     reasons.sort_by_key(|reason| std::cmp::Reverse(reason.at));
     reasons
@@ -59,7 +59,7 @@ impl<S: Subscriber> Layer<S> for UrlLogRecordingLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut recorded = LogEventFields::default();
         event.record(&mut recorded);
-        let text: String = [recorded.message, recorded.why].concat().chars().take(LOG_MESSAGE_CHARS_MAX).collect();
+        let text: String = [recorded.message, recorded.details].concat().chars().take(LOG_MESSAGE_CHARS_MAX).collect();
         let reason = UrlLogEvent { at: SYSTEM_CLOCK.now(), url: recorded.url, why: text };
         let mut latest = if event.metadata().target() == DOWNLOAD_SOURCE_LOG_TARGET {
             &RECENT_DOWNLOAD_SOURCE_EVENTS
@@ -78,7 +78,7 @@ impl<S: Subscriber> Layer<S> for UrlLogRecordingLayer {
 struct LogEventFields {
     url: String,
     message: String,
-    why: String,
+    details: String,
 }
 
 impl Visit for LogEventFields {
@@ -86,8 +86,8 @@ impl Visit for LogEventFields {
         match field.name() {
             "url" => self.url = format!("{value:?}"),
             "message" => self.message = format!("{value:?}"),
-            "fault" | "reason" | "error" => self.why += &format!(": {value:?}"),
-            name => self.why += &format!(", {name} {value:?}"),
+            "fault" | "reason" | "error" => self.details += &format!(": {value:?}"),
+            name => self.details += &format!(", {name} {value:?}"),
         }
     }
 

@@ -26,14 +26,14 @@ impl RecentRequests {
         &self,
         now: Timestamp,
         url: &str,
-        subject: RequestedContentKind,
+        content_kind: RequestedContentKind,
         outcome: Outcome,
         bytes: u64,
     ) {
         let is_cached =
             outcome.avoided_upstream_download() || matches!(outcome, Outcome::Miss | Outcome::RefreshModified);
         if !is_cached
-            || matches!(subject, RequestedContentKind::Other | RequestedContentKind::Own)
+            || matches!(content_kind, RequestedContentKind::Other | RequestedContentKind::Own)
             || url.len() > RECORDED_URL_BYTES_MAX
         {
             return;

@@ -83,22 +83,23 @@ mod tests {
     use super::*;
     use serde_json::Value;
 
-    /// Replaces every string in `example` with a URL that contains a secret, except in the fields listed in `but`.
-    fn fill_strings_with_secret_url<T: serde::Serialize + serde::de::DeserializeOwned>(example: T, but: &[&str]) -> T {
-        fn replace_json_strings(value: &mut Value, but: &[&str]) {
+    /// Replaces every string in `example` with a URL that contains a secret, except in the fields listed in
+    /// `exceptions`.
+    fn fill_strings_with_secret_url<T: serde::Serialize + serde::de::DeserializeOwned>(example: T, exceptions: &[&str]) -> T {
+        fn replace_json_strings(value: &mut Value, exceptions: &[&str]) {
             match value {
                 Value::String(text) => *text = "https://dl.example.org/hV7sQ2pLx9KdTz4R/deb".into(),
-                Value::Array(all) => all.iter_mut().for_each(|value| replace_json_strings(value, but)),
+                Value::Array(all) => all.iter_mut().for_each(|value| replace_json_strings(value, exceptions)),
                 Value::Object(all) => {
                     all.iter_mut()
-                        .filter(|(name, _)| !but.contains(&name.as_str()))
-                        .for_each(|(_, value)| replace_json_strings(value, but));
+                        .filter(|(name, _)| !exceptions.contains(&name.as_str()))
+                        .for_each(|(_, value)| replace_json_strings(value, exceptions));
                 }
                 _ => {}
             }
         }
         let mut value = serde_json::to_value(example).unwrap();
-        replace_json_strings(&mut value, but);
+        replace_json_strings(&mut value, exceptions);
         serde_json::from_value(value).unwrap()
     }
 
@@ -115,10 +116,10 @@ mod tests {
         status.recent_requests.push(RecentRequest { at: status.node.started, url: "x".into(), outcome, bytes: 1 });
         status.site.nodes[0].report = Some(PeerStatusReport::from_status(status.clone(), health.clone()));
         // These fields never contain a URL. They hold names, IDs, addresses, times, or a hierarchy code with a host.
-        let but = ["node", "id", "name", "address", "state", "source", "at", "outcome"];
+        let exceptions = ["node", "id", "name", "address", "state", "source", "at", "outcome"];
         let seen = [
-            serde_json::to_string(&fill_strings_with_secret_url(status, &but).hidden()).unwrap(),
-            serde_json::to_string(&fill_strings_with_secret_url(health, &but).hidden()).unwrap(),
+            serde_json::to_string(&fill_strings_with_secret_url(status, &exceptions).hidden()).unwrap(),
+            serde_json::to_string(&fill_strings_with_secret_url(health, &exceptions).hidden()).unwrap(),
         ];
         for text in seen {
             assert!(text.contains("https://dl.example.org/***/deb") && !text.contains("hV7s"), "{text}");

@@ -46,7 +46,7 @@ struct UsageTables {
     refused: HashMap<IpAddr, (UsageTotals, Timestamp)>,
     /// Whether each client updates its list of nodes automatically. This table is separate from `clients`, because a
     /// client also contacts nodes from which it downloads nothing.
-    setups: HashMap<IpAddr, (NodeDiscoveryMethod, Timestamp)>,
+    discovery_methods: HashMap<IpAddr, (NodeDiscoveryMethod, Timestamp)>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -84,15 +84,15 @@ impl UsageStatistics {
         bytes: u64,
         saved: u64,
     ) {
-        let one = UsageTotals { requests: 1, bytes, saved };
+        let usage = UsageTotals { requests: 1, bytes, saved };
         let mut tables = self.0.lock();
-        let (sums, last) = tables.clients.entry(client).or_default();
-        sums.add(one);
-        *last = now.max(*last);
+        let (sums, last_seen) = tables.clients.entry(client).or_default();
+        sums.add(usage);
+        *last_seen = now.max(*last_seen);
         if let Some(server) = server {
             match tables.servers.get_mut(server) {
-                Some(sums) => sums.add(one),
-                None => _ = tables.servers.insert(server.into(), one),
+                Some(sums) => sums.add(usage),
+                None => _ = tables.servers.insert(server.into(), usage),
             }
             shrink_table_if_full(&mut tables.servers);
         }
@@ -102,44 +102,44 @@ impl UsageStatistics {
     /// Records that a client was refused because the configuration does not allow its network.
     pub(super) fn record_refused_client(&self, now: Timestamp, client: IpAddr) {
         let refused = &mut self.0.lock().refused;
-        let (sums, last) = refused.entry(client).or_default();
-        (sums.requests, *last) = (sums.requests + 1, now);
+        let (sums, last_seen) = refused.entry(client).or_default();
+        (sums.requests, *last_seen) = (sums.requests + 1, now);
         shrink_table_if_full(refused);
     }
 
-    pub(super) fn record_node_discovery_method(&self, now: Timestamp, client: IpAddr, setup: NodeDiscoveryMethod) {
-        let setups = &mut self.0.lock().setups;
-        let is_following = setups
+    pub(super) fn record_node_discovery_method(&self, now: Timestamp, client: IpAddr, method: NodeDiscoveryMethod) {
+        let discovery_methods = &mut self.0.lock().discovery_methods;
+        let requested_list_recently = discovery_methods
             .get(&client)
             .is_some_and(|(known, at)| known.follows_site && now.since(*at) < FIXED_NODE_LIST_DETECTION_DELAY);
-        if setup.version.is_some() || !is_following {
-            setups.insert(client, (setup, now));
-            shrink_table_if_full(setups);
+        if method.version.is_some() || !requested_list_recently {
+            discovery_methods.insert(client, (method, now));
+            shrink_table_if_full(discovery_methods);
         }
     }
 
     /// Returns the known clients, most recently seen first.
     pub(super) fn client_statistics(&self) -> Vec<ClientStatistics> {
         let tables = self.0.lock();
-        let setup = |client: &IpAddr| tables.setups.get(client).map(|(setup, _)| setup);
-        let client = |client: &IpAddr, (sums, last): &(UsageTotals, Timestamp)| ClientStatistics {
+        let method = |client: &IpAddr| tables.discovery_methods.get(client).map(|(method, _)| method);
+        let client = |client: &IpAddr, (sums, last_seen): &(UsageTotals, Timestamp)| ClientStatistics {
             name: client.to_string(),
             requests: sums.requests,
             bytes: sums.bytes,
             bytes_saved: sums.saved,
-            last_seen: *last,
+            last_seen: *last_seen,
             host_name: None,
-            follows_site: setup(client).map(|setup| setup.follows_site),
-            client_version: setup(client).and_then(|setup| setup.version.clone()),
+            follows_site: method(client).map(|method| method.follows_site),
+            client_version: method(client).and_then(|method| method.version.clone()),
         };
         highest_priority_entries(&tables.clients, STATUS_CLIENTS_MAX, client)
     }
 
     pub(super) fn refused_clients(&self) -> Vec<RefusedClient> {
-        let refused = |client: &IpAddr, (sums, last): &(UsageTotals, Timestamp)| RefusedClient {
+        let refused = |client: &IpAddr, (sums, last_seen): &(UsageTotals, Timestamp)| RefusedClient {
             name: client.to_string(),
             times: sums.requests,
-            last_seen: *last,
+            last_seen: *last_seen,
         };
         highest_priority_entries(&self.0.lock().refused, STATUS_CLIENTS_MAX, refused)
     }
@@ -177,12 +177,12 @@ impl UsageStatistics {
         let mut tables = self.0.lock();
         for client in clients {
             let Ok(address) = client.name.parse() else { continue };
-            let (sums, last) = tables.clients.entry(address).or_default();
+            let (sums, last_seen) = tables.clients.entry(address).or_default();
             sums.add(UsageTotals { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
-            *last = client.last_seen.max(*last);
+            *last_seen = client.last_seen.max(*last_seen);
             if let Some(follows_site) = client.follows_site {
-                let setup = NodeDiscoveryMethod { follows_site, version: client.client_version };
-                tables.setups.entry(address).or_insert((setup, client.last_seen));
+                let method = NodeDiscoveryMethod { follows_site, version: client.client_version };
+                tables.discovery_methods.entry(address).or_insert((method, client.last_seen));
             }
         }
         shrink_table_if_full(&mut tables.clients);
@@ -199,22 +199,22 @@ impl UsageTotals {
 
 fn shrink_table_if_full<K: Eq + Hash, V: StatisticsTableRank>(table: &mut HashMap<K, V>) {
     if table.len() > USAGE_TABLE_ENTRIES_MAX {
-        let mut weights: Vec<u64> = table.values().map(V::rank_in_statistics_table).collect();
-        let (_, median, _) = weights.select_nth_unstable(USAGE_TABLE_ENTRIES_MAX / 2);
+        let mut ranks: Vec<u64> = table.values().map(V::rank_in_statistics_table).collect();
+        let (_, median, _) = ranks.select_nth_unstable(USAGE_TABLE_ENTRIES_MAX / 2);
         let median = *median;
-        // Entries equal to the median are dropped too, so that the table shrinks even if all weights are equal.
+        // Entries equal to the median are dropped too, so that the table shrinks even if all ranks are equal.
         table.retain(|_, value| value.rank_in_statistics_table() > median);
     }
 }
 
 fn highest_priority_entries<K, V: StatisticsTableRank, T>(
     table: &HashMap<K, V>,
-    most: usize,
-    shown: impl Fn(&K, &V) -> T,
+    limit: usize,
+    convert: impl Fn(&K, &V) -> T,
 ) -> Vec<T> {
     let mut all: Vec<(&K, &V)> = table.iter().collect();
     all.sort_unstable_by_key(|(_, value)| std::cmp::Reverse(value.rank_in_statistics_table()));
-    all.into_iter().take(most).map(|(key, value)| shown(key, value)).collect()
+    all.into_iter().take(limit).map(|(key, value)| convert(key, value)).collect()
 }
 
 #[cfg(test)]

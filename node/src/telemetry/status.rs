@@ -319,10 +319,10 @@ pub struct CacheUsage {
 }
 
 impl CacheUsage {
-    /// Describes how much disk space each kind of content uses, formatting sizes with `bytes`. Returns `None` unless
-    /// there are at least two kinds.
-    pub fn describe_usage_by_content_kind(&self, bytes: impl Fn(u64) -> String) -> Option<String> {
-        let shares = self.shares.iter().map(|(name, size)| format!("{name} {}", bytes(*size)));
+    /// Describes how much disk space each kind of content uses, formatting sizes with `format_size`. Returns `None`
+    /// unless there are at least two kinds.
+    pub fn describe_usage_by_content_kind(&self, format_size: impl Fn(u64) -> String) -> Option<String> {
+        let shares = self.shares.iter().map(|(name, size)| format!("{name} {}", format_size(*size)));
         (self.shares.len() > 1).then(|| shares.collect::<Vec<_>>().join(", "))
     }
 }
@@ -409,19 +409,19 @@ pub struct RepositoryStatus {
 impl RepositoryStatus {
     /// Returns when the repository's newest metadata was published.
     pub fn newest_publication_time(&self) -> Option<Timestamp> {
-        let made = self.roots.iter().filter_map(|root| root.made).max();
-        made.map(|seconds| Timestamp(seconds.saturating_mul(1000)))
+        let published = self.roots.iter().filter_map(|top_level| top_level.made).max();
+        published.map(|seconds| Timestamp(seconds.saturating_mul(1000)))
     }
 
     /// Returns whether the node has parsed any of the repository's package indexes. This can be false for a repository
     /// in use, because clients that already have an index do not request it.
     pub fn has_parsed_package_index(&self) -> bool {
-        self.roots.iter().any(|root| root.lists > 0)
+        self.roots.iter().any(|top_level| top_level.lists > 0)
     }
 
     /// Returns the number of packages in the parsed package indexes.
     pub fn package_count(&self) -> u64 {
-        self.roots.iter().map(|root| root.packages).sum()
+        self.roots.iter().map(|top_level| top_level.packages).sum()
     }
 }
 
@@ -516,14 +516,14 @@ mod rfc3339 {
     use crate::os::clock::Timestamp;
     use crate::telemetry::format;
 
-    pub(super) fn serialize<S: Serializer>(at: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
+    pub(super) fn serialize<S: Serializer>(at: &Timestamp, serializer: S) -> Result<S::Ok, S::Error> {
         let mut text = String::new();
         format::write_rfc3339(*at, &mut text).map_err(serde::ser::Error::custom)?;
-        to.serialize_str(&text)
+        serializer.serialize_str(&text)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Timestamp, D::Error> {
-        let text = String::deserialize(from)?;
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Timestamp, D::Error> {
+        let text = String::deserialize(deserializer)?;
         let at: jiff::Timestamp = text.parse().map_err(D::Error::custom)?;
         Ok(Timestamp(u64::try_from(at.as_millisecond()).unwrap_or(0)))
     }

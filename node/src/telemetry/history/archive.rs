@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn replica_matches_the_history_after_incremental_updates_and_drops_old_intervals() {
-        let (mut history, mut archive, mut since) =
+        let (mut history, mut replica, mut since) =
             (TrafficHistory::default(), TrafficHistoryReplica::default(), Timestamp(0));
         for i in 1..=500 {
             let now = Timestamp(START_TIME_MILLIS + i * 17_000);
@@ -78,17 +78,17 @@ mod tests {
             );
             if i % 5 == 0 {
                 // Receiving an update twice must not count it twice.
-                (0..2).for_each(|_| archive.merge(history.replica_update_since(since), now));
+                (0..2).for_each(|_| replica.merge(history.replica_update_since(since), now));
                 since = now;
             }
         }
         for span in ChartTimeSpan::ALL {
-            assert_eq!(archive.rate_series(span, since), history.rate_series(span, since), "{span:?}");
+            assert_eq!(replica.rate_series(span, since), history.rate_series(span, since), "{span:?}");
         }
-        assert_eq!(archive.hourly_totals().map(|(_, sums)| sums.bytes_from_disk).sum::<u64>(), 500_000_000);
-        archive.merge(TrafficHistoryReplica::default(), Timestamp(since.0 + 32 * 86_400_000));
-        assert_eq!(archive, TrafficHistoryReplica::default());
-        archive.merge(history.replica_update_since(Timestamp(0)), Timestamp(START_TIME_MILLIS - 86_400_000));
-        assert_eq!(archive, TrafficHistoryReplica::default(), "intervals in the future are dropped");
+        assert_eq!(replica.hourly_totals().map(|(_, sums)| sums.bytes_from_disk).sum::<u64>(), 500_000_000);
+        replica.merge(TrafficHistoryReplica::default(), Timestamp(since.0 + 32 * 86_400_000));
+        assert_eq!(replica, TrafficHistoryReplica::default());
+        replica.merge(history.replica_update_since(Timestamp(0)), Timestamp(START_TIME_MILLIS - 86_400_000));
+        assert_eq!(replica, TrafficHistoryReplica::default(), "intervals in the future are dropped");
     }
 }

@@ -43,39 +43,39 @@ pub struct HistoryFile {
     file: std::fs::File,
     /// The sequence number of the last write of the all-time totals. The file has two records for these totals. The
     /// number selects the record to overwrite next, and identifies the newer record when the file is read.
-    turn: u64,
+    sequence: u64,
 }
 
 impl HistoryFile {
     /// Opens or creates the file (mode 0640) and loads its intact records.
     ///
-    /// If the file is new, the history is imported from `earlier`, the file in which older versions of imirror kept it.
-    /// That file is left unchanged, so that it is still usable after a downgrade.
+    /// If the file is new, the history is imported from `legacy_path`, the file in which older versions of imirror kept
+    /// it. That file is left unchanged, so that it is still usable after a downgrade.
     ///
     /// # Errors
     /// Fails if the file cannot be opened or read.
-    pub fn open(path: &Path, earlier: &Path) -> io::Result<(Self, TrafficHistory)> {
+    pub fn open(path: &Path, legacy_path: &Path) -> io::Result<(Self, TrafficHistory)> {
         let file = OpenOptions::new().create(true).read(true).write(true).truncate(false).mode(0o640).open(path)?;
         let mut bytes = Vec::new();
         (&file).take(history_file_size(&TrafficHistory::default()) as u64).read_to_end(&mut bytes)?;
-        let (turn, history) = match (bytes.is_empty(), std::fs::File::open(earlier)) {
-            (true, Ok(earlier)) => {
-                earlier.take(history_file_size(&TrafficHistory::default()) as u64).read_to_end(&mut bytes)?;
+        let (sequence, history) = match (bytes.is_empty(), std::fs::File::open(legacy_path)) {
+            (true, Ok(legacy_file)) => {
+                legacy_file.take(history_file_size(&TrafficHistory::default()) as u64).read_to_end(&mut bytes)?;
                 decode_history(&bytes, &PREVIOUS_RECORD_FORMAT)
             }
             _ => decode_history(&bytes, &CURRENT_RECORD_FORMAT),
         };
-        Ok((Self { file, turn }, history))
+        Ok((Self { file, sequence }, history))
     }
 
     /// Writes the changed records. Blocks on the disk, but does not sync, because losing a minute of statistics is
     /// acceptable.
     pub fn write(&mut self, changes: HistoryChanges) -> io::Result<()> {
-        self.turn += 1;
-        let place = (self.turn % ALL_TIME_TOTALS_RECORD_COUNT as u64) as usize;
-        self.file.write_all_at(&encode_record(self.turn, &changes.total), (place * RECORD_BYTES) as u64)?;
-        for (place, slot) in changes.slots {
-            self.file.write_all_at(&encode_record(slot.start, &slot.sums), (place * RECORD_BYTES) as u64)?;
+        self.sequence += 1;
+        let index = (self.sequence % ALL_TIME_TOTALS_RECORD_COUNT as u64) as usize;
+        self.file.write_all_at(&encode_record(self.sequence, &changes.total), (index * RECORD_BYTES) as u64)?;
+        for (index, slot) in changes.slots {
+            self.file.write_all_at(&encode_record(slot.start, &slot.sums), (index * RECORD_BYTES) as u64)?;
         }
         Ok(())
     }
@@ -96,7 +96,7 @@ impl TrafficHistory {
         let mut slots = Vec::new();
         for ring in &mut self.rings {
             let len = ring.len();
-            slots.extend(ring.take_unsaved_slots().map(|(place, slot)| (first + place, slot)));
+            slots.extend(ring.take_unsaved_slots().map(|(index, slot)| (first + index, slot)));
             first += len;
         }
         HistoryChanges { total: self.total, slots }
@@ -110,20 +110,20 @@ fn history_file_size(history: &TrafficHistory) -> usize {
 
 /// Decodes the intact records of a history file. Returns the sequence number of the most recently written all-time
 /// totals, and the history.
-fn decode_history(bytes: &[u8], layout: &RecordFormat) -> (u64, TrafficHistory) {
+fn decode_history(bytes: &[u8], record_format: &RecordFormat) -> (u64, TrafficHistory) {
     let mut history = TrafficHistory::default();
-    let mut records = bytes.chunks(layout.record_bytes()).map(|bytes| decode_record(bytes, layout));
+    let mut records = bytes.chunks(record_format.record_bytes()).map(|bytes| decode_record(bytes, record_format));
     let totals = records.by_ref().take(ALL_TIME_TOTALS_RECORD_COUNT).flatten();
-    let (turn, total) = totals.max_by_key(|(turn, _)| *turn).unwrap_or_default();
+    let (sequence, total) = totals.max_by_key(|(sequence, _)| *sequence).unwrap_or_default();
     history.total = total;
     for ring in &mut history.rings {
-        for place in 0..ring.len() {
+        for index in 0..ring.len() {
             if let Some(Some((start, sums))) = records.next() {
-                ring.restore_saved_interval(place, start, sums, layout.name != CURRENT_RECORD_FORMAT.name);
+                ring.restore_saved_interval(index, start, sums, record_format.name != CURRENT_RECORD_FORMAT.name);
             }
         }
     }
-    (turn, history)
+    (sequence, history)
 }
 
 fn encode_record(start: u64, sums: &TrafficTotals) -> [u8; RECORD_BYTES] {
@@ -137,20 +137,20 @@ fn encode_record(start: u64, sums: &TrafficTotals) -> [u8; RECORD_BYTES] {
     record
 }
 
-fn decode_record(bytes: &[u8], layout: &RecordFormat) -> Option<(u64, TrafficTotals)> {
-    let (fields, sum) = bytes.split_at_checked(layout.record_bytes() - 8)?;
-    if sum != record_checksum(fields, layout) {
+fn decode_record(bytes: &[u8], record_format: &RecordFormat) -> Option<(u64, TrafficTotals)> {
+    let (fields, sum) = bytes.split_at_checked(record_format.record_bytes() - 8)?;
+    if sum != record_checksum(fields, record_format) {
         return None;
     }
     let mut numbers = fields.chunks_exact(8).map(|field| field.try_into().map_or(0, u64::from_le_bytes));
     let start = numbers.next()?;
     let sums = TrafficTotals::from_field_array(std::array::from_fn(|_| numbers.next().unwrap_or(0)));
-    Some((start, if layout.sums == TOTALS_FIELD_COUNT { sums } else { sums.with_estimated_bytes_saved() }))
+    Some((start, if record_format.sums == TOTALS_FIELD_COUNT { sums } else { sums.with_estimated_bytes_saved() }))
 }
 
-fn record_checksum(fields: &[u8], layout: &RecordFormat) -> [u8; 8] {
+fn record_checksum(fields: &[u8], record_format: &RecordFormat) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(layout.name.as_bytes()).update(fields);
+    hasher.update(record_format.name.as_bytes()).update(fields);
     let mut sum = [0; 8];
     hasher.finalize_xof().fill(&mut sum);
     sum
@@ -180,14 +180,14 @@ mod tests {
             file.write(history.take_unsaved_changes()).unwrap();
         }
         assert!(history.take_unsaved_changes().slots.is_empty());
-        let (mut file, mut again) = open_history(dir.path());
+        let (mut file, mut reloaded) = open_history(dir.path());
         assert_eq!(
-            (again.all_time_totals(), again.rate_series(ChartTimeSpan::Hour, at)),
+            (reloaded.all_time_totals(), reloaded.rate_series(ChartTimeSpan::Hour, at)),
             (example_totals(30), history.rate_series(ChartTimeSpan::Hour, at))
         );
         // After a restart, the process's counters start from zero again.
-        again.record_counter_sample(Timestamp(at.0 + 10_000), example_totals(1));
-        file.write(again.take_unsaved_changes()).unwrap();
+        reloaded.record_counter_sample(Timestamp(at.0 + 10_000), example_totals(1));
+        file.write(reloaded.take_unsaved_changes()).unwrap();
         assert_eq!(open_history(dir.path()).1.all_time_totals(), example_totals(31));
         let len = std::fs::metadata(dir.path().join("traffic")).unwrap().len();
         assert!(len <= history_file_size(&history) as u64 && history_file_size(&history) < 200_000, "{len}");
@@ -207,10 +207,10 @@ mod tests {
         let (seconds, rings) = (at.unix_seconds(), [(10, 360), (300, 576), (3600, 744)]);
         let mut file = [record(1, 700, 100), record(2, 900, 100)].concat();
         for (step, len) in rings {
-            let (start, place) = (seconds / step * step, (seconds / step % len) as usize);
+            let (start, index) = (seconds / step * step, (seconds / step % len) as usize);
             let before = file.len();
             file.resize(before + len as usize * 104, 0);
-            file[before + place * 104..][..104].copy_from_slice(&record(start, 50, 20));
+            file[before + index * 104..][..104].copy_from_slice(&record(start, 50, 20));
         }
         std::fs::write(dir.path().join("history"), &file).unwrap();
         let (mut new, mut history) = open_history(dir.path());
@@ -235,11 +235,11 @@ mod tests {
         for hour in 0..5 {
             history.record_counter_sample(Timestamp(day.0 + hour * 3_600_000), example_totals(hour * 7));
         }
-        let (whole, now) = (history_file_bytes(&mut history), Timestamp(day.0 + 5 * 3_600_000));
-        assert_eq!(decode_history(&whole, &CURRENT_RECORD_FORMAT).1.hourly_totals(now, 9).len(), 5);
+        let (intact, now) = (history_file_bytes(&mut history), Timestamp(day.0 + 5 * 3_600_000));
+        assert_eq!(decode_history(&intact, &CURRENT_RECORD_FORMAT).1.hourly_totals(now, 9).len(), 5);
         let (mut seen_without, mut seen_older) = (0, 0);
-        for torn in 0..whole.len() / RECORD_BYTES {
-            let mut bytes = whole.clone();
+        for torn in 0..intact.len() / RECORD_BYTES {
+            let mut bytes = intact.clone();
             bytes[torn * RECORD_BYTES + 9] ^= 1;
             let (_, read) = decode_history(&bytes, &CURRENT_RECORD_FORMAT);
             seen_without += usize::from(read.hourly_totals(now, 9).len() == 4);
@@ -248,8 +248,8 @@ mod tests {
         }
         assert_eq!((seen_without, seen_older), (5, 1), "damage loses one record, or the newer totals");
         // Decoding a truncated file must not panic.
-        for len in [0, 1, RECORD_BYTES - 1, RECORD_BYTES, RECORD_BYTES + 50, whole.len() - 1] {
-            decode_history(&whole[..len], &CURRENT_RECORD_FORMAT);
+        for len in [0, 1, RECORD_BYTES - 1, RECORD_BYTES, RECORD_BYTES + 50, intact.len() - 1] {
+            decode_history(&intact[..len], &CURRENT_RECORD_FORMAT);
         }
     }
 
@@ -258,8 +258,8 @@ mod tests {
         let mut bytes = vec![0; history_file_size(history)];
         let changes = history.take_unsaved_changes();
         bytes[RECORD_BYTES..2 * RECORD_BYTES].copy_from_slice(&encode_record(1, &changes.total));
-        for (place, slot) in changes.slots {
-            bytes[place * RECORD_BYTES..][..RECORD_BYTES].copy_from_slice(&encode_record(slot.start, &slot.sums));
+        for (index, slot) in changes.slots {
+            bytes[index * RECORD_BYTES..][..RECORD_BYTES].copy_from_slice(&encode_record(slot.start, &slot.sums));
         }
         bytes
     }

@@ -102,10 +102,10 @@ impl TrafficRateSeries {
         }
         let add = |to: &mut Vec<Option<u64>>, from: &[Option<u64>]| {
             for (i, rate) in from.iter().enumerate() {
-                let place = (other.start / other.step + i as u64).checked_sub(self.start / self.step);
-                let place = place.and_then(|place| to.get_mut(usize::try_from(place).ok()?));
-                if let (Some(place), Some(rate)) = (place, rate) {
-                    *place = Some(place.unwrap_or(0).saturating_add(*rate));
+                let slot = (other.start / other.step + i as u64).checked_sub(self.start / self.step);
+                let slot = slot.and_then(|slot| to.get_mut(usize::try_from(slot).ok()?));
+                if let (Some(slot), Some(rate)) = (slot, rate) {
+                    *slot = Some(slot.unwrap_or(0).saturating_add(*rate));
                 }
             }
         };
@@ -168,18 +168,18 @@ impl TrafficHistory {
     /// All traffic since the previous call is attributed to the interval that contains `now`. The shortest interval is
     /// 10 seconds, so the history is accurate only if this function is called at least that often.
     pub fn record_counter_sample(&mut self, now: Timestamp, counters: TrafficTotals) {
-        let (before, known) = self.last.unwrap_or((now, TrafficTotals::default()));
+        let (previous_time, previous_counters) = self.last.unwrap_or((now, TrafficTotals::default()));
         // When two callers sample the counters concurrently, the older values can arrive last. Never let a counter
         // decrease.
-        let counters = counters.fieldwise_max(&known);
-        let mut new = counters.minus(&known);
-        if new.bytes_from_upstream >= UPLINK_SPEED_SAMPLE_BYTES_MIN {
-            new.upstream_busy_ms = u64::try_from(now.since(before).as_millis()).unwrap_or(u64::MAX);
+        let counters = counters.fieldwise_max(&previous_counters);
+        let mut delta = counters.minus(&previous_counters);
+        if delta.bytes_from_upstream >= UPLINK_SPEED_SAMPLE_BYTES_MIN {
+            delta.upstream_busy_ms = u64::try_from(now.since(previous_time).as_millis()).unwrap_or(u64::MAX);
         }
         self.last = Some((now, counters));
-        self.total = self.total.plus(&new);
+        self.total = self.total.plus(&delta);
         for ring in &mut self.rings {
-            ring.add(now.unix_seconds(), &new);
+            ring.add(now.unix_seconds(), &delta);
         }
     }
 
@@ -213,10 +213,10 @@ impl TrafficHistory {
     /// chart.
     pub fn latest_two_intervals(&self, span: ChartTimeSpan, now: Timestamp) -> TrafficRateSeries {
         let mut series = self.rate_series(span, now);
-        let left_out = series.memory.len().saturating_sub(2);
-        series.start += series.step * left_out as u64;
+        let skipped = series.memory.len().saturating_sub(2);
+        series.start += series.step * skipped as u64;
         for rates in [&mut series.memory, &mut series.disk, &mut series.peers, &mut series.upstream] {
-            rates.drain(..left_out);
+            rates.drain(..skipped);
         }
         series
     }
@@ -283,9 +283,9 @@ impl TrafficTotals {
         self.combine_fieldwise(other, u64::max)
     }
 
-    fn combine_fieldwise(&self, other: &Self, each: fn(u64, u64) -> u64) -> Self {
+    fn combine_fieldwise(&self, other: &Self, combine: fn(u64, u64) -> u64) -> Self {
         let (a, b) = (self.to_field_array(), other.to_field_array());
-        Self::from_field_array(std::array::from_fn(|i| each(a[i], b[i])))
+        Self::from_field_array(std::array::from_fn(|i| combine(a[i], b[i])))
     }
 
     /// Returns the fields in declaration order, which is also their order in the history file.

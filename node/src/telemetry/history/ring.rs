@@ -35,8 +35,8 @@ impl TrafficRingBuffer {
     /// Adds `sums` to the interval that contains `now`.
     pub(super) fn add(&mut self, now: u64, sums: &TrafficTotals) {
         let start = now - now % self.step;
-        let place = self.slot_index(start);
-        let slot = &mut self.slots[place];
+        let index = self.slot_index(start);
+        let slot = &mut self.slots[index];
         if slot.start != start {
             *slot = IntervalSlot { start, ..IntervalSlot::default() };
         }
@@ -66,12 +66,12 @@ impl TrafficRingBuffer {
         (first, sums.collect())
     }
 
-    /// Restores an interval that was read from disk. `elsewhere` is true if the interval came from a history file of
+    /// Restores an interval that was read from disk. `is_imported` is true if the interval came from a history file of
     /// the previous format, and so still has to be written to the current file. The interval is ignored if its start
-    /// time does not map to the slot index `place`, for example because the number of slots has changed.
-    pub(super) fn restore_saved_interval(&mut self, place: usize, start: u64, sums: TrafficTotals, elsewhere: bool) {
-        if start > 0 && start.is_multiple_of(self.step) && place < self.slots.len() && self.slot_index(start) == place {
-            self.slots[place] = IntervalSlot { start, sums, unwritten: elsewhere };
+    /// time does not map to the slot at `index`, for example because the number of slots has changed.
+    pub(super) fn restore_saved_interval(&mut self, index: usize, start: u64, sums: TrafficTotals, is_imported: bool) {
+        if start > 0 && start.is_multiple_of(self.step) && index < self.slots.len() && self.slot_index(start) == index {
+            self.slots[index] = IntervalSlot { start, sums, unwritten: is_imported };
         }
     }
 
@@ -80,7 +80,7 @@ impl TrafficRingBuffer {
         self.slots
             .iter_mut()
             .enumerate()
-            .filter_map(|(place, slot)| std::mem::take(&mut slot.unwritten).then_some((place, *slot)))
+            .filter_map(|(index, slot)| std::mem::take(&mut slot.unwritten).then_some((index, *slot)))
     }
 
     fn slot_index(&self, start: u64) -> usize {

@@ -71,8 +71,8 @@ impl SiteTrafficTotals {
         }
         if self.own != own {
             let former = std::mem::replace(&mut self.own, own);
-            let under_former = counted.minus(&self.before);
-            self.nodes.entry(former).or_default().merge(&under_former);
+            let former_totals = counted.minus(&self.before);
+            self.nodes.entry(former).or_default().merge(&former_totals);
             self.before = *counted;
         }
         self
@@ -120,9 +120,9 @@ impl SiteTrafficTotals {
 
     /// Sums the totals of all nodes, both for the day that began at `midnight` and for all time.
     pub fn site_totals(&self, midnight: Timestamp) -> DailyAndAllTimeTraffic {
-        let sum = |sum: DailyAndAllTimeTraffic, kept: &DailyAndAllTimeTraffic| DailyAndAllTimeTraffic {
-            today: if kept.is_for_day(midnight) { sum.today.plus(&kept.today) } else { sum.today },
-            total: sum.total.plus(&kept.total),
+        let sum = |sum: DailyAndAllTimeTraffic, totals: &DailyAndAllTimeTraffic| DailyAndAllTimeTraffic {
+            today: if totals.is_for_day(midnight) { sum.today.plus(&totals.today) } else { sum.today },
+            total: sum.total.plus(&totals.total),
             midnight,
         };
         self.nodes.values().fold(DailyAndAllTimeTraffic { midnight, ..DailyAndAllTimeTraffic::default() }, sum)
@@ -184,7 +184,7 @@ mod tests {
         }
 
         fn merge_peer_totals(&mut self, counts: &TotalsByNode, now: Timestamp) {
-            counts.iter().for_each(|(node, kept)| self.known.merge_node_totals(node, *kept, now));
+            counts.iter().for_each(|(node, totals)| self.known.merge_node_totals(node, *totals, now));
             self.update_own_totals(now);
         }
 
@@ -198,32 +198,32 @@ mod tests {
         /// The node serves this many bytes from its cache.
         Serve(usize, u32),
         /// Somebody opens the node's web UI, which makes the node query all of its peers.
-        Look(usize),
+        OpenWebUi(usize),
         /// Two nodes exchange their tables of per-node traffic totals.
-        Meet(usize, usize),
+        ExchangeTotals(usize, usize),
         Kill(usize),
         /// The node shuts down cleanly, after sending its totals to its peers.
         Stop(usize),
         Start(usize),
         /// The node's key is deleted while it is down, so it restarts with a new identity.
-        Rename(usize),
+        ChangeIdentity(usize),
         /// The node loses all data except its key while it is down.
-        Forget(usize),
-        Hours(u64),
+        LoseData(usize),
+        AdvanceHours(u64),
     }
 
     fn random_simulation_steps() -> impl Strategy<Value = Vec<SimulationStep>> {
         let node = 0..4usize;
         let step = prop_oneof![
             6 => (node.clone(), 1..1000u32).prop_map(|(node, bytes)| SimulationStep::Serve(node, bytes)),
-            4 => node.clone().prop_map(SimulationStep::Look),
-            3 => (node.clone(), node.clone()).prop_map(|(a, b)| SimulationStep::Meet(a, b)),
+            4 => node.clone().prop_map(SimulationStep::OpenWebUi),
+            3 => (node.clone(), node.clone()).prop_map(|(a, b)| SimulationStep::ExchangeTotals(a, b)),
             1 => node.clone().prop_map(SimulationStep::Kill),
             1 => node.clone().prop_map(SimulationStep::Stop),
             3 => node.clone().prop_map(SimulationStep::Start),
-            1 => node.clone().prop_map(SimulationStep::Rename),
-            1 => node.prop_map(SimulationStep::Forget),
-            1 => (1..40u64).prop_map(SimulationStep::Hours),
+            1 => node.clone().prop_map(SimulationStep::ChangeIdentity),
+            1 => node.prop_map(SimulationStep::LoseData),
+            1 => (1..40u64).prop_map(SimulationStep::AdvanceHours),
         ];
         prop::collection::vec(step, 1..200)
     }
@@ -253,7 +253,7 @@ mod tests {
                         (counted.today, counted.total) = (counted.today.plus(&one), counted.total.plus(&one));
                         nodes[i].update_own_totals(now);
                     }
-                    SimulationStep::Look(i) if nodes[i].is_up => {
+                    SimulationStep::OpenWebUi(i) if nodes[i].is_up => {
                         (0..4).for_each(|other| exchange_totals(&mut nodes, i, other, now));
                         let sum = nodes[i].known.site_totals(now.start_of_local_day());
                         prop_assert!(sum.total.bytes_saved <= served && sum.today.bytes_saved <= sum.total.bytes_saved);
@@ -261,7 +261,7 @@ mod tests {
                         nodes[i].seen = sum.total.bytes_saved;
                         nodes[i].save_to_disk();
                     }
-                    SimulationStep::Meet(a, b) => exchange_totals(&mut nodes, a, b, now),
+                    SimulationStep::ExchangeTotals(a, b) => exchange_totals(&mut nodes, a, b, now),
                     SimulationStep::Kill(i) => {
                         has_lost |= nodes[i].is_up && nodes[i].counted != nodes[i].on_disk.0;
                         nodes[i].is_up = false;
@@ -272,15 +272,15 @@ mod tests {
                         nodes[i].is_up = false;
                     }
                     SimulationStep::Start(i) if !nodes[i].is_up => nodes[i].start(now),
-                    SimulationStep::Rename(i) if !nodes[i].is_up => {
+                    SimulationStep::ChangeIdentity(i) if !nodes[i].is_up => {
                         renamed += 1;
                         nodes[i].id = format!("n{i}-{renamed}");
                     }
-                    SimulationStep::Forget(i) if !nodes[i].is_up => {
+                    SimulationStep::LoseData(i) if !nodes[i].is_up => {
                         has_lost = true;
                         (nodes[i].on_disk, nodes[i].seen) = Default::default();
                     }
-                    SimulationStep::Hours(hours) => now = Timestamp(now.0 + hours * HOUR_MILLIS),
+                    SimulationStep::AdvanceHours(hours) => now = Timestamp(now.0 + hours * HOUR_MILLIS),
                     _ => {}
                 }
             }
@@ -304,19 +304,19 @@ mod tests {
             &DailyAndAllTimeTraffic::default(),
         );
         let midnight = Timestamp(START_TIME.0 + HOUR_MILLIS / 2);
-        let kept = |hours: i64, bytes: u64| DailyAndAllTimeTraffic {
+        let totals_at = |hours: i64, bytes: u64| DailyAndAllTimeTraffic {
             midnight: Timestamp(midnight.0.wrapping_add_signed(hours * HOUR_MILLIS as i64)),
             today: totals_with_bytes_saved(bytes),
             total: totals_with_bytes_saved(10 * bytes),
         };
         let now = Timestamp(midnight.0 + HOUR_MILLIS);
-        known.merge_node_totals("a", kept(0, 1), now);
-        known.merge_node_totals("two hours west", kept(2, 10), now);
-        known.merge_node_totals("gone since yesterday", kept(-24, 100), now);
-        known.merge_node_totals("a clock of another century", kept(900_000, 1000), now);
+        known.merge_node_totals("a", totals_at(0, 1), now);
+        known.merge_node_totals("two hours west", totals_at(2, 10), now);
+        known.merge_node_totals("gone since yesterday", totals_at(-24, 100), now);
+        known.merge_node_totals("a clock of another century", totals_at(900_000, 1000), now);
         let sum = known.site_totals(midnight);
         assert_eq!((sum.today.bytes_saved, sum.total.bytes_saved), (11, 11_110));
-        known.merge_node_totals("a clock of another century", kept(0, 1001), now);
+        known.merge_node_totals("a clock of another century", totals_at(0, 1001), now);
         assert_eq!(known.site_totals(midnight).today.bytes_saved, 1012, "the peer's clock has been corrected");
     }
 
@@ -335,13 +335,13 @@ mod tests {
         );
         let sum = known.site_totals(START_TIME.start_of_local_day());
         assert_eq!((sum.today.bytes_saved, sum.total.bytes_saved), (20, 20));
-        let again: SiteTrafficTotals = serde_json::from_str(&serde_json::to_string(&known).unwrap()).unwrap();
+        let reloaded: SiteTrafficTotals = serde_json::from_str(&serde_json::to_string(&known).unwrap()).unwrap();
         assert_eq!(
-            again.clone().resume_after_restart("site".into(), "a".into(), &DailyAndAllTimeTraffic::default()),
+            reloaded.clone().resume_after_restart("site".into(), "a".into(), &DailyAndAllTimeTraffic::default()),
             known
         );
         assert_eq!(
-            again
+            reloaded
                 .resume_after_restart("other".into(), "a".into(), &DailyAndAllTimeTraffic::default())
                 .totals_by_node()
                 .len(),

@@ -46,7 +46,7 @@ impl FileListQuery {
     pub const DEFAULT_FILE_LIMIT: usize = 100;
 
     /// The maximum number of files in a listing. Each node sends its matching files to the queried node in one message,
-    /// which has room for this many.
+    /// which can hold this many.
     pub const FILE_LIMIT_MAX: usize = 1000;
 }
 

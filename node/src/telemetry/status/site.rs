@@ -52,8 +52,8 @@ pub struct ClientWithLastNode {
 
 impl From<Status> for ClientsCommandOutput {
     fn from(status: Status) -> Self {
-        let of_site = |(node, client): (&str, ClientStatistics)| ClientWithLastNode { client, node: node.into() };
-        let clients = status.site_clients().into_iter().map(of_site).collect();
+        let with_last_node = |(node, client): (&str, ClientStatistics)| ClientWithLastNode { client, node: node.into() };
+        let clients = status.site_clients().into_iter().map(with_last_node).collect();
         Self { clients, refused: status.refused, permit: status.permit }
     }
 }
@@ -152,9 +152,9 @@ impl SiteStatus {
             }
             false => "To join it, run `imirror site show` there",
         };
-        let site = |mut its: Vec<&str>| {
-            its.sort_unstable();
-            format!("another site was found ({}). {advice}", names(&its))
+        let site = |mut node_names: Vec<&str>| {
+            node_names.sort_unstable();
+            format!("another site was found ({}). {advice}", names(&node_names))
         };
         sites.into_values().map(site).collect()
     }
@@ -246,7 +246,7 @@ impl Status {
     /// Returns the reasons why peers are degraded, each with the name of the peer.
     pub fn degraded_peers(&self) -> Vec<(&str, &str)> {
         self.peer_status_reports()
-            .flat_map(|(name, it)| it.health.degraded.iter().map(move |why| (name, why.as_str())))
+            .flat_map(|(name, it)| it.health.degraded.iter().map(move |reason| (name, reason.as_str())))
             .collect()
     }
 

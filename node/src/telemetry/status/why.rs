@@ -95,20 +95,20 @@ impl LoggedRequest {
 
 impl FileStateAndHistory {
     /// Describes the file as pairs of a label and a line of text. Continuation lines have an empty label. `ago` formats
-    /// timestamps and `bytes` formats sizes.
+    /// timestamps and `format_size` formats sizes.
     pub fn describe_as_labelled_lines(
         &self,
         ago: impl Fn(Timestamp) -> String,
-        bytes: impl Fn(u64) -> String,
+        format_size: impl Fn(u64) -> String,
     ) -> Vec<(&'static str, String)> {
         let mut lines = Vec::new();
         lines.push(match &self.now.stored {
             Some(stored) => {
-                let confirmed = match stored.confirmed_at == stored.stored_at {
+                let revalidated = match stored.confirmed_at == stored.stored_at {
                     true => String::new(),
                     false => format!(", revalidated {}", ago(stored.confirmed_at)),
                 };
-                ("this node", format!("{}, cached {}{confirmed}", bytes(stored.bytes), ago(stored.stored_at)))
+                ("this node", format!("{}, cached {}{revalidated}", format_size(stored.bytes), ago(stored.stored_at)))
             }
             None => ("this node", "not cached".into()),
         });
@@ -127,9 +127,9 @@ impl FileStateAndHistory {
             lines.push(("came from", format!("{from} {}{}", ago(request.at), for_client(request))));
         }
         for (i, request) in self.requests.iter().take(SHOWN_LOG_ENTRIES_PER_FILE_MAX).enumerate() {
-            let how = request.description();
+            let description = request.description();
             let name = if i == 0 { "requested" } else { "" };
-            lines.push((name, format!("{}{}: {how}", ago(request.at), for_client(request))));
+            lines.push((name, format!("{}{}: {description}", ago(request.at), for_client(request))));
         }
         if self.requests.len() > SHOWN_LOG_ENTRIES_PER_FILE_MAX {
             lines.push(("", format!("and {} earlier requests", self.requests.len() - SHOWN_LOG_ENTRIES_PER_FILE_MAX)));
