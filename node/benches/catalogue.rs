@@ -28,16 +28,16 @@ fn main() -> io::Result<()> {
     encoder.finish()?.flush()?;
     println!("{PACKAGE_COUNT} packages, {} MB of XML", expanded / 1_000_000);
 
-    for list in [&gz, &zst] {
-        let catalogue = list.with_extension("list");
+    for index_file in [&gz, &zst] {
+        let catalogue = index_file.with_extension("list");
         let (idle, start) = (reset_peak_memory()?, cpu_seconds());
-        PackageCatalogue::write(Family::Rpm, File::open(list)?, &catalogue)?;
+        PackageCatalogue::write(Family::Rpm, File::open(index_file)?, &catalogue)?;
         let (seconds, peak) = (cpu_seconds() - start, peak_memory_kib()?.saturating_sub(idle));
         let length = |path: &Path| path.metadata().map(|metadata| metadata.len() / 1_000_000);
-        let name = list.file_name().unwrap_or_default().display();
+        let name = index_file.file_name().unwrap_or_default().display();
         println!(
             "{name}: {} MB parsed in {seconds:.2} s of CPU time, peak memory {:.1} MiB above idle; catalogue {} MB",
-            length(list)?,
+            length(index_file)?,
             peak as f64 / 1024.0,
             length(&catalogue)?
         );
@@ -46,12 +46,12 @@ fn main() -> io::Result<()> {
     let catalogue = PackageCatalogue::open(&gz.with_extension("list"))?;
     println!("catalogue opened in {:.3} s", cpu_seconds() - start);
     let start = cpu_seconds();
-    let found =
+    let resolution =
         resolve_dependencies(&CatalogueSet(vec![&catalogue]), catalogue.metadata_format(), None, &["package-590*"]);
     println!(
         "pattern resolved to {} packages with {} unmet dependencies in {:.2} s",
-        found.packages.len(),
-        found.missing.len(),
+        resolution.packages.len(),
+        resolution.missing.len(),
         cpu_seconds() - start
     );
     Ok(())
@@ -96,13 +96,13 @@ fn write_package(out: &mut String, i: usize) {
         ["library", "for", "reading", "&amp;", "writing", "of", "files", "that", "programs", "in", "C++", "use"];
     let description: Vec<&str> = (0..60).map(|word| words[(i + word * word) % words.len()]).collect();
     let entry = |name: String, version: &str| format!("\n      <rpm:entry name=\"{name}\"{version}/>");
-    let own = format!(" flags=\"EQ\" epoch=\"0\" ver=\"{}.{}~rc1\" rel=\"3.fc41\"", i % 20, i % 7);
+    let version_attributes = format!(" flags=\"EQ\" epoch=\"0\" ver=\"{}.{}~rc1\" rel=\"3.fc41\"", i % 20, i % 7);
     let provides: String = (0..8)
         .map(|n| entry(format!("lib{i}.so.{n}(VERS_{n}.0)(64bit)"), ""))
-        .chain([entry(format!("package-{i}"), &own), entry(format!("package-{i}(x86-64)"), &own)])
+        .chain([entry(format!("package-{i}"), &version_attributes), entry(format!("package-{i}(x86-64)"), &version_attributes)])
         .collect();
     // Each package depends on a few common packages and on several others.
-    let needs: String = (1..12)
+    let requires: String = (1..12)
         .map(|n| {
             let other = if n < 6 { n * 3 } else { (i * 31 + n * 7_919) % PACKAGE_COUNT };
             entry(format!("lib{other}.so.{}(VERS_{0}.0)(64bit)", n % 8), "")
@@ -133,7 +133,7 @@ fn write_package(out: &mut String, i: usize) {
     <rpm:header-range start="4504" end="99999"/>
     <rpm:provides>{provides}
     </rpm:provides>
-    <rpm:requires>{needs}
+    <rpm:requires>{requires}
     </rpm:requires>{files}
   </format>
 </package>"#,

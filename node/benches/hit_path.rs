@@ -43,9 +43,9 @@ struct BenchNode {
 
 static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let runtime = Builder::new_multi_thread().worker_threads(1).build().unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let clock = Clock::system();
-    let dir = folder.path().to_owned();
+    let dir = temp_dir.path().to_owned();
     let size = CacheSize::Bytes(1 << 30);
     let options = store::StoreOptions { dir, size, memory_size: 64 << 20, open_files: 1000, clock: clock.clone() };
     let store = Store::open(options).unwrap();
@@ -60,12 +60,12 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let generations = Arc::default();
     let options = FetchOptions { name: "lab1".into(), freshness, repos, generations, copy_rate: None };
-    let handles =
+    let components =
         SharedComponents::new(options, store, upstreams, Site::standalone(), telemetry, clock.clone()).unwrap();
-    let proxy = Proxy::new(handles);
-    let node = BenchNode { runtime, proxy, clock, dir: folder };
+    let proxy = Proxy::new(components);
+    let node = BenchNode { runtime, proxy, clock, dir: temp_dir };
     for size in OBJECT_SIZES {
-        node.put(size);
+        node.cache_object(size);
         // The fast path can serve an object only after the full request handler has served it once.
         node.respond(size);
         assert!(node.fast_path_hit(size).is_some());
@@ -74,7 +74,7 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
 });
 
 impl BenchNode {
-    fn put(&self, size: u64) {
+    fn cache_object(&self, size: u64) {
         let url = url(size);
         let mut headers = HeaderMap::new();
         for (name, value) in [
@@ -86,7 +86,7 @@ impl BenchNode {
         }
         let head = CachedResponseHead { status: StatusCode::OK, headers };
         let class = classify_url(&url).class;
-        let plan = NewObjectMetadata {
+        let metadata = NewObjectMetadata {
             key: url.key_hash(),
             url,
             class,
@@ -96,7 +96,7 @@ impl BenchNode {
             confirmed_at: None,
         };
         self.runtime.block_on(async {
-            let partial = self.proxy.components().store.begin_download(plan).unwrap();
+            let partial = self.proxy.components().store.begin_download(metadata).unwrap();
             partial.write_at(0, &vec![7; size as usize]).unwrap();
             partial.finish_and_verify_hashes(size).unwrap();
             partial.commit_to_cache().unwrap();
@@ -108,7 +108,7 @@ impl BenchNode {
         let url = url(size);
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_owned_request_line);
-        let asked = ClientRequest {
+        let client_request = ClientRequest {
             method,
             key: cache_key_url(&url),
             sources: vec![url.clone()],
@@ -117,7 +117,7 @@ impl BenchNode {
             line,
             client: None,
         };
-        self.runtime.block_on(self.proxy.handle(asked, None))
+        self.runtime.block_on(self.proxy.handle(client_request, None))
     }
 
     /// Serves the object of this size through the fast path, a shortcut for repeated hits that skips the full request
@@ -125,7 +125,7 @@ impl BenchNode {
     fn fast_path_hit(&self, size: u64) -> Option<ProxyResponse> {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers)?;
-        self.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), self.clock.now()).map(|found| found.response())
+        self.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), self.clock.now()).map(|hit| hit.response())
     }
 
     fn key(&self, size: u64) -> KeyHash {
@@ -155,11 +155,11 @@ fn fast_path_lookup_and_response(bencher: Bencher<'_, '_>, size: u64) {
     bencher.bench(|| {
         let line = RequestLineRef::from_request(black_box(&method), &uri, &headers).unwrap();
         let now = node.clock.now();
-        let found = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
-        node.proxy.record_hit_statistics(&found, now);
-        let reply = found.response();
-        assert!(matches!(reply.content, ResponseContent::Stored(..)));
-        reply
+        let hit = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
+        node.proxy.record_hit_statistics(&hit, now);
+        let response = hit.response();
+        assert!(matches!(response.content, ResponseContent::Stored(..)));
+        response
     });
 }
 
@@ -176,10 +176,10 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
         let headers = request.headers.iter().map(|header| (header.name, header.value));
         let line = RequestLineRef::from_parts(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
         let now = node.clock.now();
-        let found = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
-        assert!(found.hot.blob.locate_verified_bytes(&(0..size), now).is_some());
-        node.proxy.record_hit_statistics(&found, now);
-        found
+        let hit = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
+        assert!(hit.hot.blob.locate_verified_bytes(&(0..size), now).is_some());
+        node.proxy.record_hit_statistics(&hit, now);
+        hit
     });
 }
 
@@ -187,9 +187,9 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
 fn hit_on_the_normal_path(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     bencher.bench(|| {
-        let reply = node.respond(black_box(size));
-        assert!(matches!(reply.outcome, Outcome::Hit | Outcome::MemoryHit));
-        reply
+        let response = node.respond(black_box(size));
+        assert!(matches!(response.outcome, Outcome::Hit | Outcome::MemoryHit));
+        response
     });
 }
 
@@ -201,7 +201,7 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
         let (method, _, mut headers) = request(size);
         headers.insert(RANGE, HeaderValue::from_static("bytes=1000-1999"));
         let url = url(size);
-        let asked = ClientRequest {
+        let client_request = ClientRequest {
             method,
             key: cache_key_url(&url),
             sources: vec![url.clone()],
@@ -210,9 +210,9 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
             line: None,
             client: None,
         };
-        let reply = node.runtime.block_on(node.proxy.handle(asked, None));
-        assert_eq!(reply.status, StatusCode::PARTIAL_CONTENT);
-        reply
+        let response = node.runtime.block_on(node.proxy.handle(client_request, None));
+        assert_eq!(response.status, StatusCode::PARTIAL_CONTENT);
+        response
     });
 }
 

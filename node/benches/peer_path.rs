@@ -69,8 +69,8 @@ fn main() {
     }
     let number = |index: usize, default: u64| arguments.get(index).map_or(default, |text| text.parse().unwrap());
     let (size, rounds) = (number(0, 1024) << 20, number(1, 5));
-    let program = std::env::current_exe().unwrap();
-    let mut command = Command::new(program);
+    let binary = std::env::current_exe().unwrap();
+    let mut command = Command::new(binary);
     command.args([SERVER_MODE_ARGUMENT, &size.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut address = String::new();
@@ -86,20 +86,20 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
     println!("{} MiB over loopback, with mutual TLS; round 0 is a warm-up", size >> 20);
     for round in 0..=rounds {
         for kind in [STREAM_KIND_RAW, STREAM_KIND_OBJECT] {
-            let (own, theirs, begun) = (cpu_time(), server_cpu_time(&connection).await, Instant::now());
+            let (receiver_cpu, sender_cpu, start) = (cpu_time(), server_cpu_time(&connection).await, Instant::now());
             match kind {
                 STREAM_KIND_RAW => receive_raw(&connection, size).await,
                 _ => receive_object(&connection, size).await,
             }
-            let took = begun.elapsed().as_secs_f64();
-            let (own, theirs) = (cpu_time() - own, server_cpu_time(&connection).await - theirs);
+            let seconds = start.elapsed().as_secs_f64();
+            let (receiver_cpu, sender_cpu) = (cpu_time() - receiver_cpu, server_cpu_time(&connection).await - sender_cpu);
             let gb = size as f64 / 1e9;
             println!(
                 "{round} {:8} {:.2} GB/s; CPU seconds per GB: {:.2} to send, {:.2} to receive",
                 if kind == STREAM_KIND_RAW { "raw" } else { "transfer" },
-                gb / took,
-                theirs.as_secs_f64() / gb,
-                own.as_secs_f64() / gb
+                gb / seconds,
+                sender_cpu.as_secs_f64() / gb,
+                receiver_cpu.as_secs_f64() / gb
             );
         }
     }
@@ -108,22 +108,22 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
 }
 
 async fn measure_small_object_latency(dir: &Path, connection: &Connection) {
-    let (store, _) = store(dir, SMALL_OBJECT_BYTES);
-    let (mut bare, mut peer, mut own) = (Vec::new(), Vec::new(), Vec::new());
+    let (store, _) = create_store(dir, SMALL_OBJECT_BYTES);
+    let (mut raw, mut peer, mut local) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..REQUEST_COUNT {
-        let begun = Instant::now();
+        let start = Instant::now();
         server_cpu_time(connection).await;
-        bare.push(begun.elapsed());
-        let begun = Instant::now();
+        raw.push(start.elapsed());
+        let start = Instant::now();
         receive_object(connection, SMALL_OBJECT_BYTES).await;
-        peer.push(begun.elapsed());
-        let begun = Instant::now();
+        peer.push(start.elapsed());
+        let start = Instant::now();
         let entry = store.lookup(url(SMALL_OBJECT_BYTES).key_hash()).await.unwrap().unwrap();
         let bytes = store.open_blob(&entry).await.unwrap().read_bytes(0..SMALL_OBJECT_BYTES).await.unwrap();
-        own.push(begun.elapsed());
+        local.push(start.elapsed());
         assert_eq!(bytes.len() as u64, SMALL_OBJECT_BYTES);
     }
-    for (name, mut times) in [("raw round trip", bare), ("peer hit", peer), ("local cache hit", own)] {
+    for (name, mut times) in [("raw round trip", raw), ("peer hit", peer), ("local cache hit", local)] {
         times.sort_unstable();
         println!("{name:16} {:?} (p50), {:?} (p99)", times[REQUEST_COUNT / 2], times[REQUEST_COUNT * 99 / 100]);
     }
@@ -137,12 +137,12 @@ async fn open_stream(connection: &Connection, kind: u8) -> Stream {
 
 async fn receive_raw(connection: &Connection, size: u64) {
     let mut stream = open_stream(connection, STREAM_KIND_RAW).await;
-    let (mut buffer, mut got) = (BytesMut::with_capacity(CHUNK_BYTES), 0);
+    let (mut buffer, mut received) = (BytesMut::with_capacity(CHUNK_BYTES), 0);
     while stream.read_buf(&mut buffer).await.unwrap() > 0 {
-        got += buffer.len() as u64;
+        received += buffer.len() as u64;
         buffer.clear();
     }
-    assert_eq!(got, size);
+    assert_eq!(received, size);
 }
 
 async fn receive_object(connection: &Connection, size: u64) {
@@ -159,11 +159,11 @@ async fn receive_object(connection: &Connection, size: u64) {
             .await
             .unwrap();
     let PeerResponse::Finished(mut incoming) = reply else { panic!("{reply:?}") };
-    let mut got = 0;
+    let mut received = 0;
     while let Some((_, bytes)) = incoming.next_chunk().await.unwrap() {
-        got += bytes.len() as u64;
+        received += bytes.len() as u64;
     }
-    assert_eq!(got, size);
+    assert_eq!(received, size);
 }
 
 async fn server_cpu_time(connection: &Connection) -> Duration {
@@ -172,7 +172,7 @@ async fn server_cpu_time(connection: &Connection) -> Duration {
 
 /// Runs the node that sends objects to the measuring process.
 fn serve(dir: &Path, size: u64) {
-    let service = service(dir, size);
+    let service = create_peer_service(dir, size);
     runtime().block_on(async {
         let endpoint = open_endpoint(dir);
         println!("{}", endpoint.local_addr().unwrap());
@@ -186,18 +186,18 @@ fn serve(dir: &Path, size: u64) {
                 });
             }
         };
-        let abandoned = tokio::task::spawn_blocking(|| std::io::stdin().lines().count());
-        tokio::select! { () = served => {}, _ = abandoned => {} }
+        let stdin_closed = tokio::task::spawn_blocking(|| std::io::stdin().lines().count());
+        tokio::select! { () = served => {}, _ = stdin_closed => {} }
     });
 }
 
 async fn handle_stream(kind: u8, mut stream: Stream, service: PeerTransferService, size: u64) {
     match kind {
         STREAM_KIND_RAW => {
-            let (piece, mut left) = (vec![7; CHUNK_BYTES], size);
+            let (chunk, mut left) = (vec![7; CHUNK_BYTES], size);
             while left > 0 {
                 let length = left.min(CHUNK_BYTES as u64);
-                stream.write_all(&piece[..length as usize]).await.unwrap();
+                stream.write_all(&chunk[..length as usize]).await.unwrap();
                 left -= length;
             }
             stream.shutdown().await.unwrap();
@@ -207,8 +207,8 @@ async fn handle_stream(kind: u8, mut stream: Stream, service: PeerTransferServic
     }
 }
 
-fn service(dir: &Path, size: u64) -> PeerTransferService {
-    let (store, clock) = store(dir, size);
+fn create_peer_service(dir: &Path, size: u64) -> PeerTransferService {
+    let (store, clock) = create_store(dir, size);
     store_object_of_size(&store, SMALL_OBJECT_BYTES);
     let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
     let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
@@ -221,16 +221,16 @@ fn service(dir: &Path, size: u64) -> PeerTransferService {
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let options =
         fetch::FetchOptions { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
-    let services =
+    let components =
         SharedComponents::new(options, store, upstreams, Site::standalone(), telemetry.clone(), clock.clone()).unwrap();
-    PeerTransferService::new(Fetcher::new(services), telemetry, clock, TransferLimits::default())
+    PeerTransferService::new(Fetcher::new(components), telemetry, clock, TransferLimits::default())
 }
 
 /// Creates a store that holds one object of `size` bytes.
-fn store(directory: &Path, size: u64) -> (Store, Clock) {
+fn create_store(directory: &Path, size: u64) -> (Store, Clock) {
     let clock = Clock::system();
-    let (dir, room) = (directory.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
-    let options = StoreOptions { dir, size: room, memory_size: 16 << 20, open_files: 16, clock: clock.clone() };
+    let (dir, cache_size) = (directory.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
+    let options = StoreOptions { dir, size: cache_size, memory_size: 16 << 20, open_files: 16, clock: clock.clone() };
     let store = Store::open(options).unwrap();
     store_object_of_size(&store, size);
     (store, clock)
@@ -240,12 +240,12 @@ fn store_object_of_size(store: &Store, size: u64) {
     let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let (url, total) = (url(size), Some(size));
     let key = url.key_hash();
-    let plan =
+    let metadata =
         NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest: None, confirmed_at: None };
-    let partial = store.begin_download(plan).unwrap();
-    let piece: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9E37_79B9) >> 24) as u8).collect();
-    for at in (0..size).step_by(piece.len()) {
-        partial.write_at(at, &piece[..piece.len().min((size - at) as usize)]).unwrap();
+    let partial = store.begin_download(metadata).unwrap();
+    let chunk: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9E37_79B9) >> 24) as u8).collect();
+    for at in (0..size).step_by(chunk.len()) {
+        partial.write_at(at, &chunk[..chunk.len().min((size - at) as usize)]).unwrap();
     }
     partial.hash_received_blocks().unwrap();
     partial.finish_and_verify_hashes(size).unwrap();

@@ -10,14 +10,14 @@ use crate::world::World;
 /// Returns whether the member list of every running node consists of exactly the other nodes in its network partition,
 /// and whether the node is connected to all of those members.
 pub fn member_lists_are_correct(world: &World) -> bool {
-    let mut islands: BTreeMap<u8, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut partitions: BTreeMap<u8, BTreeSet<NodeId>> = BTreeMap::new();
     for number in world.running_nodes() {
-        islands.entry(world.nodes[number].partition).or_default().insert(world.nodes[number].id);
+        partitions.entry(world.nodes[number].partition).or_default().insert(world.nodes[number].id);
     }
     world.running_nodes().iter().all(|number| {
         let node = &world.nodes[*number];
         let Some(cluster) = &node.cluster else { return false };
-        let expected = islands[&node.partition].iter().filter(|id| **id != node.id);
+        let expected = partitions[&node.partition].iter().filter(|id| **id != node.id);
         cluster.members().eq(expected.copied()) && cluster.reachable_members().count() == cluster.members().len()
     })
 }
@@ -42,21 +42,21 @@ pub fn all_nodes_know_object_locations(world: &World, key: Key) -> bool {
     let holders = world.data.nodes_with_object(key);
     let running: Vec<usize> =
         world.running_nodes().into_iter().filter(|number| !world.nodes[*number].is_dishonest).collect();
-    let liars: BTreeSet<NodeId> = world.nodes.iter().filter(|node| node.is_dishonest).map(|node| node.id).collect();
+    let dishonest: BTreeSet<NodeId> = world.nodes.iter().filter(|node| node.is_dishonest).map(|node| node.id).collect();
     let live: BTreeSet<NodeId> =
         holders.iter().filter(|number| running.contains(number)).map(|number| world.nodes[*number].id).collect();
     running.iter().all(|number| {
         let node = &world.nodes[*number];
         let Some(cluster) = &node.cluster else { return false };
-        let named: BTreeSet<NodeId> = cluster
+        let sources: BTreeSet<NodeId> = cluster
             .plan_download_from_peers(key)
             .sources
             .iter()
             .map(|source| source.peer)
-            .filter(|peer| !liars.contains(peer))
+            .filter(|peer| !dishonest.contains(peer))
             .collect();
         let expected: BTreeSet<NodeId> = live.iter().copied().filter(|id| *id != node.id).collect();
-        if expected.len() > 8 { named.is_subset(&expected) } else { named == expected }
+        if expected.len() > 8 { sources.is_subset(&expected) } else { sources == expected }
     })
 }
 
@@ -64,12 +64,12 @@ pub fn all_nodes_know_object_locations(world: &World, key: Key) -> bool {
 pub fn safety_violations(world: &World) -> Vec<String> {
     let mut violations = world.violations.clone();
     for node in &world.nodes {
-        for (peer, why) in &node.reported_faults {
+        for (peer, fault) in &node.reported_faults {
             let culprit = &world.nodes[world.index_of_node(*peer)];
             // It is a violation if an honest node reports another honest node as faulty, except for an incompatible
             // protocol version.
-            if !culprit.is_dishonest && !node.is_dishonest && *why != PeerFault::Version {
-                violations.push(format!("node {:?} reported an honest peer as faulty: {why}", node.id));
+            if !culprit.is_dishonest && !node.is_dishonest && *fault != PeerFault::Version {
+                violations.push(format!("node {:?} reported an honest peer as faulty: {fault}", node.id));
             }
         }
     }

@@ -40,27 +40,27 @@ pub struct DataPlane {
     pub link_bytes: BTreeMap<(Key, usize), u64>,
     stored: BTreeMap<usize, BTreeSet<Key>>,
     downloads: BTreeMap<(usize, Key), Download>,
-    readers: Vec<ClientRequest>,
+    client_requests: Vec<ClientRequest>,
     /// The bytes downloaded from upstream, by key.
     pub upstream_bytes: BTreeMap<Key, u64>,
     /// The number of upstream downloads started, by key.
     pub upstream_fetches: BTreeMap<Key, u64>,
     /// The number of upstream downloads that started without the other nodes' knowledge, because no node responded to
     /// the request for a download lease.
-    pub alone: u64,
+    pub unshared_fetches: u64,
     /// The number of upstream downloads started while a reachable node had the object or was downloading it.
     pub redundant: u64,
     /// The number of repeated downloads of objects that no reachable node had any more, by reason.
     pub repeated: BTreeMap<&'static str, u64>,
     /// The number of revalidation requests sent upstream.
-    pub questions: u64,
+    pub revalidations: u64,
     /// The number of times that a node used a recent revalidation result of the site instead of sending its own request
     /// upstream.
-    pub fresh: u64,
+    pub shared_revalidations: u64,
     /// The bytes that each node has sent to clients and peers.
     pub served: BTreeMap<usize, u64>,
     /// The serving node and the duration of each client request, in order of completion.
-    pub waits: Vec<(usize, Micros)>,
+    pub request_durations: Vec<(usize, Micros)>,
     /// The number of times that a client had to switch to another node.
     pub retries: u64,
     /// The completed handovers of objects from draining nodes. Each has the draining node, the object's key, and the
@@ -70,10 +70,10 @@ pub struct DataPlane {
     /// and the number of nodes that did not respond.
     pub purged: Vec<(u64, u32, usize)>,
     /// The number of times that corrupt data was detected.
-    pub lies: u64,
+    pub corrupt_transfers: u64,
     /// The keys of the objects that at least one node has evicted from its cache.
     evicted: BTreeSet<Key>,
-    load_at: Micros,
+    next_load_report_at: Micros,
 }
 
 #[derive(Debug)]
@@ -116,8 +116,8 @@ impl DownloadSource {
 struct ClientRequest {
     node: usize,
     key: Key,
-    got: u64,
-    began: Micros,
+    received: u64,
+    started_at: Micros,
     progress_at: Micros,
 }
 
@@ -144,18 +144,18 @@ impl DataPlane {
 
     /// Returns the duration of the slowest client request, in seconds.
     pub fn slowest_request_seconds(&self) -> f64 {
-        self.waits.iter().map(|(_, took)| *took).max().unwrap_or(0) as f64 / 1e6
+        self.request_durations.iter().map(|(_, took)| *took).max().unwrap_or(0) as f64 / 1e6
     }
 
     /// Returns whether `node` has no downloads and no waiting clients.
     pub fn is_node_idle(&self, node: usize) -> bool {
-        let fetches = self.downloads.keys().any(|(at, _)| *at == node);
-        !fetches && !self.readers.iter().any(|reader| reader.node == node)
+        let is_downloading = self.downloads.keys().any(|(at, _)| *at == node);
+        !is_downloading && !self.client_requests.iter().any(|request| request.node == node)
     }
 
     /// Returns whether the whole site has no downloads and no waiting clients.
     pub fn is_idle(&self) -> bool {
-        self.downloads.is_empty() && self.readers.is_empty()
+        self.downloads.is_empty() && self.client_requests.is_empty()
     }
 
     pub(crate) fn version_of(&self, key: Key) -> ObjectVersion {
@@ -173,13 +173,13 @@ impl DataPlane {
 
     /// Returns how many bytes of `key` can be read from `node` now.
     fn readable_bytes(&self, node: usize, key: Key) -> Option<u64> {
-        let under = |key: Key| match self.has_cached(node, key) {
+        let bytes_for = |key: Key| match self.has_cached(node, key) {
             true => self.sizes.get(&key).copied(),
             false => self.downloads.get(&(node, key)).map(|download| download.present),
         };
         let other_key =
             |(digest, url): (&Key, &Key)| [(*digest, *url), (*url, *digest)].into_iter().find(|(one, _)| *one == key);
-        under(key).or_else(|| under(self.aliases.iter().find_map(other_key)?.1))
+        bytes_for(key).or_else(|| bytes_for(self.aliases.iter().find_map(other_key)?.1))
     }
 }
 
@@ -204,8 +204,8 @@ impl World {
     /// Starts a site-wide purge of `key` on `node`, as an operator would.
     pub fn purge(&mut self, node: usize, key: Key) {
         self.evict(node, key);
-        let (id, what) = (self.rng.next(), PurgeTarget::Keys(BoundedVec::truncated([key])));
-        self.handle_input(node, Input::Purge { id, target: what, cause: PurgeCause::Purged, response: true });
+        let (id, target) = (self.rng.next(), PurgeTarget::Keys(BoundedVec::truncated([key])));
+        self.handle_input(node, Input::Purge { id, target, cause: PurgeCause::Purged, response: true });
     }
 
     /// Evicts an object from a node's cache.
@@ -218,7 +218,7 @@ impl World {
 
     /// Sends a client request for `key` to `node`.
     pub fn start_client_request(&mut self, node: usize, key: Key) {
-        self.data.readers.push(ClientRequest { node, key, got: 0, began: self.now, progress_at: self.now });
+        self.data.client_requests.push(ClientRequest { node, key, received: 0, started_at: self.now, progress_at: self.now });
         self.handle_client_request(node, key);
         self.schedule_download_step(MILLISECOND);
     }
@@ -296,12 +296,12 @@ impl World {
 
     fn download_from_peer(&mut self, node: usize, key: Key, peer: NodeId) {
         let (now, source) = (self.now, self.index_of_node(peer));
-        let reply = 2 * (self.network.latency.1 + self.inter_zone_delay(node, source));
+        let round_trip = 2 * (self.network.latency.1 + self.inter_zone_delay(node, source));
         if let Some(download) = self.data.downloads.get_mut(&(node, key)) {
             download.source = DownloadSource::Peer(source);
-            download.ready_at = now + reply;
+            download.ready_at = now + round_trip;
             download.source_since = (now, download.present);
-            download.progress_at = now + reply;
+            download.progress_at = now + round_trip;
             self.handle_input(node, Input::RequestStarted(peer));
         }
     }
@@ -323,11 +323,11 @@ impl World {
                 }
             }
             Output::HandedOver { key, to } => self.data.handovers.push((node, key, to)),
-            Output::Fresh { .. } => self.data.fresh += 1,
+            Output::Fresh { .. } => self.data.shared_revalidations += 1,
             Output::Purge { id, target: PurgeTarget::Keys(keys), .. } => {
-                let had = keys.iter().filter(|key| self.data.has_cached(node, **key)).count();
+                let cached_count = keys.iter().filter(|key| self.data.has_cached(node, **key)).count();
                 keys.iter().for_each(|key| self.evict(node, *key));
-                self.handle_input(node, Input::Purged { id, objects: had as u64 });
+                self.handle_input(node, Input::Purged { id, objects: cached_count as u64 });
             }
             Output::PurgeFinished { objects, nodes, silent, .. } => {
                 self.data.purged.push((objects, nodes, silent.len()));
@@ -358,9 +358,9 @@ impl World {
     }
 
     fn handle_lease_granted(&mut self, node: usize, key: Key, shared: bool) {
-        let needless = self.is_upstream_download_redundant(node, key);
-        let lost = self.refetch_reason(key);
-        let (ready_at, liar) = (self.now + self.network.upstream_latency, self.nodes[node].is_dishonest);
+        let is_redundant = self.is_upstream_download_redundant(node, key);
+        let refetch_reason = self.refetch_reason(key);
+        let (ready_at, is_dishonest) = (self.now + self.network.upstream_latency, self.nodes[node].is_dishonest);
         let Some(download) = self
             .data
             .downloads
@@ -373,13 +373,13 @@ impl World {
         download.ready_at = ready_at;
         download.source_since = (ready_at, download.present);
         download.progress_at = ready_at;
-        download.source = if liar { DownloadSource::Nothing } else { DownloadSource::Upstream };
-        if !liar {
+        download.source = if is_dishonest { DownloadSource::Nothing } else { DownloadSource::Upstream };
+        if !is_dishonest {
             *self.data.upstream_fetches.entry(key).or_default() += 1;
-            self.data.alone += u64::from(!shared);
-            self.data.redundant += u64::from(needless);
-            if self.data.upstream_fetches[&key] > 1 && !needless {
-                *self.data.repeated.entry(lost).or_default() += 1;
+            self.data.unshared_fetches += u64::from(!shared);
+            self.data.redundant += u64::from(is_redundant);
+            if self.data.upstream_fetches[&key] > 1 && !is_redundant {
+                *self.data.repeated.entry(refetch_reason).or_default() += 1;
             }
         }
     }
@@ -397,13 +397,13 @@ impl World {
     }
 
     fn is_upstream_download_redundant(&self, node: usize, key: Key) -> bool {
-        let fetches = |other: usize| {
+        let is_downloading = |other: usize| {
             self.data.downloads.get(&(other, key)).is_some_and(|download| download.source == DownloadSource::Upstream)
         };
-        let sound =
+        let is_usable =
             |other: usize| self.can_reach(node, other) && self.is_responsive(other) && !self.nodes[other].is_dishonest;
         (0..self.nodes.len())
-            .any(|other| other != node && sound(other) && (self.data.has_cached(other, key) || fetches(other)))
+            .any(|other| other != node && is_usable(other) && (self.data.has_cached(other, key) || is_downloading(other)))
     }
 
     /// Advances all transfers by one time step.
@@ -411,7 +411,7 @@ impl World {
         if self.data.is_idle() {
             return self.report_node_loads(true);
         }
-        let step = match self.data.downloads.len() + self.data.readers.len() {
+        let step = match self.data.downloads.len() + self.data.client_requests.len() {
             0..=64 => 5 * MILLISECOND,
             65..=4000 => 20 * MILLISECOND,
             // With thousands of transfers, each takes minutes, so a coarse time step loses little precision.
@@ -426,18 +426,18 @@ impl World {
 
     fn transfer_bytes_for_step(&mut self, step: Micros) {
         let now = self.now;
-        let able = |world: &Self, node: usize, source: DownloadSource, key: Key, present: u64| match source {
+        let can_receive = |world: &Self, node: usize, source: DownloadSource, key: Key, present: u64| match source {
             DownloadSource::Upstream => true,
             DownloadSource::Peer(peer) => {
                 world.can_reach(node, peer)
                     && world.is_responsive(peer)
                     && world.is_disk_responsive(peer)
                     && !world.nodes[peer].is_dishonest
-                    && world.data.readable_bytes(peer, key).is_some_and(|there| there > present)
+                    && world.data.readable_bytes(peer, key).is_some_and(|available| available > present)
             }
             DownloadSource::AwaitingLease | DownloadSource::Nothing => false,
         };
-        let moving: Vec<(usize, Key, DownloadSource)> = self
+        let active_downloads: Vec<(usize, Key, DownloadSource)> = self
             .data
             .downloads
             .iter()
@@ -445,44 +445,44 @@ impl World {
             .filter(|((node, key), download)| {
                 self.is_responsive(*node)
                     && self.is_disk_responsive(*node)
-                    && able(self, *node, download.source, *key, download.present)
+                    && can_receive(self, *node, download.source, *key, download.present)
             })
             .map(|((node, key), download)| (*node, *key, download.source))
             .collect();
-        let reading: Vec<usize> = (0..self.data.readers.len())
-            .filter(|place| {
-                let reader = &self.data.readers[*place];
-                self.is_responsive(reader.node)
-                    && self.is_disk_responsive(reader.node)
-                    && self.data.readable_bytes(reader.node, reader.key).is_some_and(|there| there > reader.got)
+        let active_requests: Vec<usize> = (0..self.data.client_requests.len())
+            .filter(|index| {
+                let request = &self.data.client_requests[*index];
+                self.is_responsive(request.node)
+                    && self.is_disk_responsive(request.node)
+                    && self.data.readable_bytes(request.node, request.key).is_some_and(|available| available > request.received)
             })
             .collect();
         let mut users: BTreeMap<usize, u64> = BTreeMap::new();
-        for (_, _, source) in &moving {
+        for (_, _, source) in &active_downloads {
             if let DownloadSource::Peer(peer) = source {
                 *users.entry(*peer).or_default() += 1;
             }
         }
-        reading.iter().for_each(|place| *users.entry(self.data.readers[*place].node).or_default() += 1);
-        let mut sharers: BTreeMap<SharedLink, u64> = BTreeMap::new();
-        for (node, _, source) in &moving {
+        active_requests.iter().for_each(|index| *users.entry(self.data.client_requests[*index].node).or_default() += 1);
+        let mut link_users: BTreeMap<SharedLink, u64> = BTreeMap::new();
+        for (node, _, source) in &active_downloads {
             self.shared_links_crossed(source.peer(), *node)
                 .into_iter()
-                .for_each(|it| *sharers.entry(it).or_default() += 1);
+                .for_each(|it| *link_users.entry(it).or_default() += 1);
         }
-        let line = self.network.line * step / SECOND;
-        for (node, key, source) in moving {
-            let (share, there) = match source {
+        let link_bytes_per_step = self.network.link_rate * step / SECOND;
+        for (node, key, source) in active_downloads {
+            let (share, available) = match source {
                 DownloadSource::Peer(peer) => {
-                    (line / users[&peer].max(1), self.data.readable_bytes(peer, key).unwrap_or(0))
+                    (link_bytes_per_step / users[&peer].max(1), self.data.readable_bytes(peer, key).unwrap_or(0))
                 }
                 _ => (u64::MAX, u64::MAX),
             };
             let bottlenecks = self.shared_links_crossed(source.peer(), node);
             let share =
-                bottlenecks.iter().map(|it| self.bandwidth_of(*it) * step / SECOND / sharers[it]).fold(share, u64::min);
+                bottlenecks.iter().map(|it| self.bandwidth_of(*it) * step / SECOND / link_users[it]).fold(share, u64::min);
             let Some(download) = self.data.downloads.get_mut(&(node, key)) else { continue };
-            let bytes = share.max(1).min(download.size.min(there).saturating_sub(download.present));
+            let bytes = share.max(1).min(download.size.min(available).saturating_sub(download.present));
             download.present += bytes;
             download.progress_at = now;
             match source {
@@ -495,13 +495,13 @@ impl World {
                 }
             }
         }
-        for place in reading {
-            let (node, key) = (self.data.readers[place].node, self.data.readers[place].key);
-            let there = self.data.readable_bytes(node, key).unwrap_or(0);
-            let reader = &mut self.data.readers[place];
-            let bytes = (line / users[&node].max(1)).max(1).min(there.saturating_sub(reader.got));
-            reader.got += bytes;
-            reader.progress_at = now;
+        for index in active_requests {
+            let (node, key) = (self.data.client_requests[index].node, self.data.client_requests[index].key);
+            let available = self.data.readable_bytes(node, key).unwrap_or(0);
+            let request = &mut self.data.client_requests[index];
+            let bytes = (link_bytes_per_step / users[&node].max(1)).max(1).min(available.saturating_sub(request.received));
+            request.received += bytes;
+            request.progress_at = now;
             *self.data.served.entry(node).or_default() += bytes;
         }
     }
@@ -531,36 +531,36 @@ impl World {
             DownloadSource::Peer(peer) => 2 * cluster.response_timeout_for(self.nodes[peer].id),
             _ => 4 * cluster.longest_response_timeout(),
         });
-        let (source, silent) =
+        let (source, silent_for) =
             (download.source, now.saturating_sub(download.progress_at + allowance.as_micros() as Micros));
         match source {
             DownloadSource::AwaitingLease
-                if silent > LEASE_RESPONSE_TIME_MAX
+                if silent_for > LEASE_RESPONSE_TIME_MAX
                     && self.has_been_responsive_for(node, LEASE_RESPONSE_TIME_MAX + LEASE_STARTUP_GRACE_PERIOD) =>
             {
                 self.violations
-                    .push(format!("node {node} waited {silent} µs for a download lease (simulation time: {now} µs)"));
+                    .push(format!("node {node} waited {silent_for} µs for a download lease (simulation time: {now} µs)"));
                 self.switch_to_next_source(node, key, None);
             }
             DownloadSource::Peer(peer) if download.ready_at <= now => {
-                self.switch_source_if_peer_failed(node, key, peer, silent)
+                self.switch_source_if_peer_failed(node, key, peer, silent_for)
             }
             _ => {}
         }
     }
 
-    fn switch_source_if_peer_failed(&mut self, node: usize, key: Key, peer: usize, silent: Micros) {
-        let there = self.data.readable_bytes(peer, key);
+    fn switch_source_if_peer_failed(&mut self, node: usize, key: Key, peer: usize, silent_for: Micros) {
+        let available = self.data.readable_bytes(peer, key);
         let alive = self.can_reach(node, peer) && self.is_responsive(peer);
-        let outcome = match there {
+        let outcome = match available {
             _ if alive && self.nodes[peer].is_dishonest && self.data.has_cached(peer, key) => {
-                self.data.lies += 1;
+                self.data.corrupt_transfers += 1;
                 Some(PeerRequestOutcome::Wrong)
             }
             None if alive => Some(PeerRequestOutcome::NotHere),
-            _ if !alive && silent > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Broken),
-            _ if self.data.has_cached(peer, key) && silent > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
-            _ if silent > RELAYING_PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
+            _ if !alive && silent_for > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Broken),
+            _ if self.data.has_cached(peer, key) && silent_for > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
+            _ if silent_for > RELAYING_PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
             _ => None,
         };
         if let Some(outcome) = outcome {
@@ -584,8 +584,8 @@ impl World {
             self.put_in_cache(node, key);
         } else {
             // The object was streamed to the node's clients without being cached.
-            for reader in self.data.readers.iter_mut().filter(|reader| reader.node == node && reader.key == key) {
-                reader.got = download.size;
+            for request in self.data.client_requests.iter_mut().filter(|request| request.node == node && request.key == key) {
+                request.received = download.size;
             }
         }
         if download.leased {
@@ -599,41 +599,41 @@ impl World {
     fn update_client_requests(&mut self) {
         let now = self.now;
         let sizes = &self.data.sizes;
-        let mut waits = Vec::new();
-        self.data.readers.retain(|reader| {
-            let done = reader.got >= sizes.get(&reader.key).copied().unwrap_or(1);
+        let mut request_durations = Vec::new();
+        self.data.client_requests.retain(|request| {
+            let done = request.received >= sizes.get(&request.key).copied().unwrap_or(1);
             if done {
-                waits.push((reader.node, now - reader.began));
+                request_durations.push((request.node, now - request.started_at));
             }
             !done
         });
-        self.data.waits.extend(waits);
-        let lost: Vec<usize> = (0..self.data.readers.len())
-            .filter(|place| {
-                let reader = &self.data.readers[*place];
-                !self.is_responsive(reader.node) && now - reader.progress_at > CLIENT_FAILOVER_TIMEOUT
+        self.data.request_durations.extend(request_durations);
+        let timed_out: Vec<usize> = (0..self.data.client_requests.len())
+            .filter(|index| {
+                let request = &self.data.client_requests[*index];
+                !self.is_responsive(request.node) && now - request.progress_at > CLIENT_FAILOVER_TIMEOUT
             })
             .collect();
         let running: Vec<usize> = self.running_nodes().into_iter().filter(|node| self.is_responsive(*node)).collect();
-        for place in lost {
+        for index in timed_out {
             let Some(node) = self.rng.choose(&running).copied() else { return };
-            let reader = &mut self.data.readers[place];
-            reader.node = node;
-            reader.got = 0;
-            reader.progress_at = now;
-            let key = reader.key;
+            let request = &mut self.data.client_requests[index];
+            request.node = node;
+            request.received = 0;
+            request.progress_at = now;
+            let key = request.key;
             self.data.retries += 1;
             self.handle_client_request(node, key);
         }
         // Start a download for any client whose node neither has the object nor is downloading it.
         let orphans: Vec<(usize, Key)> = self
             .data
-            .readers
+            .client_requests
             .iter()
-            .filter(|reader| {
-                self.is_responsive(reader.node) && self.data.readable_bytes(reader.node, reader.key).is_none()
+            .filter(|request| {
+                self.is_responsive(request.node) && self.data.readable_bytes(request.node, request.key).is_none()
             })
-            .map(|reader| (reader.node, reader.key))
+            .map(|request| (request.node, request.key))
             .collect();
         for (node, key) in orphans {
             if !self.data.downloads.contains_key(&(node, key)) {
@@ -643,17 +643,17 @@ impl World {
     }
 
     fn report_node_loads(&mut self, idle: bool) {
-        if self.now < self.data.load_at && !idle {
+        if self.now < self.data.next_load_report_at && !idle {
             return;
         }
-        self.data.load_at = self.now + SECOND;
+        self.data.next_load_report_at = self.now + SECOND;
         let mut users: BTreeMap<usize, usize> = BTreeMap::new();
         for download in self.data.downloads.values() {
             if let DownloadSource::Peer(peer) = download.source {
                 *users.entry(peer).or_default() += 1;
             }
         }
-        self.data.readers.iter().for_each(|reader| *users.entry(reader.node).or_default() += 1);
+        self.data.client_requests.iter().for_each(|request| *users.entry(request.node).or_default() += 1);
         let awake: Vec<usize> = self.running_nodes().into_iter().filter(|node| self.is_responsive(*node)).collect();
         for node in awake {
             let users = users.get(&node).copied().unwrap_or(0);

@@ -15,15 +15,15 @@ struct Options {
     /// The scenarios to run, or `None` for all.
     scenarios: Option<Vec<String>>,
     /// Result files from earlier runs to include in the report.
-    with: Vec<PathBuf>,
+    earlier_results: Vec<PathBuf>,
     out: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
     let options = match parse_options(std::env::args().skip(1)) {
         Ok(options) => options,
-        Err(problem) => {
-            eprintln!("{problem}");
+        Err(error) => {
+            eprintln!("{error}");
             eprintln!(
                 "usage: imirror-simulations [--nodes 10,100] [--seeds COUNT|FROM..TO] [--scenario NAME,NAME|none] [--with FILE,FILE] [--out DIRECTORY]"
             );
@@ -31,44 +31,44 @@ fn main() -> ExitCode {
         }
     };
     let mut outcomes = Vec::new();
-    for file in &options.with {
+    for file in &options.earlier_results {
         match read_outcomes(file) {
-            Ok(some) => outcomes.extend(some),
-            Err(problem) => {
-                eprintln!("Cannot read the results file {}: {problem}", file.display());
+            Ok(earlier) => outcomes.extend(earlier),
+            Err(error) => {
+                eprintln!("Cannot read the results file {}: {error}", file.display());
                 return ExitCode::FAILURE;
             }
         }
     }
-    let is_wished =
-        |name: &str| options.scenarios.as_ref().is_none_or(|options| options.iter().any(|wish| wish == name));
-    for (name, scenario) in ALL_SCENARIOS.iter().filter(|(name, _)| is_wished(name)) {
+    let is_selected =
+        |name: &str| options.scenarios.as_ref().is_none_or(|options| options.iter().any(|selected| selected == name));
+    for (name, scenario) in ALL_SCENARIOS.iter().filter(|(name, _)| is_selected(name)) {
         for nodes in &options.nodes {
             for seed in options.seeds.clone() {
                 let outcome = scenario(*nodes, seed);
                 let verdict = if outcome.wrongs.is_empty() { "ok" } else { "FAIL" };
                 eprintln!("{verdict:>5}  {name}, {nodes} nodes, seed {seed}");
-                outcome.wrongs.iter().for_each(|wrong| eprintln!("       {wrong}"));
+                outcome.wrongs.iter().for_each(|violation| eprintln!("       {violation}"));
                 outcomes.push(outcome);
             }
         }
     }
     println!("{}", render_table(&outcomes));
     if let Some(dir) = &options.out
-        && let Err(problem) = write_report(dir, &outcomes)
+        && let Err(error) = write_report(dir, &outcomes)
     {
-        eprintln!("Cannot write the report to the directory {}: {problem}", dir.display());
+        eprintln!("Cannot write the report to the directory {}: {error}", dir.display());
         return ExitCode::FAILURE;
     }
     if outcomes.iter().all(|outcome| outcome.wrongs.is_empty()) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn parse_options(mut words: impl Iterator<Item = String>) -> Result<Options, String> {
-    let mut options = Options { nodes: vec![10, 100], seeds: 0..1, scenarios: None, with: Vec::new(), out: None };
-    while let Some(word) = words.next() {
-        let value = words.next().ok_or_else(|| format!("The option {word} needs a value"))?;
-        let number = |text: &str| text.parse::<u64>().map_err(|_| format!("Invalid number for {word}: {text}"));
-        match word.as_str() {
+fn parse_options(mut arguments: impl Iterator<Item = String>) -> Result<Options, String> {
+    let mut options = Options { nodes: vec![10, 100], seeds: 0..1, scenarios: None, earlier_results: Vec::new(), out: None };
+    while let Some(flag) = arguments.next() {
+        let value = arguments.next().ok_or_else(|| format!("The option {flag} needs a value"))?;
+        let number = |text: &str| text.parse::<u64>().map_err(|_| format!("Invalid number for {flag}: {text}"));
+        match flag.as_str() {
             "--nodes" => {
                 let sizes = value.split(',').map(|size| number(size).map(|size| size.clamp(3, 4000) as usize));
                 options.nodes = sizes.collect::<Result<_, _>>()?;
@@ -86,9 +86,9 @@ fn parse_options(mut words: impl Iterator<Item = String>) -> Result<Options, Str
                 }
                 options.scenarios = Some(value.split(',').map(String::from).collect());
             }
-            "--with" => options.with = value.split(',').map(PathBuf::from).collect(),
+            "--with" => options.earlier_results = value.split(',').map(PathBuf::from).collect(),
             "--out" => options.out = Some(value.into()),
-            _ => return Err(format!("Unknown option: {word}")),
+            _ => return Err(format!("Unknown option: {flag}")),
         }
     }
     Ok(options)
@@ -101,9 +101,9 @@ fn read_outcomes(file: &Path) -> std::io::Result<Vec<ScenarioOutcome>> {
 fn write_report(dir: &Path, outcomes: &[ScenarioOutcome]) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     std::fs::write(dir.join("results.json"), serde_json::to_string(outcomes)?)?;
-    for (file, title, across, up, series) in build_charts(outcomes) {
+    for (file, title, x_label, y_label, series) in build_charts(outcomes) {
         if series.iter().any(|line| !line.points.is_empty()) {
-            std::fs::write(dir.join(file), render_chart(title, across, up, &series))?;
+            std::fs::write(dir.join(file), render_chart(title, x_label, y_label, &series))?;
         }
     }
     Ok(())
@@ -113,40 +113,40 @@ fn write_report(dir: &Path, outcomes: &[ScenarioOutcome]) -> std::io::Result<()>
 type Chart = (&'static str, &'static str, &'static str, &'static str, Vec<Series>);
 
 fn build_charts(outcomes: &[ScenarioOutcome]) -> Vec<Chart> {
-    let of = |scenario: &str| -> Vec<Series> {
+    let series_of = |scenario: &str| -> Vec<Series> {
         let first_seed = outcomes.iter().map(|outcome| outcome.seed).min();
         let shown = |outcome: &&ScenarioOutcome| outcome.scenario == scenario && Some(outcome.seed) == first_seed;
         outcomes.iter().filter(shown).flat_map(|outcome| outcome.series.clone()).collect()
     };
-    let starts = |names: &[&str]| names.iter().map(|name| series_by_site_size(outcomes, "cold start", name)).collect();
+    let cold_start_series = |names: &[&str]| names.iter().map(|name| series_by_site_size(outcomes, "cold start", name)).collect();
     vec![
         (
             "cold-start.svg",
             "Peer discovery after all nodes start at once",
             "seconds",
             "fraction of peers discovered",
-            of("cold start"),
+            series_of("cold start"),
         ),
         (
             "release-day.svg",
             "Bytes sent by each node when all clients download one new file",
             "fraction of the nodes, sorted by bytes sent",
             "bytes sent / mean of all nodes",
-            of("release day"),
+            series_of("release day"),
         ),
         (
             "convergence.svg",
             "Time until information reaches all nodes",
             "nodes",
             "seconds",
-            starts(&["time to discover all nodes (s)", "time to advertise a cached object (s)"]),
+            cold_start_series(&["time to discover all nodes (s)", "time to advertise a cached object (s)"]),
         ),
         (
             "gossip.svg",
             "Gossip traffic of an idle site",
             "nodes",
             "bytes per second per node",
-            starts(&["first-minute gossip (B/s per node)", "steady-state gossip (B/s per node)"]),
+            cold_start_series(&["first-minute gossip (B/s per node)", "steady-state gossip (B/s per node)"]),
         ),
     ]
 }

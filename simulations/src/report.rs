@@ -22,12 +22,12 @@ const CHART_MARGIN: f64 = 60.0;
 const SERIES_COLOURS: [&str; 6] = ["#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377"];
 
 /// Renders a line chart as SVG. Both axes start at zero.
-pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
+pub fn render_chart(title: &str, x_label: &str, y_label: &str, series: &[Series]) -> String {
     let points = || series.iter().flat_map(|line| &line.points);
-    let right = points().map(|(x, _)| *x).fold(f64::MIN_POSITIVE, f64::max);
-    let top = points().map(|(_, y)| *y).fold(f64::MIN_POSITIVE, f64::max);
-    let x = |value: f64| CHART_MARGIN + value / right * (CHART_WIDTH - 2.0 * CHART_MARGIN);
-    let y = |value: f64| CHART_HEIGHT - CHART_MARGIN - value / top * (CHART_HEIGHT - 2.0 * CHART_MARGIN);
+    let x_max = points().map(|(x, _)| *x).fold(f64::MIN_POSITIVE, f64::max);
+    let y_max = points().map(|(_, y)| *y).fold(f64::MIN_POSITIVE, f64::max);
+    let x = |value: f64| CHART_MARGIN + value / x_max * (CHART_WIDTH - 2.0 * CHART_MARGIN);
+    let y = |value: f64| CHART_HEIGHT - CHART_MARGIN - value / y_max * (CHART_HEIGHT - 2.0 * CHART_MARGIN);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {CHART_WIDTH} {CHART_HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"{CHART_WIDTH}\" height=\"{CHART_HEIGHT}\" fill=\"white\"/>\n\
@@ -35,13 +35,13 @@ pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> S
         escape_xml(title)
     );
     for step in 0..=4 {
-        let (across_value, up_value) = (right * f64::from(step) / 4.0, top * f64::from(step) / 4.0);
-        let (left, bottom) = (x(across_value), y(up_value));
+        let (x_value, y_value) = (x_max * f64::from(step) / 4.0, y_max * f64::from(step) / 4.0);
+        let (left, bottom) = (x(x_value), y(y_value));
         let _ = writeln!(
             svg,
             "<line x1=\"{CHART_MARGIN}\" x2=\"{}\" y1=\"{bottom:.1}\" y2=\"{bottom:.1}\" stroke=\"#ddd\"/>\
-             <text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{up_value:.2}</text>\
-             <text x=\"{left:.1}\" y=\"{}\" text-anchor=\"middle\">{across_value:.2}</text>",
+             <text x=\"{}\" y=\"{:.1}\" text-anchor=\"end\">{y_value:.2}</text>\
+             <text x=\"{left:.1}\" y=\"{}\" text-anchor=\"middle\">{x_value:.2}</text>",
             CHART_WIDTH - CHART_MARGIN,
             CHART_MARGIN - 6.0,
             bottom + 4.0,
@@ -53,8 +53,8 @@ pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> S
         "<text x=\"{}\" y=\"{}\" text-anchor=\"middle\">{}</text>\n<text x=\"{CHART_MARGIN}\" y=\"50\">{}</text>",
         CHART_WIDTH / 2.0,
         CHART_HEIGHT - 15.0,
-        escape_xml(across),
-        escape_xml(up)
+        escape_xml(x_label),
+        escape_xml(y_label)
     );
     for (line, colour) in series.iter().zip(SERIES_COLOURS.iter().cycle()) {
         let path: Vec<String> =
@@ -65,11 +65,11 @@ pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> S
             path.join(" ")
         );
     }
-    for (place, (line, colour)) in series.iter().zip(SERIES_COLOURS.iter().cycle()).enumerate() {
-        let level = 70.0 + 16.0 * place as f64;
+    for (index, (line, colour)) in series.iter().zip(SERIES_COLOURS.iter().cycle()).enumerate() {
+        let legend_y = 70.0 + 16.0 * index as f64;
         let _ = writeln!(
             svg,
-            "<text x=\"{}\" y=\"{level}\" fill=\"{colour}\">{}</text>",
+            "<text x=\"{}\" y=\"{legend_y}\" fill=\"{colour}\">{}</text>",
             CHART_WIDTH - 240.0,
             escape_xml(&line.name)
         );
@@ -91,9 +91,9 @@ pub fn render_table(outcomes: &[ScenarioOutcome]) -> String {
             }
         }
     }
-    let heads: Vec<String> = sizes.iter().map(|size| format!("{size} nodes")).collect();
+    let headings: Vec<String> = sizes.iter().map(|size| format!("{size} nodes")).collect();
     let mut text =
-        format!("| scenario | measurement | {} |\n|---|---|{}\n", heads.join(" | "), "---|".repeat(sizes.len()));
+        format!("| scenario | measurement | {} |\n|---|---|{}\n", headings.join(" | "), "---|".repeat(sizes.len()));
     for (scenario, name) in rows {
         let cells: Vec<String> = sizes.iter().map(|size| format_table_cell(outcomes, scenario, name, *size)).collect();
         let _ = writeln!(text, "| {scenario} | {name} | {} |", cells.join(" | "));
@@ -105,9 +105,9 @@ pub fn render_table(outcomes: &[ScenarioOutcome]) -> String {
 fn format_table_cell(outcomes: &[ScenarioOutcome], scenario: &str, name: &str, size: usize) -> String {
     let values = measured_values(outcomes, scenario, name, size);
     let Some(mean) = mean(&values) else { return String::new() };
-    let most = values.iter().copied().fold(f64::MIN, f64::max);
-    let short = |value: f64| if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
-    if most > mean * 1.005 { format!("{} (at most {})", short(mean), short(most)) } else { short(mean) }
+    let max = values.iter().copied().fold(f64::MIN, f64::max);
+    let format_value = |value: f64| if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
+    if max > mean * 1.005 { format!("{} (at most {})", format_value(mean), format_value(max)) } else { format_value(mean) }
 }
 
 /// Returns a scenario's measurement as a function of the number of nodes, averaged over all seeds.
@@ -118,8 +118,8 @@ pub fn series_by_site_size(outcomes: &[ScenarioOutcome], scenario: &str, name: &
 }
 
 fn measured_values(outcomes: &[ScenarioOutcome], scenario: &str, name: &str, size: usize) -> Vec<f64> {
-    let these = outcomes.iter().filter(|outcome| outcome.scenario == scenario && outcome.nodes == size);
-    these.filter_map(|outcome| outcome.figures.get(name).copied()).collect()
+    let matching = outcomes.iter().filter(|outcome| outcome.scenario == scenario && outcome.nodes == size);
+    matching.filter_map(|outcome| outcome.figures.get(name).copied()).collect()
 }
 
 fn mean(values: &[f64]) -> Option<f64> {

@@ -23,13 +23,13 @@ impl Rng {
         ((self.next() as u128 * bound as u128) >> 64) as u64
     }
 
-    /// Returns true with a probability of `in_a_million` parts per million.
-    pub const fn random_bool_per_million(&mut self, in_a_million: u32) -> bool {
-        self.next_below(1_000_000) < in_a_million as u64
+    /// Returns true with a probability of `per_million` parts per million.
+    pub const fn random_bool_per_million(&mut self, per_million: u32) -> bool {
+        self.next_below(1_000_000) < per_million as u64
     }
 
-    /// Returns a random element, or `None` if `from` is empty.
-    pub fn choose<'a, T>(&mut self, from: &'a [T]) -> Option<&'a T> {
-        from.get(self.next_below(from.len() as u64) as usize)
+    /// Returns a random element, or `None` if `items` is empty.
+    pub fn choose<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
+        items.get(self.next_below(items.len() as u64) as usize)
     }
 }

@@ -107,7 +107,7 @@ impl ScenarioRun {
 
     fn record_upstream_fetch_measurements(&mut self) {
         let data = &self.world.data;
-        let (fetches, needless) = (data.upstream_fetches.values().sum::<u64>() as f64, data.redundant as f64);
+        let (fetches, redundant) = (data.upstream_fetches.values().sum::<u64>() as f64, data.redundant as f64);
         let objects = data.upstream_fetches.len().max(1) as f64;
         let repeated = data.repeated.clone();
         let (moved, sizes) = data.upstream_fetches.keys().fold((0, 0), |(moved, sizes), key| {
@@ -115,26 +115,26 @@ impl ScenarioRun {
             (moved + bytes, sizes + data.size_of(*key))
         });
         self.record_measurement("bytes from upstream / total object size", moved as f64 / sizes.max(1) as f64);
-        repeated.into_iter().for_each(|(why, count)| self.record_measurement(why, count as f64 / objects));
+        repeated.into_iter().for_each(|(reason, count)| self.record_measurement(reason, count as f64 / objects));
         self.record_measurement("upstream downloads per object", fetches / objects);
-        self.record_measurement("avoidable upstream downloads per object", needless / objects);
+        self.record_measurement("avoidable upstream downloads per object", redundant / objects);
     }
 
     fn record_measurement(&mut self, name: &'static str, value: f64) {
         self.outcome.figures.insert(name.into(), value);
     }
 
-    /// Runs until the condition `so` holds, and records a violation if that takes longer than `limit`. Returns the
+    /// Runs until `condition` holds, and records a violation if that takes longer than `limit`. Returns the
     /// elapsed time.
     fn expect_condition_within(
         &mut self,
-        what: &'static str,
+        description: &'static str,
         limit: Duration,
-        so: impl FnMut(&World) -> bool,
+        condition: impl FnMut(&World) -> bool,
     ) -> Duration {
-        let took = self.world.run_until(limit, so);
+        let took = self.world.run_until(limit, condition);
         if took.is_none() {
-            self.outcome.wrongs.push(format!("timed out after {} s while waiting for {what}", limit.as_secs()));
+            self.outcome.wrongs.push(format!("timed out after {} s while waiting for {description}", limit.as_secs()));
         }
         took.unwrap_or(limit)
     }
@@ -165,9 +165,9 @@ impl ScenarioRun {
     fn check_site_shares_one_download(&mut self) {
         let key = key_from_number(u64::MAX);
         self.world.add_upstream_object(key, 2 * MB);
-        let sound: Vec<usize> =
+        let honest: Vec<usize> =
             self.world.running_nodes().into_iter().filter(|node| !self.world.nodes[*node].is_dishonest).collect();
-        for node in sound {
+        for node in honest {
             self.world.start_client_request(node, key);
         }
         self.expect_condition_within("the download in the final check to finish", RECOVERY_TIME_LIMIT, |world| {
@@ -211,10 +211,10 @@ pub fn cold_start(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::new("cold start", nodes, seed, NetworkModel::default());
     run.start_all_nodes();
     let mut points = Vec::new();
-    let began = run.world.now;
+    let start = run.world.now;
     let took = run.expect_condition_within("all nodes to discover each other", Duration::from_secs(30), |world| {
         let known: usize = world.running_nodes().iter().map(|node| member_count_seen_by(world, *node)).sum();
-        points.push(((world.now - began) as f64 / 1e6, known as f64 / (nodes * (nodes - 1).max(1)) as f64));
+        points.push(((world.now - start) as f64 / 1e6, known as f64 / (nodes * (nodes - 1).max(1)) as f64));
         member_lists_are_correct(world)
     });
     run.record_measurement("time to discover all nodes (s)", took.as_secs_f64());
@@ -258,10 +258,10 @@ pub fn cold_start_from_one_address(nodes: usize, seed: u64) -> ScenarioOutcome {
 
 /// Crashes, freezes and restarts nodes while clients send requests.
 pub fn churn(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut chance = Rng::seeded(seed ^ 0xc4);
+    let mut network_rng = Rng::seeded(seed ^ 0xc4);
     let network = NetworkModel {
-        latency: (100, 200 + chance.next_below(4 * MILLISECOND)),
-        loss: (chance.next_below(3) * 10_000) as u32,
+        latency: (100, 200 + network_rng.next_below(4 * MILLISECOND)),
+        loss: (network_rng.next_below(3) * 10_000) as u32,
         ..NetworkModel::default()
     };
     let mut run = ScenarioRun::with_running_site("churn", nodes, seed, network);
@@ -274,9 +274,9 @@ pub fn churn(nodes: usize, seed: u64) -> ScenarioOutcome {
     }
     for _ in 0..120 {
         // Skew the requests towards the first few keys.
-        let wanted = run.rng.next_below(30) * run.rng.next_below(30) / 30;
+        let key_index = run.rng.next_below(30) * run.rng.next_below(30) / 30;
         if let Some(node) = run.random_running_node() {
-            run.world.start_client_request(node, keys[wanted as usize]);
+            run.world.start_client_request(node, keys[key_index as usize]);
         }
         let node = run.rng.next_below(nodes as u64) as usize;
         let up = run.world.nodes[node].cluster.is_some();
@@ -293,9 +293,9 @@ pub fn churn(nodes: usize, seed: u64) -> ScenarioOutcome {
                 // the objects that another node is responsible for keeping.
                 let mut stored: Vec<Key> = run.world.data.keys_cached_at(node).collect();
                 let cluster = run.world.nodes[node].cluster.as_ref();
-                let is_had =
+                let eviction_rank =
                     |key| cluster.map(|cluster| (cluster.peer_copy_count(key) > 0, cluster.is_own_copy_redundant(key)));
-                stored.sort_by_key(|key| Reverse(is_had(*key)));
+                stored.sort_by_key(|key| Reverse(eviction_rank(*key)));
                 stored.into_iter().take(3).for_each(|key| run.world.evict(node, key));
             }
             _ => {}
@@ -359,17 +359,17 @@ pub fn release_day(nodes: usize, seed: u64) -> ScenarioOutcome {
 /// Simulates the day of a new release: `clients` clients request the same uncached object of `size` bytes at once.
 pub fn release_day_with_load(nodes: usize, clients: usize, size: u64, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("release day", nodes, seed, NetworkModel::default());
-    let wanted = key_from_number(1);
-    run.world.add_upstream_object(wanted, size);
+    let key = key_from_number(1);
+    run.world.add_upstream_object(key, size);
     // Every client has a random address and is set up through the same node, which assigns each client the node that it
     // then uses.
-    let named = run.rng.next_below(nodes as u64) as usize;
+    let setup_node = run.rng.next_below(nodes as u64) as usize;
     for client in 0..clients {
         let address = run.rng.next();
-        let site = run.world.nodes[named].cluster.as_mut();
+        let site = run.world.nodes[setup_node].cluster.as_mut();
         let first = site.and_then(|cluster| cluster.nodes_for_new_client(address).first().copied());
-        let node = first.map_or(named, |(id, _)| run.world.index_of_node(id));
-        run.world.start_client_request(node, wanted);
+        let node = first.map_or(setup_node, |(id, _)| run.world.index_of_node(id));
+        run.world.start_client_request(node, key);
         if client % nodes == 0 {
             run.world.run(Duration::from_millis(10));
         }
@@ -378,35 +378,35 @@ pub fn release_day_with_load(nodes: usize, clients: usize, size: u64, seed: u64)
         world.data.is_idle()
     });
     let data = &run.world.data;
-    let bytes = data.upstream_bytes.get(&wanted).copied().unwrap_or(0);
+    let bytes = data.upstream_bytes.get(&key).copied().unwrap_or(0);
     let served: Vec<u64> = (0..nodes).map(|node| data.served.get(&node).copied().unwrap_or(0)).collect();
     let mean = served.iter().sum::<u64>() as f64 / nodes as f64;
-    let most = served.iter().copied().max().unwrap_or(0) as f64;
-    let mut waits: Vec<f64> = data.waits.iter().map(|(_, took)| *took as f64 / 1e6).collect();
-    waits.sort_unstable_by(f64::total_cmp);
-    let (median, last) = (waits[waits.len() / 2], waits[waits.len() - 1]);
+    let busiest = served.iter().copied().max().unwrap_or(0) as f64;
+    let mut durations: Vec<f64> = data.request_durations.iter().map(|(_, took)| *took as f64 / 1e6).collect();
+    durations.sort_unstable_by(f64::total_cmp);
+    let (median, last) = (durations[durations.len() / 2], durations[durations.len() - 1]);
     // Compute the theoretical minimum download time. The uplink carries the object once. Each node's link carries the
     // object once per client and, on average, once more for a peer.
     let mut clients_of = vec![0; nodes];
-    data.waits.iter().for_each(|(node, _)| clients_of[*node] += 1);
-    let of_uplink = size as f64 / run.world.network.uplink as f64;
-    let of_line = |clients: u64| (((clients + 1) * size) as f64 / run.world.network.line as f64).max(of_uplink);
-    let need = of_line(clients_of.iter().copied().max().unwrap_or(0));
-    let beyond_own_line = data.waits.iter().map(|(node, took)| *took as f64 / 1e6 / of_line(clients_of[*node]));
-    let beyond_own_line = beyond_own_line.fold(0.0, f64::max);
+    data.request_durations.iter().for_each(|(node, _)| clients_of[*node] += 1);
+    let uplink_seconds = size as f64 / run.world.network.uplink as f64;
+    let minimum_seconds = |clients: u64| (((clients + 1) * size) as f64 / run.world.network.link_rate as f64).max(uplink_seconds);
+    let minimum = minimum_seconds(clients_of.iter().copied().max().unwrap_or(0));
+    let slowdown = data.request_durations.iter().map(|(node, took)| *took as f64 / 1e6 / minimum_seconds(clients_of[*node]));
+    let slowdown = slowdown.fold(0.0, f64::max);
     let mut sorted: Vec<u64> = served.clone();
     sorted.sort_unstable();
     let points =
-        sorted.iter().enumerate().map(|(place, served)| (place as f64 / nodes as f64, *served as f64 / mean)).collect();
+        sorted.iter().enumerate().map(|(index, served)| (index as f64 / nodes as f64, *served as f64 / mean)).collect();
     run.outcome.series.push(Series { name: format!("{nodes} nodes"), points });
     run.record_measurement("bytes from upstream / object size", bytes as f64 / size as f64);
-    run.record_measurement("bytes sent by the busiest node / mean of all nodes", most / mean);
+    run.record_measurement("bytes sent by the busiest node / mean of all nodes", busiest / mean);
     run.record_measurement("longest download time (s)", last);
-    run.record_measurement("longest download time / theoretical minimum", last / need);
-    run.record_measurement("median download time / theoretical minimum", median / need);
+    run.record_measurement("longest download time / theoretical minimum", last / minimum);
+    run.record_measurement("median download time / theoretical minimum", median / minimum);
     run.record_measurement(
         "highest ratio of download time to the theoretical minimum for the client's node",
-        beyond_own_line,
+        slowdown,
     );
     if bytes > size * 105 / 100 {
         run.outcome.wrongs.push(format!(
@@ -432,16 +432,16 @@ pub fn rolling_upgrade(nodes: usize, seed: u64) -> ScenarioOutcome {
         run.world.run(Duration::from_secs(1));
         run.world.shut_down_node(node);
         for _ in 0..3 {
-            let wanted = keys[run.rng.next_below(10) as usize];
+            let key = keys[run.rng.next_below(10) as usize];
             if let Some(at) = run.random_running_node() {
-                run.world.start_client_request(at, wanted);
+                run.world.start_client_request(at, key);
             }
             run.world.run(Duration::from_millis(400));
         }
         run.world.start_node(node);
         // Clients send requests to the restarted node as soon as it is up.
-        let wanted = keys[run.rng.next_below(10) as usize];
-        run.world.start_client_request(node, wanted);
+        let key = keys[run.rng.next_below(10) as usize];
+        run.world.start_client_request(node, key);
         run.world.run(Duration::from_secs(2));
     }
     let fetches: u64 = run.world.data.upstream_fetches.values().sum();
@@ -459,24 +459,24 @@ pub fn dishonest_nodes(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("lies", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..20).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
-    let liars = (nodes / 5).max(1);
-    (0..liars).for_each(|node| {
+    let dishonest_count = (nodes / 5).max(1);
+    (0..dishonest_count).for_each(|node| {
         run.world.nodes[node].is_dishonest = true;
         keys.iter().for_each(|key| run.world.put_in_cache(node, *key));
     });
     run.world.run(Duration::from_secs(3));
-    for wanted in &keys {
+    for key in &keys {
         for _ in 0..3 {
-            let node = liars + run.rng.next_below((nodes - liars) as u64) as usize;
-            run.world.start_client_request(node, *wanted);
+            let node = dishonest_count + run.rng.next_below((nodes - dishonest_count) as u64) as usize;
+            run.world.start_client_request(node, *key);
         }
-        let (liar, victim) = (run.rng.next_below(liars as u64) as usize, run.rng.next_below(nodes as u64) as usize);
+        let (sender, victim) = (run.rng.next_below(dishonest_count as u64) as usize, run.rng.next_below(nodes as u64) as usize);
         let noise: Vec<u8> = (0..run.rng.next_below(40)).map(|_| run.rng.next() as u8).collect();
-        run.world.inject_protocol_bytes(liar, victim, noise);
+        run.world.inject_protocol_bytes(sender, victim, noise);
         run.world.run(Duration::from_millis(500));
     }
     run.expect_condition_within("all downloads to finish", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
-    run.record_measurement("corrupt transfers detected", run.world.data.lies as f64);
+    run.record_measurement("corrupt transfers detected", run.world.data.corrupt_transfers as f64);
     run.record_upstream_fetch_measurements();
     run.check_recovery_and_finish()
 }
@@ -486,7 +486,7 @@ pub fn clock_jumps(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("clock jumps", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
-    for wanted in &keys {
+    for key in &keys {
         let node = run.rng.next_below(nodes as u64) as usize;
         let jump = 1 << run.rng.next_below(42);
         match run.rng.next_below(3) {
@@ -499,8 +499,8 @@ pub fn clock_jumps(nodes: usize, seed: u64) -> ScenarioOutcome {
             _ => run.world.jump_monotonic_clock(node, jump),
         }
         if let Some(at) = run.random_running_node() {
-            run.world.start_client_request(at, *wanted);
-            run.world.revalidate(at, *wanted, Duration::from_secs(1));
+            run.world.start_client_request(at, *key);
+            run.world.revalidate(at, *key, Duration::from_secs(1));
         }
         run.world.run(Duration::from_secs(1));
     }
@@ -512,19 +512,19 @@ pub fn slow_disk(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("slow disk", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..20).map(key_from_number).collect();
     let slow = (nodes / 5).max(1);
-    let any_sound = |rng: &mut Rng| slow + rng.next_below((nodes - slow) as u64) as usize;
+    let random_healthy_node = |rng: &mut Rng| slow + rng.next_below((nodes - slow) as u64) as usize;
     (0..slow).for_each(|node| run.world.nodes[node].slow_disk = true);
-    for (number, wanted) in keys.iter().enumerate() {
-        run.world.add_upstream_object(*wanted, MB);
-        run.world.put_in_cache(number % slow, *wanted);
-        let other = any_sound(&mut run.rng);
-        run.world.put_in_cache(other, *wanted);
+    for (number, key) in keys.iter().enumerate() {
+        run.world.add_upstream_object(*key, MB);
+        run.world.put_in_cache(number % slow, *key);
+        let other = random_healthy_node(&mut run.rng);
+        run.world.put_in_cache(other, *key);
     }
     run.world.run(Duration::from_secs(3));
-    for wanted in &keys {
+    for key in &keys {
         for _ in 0..3 {
-            let node = any_sound(&mut run.rng);
-            run.world.start_client_request(node, *wanted);
+            let node = random_healthy_node(&mut run.rng);
+            run.world.start_client_request(node, *key);
         }
         run.world.run(Duration::from_millis(300));
     }

@@ -43,7 +43,7 @@ pub struct NetworkModel {
     /// The packet loss rate, in parts per million.
     pub loss: u32,
     /// The bandwidth of each node's link, in bytes per second in each direction.
-    pub line: u64,
+    pub link_rate: u64,
     /// The bandwidth of the site's uplink, in bytes per second.
     pub uplink: u64,
     /// The round-trip time to upstream.
@@ -52,7 +52,7 @@ pub struct NetworkModel {
 
 impl Default for NetworkModel {
     fn default() -> Self {
-        Self { latency: (100, 500), loss: 0, line: 125_000_000, uplink: 12_500_000, upstream_latency: 30 * MILLISECOND }
+        Self { latency: (100, 500), loss: 0, link_rate: 125_000_000, uplink: 12_500_000, upstream_latency: 30 * MILLISECOND }
     }
 }
 
@@ -66,7 +66,7 @@ pub struct Node {
     clock: Micros,
     /// The node's simulated wall clock in milliseconds. It advances at every start of the node, which uses the value as
     /// its incarnation (run number).
-    lives: u64,
+    wall_clock: u64,
     started: Micros,
     /// The node's network partition. It can reach only nodes in the same partition.
     pub partition: u8,
@@ -75,11 +75,11 @@ pub struct Node {
     frozen_until: Micros,
     wake: Option<Micros>,
     connections: BTreeMap<NodeId, Vec<u64>>,
-    line_free: Micros,
+    link_free_at: Micros,
     config: Config,
     /// The peers that this node has ever connected to. The set survives a restart, like the daemon's file of peer
     /// addresses.
-    remembered: BTreeSet<usize>,
+    known_peers: BTreeSet<usize>,
     /// The bytes that the node has sent in control messages, including packet headers.
     pub sent: u64,
     /// The peers that the node reported as misbehaving, with the reasons.
@@ -97,7 +97,7 @@ struct Connection {
     open: [bool; 2],
     /// For each end of the connection, the time at which the last stream message to that end arrives. Later messages
     /// must not arrive earlier, because a stream is ordered.
-    last: [Micros; 2],
+    last_arrival: [Micros; 2],
     /// The time at which a crash or a partition cut the connection, or `None` while the connection works.
     cut: Option<Micros>,
     /// The stream messages that are held back while the connection is cut.
@@ -108,12 +108,12 @@ enum Event {
     Wake(usize),
     Dialled { from: usize, to: usize },
     Connected { at: usize, peer: usize, connection: u64, dialled: bool },
-    DialFailed { at: usize, address: SocketAddr, life: u64 },
+    DialFailed { at: usize, address: SocketAddr, incarnation: u64 },
     Deliver { at: usize, connection: u64, bytes: Vec<u8> },
     Closed { at: usize, connection: u64 },
     TimedOut { connection: u64, cut: Micros },
-    UpstreamResponse { at: usize, key: Key, life: u64 },
-    Pump,
+    UpstreamResponse { at: usize, key: Key, incarnation: u64 },
+    DownloadStep,
 }
 
 /// The complete state of a simulation.
@@ -121,7 +121,7 @@ pub struct World {
     /// The network parameters.
     pub network: NetworkModel,
     /// The link from each other zone to the main zone, by zone number.
-    pub(crate) links: BTreeMap<usize, ZoneLink>,
+    pub(crate) zone_links: BTreeMap<usize, ZoneLink>,
     /// The number of times that a node has declared a running, reachable node dead.
     pub false_deaths: u64,
     /// The current simulation time.
@@ -137,7 +137,7 @@ pub struct World {
     connections: BTreeMap<u64, Connection>,
     next_connection: u64,
     indices: BTreeMap<NodeId, usize>,
-    pumping: bool,
+    is_download_step_scheduled: bool,
     /// The number of messages delivered.
     pub delivered: u64,
     /// The bytes sent by all nodes, including packet headers, by [`imirror_protocol::message::Message::kind`].
@@ -156,16 +156,16 @@ impl World {
             id: NodeId::of_public_key(&[seed.to_le_bytes(), (number as u64).to_le_bytes()].concat()),
             cluster: None,
             clock: rng.next_below(1 << 40),
-            lives: (1 << 40) + rng.next_below(1000),
+            wall_clock: (1 << 40) + rng.next_below(1000),
             started: 0,
             partition: 0,
             zone: MAIN_ZONE,
             frozen_until: 0,
             wake: None,
             connections: BTreeMap::new(),
-            line_free: 0,
+            link_free_at: 0,
             config: Config { addresses: vec![node_address(number)], ..Config::default() },
-            remembered: BTreeSet::new(),
+            known_peers: BTreeSet::new(),
             sent: 0,
             reported_faults: Vec::new(),
             duplicates: 0,
@@ -176,7 +176,7 @@ impl World {
         let indices = nodes.iter().enumerate().map(|(number, node)| (node.id, number)).collect();
         Self {
             network,
-            links: BTreeMap::new(),
+            zone_links: BTreeMap::new(),
             false_deaths: 0,
             now: 0,
             nodes,
@@ -188,7 +188,7 @@ impl World {
             connections: BTreeMap::new(),
             next_connection: 0,
             indices,
-            pumping: false,
+            is_download_step_scheduled: false,
             delivered: 0,
             sent_by_kind: BTreeMap::new(),
             violations: Vec::new(),
@@ -211,10 +211,10 @@ impl World {
     pub fn start_node(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         assert!(node.cluster.is_none(), "the node is already running");
-        node.lives += 10_000;
+        node.wall_clock += 10_000;
         node.started = self.now;
         let now = Instant::from_micros(self.now + node.clock);
-        let cluster = Cluster::new(node.config.clone(), node.id, Incarnation(node.lives), self.rng.next(), now);
+        let cluster = Cluster::new(node.config.clone(), node.id, Incarnation(node.wall_clock), self.rng.next(), now);
         node.cluster = Some(cluster);
         node.wake = None;
         let stored: Vec<Key> = self.data.keys_cached_at(number).collect();
@@ -222,7 +222,7 @@ impl World {
             self.handle_input(number, Input::Stored(key));
         }
         self.handle_input(number, Input::Tick);
-        for other in self.nodes[number].remembered.clone() {
+        for other in self.nodes[number].known_peers.clone() {
             self.handle_input(number, Input::Discovered { address: node_address(other), peer: None });
         }
     }
@@ -236,7 +236,7 @@ impl World {
     /// Moves a node's wall clock by `millis` milliseconds. This takes effect at its next start.
     pub fn jump_wall_clock(&mut self, number: usize, millis: i64) {
         let node = &mut self.nodes[number];
-        node.lives = node.lives.saturating_add_signed(millis);
+        node.wall_clock = node.wall_clock.saturating_add_signed(millis);
     }
 
     /// Announces every node to all others, as mDNS would.
@@ -293,8 +293,8 @@ impl World {
     }
 
     /// Moves a node to a network partition.
-    pub fn set_partition(&mut self, number: usize, island: u8) {
-        self.nodes[number].partition = island;
+    pub fn set_partition(&mut self, number: usize, partition: u8) {
+        self.nodes[number].partition = partition;
         self.cut_or_restore_connections();
     }
 
@@ -343,18 +343,18 @@ impl World {
         self.now = end;
     }
 
-    /// Advances the simulation until the condition `so` holds, checking every 10 ms at first and less often later.
+    /// Advances the simulation until `condition` holds, checking every 10 ms at first and less often later.
     /// Returns the elapsed time, or `None` if `limit` is reached first.
-    pub fn run_until(&mut self, limit: Duration, mut so: impl FnMut(&Self) -> bool) -> Option<Duration> {
-        let begin = self.now;
-        while !so(self) {
-            if self.now - begin >= limit.as_micros() as Micros {
+    pub fn run_until(&mut self, limit: Duration, mut condition: impl FnMut(&Self) -> bool) -> Option<Duration> {
+        let start = self.now;
+        while !condition(self) {
+            if self.now - start >= limit.as_micros() as Micros {
                 return None;
             }
-            let waited = self.now - begin;
+            let waited = self.now - start;
             self.run(Duration::from_micros((waited / 50).max(10 * MILLISECOND)));
         }
-        Some(Duration::from_micros(self.now - begin))
+        Some(Duration::from_micros(self.now - start))
     }
 
     /// Passes `input` to a node and carries out the resulting outputs.
@@ -387,9 +387,9 @@ impl World {
 
     /// Schedules upstream's response to a node's revalidation request.
     fn schedule_revalidation_response(&mut self, number: usize, key: Key) {
-        self.data.questions += 1;
-        let life = self.nodes[number].lives;
-        self.schedule(self.now + self.network.upstream_latency, Event::UpstreamResponse { at: number, key, life });
+        self.data.revalidations += 1;
+        let incarnation = self.nodes[number].wall_clock;
+        self.schedule(self.now + self.network.upstream_latency, Event::UpstreamResponse { at: number, key, incarnation });
     }
 
     fn execute_output(&mut self, number: usize, output: Output) {
@@ -397,7 +397,7 @@ impl World {
             Output::Send { to, frame, lane } => self.send(number, to, frame, lane),
             Output::Dial(address) => self.dial(number, address),
             Output::Disconnect { connection, .. } => self.close_connection(number, connection.0, 0),
-            Output::Misbehaved { peer, why } => self.nodes[number].reported_faults.push((peer, why)),
+            Output::Misbehaved { peer, why: fault } => self.nodes[number].reported_faults.push((peer, fault)),
             Output::DuplicateIdentity => self.nodes[number].duplicates += 1,
             Output::Revalidate(key) => self.schedule_revalidation_response(number, key),
             Output::Probe(peer) => self.simulate_speed_test(number, self.index_of_node(peer)),
@@ -420,8 +420,8 @@ impl World {
     }
 
     fn schedule_dial_failure(&mut self, at: usize, address: SocketAddr) {
-        let life = self.nodes[at].lives;
-        self.schedule(self.now + DIAL_TIMEOUT, Event::DialFailed { at, address, life });
+        let incarnation = self.nodes[at].wall_clock;
+        self.schedule(self.now + DIAL_TIMEOUT, Event::DialFailed { at, address, incarnation });
     }
 
     fn send(&mut self, from: usize, to: NodeId, bytes: Vec<u8>, lane: MessageTransport) {
@@ -430,8 +430,8 @@ impl World {
         let size = bytes.len() as u64 + PACKET_HEADER_BYTES;
         node.sent += size;
         *self.sent_by_kind.entry(bytes.first().copied().unwrap_or_default()).or_default() += size;
-        node.line_free = node.line_free.max(self.now) + size * SECOND / self.network.line;
-        let ready = node.line_free;
+        node.link_free_at = node.link_free_at.max(self.now) + size * SECOND / self.network.link_rate;
+        let ready = node.link_free_at;
         let Some(ends) = self.connections.get(&number).map(|connection| connection.ends) else { return };
         let end = usize::from(ends[0] == from);
         let (at, link_delay) = (ends[end], self.inter_zone_delay(from, ends[end]));
@@ -447,8 +447,8 @@ impl World {
         } else {
             // A lost stream packet is retransmitted after a delay.
             let arrival = ready + latency + if lost { 50 * MILLISECOND + 2 * link_delay } else { 0 };
-            connection.last[end] = connection.last[end].max(arrival);
-            let arrival = connection.last[end];
+            connection.last_arrival[end] = connection.last_arrival[end].max(arrival);
+            let arrival = connection.last_arrival[end];
             self.schedule(arrival, Event::Deliver { at, connection: number, bytes });
         }
     }
@@ -482,15 +482,15 @@ impl World {
         for id in ids {
             let Some(connection) = self.connections.get(&id) else { continue };
             let [a, b] = connection.ends;
-            let whole = self.can_reach(a, b) && self.node_has_connection(a, id) && self.node_has_connection(b, id);
+            let is_intact = self.can_reach(a, b) && self.node_has_connection(a, id) && self.node_has_connection(b, id);
             let Some(connection) = self.connections.get_mut(&id) else { continue };
-            if whole && connection.cut.is_some() {
+            if is_intact && connection.cut.is_some() {
                 connection.cut = None;
                 for (end, bytes) in std::mem::take(&mut connection.held) {
                     let at = self.connections[&id].ends[end];
                     self.schedule(self.now + 50 * MILLISECOND, Event::Deliver { at, connection: id, bytes });
                 }
-            } else if !whole && connection.cut.is_none() {
+            } else if !is_intact && connection.cut.is_none() {
                 connection.cut = Some(self.now);
                 let cut = self.now;
                 self.schedule(self.now + CONNECTION_IDLE_TIMEOUT, Event::TimedOut { connection: id, cut });
@@ -513,7 +513,7 @@ impl World {
             | Event::Closed { at, .. }
             | Event::UpstreamResponse { at, .. } => Some(*at),
             Event::Dialled { to, .. } => Some(*to),
-            Event::TimedOut { .. } | Event::Pump => None,
+            Event::TimedOut { .. } | Event::DownloadStep => None,
         };
         if let Some(until) = at.map(|at| self.nodes[at].frozen_until).filter(|until| *until > self.now) {
             return self.schedule(until, event);
@@ -529,8 +529,8 @@ impl World {
             Event::Connected { at, peer, connection, dialled } => {
                 self.handle_connection_established(at, peer, connection, dialled)
             }
-            Event::DialFailed { at, address, life } => {
-                if self.nodes[at].lives == life {
+            Event::DialFailed { at, address, incarnation } => {
+                if self.nodes[at].wall_clock == incarnation {
                     self.handle_input(at, Input::DialFailed(address));
                 }
             }
@@ -543,15 +543,15 @@ impl World {
                     self.connections.remove(&connection);
                 }
             }
-            Event::UpstreamResponse { at, key, life } => {
-                if self.nodes[at].lives == life {
+            Event::UpstreamResponse { at, key, incarnation } => {
+                if self.nodes[at].wall_clock == incarnation {
                     let version = Some(self.data.version_of(key));
                     let ago = Duration::from_micros(self.network.upstream_latency);
                     self.handle_input(at, Input::Revalidated { key, version, ago });
                 }
             }
-            Event::Pump => {
-                self.pumping = false;
+            Event::DownloadStep => {
+                self.is_download_step_scheduled = false;
                 self.advance_downloads();
             }
         }
@@ -563,15 +563,15 @@ impl World {
         }
         let id = self.next_connection;
         self.next_connection += 1;
-        let (there, back) = (
+        let (dialler_ready_at, return_delay) = (
             self.now + self.random_latency() + self.inter_zone_delay(from, to),
             self.random_latency() + self.inter_zone_delay(from, to),
         );
-        let last = [there, there + back];
-        let connection = Connection { ends: [from, to], open: [true; 2], last, cut: None, held: Vec::new() };
+        let last = [dialler_ready_at, dialler_ready_at + return_delay];
+        let connection = Connection { ends: [from, to], open: [true; 2], last_arrival: last, cut: None, held: Vec::new() };
         self.connections.insert(id, connection);
-        self.schedule(there, Event::Connected { at: from, peer: to, connection: id, dialled: true });
-        self.schedule(there + back, Event::Connected { at: to, peer: from, connection: id, dialled: false });
+        self.schedule(dialler_ready_at, Event::Connected { at: from, peer: to, connection: id, dialled: true });
+        self.schedule(dialler_ready_at + return_delay, Event::Connected { at: to, peer: from, connection: id, dialled: false });
     }
 
     fn handle_connection_established(&mut self, at: usize, peer: usize, connection: u64, dialled: bool) {
@@ -580,13 +580,13 @@ impl World {
         }
         let peer_id = self.nodes[peer].id;
         self.nodes[at].connections.entry(peer_id).or_default().push(connection);
-        self.nodes[at].remembered.insert(peer);
+        self.nodes[at].known_peers.insert(peer);
         let id = ConnectionId(connection);
         self.handle_input(
             at,
             Input::Connected { peer: peer_id, connection: id, address: Some(node_address(peer)), dialled },
         );
-        if !self.links.is_empty() {
+        if !self.zone_links.is_empty() {
             self.handle_input(at, Input::Paths(vec![(peer_id, self.path_stats_between(at, peer))]));
         }
         if !self.can_reach(at, peer) {
@@ -620,15 +620,15 @@ impl World {
 
     /// Schedules the next time step of the downloads, unless a step is already scheduled.
     pub(crate) fn schedule_download_step(&mut self, after: Micros) {
-        if !self.pumping {
-            self.pumping = true;
-            self.schedule(self.now + after, Event::Pump);
+        if !self.is_download_step_scheduled {
+            self.is_download_step_scheduled = true;
+            self.schedule(self.now + after, Event::DownloadStep);
         }
     }
 
     fn random_latency(&mut self) -> Micros {
-        let (least, most) = self.network.latency;
-        least + self.rng.next_below(most - least + 1)
+        let (min, max) = self.network.latency;
+        min + self.rng.next_below(max - min + 1)
     }
 
     fn schedule(&mut self, at: Micros, event: Event) {

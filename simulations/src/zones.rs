@@ -46,8 +46,8 @@ pub(crate) enum SharedLink {
 impl World {
     /// Moves `nodes` into a new zone behind `link`, and returns the zone's number. Call this before the nodes start.
     pub fn add_zone(&mut self, link: ZoneLink, nodes: impl IntoIterator<Item = usize>) -> usize {
-        let zone = self.links.len() + 1;
-        self.links.insert(zone, link);
+        let zone = self.zone_links.len() + 1;
+        self.zone_links.insert(zone, link);
         nodes.into_iter().for_each(|node| self.nodes[node].zone = zone);
         zone
     }
@@ -55,7 +55,7 @@ impl World {
     /// Sets the queueing delay and the loss of a zone's link. The nodes' estimates of the round-trip time are updated
     /// only by the next call of [`Self::report_round_trip_times`].
     pub fn congest_zone_link(&mut self, zone: usize, queue: Micros, loss: u32) {
-        self.links.entry(zone).and_modify(|link| (link.queue, link.loss) = (queue, loss));
+        self.zone_links.entry(zone).and_modify(|link| (link.queue, link.loss) = (queue, loss));
     }
 
     /// Reports to every node its current round-trip times to all other nodes.
@@ -69,11 +69,11 @@ impl World {
     }
 
     pub(crate) fn path_stats_between(&self, from: usize, to: usize) -> PeerPathStats {
-        let least: Micros =
+        let min_latency: Micros =
             self.network.latency.0 + self.links_between(from, to).map(|link| link.latency).sum::<Micros>();
         PeerPathStats {
             round_trip: Duration::from_micros(2 * (self.network.latency.1 + self.inter_zone_delay(from, to))),
-            least_round_trip: Duration::from_micros(2 * least),
+            least_round_trip: Duration::from_micros(2 * min_latency),
             is_on_link: self.nodes[from].zone == self.nodes[to].zone,
         }
     }
@@ -89,7 +89,7 @@ impl World {
 
     /// Simulates a test of the link speed between `node` and `peer`, and reports the duration of the test to `node`.
     pub(crate) fn simulate_speed_test(&mut self, node: usize, peer: usize) {
-        let rate = self.links_between(node, peer).map(|link| link.rate).fold(self.network.line, u64::min);
+        let rate = self.links_between(node, peer).map(|link| link.rate).fold(self.network.link_rate, u64::min);
         let took = Duration::from_micros(SPEED_TEST_BYTES as u64 * SECOND / rate)
             + self.path_stats_between(node, peer).round_trip;
         self.handle_input(node, Input::Probed { peer: self.nodes[peer].id, took: took.min(SPEED_TEST_TIMEOUT) });
@@ -99,7 +99,7 @@ impl World {
     /// `source`, or from upstream if `source` is `None`.
     pub(crate) fn shared_links_crossed(&self, source: Option<usize>, node: usize) -> Vec<SharedLink> {
         let to = self.nodes[node].zone;
-        let has_uplink = self.links.get(&to).is_none_or(|link| link.uplink.is_some());
+        let has_uplink = self.zone_links.get(&to).is_none_or(|link| link.uplink.is_some());
         let from = source.map_or(if has_uplink { to } else { MAIN_ZONE }, |source| self.nodes[source].zone);
         let uplink = source.is_none().then_some(SharedLink::Uplink(from));
         let out_of = (from != to && from != MAIN_ZONE).then_some(SharedLink::LinkOutOf(from));
@@ -111,14 +111,14 @@ impl World {
     pub(crate) fn bandwidth_of(&self, bottleneck: SharedLink) -> u64 {
         match bottleneck {
             SharedLink::Uplink(zone) => {
-                self.links.get(&zone).and_then(|link| link.uplink).unwrap_or(self.network.uplink)
+                self.zone_links.get(&zone).and_then(|link| link.uplink).unwrap_or(self.network.uplink)
             }
-            SharedLink::LinkInto(zone) | SharedLink::LinkOutOf(zone) => self.links[&zone].rate,
+            SharedLink::LinkInto(zone) | SharedLink::LinkOutOf(zone) => self.zone_links[&zone].rate,
         }
     }
 
     fn links_between(&self, from: usize, to: usize) -> impl Iterator<Item = &ZoneLink> {
         let zones = [self.nodes[from].zone, self.nodes[to].zone];
-        zones.into_iter().filter(move |_| zones[0] != zones[1]).filter_map(|zone| self.links.get(&zone))
+        zones.into_iter().filter(move |_| zones[0] != zones[1]).filter_map(|zone| self.zone_links.get(&zone))
     }
 }

@@ -72,7 +72,7 @@ fn concurrent_requests_cause_one_upstream_download() {
     world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
     assert_eq!(world.data.upstream_fetches[&OBJECT_KEY], 1);
     assert_eq!(world.data.upstream_bytes[&OBJECT_KEY], 20 * MB);
-    assert_eq!(world.data.alone, 0);
+    assert_eq!(world.data.unshared_fetches, 0);
     assert_no_safety_violations(&world);
 }
 
@@ -118,11 +118,11 @@ fn concurrent_freshness_queries_cause_one_revalidation() {
     world.run(seconds(1));
     (0..3).for_each(|node| world.revalidate(node, OBJECT_KEY, seconds(10)));
     world.run(seconds(1));
-    assert_eq!((world.data.questions, world.data.fresh), (1, 5));
+    assert_eq!((world.data.revalidations, world.data.shared_revalidations), (1, 5));
     world.run(seconds(10));
     world.revalidate(1, OBJECT_KEY, seconds(10));
     world.run(seconds(1));
-    assert_eq!(world.data.questions, 2);
+    assert_eq!(world.data.revalidations, 2);
     assert_no_safety_violations(&world);
 }
 
@@ -228,7 +228,7 @@ fn misbehaving_peer_is_banned_without_disrupting_the_site() {
         world.inject_protocol_bytes(2, 0, vec![3, 5, 255, 255, 255, 255, 255]);
         world.run(Duration::from_millis(50));
     }
-    let malformed = world.nodes[0].reported_faults.iter().filter(|(_, why)| *why == PeerFault::Malformed).count();
+    let malformed = world.nodes[0].reported_faults.iter().filter(|(_, fault)| *fault == PeerFault::Malformed).count();
     assert_eq!(malformed, 4, "the peer is banned after four violations");
     assert!(world.nodes[0].cluster.as_ref().unwrap().reachable_members().eq([world.nodes[1].id]));
     world.add_upstream_object(OBJECT_KEY, MB);
@@ -245,12 +245,12 @@ fn request_flood_is_rate_limited() {
     let mut world = start_site(2, 11);
     world.nodes[1].is_dishonest = true;
     // Flood the node with batches of 50 requests for its whole list of cached keys.
-    let ask = [7, 4, 0, 128, 1, 0].repeat(50);
+    let requests = [7, 4, 0, 128, 1, 0].repeat(50);
     for _ in 0..2000 {
-        world.inject_protocol_bytes(1, 0, ask.clone());
+        world.inject_protocol_bytes(1, 0, requests.clone());
         world.run(Duration::from_millis(1));
     }
-    assert!(world.nodes[0].reported_faults.iter().any(|(_, why)| *why == PeerFault::Flood));
+    assert!(world.nodes[0].reported_faults.iter().any(|(_, fault)| *fault == PeerFault::Flood));
     assert!(world.nodes[0].sent < 1_000_000, "{} bytes", world.nodes[0].sent);
     assert_no_safety_violations(&world);
 }
@@ -318,12 +318,12 @@ fn node_rejoins_after_its_wall_clock_went_back() {
     world.run(seconds(1));
     world.start_with_clock_set_back(1);
     world.announce_via_mdns(1);
-    let agree = |world: &World| {
+    let has_converged = |world: &World| {
         member_lists_are_correct(world)
             && inventory_copies_are_current(world)
             && all_nodes_know_object_locations(world, OBJECT_KEY)
     };
-    world.run_until(seconds(10), agree).expect("the node joins");
+    world.run_until(seconds(10), has_converged).expect("the node joins");
     assert_no_safety_violations(&world);
 }
 
@@ -333,12 +333,12 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
     let mut world = start_site(3, 24);
     world.add_upstream_object(OBJECT_KEY, MB);
     world.put_in_cache(1, OBJECT_KEY);
-    let agree = |world: &World| {
+    let has_converged = |world: &World| {
         member_lists_are_correct(world)
             && inventory_copies_are_current(world)
             && all_nodes_know_object_locations(world, OBJECT_KEY)
     };
-    world.run_until(seconds(10), agree).expect("all nodes learn which peers have the object");
+    world.run_until(seconds(10), has_converged).expect("all nodes learn which peers have the object");
     // The clock goes back a day, is corrected, goes forward a day, and is corrected again.
     for jump in [-DAY_MILLIS, DAY_MILLIS, DAY_MILLIS, -DAY_MILLIS] {
         world.crash_node(1);
@@ -346,12 +346,12 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
         world.jump_wall_clock(1, jump);
         world.start_node(1);
         world.announce_via_mdns(1);
-        world.run_until(seconds(10), agree).expect("the node joins");
+        world.run_until(seconds(10), has_converged).expect("the node joins");
         assert!(world.nodes.iter().all(|node| node.duplicates == 0), "{jump}");
     }
     // A machine's monotonic clock jumps forward like this when the machine resumes from suspend.
     world.jump_monotonic_clock(2, DAY_MILLIS as u64 * 1000);
-    world.run_until(seconds(10), agree).expect("the site recovers from the clock jump");
+    world.run_until(seconds(10), has_converged).expect("the site recovers from the clock jump");
     world.start_client_request(0, OBJECT_KEY);
     world.start_client_request(2, OBJECT_KEY);
     world.run_until(seconds(10), |world| world.data.is_idle()).expect("all requests are served");

@@ -16,7 +16,7 @@ fn assert_no_violations(scenario: Scenario, seeds: std::ops::Range<u64>) -> Vec<
 
 #[track_caller]
 fn assert_all_runs_passed(outcomes: &[ScenarioOutcome]) {
-    let wrong: Vec<String> = outcomes
+    let failures: Vec<String> = outcomes
         .iter()
         .filter(|outcome| !outcome.wrongs.is_empty())
         .map(|outcome| {
@@ -24,15 +24,15 @@ fn assert_all_runs_passed(outcomes: &[ScenarioOutcome]) {
             format!("{scenario}, {nodes} nodes, seed {seed}: {}", violations.join("; "))
         })
         .collect();
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[track_caller]
-fn assert_measurement_at_most(outcome: &ScenarioOutcome, figure: &str, bound: f64) {
-    let value = outcome.figures[figure];
+fn assert_measurement_at_most(outcome: &ScenarioOutcome, measurement: &str, bound: f64) {
+    let value = outcome.figures[measurement];
     assert!(
         value <= bound,
-        "{}, {} nodes: {figure} is {value}, but the limit is {bound}",
+        "{}, {} nodes: {measurement} is {value}, but the limit is {bound}",
         outcome.scenario,
         outcome.nodes
     );

@@ -127,8 +127,8 @@ fn branch_with_a_fast_uplink_avoids_the_slow_vpn() {
     }
     request_and_wait(&mut world, 5, &[0, 1, 2, 3]);
     assert_eq!([3, 4, 5].map(|object| upstream_and_link_transfer_counts(&world, object)), [(2.0, 0.0); 3]);
-    let detour = state_machine_of(&world, 2).node_for_upstream_fallback(key(6)).map(|peer| world.index_of_node(peer));
-    assert!(matches!(detour, Some(0 | 1)), "{detour:?}");
+    let fallback_node = state_machine_of(&world, 2).node_for_upstream_fallback(key(6)).map(|peer| world.index_of_node(peer));
+    assert!(matches!(fallback_node, Some(0 | 1)), "{fallback_node:?}");
 }
 
 #[test]
@@ -216,10 +216,10 @@ fn outage_of_a_link_does_not_make_neighbours_declare_each_other_dead() {
 
 #[test]
 fn node_failure_reported_by_another_zone_is_verified_locally() {
-    for is_true in [false, true] {
+    for has_crashed in [false, true] {
         let mut world = start_site(unstarted_two_zone_site(ZoneLink::SLOW_LINK, 1));
         let (node, incarnation) = (world.nodes[1].id, state_machine_of(&world, 1).status().incarnation);
-        if is_true {
+        if has_crashed {
             world.crash_node(1);
         }
         let (addresses, name) = (BoundedVec::truncated([]), Default::default());
@@ -235,27 +235,27 @@ fn node_failure_reported_by_another_zone_is_verified_locally() {
         };
         world.inject_protocol_bytes(2, 0, Message::Members(VecWithAppendedFields::truncated([dead])).encode());
         world.run(seconds(3));
-        assert_eq!((state_machine_of(&world, 0).members().any(|peer| peer == node), world.false_deaths), (!is_true, 0));
+        assert_eq!((state_machine_of(&world, 0).members().any(|peer| peer == node), world.false_deaths), (!has_crashed, 0));
     }
 }
 
 #[test]
 fn nodes_with_and_without_the_digest_share_one_download() {
     let (digest, url) = (key(11), key(12));
-    // Each bit of `knowing` decides whether one node knows the digest. The requests arrive at once or one after
+    // Each bit of `digest_mask` decides whether one node knows the digest. The requests arrive at once or one after
     // another.
-    for (knowing, pause) in (0..16).flat_map(|knowing| [0, 200, 20_000].map(|pause| (knowing, pause))) {
-        let lan = start_site(World::new(NetworkModel::default(), 4, knowing));
-        for mut world in [lan, site_with_measured_links(ZoneLink::SLOW_LINK, knowing)] {
+    for (digest_mask, pause) in (0..16).flat_map(|digest_mask| [0, 200, 20_000].map(|pause| (digest_mask, pause))) {
+        let lan = start_site(World::new(NetworkModel::default(), 4, digest_mask));
+        for mut world in [lan, site_with_measured_links(ZoneLink::SLOW_LINK, digest_mask)] {
             world.add_upstream_object_with_url(digest, url, OBJECT_BYTES);
             let fetched_before = world.data.upstream_fetches.values().sum::<u64>();
             for node in 0..4 {
-                world.start_client_request(node, if knowing >> node & 1 == 1 { digest } else { url });
+                world.start_client_request(node, if digest_mask >> node & 1 == 1 { digest } else { url });
                 world.run(Duration::from_micros(pause));
             }
-            assert!(world.run_until(seconds(3), |world| world.data.is_idle()).is_some(), "{knowing:04b}, {pause} µs");
+            assert!(world.run_until(seconds(3), |world| world.data.is_idle()).is_some(), "{digest_mask:04b}, {pause} µs");
             let fetched = world.data.upstream_fetches.values().sum::<u64>() - fetched_before;
-            assert_eq!(fetched, 1, "{knowing:04b}, {pause} µs");
+            assert_eq!(fetched, 1, "{digest_mask:04b}, {pause} µs");
         }
     }
 }

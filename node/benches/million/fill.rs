@@ -20,9 +20,9 @@ pub(super) fn fill_store(dir: &Path, objects: u64) {
     std::fs::create_dir_all(dir).unwrap();
     let store = open_store(dir, 1 << 40);
     store.reconcile_index_with_files();
-    let there = store.usage().objects;
-    println!("filling: {there} of {objects} objects are already stored");
-    let begun = Instant::now();
+    let stored = store.usage().objects;
+    println!("filling: {stored} of {objects} objects are already stored");
+    let start = Instant::now();
     let runtime = runtime();
     runtime.block_on(async {
         let workers: Vec<_> = (0..WORKER_COUNT)
@@ -31,12 +31,12 @@ pub(super) fn fill_store(dir: &Path, objects: u64) {
                 // Resume 100,000 objects before the stored count, because the parallel workers of an interrupted run
                 // can leave gaps.
                 let numbers =
-                    (there.saturating_sub(100_000)..objects).skip(worker as usize).step_by(WORKER_COUNT as usize);
+                    (stored.saturating_sub(100_000)..objects).skip(worker as usize).step_by(WORKER_COUNT as usize);
                 tasks::run_on_own_thread("fill", async move {
-                    for number in numbers.filter(|_| there < objects) {
+                    for number in numbers.filter(|_| stored < objects) {
                         put_object(&store, number).await;
                         if number % 50_000 == 0 {
-                            println!("filling: {number} objects after {:.0} s", begun.elapsed().as_secs_f64());
+                            println!("filling: {number} objects after {:.0} s", start.elapsed().as_secs_f64());
                         }
                     }
                 })
@@ -61,19 +61,19 @@ pub(super) fn open_store(dir: &Path, limit: u64) -> Store {
 }
 
 async fn put_object(store: &Store, number: u64) {
-    let plan = object_plan(number);
-    if store.lookup(plan.key).await.unwrap().is_some() {
+    let metadata = object_metadata(number);
+    if store.lookup(metadata.key).await.unwrap().is_some() {
         return;
     }
     let content = content(number);
-    let partial = store.begin_download(plan).unwrap();
+    let partial = store.begin_download(metadata).unwrap();
     partial.write_at(0, &content).unwrap();
     partial.finish_and_verify_hashes(content.len() as u64).unwrap();
     partial.commit_to_cache().unwrap();
 }
 
 /// Returns the `NewObjectMetadata` for storing package `number`, with response headers like those of a real mirror.
-pub(super) fn object_plan(number: u64) -> NewObjectMetadata {
+pub(super) fn object_metadata(number: u64) -> NewObjectMetadata {
     let url = Url::parse(&url(number)).unwrap();
     let mut headers = HeaderMap::new();
     for (name, value) in [

@@ -35,12 +35,12 @@ fn url(number: u64) -> String {
 }
 
 /// Returns a repeatable pseudo-random sequence of numbers below `end`.
-fn shuffled(end: u64) -> impl Iterator<Item = u64> {
+fn pseudo_random_numbers(end: u64) -> impl Iterator<Item = u64> {
     (1u64..).map(move |i| (i.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20) % end)
 }
 
 /// Sorts `values` and returns the given percentile.
-fn percentile<T: Ord + Copy>(values: &mut [T], hundredths: usize) -> T {
+fn percentile<T: Ord + Copy>(values: &mut [T], percent: usize) -> T {
     values.sort_unstable();
-    values[(values.len() * hundredths / 100).min(values.len() - 1)]
+    values[(values.len() * percent / 100).min(values.len() - 1)]
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::{fill, percentile, shuffled, url};
+use super::{fill, percentile, pseudo_random_numbers, url};
 
 /// The number of requests for randomly chosen objects.
 const HIT_COUNT: usize = 5000;
@@ -68,7 +68,7 @@ pub(super) fn process_memory(process: u32, name: &str) -> u64 {
 struct Node {
     process: Child,
     address: SocketAddr,
-    begun: Instant,
+    started: Instant,
     config: PathBuf,
     log: PathBuf,
 }
@@ -84,7 +84,7 @@ impl Node {
              cache_size = \"1TiB\"\n[site]\nmdns = false\n"
         );
         std::fs::write(&config, text).unwrap();
-        let begun = Instant::now();
+        let started = Instant::now();
         let process = Command::new(env!("CARGO_BIN_EXE_imirror"))
             .args(["run", "--config"])
             .arg(&config)
@@ -93,65 +93,65 @@ impl Node {
             .stderr(File::create(&log).unwrap())
             .spawn()
             .unwrap();
-        Self { process, address, begun, config, log }
+        Self { process, address, started, config, log }
     }
 
     /// Measures the time from process start to the last byte of the first cache hit.
     fn measure_time_to_first_hit(&self) {
         let response = self.wait_for_http_status("200 OK", &url(1));
         assert!(response.ends_with(&fill::content(1)), "the response must be the stored object");
-        println!("start to first hit: {:?}", self.begun.elapsed());
+        println!("start to first hit: {:?}", self.started.elapsed());
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_imirror"));
-        command.args(words).arg("--config").arg(&self.config);
+        command.args(arguments).arg("--config").arg(&self.config);
         command
     }
 
     fn measure_status(&self) {
-        let mut took: Vec<_> = (0..20)
+        let mut durations: Vec<_> = (0..20)
             .map(|_| {
-                let begun = Instant::now();
+                let started = Instant::now();
                 assert!(self.get("/-/api/status").is_some_and(|response| response.starts_with(b"HTTP/1.1 200")));
-                begun.elapsed()
+                started.elapsed()
             })
             .collect();
-        let page = percentile(&mut took, 50);
-        let begun = Instant::now();
+        let api_median = percentile(&mut durations, 50);
+        let started = Instant::now();
         assert!(self.command(&["status"]).output().unwrap().status.success());
-        println!("status: HTTP API {page:?}, `imirror status` {:?}", begun.elapsed());
+        println!("status: HTTP API {api_median:?}, `imirror status` {:?}", started.elapsed());
     }
 
     fn measure_list_and_why_commands(&self) {
         for arguments in
             [&["list"][..], &["list", "--sort", "size"], &["list", "package-4711"], &["why", "package-4711"]]
         {
-            let begun = Instant::now();
+            let started = Instant::now();
             let output = self.command(arguments).output().unwrap();
             assert!(output.status.success(), "{output:?}");
-            println!("imirror {}: {:?}", arguments.join(" "), begun.elapsed());
+            println!("imirror {}: {:?}", arguments.join(" "), started.elapsed());
         }
     }
 
-    fn measure_hits(&self, what: &str, objects: u64) {
-        let mut took: Vec<_> = (shuffled(objects).take(HIT_COUNT))
+    fn measure_hits(&self, label: &str, objects: u64) {
+        let mut durations: Vec<_> = (pseudo_random_numbers(objects).take(HIT_COUNT))
             .map(|number| {
-                let begun = Instant::now();
+                let started = Instant::now();
                 let response = self.get(&url(number)).unwrap();
                 assert!(response.ends_with(&fill::content(number)), "object {number}");
-                begun.elapsed()
+                started.elapsed()
             })
             .collect();
-        let [p50, p99, most] = [50, 99, 100].map(|part| percentile(&mut took, part));
-        println!("{HIT_COUNT} {what}, each on its own connection: p50 {p50:?}, p99 {p99:?}, max {most:?}");
+        let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(&mut durations, percent));
+        println!("{HIT_COUNT} {label}, each on its own connection: p50 {p50:?}, p99 {p99:?}, max {max:?}");
     }
 
     fn measure_verify_command(&self) {
-        let begun = Instant::now();
+        let started = Instant::now();
         let verified = self.command(&["verify", "--json"]).output().unwrap();
         assert!(verified.status.success(), "{verified:?}");
-        println!("verify: {:?}: {}", begun.elapsed(), String::from_utf8_lossy(&verified.stdout).trim());
+        println!("verify: {:?}: {}", started.elapsed(), String::from_utf8_lossy(&verified.stdout).trim());
     }
 
     fn wait_for_cache_scan(&self) {
@@ -166,8 +166,8 @@ impl Node {
         // Wait until the memory that is needed only during startup has been released.
         std::thread::sleep(Duration::from_secs(3));
         let mib = |name| process_memory(self.process.id(), name) >> 10;
-        let [all, own, peak] = ["VmRSS", "RssAnon", "VmHWM"].map(mib);
-        println!("memory {when}: {all} MiB resident ({own} MiB anonymous), peak {peak} MiB");
+        let [resident, anonymous, peak] = ["VmRSS", "RssAnon", "VmHWM"].map(mib);
+        println!("memory {when}: {resident} MiB resident ({anonymous} MiB anonymous), peak {peak} MiB");
     }
 
     /// Repeats a request until the node responds with `status`.
@@ -178,7 +178,7 @@ impl Node {
                 assert!(head.contains(status), "{head}");
                 return response;
             }
-            assert!(self.begun.elapsed() < Duration::from_secs(60), "the node did not start");
+            assert!(self.started.elapsed() < Duration::from_secs(60), "the node did not start");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -197,10 +197,10 @@ impl Node {
     }
 
     fn stop(&mut self) {
-        let begun = Instant::now();
+        let started = Instant::now();
         assert!(Command::new("kill").arg(self.process.id().to_string()).status().unwrap().success());
         assert!(self.process.wait().unwrap().success());
-        println!("stop: {:?}", begun.elapsed());
+        println!("stop: {:?}", started.elapsed());
     }
 
     fn kill(&mut self) {

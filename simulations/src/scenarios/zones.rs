@@ -29,7 +29,7 @@ pub fn zones(nodes: usize, seed: u64) -> ScenarioOutcome {
     run.start_all_nodes();
     run.expect_condition_within("all nodes to discover each other", Duration::from_secs(30), member_lists_are_correct);
     let requesters = |zone: usize| members(zone).take(REQUESTING_NODES_PER_ZONE_MAX);
-    let (main, annexes): (Vec<usize>, Vec<usize>) =
+    let (main, remote): (Vec<usize>, Vec<usize>) =
         (requesters(MAIN_ZONE).collect(), (1..count).flat_map(requesters).collect());
 
     // The first download in each zone lets that zone measure its download rate from upstream.
@@ -37,10 +37,10 @@ pub fn zones(nodes: usize, seed: u64) -> ScenarioOutcome {
     request_and_wait(&mut run, (1..count).map(|zone| (zone, key_from_number(zone as u64))));
     run.world.run(Duration::from_secs(2));
 
-    let all = [main.clone(), annexes.clone()].concat();
+    let all = [main.clone(), remote.clone()].concat();
     let objects = [100, 101, 102, 103].map(key_from_number);
-    for (object, turns) in objects.into_iter().zip([[&main, &annexes], [&annexes, &main]]) {
-        turns.into_iter().for_each(|nodes| request_and_wait(&mut run, nodes.iter().map(|node| (*node, object))));
+    for (object, order) in objects.into_iter().zip([[&main, &remote], [&remote, &main]]) {
+        order.into_iter().for_each(|nodes| request_and_wait(&mut run, nodes.iter().map(|node| (*node, object))));
     }
     request_and_wait(&mut run, all.iter().map(|node| (*node, objects[2])));
 
