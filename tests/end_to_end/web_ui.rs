@@ -437,6 +437,9 @@ fn bandwidth_savings_of_a_departed_node_are_still_counted() {
     assert_eq!(saved_bytes(&nodes[0]), 5_000_000);
     nodes[1].run();
     nodes.iter().for_each(|node| node.wait_for(|| super::site::live_node_count(node) == 2));
+    // The second node may have been killed before it saved its counts. It recovers them from its peer's next status
+    // report.
+    nodes[1].wait_for(|| saved_bytes(&nodes[1]) >= 5_000_000);
     assert_eq!([saved_bytes(&nodes[0]), saved_bytes(&nodes[1])], [5_000_000; 2]);
     // Both nodes report the same object count for each node.
     let objects = |node: &Node, of: &str| {
