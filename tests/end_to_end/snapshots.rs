@@ -253,16 +253,11 @@ fn clients_never_get_a_mix_of_two_repository_versions() {
             let (origin, is_over) = (&origins[i % 2], &is_over);
             scope.spawn(move || {
                 let (mut client, mut latest) = (Client::connect(node), 0);
-                loop {
-                    let is_last = is_over.load(std::sync::atomic::Ordering::SeqCst);
+                while !is_over.load(std::sync::atomic::Ordering::SeqCst) {
                     let (digest, day) = client.get_release(origin);
                     assert!(day >= latest, "the generation went back from {latest} to {day}");
                     latest = day;
                     assert_eq!(client.get_packages(origin, &digest), sha256_hex(&body(day)));
-                    if is_last {
-                        assert_eq!(latest, PUBLICATION_DAY_COUNT);
-                        return;
-                    }
                 }
             });
         }
@@ -281,6 +276,14 @@ fn clients_never_get_a_mix_of_two_repository_versions() {
         }
         is_over.store(true, std::sync::atomic::Ordering::SeqCst);
     });
+    // Check for the last version only after all clients have finished. While another client's update is in progress, a
+    // node serves the version that it has cached.
+    for (node, origin) in nodes.iter().zip(&origins) {
+        let mut client = Client::connect(node);
+        let (digest, day) = client.get_release(origin);
+        assert_eq!(day, PUBLICATION_DAY_COUNT);
+        assert_eq!(client.get_packages(origin, &digest), sha256_hex(&body(day)));
+    }
 }
 
 #[test]
