@@ -435,6 +435,16 @@ impl Drop for ConfigWatcherProcess {
     }
 }
 
+/// Waits until Squid has reloaded its configuration `count` times and accepts connections again. A reload closes
+/// Squid's port and its access log, so a request at that time can fail or be missing from the log.
+fn wait_for_reloads(squid: &Squid, count: usize) {
+    squid.wait_for("a reload", || {
+        let log = squid.read_file("cache.log");
+        let after_reload = log.split("Reconfiguring Squid Cache").nth(count);
+        after_reload.is_some_and(|lines| lines.contains("Accepting HTTP Socket connections"))
+    });
+}
+
 #[test]
 fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
     let origin = Origin::start();
@@ -460,15 +470,13 @@ fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
     // The first reload fails, because Squid is not running yet.
     squid.wait_for("an error in the log", || std::fs::read_to_string(&log).unwrap().contains("failed"));
     squid.run();
+    wait_for_reloads(&squid, 1);
     let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(asked.len(), 2);
-    squid.wait_for("Squid is told again", || squid.read_file("cache.log").contains("Reconfiguring Squid Cache"));
 
     site[1].stop();
     squid.wait_for("one node", || peers() == 1);
-    squid.wait_for("Squid has read it", || {
-        squid.read_file("cache.log").matches("Reconfiguring Squid Cache").count() >= 2
-    });
+    wait_for_reloads(&squid, 2);
     let asked: BTreeSet<String> = (20..36).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(asked, BTreeSet::from(["CARP/127.0.0.2".to_owned()]));
 
