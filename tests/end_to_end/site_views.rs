@@ -229,7 +229,8 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
     origin.put("/pool/vlc_3.0_amd64.deb", Page::new(pseudo_random_bytes(1, 1000)));
     download_repeatedly(&node, &origin.url("/pool/vlc_3.0_amd64.deb"), 2);
     let public = node.dir().join("state/control.sock.public");
-    assert_eq!(std::fs::metadata(&public).unwrap().permissions().mode() & 0o777, 0o666);
+    // The node starts to serve clients before it creates this socket.
+    node.wait_for(|| std::fs::metadata(&public).is_ok_and(|socket| socket.permissions().mode() & 0o777 == 0o666));
     // Removing the control socket's file simulates another user, who has no permission to use that socket.
     std::fs::remove_file(node.dir().join("state/control.sock")).unwrap();
     for arguments in [&["status"][..], &["nodes"], &["clients"], &["list"], &["why", "vlc"]] {

@@ -59,15 +59,7 @@ fn lost_cache_index_is_rebuilt_from_the_cached_files() {
     node.stop();
     std::fs::write(node.dir().join("cache/index.redb"), pseudo_random_bytes(9, 100_000)).unwrap();
     node.run();
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
-    loop {
-        let status = node.command(&["status", "--json"]).output().unwrap();
-        let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
-        if status["cache"]["objects"] == 20 {
-            break;
-        }
-        assert!(std::time::Instant::now() < deadline, "{status}");
-    }
+    node.wait_for_objects(20);
     for i in 0..20 {
         assert_eq!(node.get(&origin.url(&format!("/p{i}_1.deb"))).body, pseudo_random_bytes(i, 10_000));
     }
