@@ -45,11 +45,26 @@ const MISSING_LABELS_SCRIPT: &str = "(() => {
   return lacks;
 })()";
 
+fn unix_seconds() -> u64 {
+    std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
+}
+
+/// Starts a node in a time zone in which it is about noon, so that its statistics for today cannot be reset by midnight
+/// during a test.
+pub(crate) fn start_node_at_local_noon(origin: &Origin, more: &str) -> Node {
+    let utc_hour = unix_seconds() / 3600 % 24;
+    // A POSIX time zone consists of a name and the number of hours by which the zone is behind UTC.
+    let time_zone = format!("NOON{}", i64::try_from(utc_hour).unwrap() - 12);
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], more).with_env_var("TZ", time_zone);
+    node.run();
+    node
+}
+
 /// Starts a node that has cached content, a stalled download and an error.
 fn start_busy_node() -> (Origin, Node, Connection) {
     let origin = Origin::start();
     let node =
-        Node::start(&[origin.address()], &format!("[repos.fedora]\nupstreams = [\"{}\"]\n", origin.url("/pub/fedora")));
+        start_node_at_local_noon(&origin, &format!("[repos.fedora]\nupstreams = [\"{}\"]\n", origin.url("/pub/fedora")));
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
     for _ in 0..4 {
         assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);
@@ -374,7 +389,7 @@ fn month_of_history_in_the_previous_format() -> Vec<u8> {
         let sum = blake3::hash(&[b"imirror history 1", &headers[..]].concat());
         [headers, sum.as_bytes()[..8].to_vec()].concat()
     };
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
+    let now = unix_seconds();
     let mut file = [record(1, 60 << 30, 20 << 30), record(2, 60 << 30, 20 << 30)].concat();
     for (step, len, days) in [(10, 360, 1), (300, 576, 2), (3600, 744, 20)] {
         let ring = file.len();
