@@ -36,12 +36,12 @@ impl<'a> Apk<'a> {
         Self { node, origin, as_proxy, connection: None }
     }
 
-    fn get(&mut self, path: &str, have: ApkLocalCopy<'_>) -> Response {
+    fn get(&mut self, path: &str, local_copy: ApkLocalCopy<'_>) -> Response {
         let (target, host) = match self.as_proxy {
             true => (self.origin.url(path), self.origin.address().to_owned()),
             false => (format!("/{}{path}", self.origin.address()), self.node.address()),
         };
-        let condition = match have {
+        let condition = match local_copy {
             ApkLocalCopy::Nothing => String::new(),
             ApkLocalCopy::Refresh => "Cache-Control: no-cache\r\n".into(),
             ApkLocalCopy::Since(date) => format!("If-Modified-Since: {date}\r\n"),
@@ -54,8 +54,8 @@ impl<'a> Apk<'a> {
         // Without a `Content-Length`, apk would accept a truncated body as complete.
         let length = response.header("content-length").map(|length| length.parse().unwrap());
         assert!(response.status == 304 || length == Some(response.body.len()), "{:?}", response.headers);
-        let is_kept = response.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("keep-alive"));
-        assert!(is_kept, "apk would open a new connection for each file: {:?}", response.headers);
+        let is_keep_alive = response.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("keep-alive"));
+        assert!(is_keep_alive, "apk would open a new connection for each file: {:?}", response.headers);
         self.connection = Some(connection);
         response
     }
@@ -106,8 +106,8 @@ pub(super) fn package_in_index(index: &[u8]) -> (String, usize) {
     let mut unpack = unpack.spawn().expect("bsdtar is installed");
     unpack.stdin.take().unwrap().write_all(index).unwrap();
     let text = String::from_utf8(unpack.wait_with_output().unwrap().stdout).unwrap();
-    let header = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).expect("a field").to_owned();
-    (header("V:"), header("S:").parse().unwrap())
+    let field_value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).expect("a field").to_owned();
+    (field_value("V:"), field_value("S:").parse().unwrap())
 }
 
 #[test]
@@ -116,13 +116,13 @@ fn four_apk_clients_cause_one_upstream_package_download() {
     let package = publish_apk_repository(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false, true, false] {
-        let (version, got) = Apk::new(&node, &origin, as_proxy).update_and_fetch();
-        assert!(version == "1.0-r0" && got == package, "as a proxy: {as_proxy}");
+        let (version, downloaded) = Apk::new(&node, &origin, as_proxy).update_and_fetch();
+        assert!(version == "1.0-r0" && downloaded == package, "as a proxy: {as_proxy}");
     }
     assert_eq!(origin.body_bytes_sent(".apk"), package.len());
-    let asked = origin.requests(INDEX_PATH);
+    let requests = origin.requests(INDEX_PATH);
     assert!(
-        asked.len() == 4 && asked[1..].iter().all(|seen| seen.sent == 0),
+        requests.len() == 4 && requests[1..].iter().all(|request| request.sent == 0),
         "each update revalidates, and only the first gets content"
     );
 }
@@ -160,9 +160,9 @@ fn client_with_a_recently_fetched_stale_index_still_gets_the_newer_index() {
     origin.set_down(true);
     assert_eq!(package_in_index(&apk.get(INDEX_PATH, ApkLocalCopy::Nothing).body).0, "1.0-r0");
     origin.set_down(false);
-    let fetched = ApkLocalCopy::Since("Wed, 04 Jan 2023 03:04:05 GMT");
+    let local_copy = ApkLocalCopy::Since("Wed, 04 Jan 2023 03:04:05 GMT");
     node.wait_for(|| {
-        let index = Apk::new(&node, &origin, true).get(INDEX_PATH, fetched);
+        let index = Apk::new(&node, &origin, true).get(INDEX_PATH, local_copy);
         index.status == 200 && package_in_index(&index.body).0 == "1.1-r0"
     });
 }
@@ -190,8 +190,8 @@ fn apk_is_redirected_to_upstream_when_upstream_refuses_the_node() {
         origin.put(&path, Page::new(b"not for you".to_vec()).with_status(status));
         let response = Apk::new(&node, &origin, false).get(&path, ApkLocalCopy::Nothing);
         assert_eq!((response.status, response.header("location")), (302, Some(&*origin.url(&path))));
-        let why = response.header("proxy-status").unwrap();
-        assert!(why.starts_with("imirror; details=") && why.contains(&status.to_string()), "{why}");
+        let proxy_status = response.header("proxy-status").unwrap();
+        assert!(proxy_status.starts_with("imirror; details=") && proxy_status.contains(&status.to_string()), "{proxy_status}");
         assert_eq!(
             Apk::new(&node, &origin, true).get(&path, ApkLocalCopy::Nothing).status,
             status,

@@ -51,44 +51,44 @@ impl SiteWithHttpsOrigin {
 
 #[test]
 fn same_digest_requested_with_different_urls_is_downloaded_once_per_site() {
-    let (setting, body) = (SiteWithHttpsOrigin::start(2, "1GiB"), pseudo_random_bytes(1, 400_000));
-    let origin = &setting.origin;
+    let (site, body) = (SiteWithHttpsOrigin::start(2, "1GiB"), pseudo_random_bytes(1, 400_000));
+    let origin = &site.origin;
     origin.put("/model", Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origin.url("/blob"))));
     origin.put("/blob", Page::new(body.clone()).with_header("Cache-Control: private"));
-    assert!(setting.get(0, &body, "/model", &["Authorization: Bearer secret"]).body == body);
+    assert!(site.get(0, &body, "/model", &["Authorization: Bearer secret"]).body == body);
     assert!(!origin.requests("/model")[0].headers.contains_key("authorization"));
-    setting.assert_delivers(1, &body, "/model");
-    setting.nodes[0].wait_for(|| setting.get(0, &body, "/copy", &["Cache-Control: only-if-cached"]).status == 200);
-    setting.nodes[1].wait_for(|| setting.get(1, &body, "/other", &["Cache-Control: only-if-cached"]).status == 200);
+    site.assert_delivers(1, &body, "/model");
+    site.nodes[0].wait_for(|| site.get(0, &body, "/copy", &["Cache-Control: only-if-cached"]).status == 200);
+    site.nodes[1].wait_for(|| site.get(1, &body, "/other", &["Cache-Control: only-if-cached"]).status == 200);
     assert_eq!(origin.body_bytes_sent("/blob"), body.len());
 }
 
 #[test]
 fn content_requested_by_digest_is_not_cached_under_its_source_url() {
-    let (setting, planted, genuine) =
+    let (site, unrelated, genuine) =
         (SiteWithHttpsOrigin::start(1, "1GiB"), pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     let package = "/pool/tool_1.0_all.deb";
-    setting.origin.put("/planted", Page::new(planted.clone()));
-    setting.origin.put(package, Page::new(genuine.clone()));
-    setting.assert_delivers(0, &planted, "/planted");
-    setting.nodes[0].wait_for(|| setting.get(0, &planted, package, &["Cache-Control: only-if-cached"]).body == planted);
-    assert!(setting.nodes[0].get(&setting.origin.url(package)).body == genuine);
+    site.origin.put("/planted", Page::new(unrelated.clone()));
+    site.origin.put(package, Page::new(genuine.clone()));
+    site.assert_delivers(0, &unrelated, "/planted");
+    site.nodes[0].wait_for(|| site.get(0, &unrelated, package, &["Cache-Control: only-if-cached"]).body == unrelated);
+    assert!(site.nodes[0].get(&site.origin.url(package)).body == genuine);
 }
 
 #[test]
 fn stalled_url_does_not_fail_a_request_for_the_same_digest_at_another_url() {
     for nodes in [1, 2] {
-        let (setting, body) = (SiteWithHttpsOrigin::start(nodes, "1GiB"), pseudo_random_bytes(1, 900_000));
-        let origin = &setting.origin;
+        let (site, body) = (SiteWithHttpsOrigin::start(nodes, "1GiB"), pseudo_random_bytes(1, 900_000));
+        let origin = &site.origin;
         origin.put(
             "/wrong",
             Page::new(pseudo_random_bytes(2, 900_000)).with_misbehaviour(Misbehaviour::StallAt(600_000)),
         );
         origin.put("/right", Page::new(body.clone()));
         thread::scope(|scope| {
-            scope.spawn(|| setting.get(0, &body, "/wrong", &[]));
-            setting.nodes[0].wait_for(|| setting.nodes[0].status()["flights"][0].is_object());
-            setting.assert_delivers(nodes - 1, &body, "/right");
+            scope.spawn(|| site.get(0, &body, "/wrong", &[]));
+            site.nodes[0].wait_for(|| site.nodes[0].status()["flights"][0].is_object());
+            site.assert_delivers(nodes - 1, &body, "/right");
             origin.release_stalled_responses();
         });
     }
@@ -96,15 +96,15 @@ fn stalled_url_does_not_fail_a_request_for_the_same_digest_at_another_url() {
 
 #[test]
 fn content_with_wrong_digest_is_neither_delivered_whole_nor_cached() {
-    let (setting, body) = (SiteWithHttpsOrigin::start(1, "1GiB"), pseudo_random_bytes(1, 300_000));
-    setting.origin.put("/model", Page::new(pseudo_random_bytes(2, 300_000)));
+    let (site, body) = (SiteWithHttpsOrigin::start(1, "1GiB"), pseudo_random_bytes(1, 300_000));
+    site.origin.put("/model", Page::new(pseudo_random_bytes(2, 300_000)));
     for _ in 0..3 {
-        let response = setting.get(0, &body, "/model", &[]);
+        let response = site.get(0, &body, "/model", &[]);
         assert!(response.status != 200 || !response.complete);
     }
-    assert!(setting.nodes[0].cached_object_paths().is_empty());
-    setting.origin.put("/model", Page::new(body.clone()));
-    setting.assert_delivers(0, &body, "/model");
+    assert!(site.nodes[0].cached_object_paths().is_empty());
+    site.origin.put("/model", Page::new(body.clone()));
+    site.assert_delivers(0, &body, "/model");
 }
 
 #[test]
@@ -122,8 +122,8 @@ fn malformed_requests_and_forbidden_destinations_are_refused() {
 #[test]
 fn large_files_requested_by_digest_evict_each_other_but_not_packages() {
     const MIB: usize = 1 << 20;
-    let setting = SiteWithHttpsOrigin::start(1, "10MiB");
-    let (origin, node) = (&setting.origin, &setting.nodes[0]);
+    let site = SiteWithHttpsOrigin::start(1, "10MiB");
+    let (origin, node) = (&site.origin, &site.nodes[0]);
     let packages: Vec<_> = (0..5).map(|number| format!("/pool/p{number}_1_all.deb")).collect();
     for (seed, path) in (0..).zip(&packages) {
         origin.put(path, Page::new(pseudo_random_bytes(seed, MIB)));
@@ -132,14 +132,14 @@ fn large_files_requested_by_digest_evict_each_other_but_not_packages() {
     node.wait_for_objects(5);
     for (seed, size) in [(10, 4 * MIB), (11, 7 * MIB), (12, 12 * MIB)] {
         origin.put("/model", Page::new(pseudo_random_bytes(seed, size)));
-        setting.assert_delivers(0, &pseudo_random_bytes(seed, size), "/model");
+        site.assert_delivers(0, &pseudo_random_bytes(seed, size), "/model");
         node.wait_for_objects(6);
     }
     let replacement = pseudo_random_bytes(13, 4 * MIB);
     origin.put("/model", Page::new(replacement.clone()));
     node.wait_for(|| {
-        setting.assert_delivers(0, &replacement, "/model");
-        setting.get(0, &replacement, "/model", &["Cache-Control: only-if-cached"]).status == 200
+        site.assert_delivers(0, &replacement, "/model");
+        site.get(0, &replacement, "/model", &["Cache-Control: only-if-cached"]).status == 200
     });
     for path in &packages {
         assert_eq!(node.get_with_headers(&origin.url(path), &["Cache-Control: only-if-cached"]).status, 200, "{path}");

@@ -15,8 +15,8 @@ use crate::clients::{create_deb_repository, create_pacman_repository, create_rpm
 use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine, PACMAN_DOWNLOAD_SCRIPT, ZYPPER_DOWNLOAD_SCRIPT};
 
 /// Starts a node on its own IP address, because apt skips all ports of an address after one connection fails.
-fn start_node_on_separate_ip(last: u8, origin: &Origin) -> Node {
-    Node::start_at(SocketAddr::from(([127, 0, 0, last], reserve_loopback_port().port())), &[origin.address()], "")
+fn start_node_on_separate_ip(last_octet: u8, origin: &Origin) -> Node {
+    Node::start_at(SocketAddr::from(([127, 0, 0, last_octet], reserve_loopback_port().port())), &[origin.address()], "")
 }
 
 fn request_count(node: &Node) -> u64 {
@@ -45,13 +45,13 @@ impl Client<'_> {
     }
 
     /// Downloads the package and asserts that the origin sent `packages` more copies of it.
-    fn assert_downloads(&self, packages: usize, why: &str) {
-        let all = self.origin.body_bytes_sent(self.suffix) + packages * self.package.len();
+    fn assert_downloads(&self, packages: usize, step: &str) {
+        let expected_bytes = self.origin.body_bytes_sent(self.suffix) + packages * self.package.len();
         let output = self.machine.sh(self.download);
-        assert!(output.contains(&sha256_hex(&self.package)), "{why}: {output}");
+        assert!(output.contains(&sha256_hex(&self.package)), "{step}: {output}");
         // The origin can update its byte count after the client has received the data.
-        let _ = poll_until(DEFAULT_TIMEOUT, || self.origin.body_bytes_sent(self.suffix) >= all);
-        assert_eq!(self.origin.body_bytes_sent(self.suffix), all, "{why}: {output}");
+        let _ = poll_until(DEFAULT_TIMEOUT, || self.origin.body_bytes_sent(self.suffix) >= expected_bytes);
+        assert_eq!(self.origin.body_bytes_sent(self.suffix), expected_bytes, "{step}: {output}");
     }
 
     /// Checks downloads while two independent nodes start and stop.
@@ -61,8 +61,8 @@ impl Client<'_> {
         let before = self.machine.configuration_snapshot();
         let nodes = ["--node", &first.address(), "--node", &second.address()];
         let apply = [&["--apply"][..], &nodes].concat();
-        let shown = self.configure(&[&apply[..], &["--dry-run"]].concat());
-        assert!(shown.contains(&first.address()) && shown.contains("\n+++ "), "{shown}");
+        let output = self.configure(&[&apply[..], &["--dry-run"]].concat());
+        assert!(output.contains(&first.address()) && output.contains("\n+++ "), "{output}");
         assert_eq!(self.machine.configuration_snapshot(), before, "--dry-run changes nothing");
         self.configure(&apply);
         let applied = self.machine.configuration_snapshot();
@@ -70,20 +70,20 @@ impl Client<'_> {
         assert_eq!(self.machine.configuration_snapshot(), applied, "a second --apply changes nothing");
 
         self.assert_downloads(1, "it has to come from somewhere");
-        let asked = request_count(&first);
-        assert!(asked >= 2 && bytes_sent_to_clients(&second) < self.package.len() as u64, "{asked}");
+        let requests = request_count(&first);
+        assert!(requests >= 2 && bytes_sent_to_clients(&second) < self.package.len() as u64, "{requests}");
         self.assert_downloads(0, "the node has it");
-        assert!(request_count(&first) > asked);
+        assert!(request_count(&first) > requests);
 
         first.stop();
         self.assert_downloads(1, "the second node has to get it");
-        let asked = request_count(&second);
-        assert!(asked >= 2, "{asked}");
+        let requests = request_count(&second);
+        assert!(requests >= 2, "{requests}");
         second.stop();
         self.assert_downloads(1, "without any node");
-        let cut_off = Node::start_at(first.address().parse().unwrap(), &[], "");
+        let node_without_upstream = Node::start_at(first.address().parse().unwrap(), &[], "");
         self.assert_downloads(1, "the node has no way to the repository, this machine has");
-        drop(cut_off);
+        drop(node_without_upstream);
         second.run();
         self.assert_downloads(0, "a node is back");
         self.origin.set_down(true);
@@ -99,17 +99,18 @@ impl Client<'_> {
     }
 }
 
-/// Creates a repository with `make`, and checks that the package manager downloads from it after `imirror
-/// client-config`. `files` are the client's configuration files, in which `BASE` stands for the repository URL.
+/// Creates a repository with `create_repository`, and checks that the package manager downloads from it after
+/// `imirror client-config`. `files` are the client's configuration files, in which `BASE` stands for the repository
+/// URL.
 fn check_client_config_with_repository(
     family: &str,
-    make: fn(&Path) -> PathBuf,
+    create_repository: fn(&Path) -> PathBuf,
     suffix: &str,
     files: &[(&str, &str)],
     download: &str,
 ) {
     let tree = TempDir::new().unwrap();
-    let package = std::fs::read(make(tree.path())).unwrap();
+    let package = std::fs::read(create_repository(tree.path())).unwrap();
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
     let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("BASE", &origin.url("")))).collect();
@@ -178,8 +179,8 @@ fn client_config_without_write_permission_changes_nothing() {
     for dir in [&local, &root.path().join("etc/apt/apt.conf.d")] {
         std::fs::create_dir_all(dir).unwrap();
     }
-    let readable = std::os::unix::fs::PermissionsExt::from_mode(0o555);
-    std::fs::set_permissions(&local, readable).unwrap();
+    let read_only = std::os::unix::fs::PermissionsExt::from_mode(0o555);
+    std::fs::set_permissions(&local, read_only).unwrap();
     // Dropping all capabilities makes root subject to file permissions.
     let mut apply = Command::new("setpriv");
     apply.args(["--bounding-set=-all", "--inh-caps=-all"]).arg(imirror_binary());

@@ -51,15 +51,15 @@ fn assert_one_upstream_download(
     suffix: &str,
     client: impl Fn(&Node, bool, &Path) -> Vec<u8>,
 ) {
-    let wanted = std::fs::read(package).unwrap();
+    let expected = std::fs::read(package).unwrap();
     for as_proxy in [true, false] {
         for _ in 0..2 {
             let dir = tempfile::tempdir().unwrap();
-            let got = client(node, as_proxy, dir.path());
-            assert_eq!(sha256_hex(&got), sha256_hex(&wanted), "as a proxy: {as_proxy}");
+            let downloaded = client(node, as_proxy, dir.path());
+            assert_eq!(sha256_hex(&downloaded), sha256_hex(&expected), "as a proxy: {as_proxy}");
         }
     }
-    assert_eq!(origin.body_bytes_sent(suffix), wanted.len(), "four clients, one download");
+    assert_eq!(origin.body_bytes_sent(suffix), expected.len(), "four clients, one download");
 }
 
 /// Creates a Debian repository in `root/repo` and returns the path of its only package.
@@ -74,13 +74,13 @@ pub(super) fn create_deb_repository(root: &Path) -> PathBuf {
     std::fs::write(build.join("usr/share/hello/data"), pseudo_random_bytes(1, 3_000_000)).unwrap();
     let package = root.join("repo/pool/imirror-hello_1.0_all.deb");
     run_command(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
-    let lists = "mkdir -p dists/stable/main/binary-amd64 && \
+    let index_script = "mkdir -p dists/stable/main/binary-amd64 && \
         apt-ftparchive packages pool > dists/stable/main/binary-amd64/Packages && \
         gzip -k dists/stable/main/binary-amd64/Packages && \
         apt-ftparchive -o APT::FTPArchive::Release::Suite=stable -o APT::FTPArchive::Release::Components=main \
           -o APT::FTPArchive::Release::Architectures=amd64 -o APT::FTPArchive::Release::Acquire-By-Hash=no \
           release dists/stable > Release.new && mv Release.new dists/stable/Release";
-    run_command(Command::new("sh").args(["-c", lists]).current_dir(root.join("repo")));
+    run_command(Command::new("sh").args(["-c", index_script]).current_dir(root.join("repo")));
     package
 }
 
@@ -251,9 +251,9 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
             true => format!("http://{}", origin.address()),
             false => format!("http://{}/{}", node.address(), origin.address()),
         };
-        let zypper = |words: &[&str]| {
+        let zypper = |arguments: &[&str]| {
             let mut command = Command::new("zypper");
-            command.arg("--root").arg(dir).args(["--non-interactive", "--no-gpg-checks"]).args(words);
+            command.arg("--root").arg(dir).args(["--non-interactive", "--no-gpg-checks"]).args(arguments);
             command.env("ZYPP_SINGLE_RPMTRANS", "1");
             let output = {
                 if as_proxy {
@@ -265,7 +265,7 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
             };
             let text =
                 format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-            assert!(output.status.success(), "{words:?}\n{text}");
+            assert!(output.status.success(), "{arguments:?}\n{text}");
         };
         zypper(&["addrepo", "--no-gpgcheck", &base, "a"]);
         zypper(&["refresh"]);

@@ -15,7 +15,7 @@ const FILE_BYTES: usize = 300_000;
 fn site_keeps_serving_through_faults_and_recovers() {
     let origin = Origin::start();
     let addresses = [reserve_loopback_port(), reserve_loopback_port(), reserve_loopback_port()];
-    let node = |place: usize| configure_site_node(place, &addresses, &[origin.address()], "");
+    let node = |index: usize| configure_site_node(index, &addresses, &[origin.address()], "");
     let disk = Namespace::new();
     let mut unmounted = node(0);
     disk.mount_tmpfs(&unmounted.dir().join("cache"), "size=64m");
@@ -24,10 +24,10 @@ fn site_keeps_serving_through_faults_and_recovers() {
     site.iter_mut().for_each(Node::run);
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
 
-    let name = |i: u64| format!("/p{i}_1.deb");
+    let package_path = |i: u64| format!("/p{i}_1.deb");
     let check = |site: &[Node], packages: std::ops::Range<u64>| {
         for (i, node) in packages.flat_map(|i| site.iter().map(move |node| (i, node))) {
-            let response = node.get(&origin.url(&name(i)));
+            let response = node.get(&origin.url(&package_path(i)));
             assert!(
                 response.complete && response.body == pseudo_random_bytes(i, FILE_BYTES),
                 "{i}: {} {}",
@@ -37,7 +37,7 @@ fn site_keeps_serving_through_faults_and_recovers() {
         }
     };
     let publish = |packages: std::ops::Range<u64>| {
-        packages.for_each(|i| origin.put(&name(i), Page::new(pseudo_random_bytes(i, FILE_BYTES))))
+        packages.for_each(|i| origin.put(&package_path(i), Page::new(pseudo_random_bytes(i, FILE_BYTES))))
     };
     publish(0..12);
     check(&site, 0..12);
@@ -60,6 +60,6 @@ fn site_keeps_serving_through_faults_and_recovers() {
     publish(16..20);
     check(&site, 16..20);
     (16..20).for_each(|i| {
-        assert_eq!(origin.body_bytes_sent(&name(i)), FILE_BYTES, "{i}: the site still downloads each file once")
+        assert_eq!(origin.body_bytes_sent(&package_path(i)), FILE_BYTES, "{i}: the site still downloads each file once")
     });
 }

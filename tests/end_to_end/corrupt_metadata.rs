@@ -18,13 +18,13 @@ const PAGE_BYTES: usize = 4096;
 /// pages.
 pub(crate) fn corrupt_pages(path: &Path, seed: u64, pages: usize) {
     let bytes = std::fs::read(path).unwrap();
-    let names = |page: &[u8]| page.windows(6).any(|text| text == b"_1.deb");
+    let has_package_name = |page: &[u8]| page.windows(6).any(|text| text == b"_1.deb");
     let used: Vec<usize> =
-        (0..bytes.len() / PAGE_BYTES).filter(|i| names(&bytes[i * PAGE_BYTES..][..PAGE_BYTES])).collect();
+        (0..bytes.len() / PAGE_BYTES).filter(|i| has_package_name(&bytes[i * PAGE_BYTES..][..PAGE_BYTES])).collect();
     let file = File::options().write(true).open(path).unwrap();
     for random in pseudo_random_bytes(seed, 4 * pages).chunks(4) {
         let [page, len] =
-            [&random[..2], &random[2..]].map(|two| usize::from(u16::from_le_bytes(two.try_into().unwrap())));
+            [&random[..2], &random[2..]].map(|pair| usize::from(u16::from_le_bytes(pair.try_into().unwrap())));
         let junk = pseudo_random_bytes(seed + 1, len % PAGE_BYTES + 1);
         file.write_all_at(&junk, (used[page % used.len()] * PAGE_BYTES) as u64).unwrap();
     }
@@ -38,9 +38,9 @@ pub(crate) fn is_healthy(node: &Node) -> bool {
 fn damaged_index_pages_lose_no_cached_object() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    let name = |i: u64| format!("/p{i}_1.deb");
+    let package_path = |i: u64| format!("/p{i}_1.deb");
     let check = |node: &Node, i: u64| {
-        let response = node.get(&origin.url(&name(i)));
+        let response = node.get(&origin.url(&package_path(i)));
         assert!(
             response.status == 200 && response.body == pseudo_random_bytes(i, 3000),
             "{i}: {} {}",
@@ -49,14 +49,14 @@ fn damaged_index_pages_lose_no_cached_object() {
         );
     };
     let mut stored = 40;
-    (0..stored).for_each(|i| origin.put(&name(i), Page::new(pseudo_random_bytes(i, 3000))));
+    (0..stored).for_each(|i| origin.put(&package_path(i), Page::new(pseudo_random_bytes(i, 3000))));
     (0..stored).for_each(|i| check(&node, i));
     for seed in 0..16 {
         node.stop();
         corrupt_pages(&node.dir().join("cache/index.redb"), seed, 1 + seed as usize % 3);
         node.run();
         // A new object must be stored immediately, regardless of the damage to the index.
-        origin.put(&name(stored), Page::new(pseudo_random_bytes(stored, 3000)));
+        origin.put(&package_path(stored), Page::new(pseudo_random_bytes(stored, 3000)));
         stored += 1;
         (0..stored).rev().for_each(|i| check(&node, i));
         node.wait_for(|| is_healthy(&node));
@@ -65,8 +65,8 @@ fn damaged_index_pages_lose_no_cached_object() {
         (0..stored).for_each(|i| check(&node, i));
         assert_eq!(origin.body_bytes_sent(".deb"), sent, "seed {seed}: all objects are cached");
     }
-    let output = node.log().matches("the index is damaged").count();
-    assert!((1..=16).contains(&output), "each corruption is logged once: {output}");
+    let reports = node.log().matches("the index is damaged").count();
+    assert!((1..=16).contains(&reports), "each corruption is logged once: {reports}");
 }
 
 fn indexed_package_count(node: &Node) -> serde_json::Value {
@@ -115,7 +115,7 @@ fn unreadable_sectors_do_not_stop_the_node() {
     node.stop();
     // Rewriting the files moves them behind all other data in the disk image. The script also drops their pages from
     // the kernel's page cache.
-    let spoil = r#"
+    let damage_script = r#"
         cd "$1"
         for file in cache/catalogue/*.list cache/index.redb; do
             cp "$file" cache/copy
@@ -130,7 +130,7 @@ fn unreadable_sectors_do_not_stop_the_node() {
             dd of="$file" oflag=nocache conv=notrunc,fdatasync count=0 status=none
             if cat "$file" >/dev/null 2>&1; then exit 1; fi
         done"#;
-    node.namespace().shell(spoil, node.dir());
+    node.namespace().shell(damage_script, node.dir());
     node.run();
     for damaged in ["a package index is damaged", "the index is damaged"] {
         assert_eq!(node.log().matches(damaged).count(), 1, "{damaged}: {}", node.log());

@@ -37,8 +37,8 @@ pub(super) struct CorruptPeer {
 }
 
 impl CorruptPeer {
-    /// Starts a peer that holds `content` under `url` and corrupts the byte at offset `at` of its response.
-    pub(super) fn start(token: &str, listen: SocketAddr, seed: &str, url: &str, content: &[u8], at: usize) -> Self {
+    /// Starts a peer that holds `content` under `url` and corrupts the byte at `corrupt_offset` of its response.
+    pub(super) fn start(token: &str, listen: SocketAddr, seed: &str, url: &str, content: &[u8], corrupt_offset: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         runtime.block_on(async {
@@ -70,12 +70,12 @@ impl CorruptPeer {
                 SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone());
             let fetcher = Fetcher::new(services.unwrap());
             let service = PeerTransferService::new(fetcher, telemetry, clock, TransferLimits::default());
-            let wanted = DiscoveryOptions {
+            let discovery = DiscoveryOptions {
                 seeds: vec![seed.to_owned()],
                 remembered_file: dir.path().join("peers"),
                 mdns: false,
             };
-            site.start(Arc::new(CorruptingHost { service, at }), wanted);
+            site.start(Arc::new(CorruptingHost { service, corrupt_offset }), discovery);
             site.set_key_cached(&key, true);
         });
         Self { _runtime: runtime, _dir: dir }
@@ -95,16 +95,16 @@ fn store_object(store: &Store, url: Url, content: &[u8]) {
 
 struct CorruptingHost {
     service: PeerTransferService,
-    at: usize,
+    corrupt_offset: usize,
 }
 
 impl SiteCallbacks for CorruptingHost {
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
-        let (service, left) = (self.service.clone(), Some(self.at));
+        let (service, bytes_until_corruption) = (self.service.clone(), Some(self.corrupt_offset));
         Box::pin(async move {
-            let mut lying = CorruptingStream { stream, left };
-            service.serve(peer, &mut lying).await;
-            lying.stream.wait_until_sent().await;
+            let mut corrupting = CorruptingStream { stream, bytes_until_corruption };
+            service.serve(peer, &mut corrupting).await;
+            corrupting.stream.wait_until_sent().await;
         })
     }
 
@@ -132,7 +132,7 @@ impl SiteCallbacks for CorruptingHost {
 struct CorruptingStream {
     stream: PeerStream,
     /// The number of bytes to send before the corrupted one.
-    left: Option<usize>,
+    bytes_until_corruption: Option<usize>,
 }
 
 impl AsyncRead for CorruptingStream {
@@ -144,14 +144,14 @@ impl AsyncRead for CorruptingStream {
 impl AsyncWrite for CorruptingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut bytes = bytes.to_vec();
-        if let Some(wrong) = self.left.and_then(|left| bytes.get_mut(left)) {
-            *wrong ^= 1;
+        if let Some(byte) = self.bytes_until_corruption.and_then(|offset| bytes.get_mut(offset)) {
+            *byte ^= 1;
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, &bytes);
         if let Poll::Ready(Ok(written)) = &written {
             // Count down to the byte to corrupt. The counter becomes `None` after that byte, so later bytes are sent
             // unchanged.
-            self.left = self.left.and_then(|left| left.checked_sub(*written));
+            self.bytes_until_corruption = self.bytes_until_corruption.and_then(|count| count.checked_sub(*written));
         }
         written
     }

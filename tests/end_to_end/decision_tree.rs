@@ -27,14 +27,14 @@ fn non_repository_content_passes_through_unchanged_and_uncached() {
     let posted = request(&node.address(), "POST", &url, origin.address(), &headers);
     assert_eq!((posted.status, posted.complete), (201, true));
     assert!(String::from_utf8(posted.body).unwrap().starts_with("POST ba7816bf"));
-    let seen = &origin.requests("/form")[0];
+    let forwarded = &origin.requests("/form")[0];
     for (name, value) in [("x-mine", "yes"), ("authorization", "Basic eDp5"), ("cookie", "c=d")] {
-        assert_eq!(seen.headers.get(name).map(String::as_str), Some(value));
+        assert_eq!(forwarded.headers.get(name).map(String::as_str), Some(value));
     }
     request(&node.address(), "OPTIONS", &url, origin.address(), &["Max-Forwards: 5"]);
     assert_eq!(origin.requests("/form")[1].headers.get("max-forwards").map(String::as_str), Some("4"));
-    let ends_here = request(&node.address(), "OPTIONS", &url, origin.address(), &["Max-Forwards: 0"]);
-    assert_eq!((ends_here.status, origin.requests("/form").len()), (200, 2));
+    let not_forwarded = request(&node.address(), "OPTIONS", &url, origin.address(), &["Max-Forwards: 0"]);
+    assert_eq!((not_forwarded.status, origin.requests("/form").len()), (200, 2));
     for _ in 0..2 {
         let page = node.get(&origin.url("/page.html"));
         assert_eq!((page.status, page.body.as_slice(), page.header("set-cookie")), (200, &b"page"[..], Some("a=b")));
@@ -75,23 +75,23 @@ fn slow_upstream_serves_the_older_cached_copy() {
         // One slow upstream response must not affect how the node serves other files from the same host.
         origin.put(DEB_PATH, Page::new(new.clone()));
         assert_eq!(node.get(&origin.url(DEB_PATH)).body, new);
-        let asked = origin.requests(path).len();
+        let request_count = origin.requests(path).len();
         origin.release_stalled_responses();
         // The next client gets the result of the upstream request that was already in progress.
         node.wait_for(|| node.get(&url).body == new);
-        assert!(origin.requests(path)[..asked].iter().any(|seen| seen.sent == new.len()), "{path}");
+        assert!(origin.requests(path)[..request_count].iter().any(|request| request.sent == new.len()), "{path}");
         origin.stall_responses_again();
     }
 }
 
 #[test]
 fn miss_with_unreachable_upstream_gets_a_clear_error() {
-    let nobody = reserve_loopback_port().to_string();
-    let node = Node::start(&[&nobody], "");
-    let response = node.get(&format!("http://{nobody}{DEB_PATH}"));
+    let closed_port = reserve_loopback_port().to_string();
+    let node = Node::start(&[&closed_port], "");
+    let response = node.get(&format!("http://{closed_port}{DEB_PATH}"));
     let text = String::from_utf8(response.body).unwrap();
     assert_eq!(response.status, 502, "{text}");
-    assert!(text.starts_with("Connection refused") && text.contains(&nobody), "{text}");
+    assert!(text.starts_with("Connection refused") && text.contains(&closed_port), "{text}");
     let unknown = node.get(&format!("http://nowhere.invalid{DEB_PATH}"));
     let text = String::from_utf8(unknown.body).unwrap();
     assert_eq!(unknown.status, 504, "{text}");
@@ -230,8 +230,8 @@ fn head_conditional_and_range_requests_for_a_package_get_standard_responses() {
     let many = node.get_with_headers(&url, &[&format!("Range: bytes={}", ranges.join(","))]);
     let text = String::from_utf8_lossy(&many.body);
     assert_eq!((many.status, many.complete, text.matches("Content-Range: bytes ").count()), (206, true, 256));
-    let most = node.get_with_headers(&url, &["Range: bytes=0-249999,250001-499999"]);
-    assert_eq!((most.status, most.body == body), (200, true), "a multipart body would be longer than the file");
+    let almost_whole = node.get_with_headers(&url, &["Range: bytes=0-249999,250001-499999"]);
+    assert_eq!((almost_whole.status, almost_whole.body == body), (200, true), "a multipart body would be longer than the file");
     assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len());
 }
 
@@ -356,16 +356,16 @@ fn file_with_a_different_etag_on_each_server_is_downloaded_once_per_etag() {
     // client that itself relies on dates.
     let (path, large) =
         ("/extra/os/x86_64/extra.db", Page::new(pseudo_random_bytes(3, 1_000_000)).with_repeated_body(40));
-    let ask = |tag: &str| {
+    let request_with_etag = |tag: &str| {
         put(path, tag, large.clone());
         let since = format!("If-Modified-Since: {}", large.modified.as_ref().unwrap());
         let status = node.get_with_headers(&origin.url(path), &[&since]).status;
         node.wait_for(|| node.status()["flights"].as_array().unwrap().is_empty());
         status
     };
-    assert_eq!(["1", "2"].map(ask), [304; 2]);
+    assert_eq!(["1", "2"].map(request_with_etag), [304; 2]);
     let sent = origin.body_bytes_sent(path);
-    assert_eq!(ask("3"), 304);
-    let more = origin.body_bytes_sent(path) - sent;
-    assert!(more < 30_000_000, "the download is cancelled after the headers: {more}");
+    assert_eq!(request_with_etag("3"), 304);
+    let extra_bytes = origin.body_bytes_sent(path) - sent;
+    assert!(extra_bytes < 30_000_000, "the download is cancelled after the headers: {extra_bytes}");
 }

@@ -37,22 +37,22 @@ impl DiscoveryHarness {
             listen: "[::]:3142".parse().unwrap(),
             client_port: Some(3142),
         };
-        let wanted = DiscoveryOptions { mdns, seeds: vec![], remembered_file: dir.path().join("peers") };
+        let options = DiscoveryOptions { mdns, seeds: vec![], remembered_file: dir.path().join("peers") };
         host.run_in_network_namespace(|| {
             let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-            let (discovery, found) = runtime.block_on(async { Discovery::start(announcement, wanted) });
+            let (discovery, found) = runtime.block_on(async { Discovery::start(announcement, options) });
             Self { runtime, discovery: Some(discovery), found, seen: Vec::new(), dir }
         })
     }
 
-    /// Waits until discovery reports a possible peer that matches `wanted`. Other reported peers are kept for later
-    /// calls.
-    fn wait_for_candidate(&mut self, what: &str, wanted: impl Fn(&DiscoveredAddress) -> bool) {
+    /// Waits until discovery reports a possible peer that satisfies `is_match`. Other reported peers are kept for
+    /// later calls.
+    fn wait_for_candidate(&mut self, description: &str, is_match: impl Fn(&DiscoveredAddress) -> bool) {
         let seen = &mut self.seen;
-        while !seen.iter().any(&wanted) {
+        while !seen.iter().any(&is_match) {
             let next =
                 self.runtime.block_on(async { tokio::time::timeout(Duration::from_secs(30), self.found.recv()).await });
-            seen.push(next.unwrap_or_else(|_| panic!("{what} was not discovered; found only {seen:?}")).unwrap());
+            seen.push(next.unwrap_or_else(|_| panic!("{description} was not discovered; found only {seen:?}")).unwrap());
         }
     }
 
@@ -96,10 +96,10 @@ fn nodes_discover_their_own_site_only() {
     let mut another = DiscoveryHarness::start(lan.host(0), 5, 9);
     other.wait_for_node(5, "10.77.0.1:3142");
     another.wait_for_node(4, "10.77.0.4:3142");
-    for (search, own, site) in
+    for (harness, own, site) in
         [(first, 1, [1, 2, 3]), (second, 2, [1, 2, 3]), (third, 3, [1, 2, 3]), (other, 4, [4, 4, 5])]
     {
-        for candidate in &search.seen {
+        for candidate in &harness.seen {
             let peer = candidate.peer.unwrap();
             assert!(peer != node_id(own) && site.map(node_id).contains(&peer), "node {own} discovered {candidate:?}");
             assert!(!candidate.address.ip().is_loopback(), "{candidate:?}");
@@ -114,11 +114,11 @@ fn new_address_of_a_peer_is_discovered() {
     let second = DiscoveryHarness::start(lan.host(1), 2, 7);
     first.wait_for_node(2, "10.77.0.2:3142");
     let mut own = second.discovery.as_ref().unwrap().watch_own_addresses();
-    let told = |addresses: &Vec<SocketAddr>| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
-    assert_eq!(told(&own.borrow_and_update()), ["10.77.0.2:3142", "[fd77::2]:3142"]);
+    let as_strings = |addresses: &Vec<SocketAddr>| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
+    assert_eq!(as_strings(&own.borrow_and_update()), ["10.77.0.2:3142", "[fd77::2]:3142"]);
     shell(lan.host(1), "ip addr del 10.77.0.2/24 dev eth0; ip addr add 10.77.0.99/24 dev eth0");
     first.wait_for_node(2, "10.77.0.99:3142");
-    second.runtime.block_on(own.wait_for(|own| told(own) == ["10.77.0.99:3142", "[fd77::2]:3142"])).unwrap();
+    second.runtime.block_on(own.wait_for(|own| as_strings(own) == ["10.77.0.99:3142", "[fd77::2]:3142"])).unwrap();
 }
 
 /// Announces node 2 from the uplink with only its IPv6 address, as if the IPv4 packet had been lost. The IPv4 address
@@ -144,12 +144,12 @@ fn announce_only_ipv6_address(lan: &Lan) {
     let (id, site) = (node_id(2).to_string(), Token::from_entropy([7; 20]).site_id());
     let (kind, host) = (name(&["_imirror", "_udp", "local"]), name(&[&id, "local"]));
     let instance = name(&[&id, "_imirror", "_udp", "local"]);
-    let facts = [format!("id={id}"), "v=1".into(), format!("site={site}")];
-    let facts: Vec<u8> = facts.iter().flat_map(|fact| [&[fact.len() as u8], fact.as_bytes()].concat()).collect();
+    let txt_entries = [format!("id={id}"), "v=1".into(), format!("site={site}")];
+    let txt_entries: Vec<u8> = txt_entries.iter().flat_map(|entry| [&[entry.len() as u8], entry.as_bytes()].concat()).collect();
     let announced = message(&[
         record(&kind, 12, &instance),
         record(&instance, 33, &[&[0, 0, 0, 0, 0x0c, 0x46], &*host].concat()),
-        record(&instance, 16, &facts),
+        record(&instance, 16, &txt_entries),
         record(&host, 28, &Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0xfe).octets()),
     ]);
     let lost = message(&[record(&host, 1, &[10, 77, 0, 254])]);
@@ -158,8 +158,8 @@ fn announce_only_ipv6_address(lan: &Lan) {
         let mut packet = [0; 9000];
         loop {
             let len = socket.recv(&mut packet).unwrap_or(0);
-            let is_asked = packet[2] & 0x80 == 0 && packet[..len].windows(request.len()).any(|part| part == request);
-            let output = if is_asked { &lost } else { &announced };
+            let is_query = packet[2] & 0x80 == 0 && packet[..len].windows(request.len()).any(|part| part == request);
+            let output = if is_query { &lost } else { &announced };
             socket.send_to(output, "224.0.0.251:5353").unwrap();
         }
     });
@@ -211,22 +211,22 @@ fn output_of(node: &Node, subcommand: &str) -> String {
 fn node_without_peers_reports_another_site_on_its_lan() {
     let lan = Lan::new(3);
     let mut site = lan_site::start_site(&lan, 2);
-    let mut connected_peer = Node::on_host(lan.host(2), "srv9", "");
-    connected_peer.run();
+    let mut lone_node = Node::on_host(lan.host(2), "srv9", "");
+    lone_node.run();
     let neighbours = |node: &Node| node.status()["site"]["neighbours"].as_array().map_or(0, Vec::len);
-    connected_peer.wait_for(|| neighbours(&connected_peer) == 2);
+    lone_node.wait_for(|| neighbours(&lone_node) == 2);
     let found = "another site was found (lab1 and 1 more)";
-    let both = format!("{found}. To join it, run `imirror site show` there");
-    assert!(output_of(&connected_peer, "nodes").contains(&both), "{}", output_of(&connected_peer, "nodes"));
-    assert!(output_of(&connected_peer, "status").contains(found), "{}", output_of(&connected_peer, "status"));
-    assert!(doctor_output(&connected_peer).contains(&both), "{}", doctor_output(&connected_peer));
+    let found_with_advice = format!("{found}. To join it, run `imirror site show` there");
+    assert!(output_of(&lone_node, "nodes").contains(&found_with_advice), "{}", output_of(&lone_node, "nodes"));
+    assert!(output_of(&lone_node, "status").contains(found), "{}", output_of(&lone_node, "status"));
+    assert!(doctor_output(&lone_node).contains(&found_with_advice), "{}", doctor_output(&lone_node));
     // A node that has a peer does not report other sites, and a restarted member is not taken for another site.
     site[0].wait_for(|| neighbours(&site[0]) == 1);
     assert!(!output_of(&site[0], "status").contains("another site"));
     site[1].stop();
     site[1].run();
     site[0].wait_for(|| lan_site::live_node_count(&site[0]) == 2);
-    for node in site.iter().chain([&connected_peer]) {
+    for node in site.iter().chain([&lone_node]) {
         assert!(
             !node.log().contains("was rejected because") && !node.log().contains("belongs to another site"),
             "{}",
@@ -300,8 +300,8 @@ fn discovery_ignores_container_and_tunnel_interfaces() {
     let own: Vec<String> = own.iter().map(ToString::to_string).collect();
     assert_eq!(own, ["10.77.0.2:3142", "10.99.1.1:3142", "[fd77::2]:3142"]);
     second.leave();
-    let heard: Vec<String> = first.seen.iter().map(|candidate| candidate.address.to_string()).collect();
-    assert!(!heard.iter().any(|address| address.starts_with("10.88.") || address.starts_with("10.99.")), "{heard:?}");
+    let discovered: Vec<String> = first.seen.iter().map(|candidate| candidate.address.to_string()).collect();
+    assert!(!discovered.iter().any(|address| address.starts_with("10.88.") || address.starts_with("10.99.")), "{discovered:?}");
 }
 
 #[test]
@@ -319,14 +319,14 @@ fn discovery_uses_an_interface_that_comes_up_later() {
 #[test]
 fn saved_peer_addresses_are_tried_again_after_a_restart() {
     let lan = Lan::new(1);
-    let good: SocketAddr = "10.77.0.9:3142".parse().unwrap();
+    let member_address: SocketAddr = "10.77.0.9:3142".parse().unwrap();
     let first = DiscoveryHarness::start_in(tempfile::tempdir().unwrap(), lan.host(0), 1, 7, false);
-    first.discovery.as_ref().unwrap().save_member_addresses(vec![good], vec![]);
+    first.discovery.as_ref().unwrap().save_member_addresses(vec![member_address], vec![]);
     let file = first.dir.path().join("peers");
     wait_until(|| std::fs::read_to_string(&file).unwrap_or_default() == "10.77.0.9:3142\n");
     let dir = first.leave();
-    let mut again = DiscoveryHarness::start_in(dir, lan.host(0), 1, 7, false);
-    again.wait_for_candidate("what was good", |c| {
-        *c == DiscoveredAddress { address: good, peer: None, method: DiscoveryMethod::Remembered }
+    let mut restarted = DiscoveryHarness::start_in(dir, lan.host(0), 1, 7, false);
+    restarted.wait_for_candidate("what was good", |c| {
+        *c == DiscoveredAddress { address: member_address, peer: None, method: DiscoveryMethod::Remembered }
     });
 }

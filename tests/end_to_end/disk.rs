@@ -29,18 +29,18 @@ fn get_health_response(node: &Node) -> (u16, String) {
 }
 
 /// Publishes a package on the origin and downloads it through the node.
-fn publish_and_download(origin: &Origin, node: &Node, name: &str, body: &[u8]) {
-    origin.put(name, Page::new(body.to_vec()));
-    assert_complete_download(origin, node, name, body);
+fn publish_and_download(origin: &Origin, node: &Node, path: &str, body: &[u8]) {
+    origin.put(path, Page::new(body.to_vec()));
+    assert_complete_download(origin, node, path, body);
 }
 
-fn assert_complete_download(origin: &Origin, node: &Node, name: &str, body: &[u8]) {
-    let response = node.get(&origin.url(name));
-    assert!(response.complete && response.body == body, "{name}: {} of {} bytes", response.body.len(), body.len());
+fn assert_complete_download(origin: &Origin, node: &Node, path: &str, body: &[u8]) {
+    let response = node.get(&origin.url(path));
+    assert!(response.complete && response.body == body, "{path}: {} of {} bytes", response.body.len(), body.len());
 }
 
-fn count_in_log(node: &Node, words: &str) -> usize {
-    node.log().matches(words).count()
+fn count_in_log(node: &Node, text: &str) -> usize {
+    node.log().matches(text).count()
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn file_too_large_for_the_cache_passes_through_whole() {
 
 #[test]
 fn cache_respects_its_size_limit_and_leaves_reserved_disk_space_free() {
-    for (name, size, most) in [("the file system", "1GiB", 32u64 << 20), ("cache_size", "8MiB", 8 << 20)] {
+    for (name, size, bytes_max) in [("the file system", "1GiB", 32u64 << 20), ("cache_size", "8MiB", 8 << 20)] {
         let origin = Origin::start();
         let node = Node::new(reserve_loopback_port(), &[origin.address()], "").with_env_var("IMIRROR_CACHE_SIZE", size);
         let namespace = Namespace::new();
@@ -82,16 +82,16 @@ fn cache_respects_its_size_limit_and_leaves_reserved_disk_space_free() {
         node.run();
         let cache = node.namespace().path(&cache);
         for i in 0..50 {
-            let failure = if i % 3 == 0 { Misbehaviour::Chunked } else { Misbehaviour::None };
+            let misbehaviour = if i % 3 == 0 { Misbehaviour::Chunked } else { Misbehaviour::None };
             let path = format!("/p{i}_1.deb");
-            origin.put(&path, Page::new(pseudo_random_bytes(i, 1_500_000)).with_misbehaviour(failure));
+            origin.put(&path, Page::new(pseudo_random_bytes(i, 1_500_000)).with_misbehaviour(misbehaviour));
             assert_complete_download(&origin, &node, &path, &pseudo_random_bytes(i, 1_500_000));
             let space = rustix::fs::statvfs(&cache).unwrap();
             let (total, free) = (space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize);
             assert!(free >= total / 20 - 65_536, "{name}: {free} of {total} free after {i}");
         }
         let bytes = node.status()["cache"]["bytes"].as_u64().unwrap();
-        assert!(bytes <= most && bytes > most / 2, "{name}: {bytes}");
+        assert!(bytes <= bytes_max && bytes > bytes_max / 2, "{name}: {bytes}");
     }
 }
 
@@ -114,12 +114,12 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
     let (origin, mut node) = start_node_with_small_disk("size=32m");
     let cache = node.dir().join("cache");
     let bodies: Vec<Vec<u8>> = (0..6).map(|i| pseudo_random_bytes(i, 300_000)).collect();
-    let name = |i: usize| format!("/p{i}_1.deb");
-    (0..3).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+    let package_path = |i: usize| format!("/p{i}_1.deb");
+    (0..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     node.wait_for_objects(3);
 
     node.namespace().shell("dd if=/dev/zero bs=1M of=\"$1\"/filler 2>/dev/null || :", &cache);
-    (3..6).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+    (3..6).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     assert_eq!(count_in_log(&node, "new files are served without being cached"), 1, "{}", node.log());
     let (status, reason) = get_health_response(&node);
     assert!(status == 503 && reason.contains("not enough disk space in the cache directory"), "{reason}");
@@ -131,10 +131,10 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
             node.stop();
         }
         node.run();
-        (1..3).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+        (1..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
         assert_eq!(origin.body_bytes_sent("_1.deb"), 6 * 300_000, "killed: {kill}");
     }
-    publish_and_download(&origin, &node, &name(3), &bodies[3]);
+    publish_and_download(&origin, &node, &package_path(3), &bodies[3]);
     assert_eq!(
         count_in_log(&node, "new files are served without being cached"),
         2,
@@ -142,15 +142,15 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
         node.log()
     );
     // Cached objects must still be served after a purge has tried to write to the cache index on the full disk.
-    let purged = node.command(&["purge", &origin.url(&name(0))]).output().unwrap();
+    let purged = node.command(&["purge", &origin.url(&package_path(0))]).output().unwrap();
     assert!(purged.status.success(), "{purged:?}");
     for _ in 0..3 {
-        (1..3).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+        (1..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     }
     assert_eq!(origin.body_bytes_sent("_1.deb"), 7 * 300_000, "two packages were hits");
     node.namespace().shell("rm \"$1\"/filler", &cache);
-    (3..6).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
-    (3..6).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+    (3..6).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
+    (3..6).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     assert_eq!(origin.body_bytes_sent("_1.deb"), 10 * 300_000, "the packages are cached now");
     assert_eq!(
         (get_health_response(&node).0, count_in_log(&node, "new files are being cached again")),
@@ -189,23 +189,23 @@ fn full_disk_makes_the_cache_evict_objects() {
     let (origin, mut node) = start_node_with_small_disk("size=32m");
     let cache = node.dir().join("cache");
     let bodies: Vec<Vec<u8>> = (0..16).map(|i| pseudo_random_bytes(i, 1_000_000)).collect();
-    let name = |i: usize| format!("/p{i}_1.deb");
-    (0..12).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+    let package_path = |i: usize| format!("/p{i}_1.deb");
+    (0..12).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     node.wait_for_objects(12);
     node.namespace().shell("dd if=/dev/zero bs=4k of=\"$1\"/filler 2>/dev/null || :", &cache);
-    (12..16).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+    (12..16).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     assert_eq!(
         (get_health_response(&node).0, count_in_log(&node, "new files are served without being cached")),
         (200, 0),
         "{}",
         node.log()
     );
-    assert_complete_download(&origin, &node, &name(15), &bodies[15]);
-    assert_eq!(origin.body_bytes_sent(&name(15)), 1_000_000, "the package was cached");
+    assert_complete_download(&origin, &node, &package_path(15), &bodies[15]);
+    assert_eq!(origin.body_bytes_sent(&package_path(15)), 1_000_000, "the package was cached");
     // An evicted object is still a miss after the node has been killed.
     node.kill();
     node.run();
-    (0..16).for_each(|i| assert_complete_download(&origin, &node, &name(i), &bodies[i]));
+    (0..16).for_each(|i| assert_complete_download(&origin, &node, &package_path(i), &bodies[i]));
 }
 
 #[test]
@@ -252,25 +252,25 @@ fn cache_index_recovers_after_a_write_failure() {
         assert!(set.success());
     };
     let bodies: Vec<Vec<u8>> = (0..3).map(|i| pseudo_random_bytes(i, 300_000)).collect();
-    let name = |i: usize| format!("/p{i}_1.deb");
-    (0..2).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+    let package_path = |i: usize| format!("/p{i}_1.deb");
+    (0..2).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     node.wait_for_objects(2);
 
     limit("4096");
-    assert!(node.command(&["purge", &origin.url(&name(0))]).status().unwrap().success());
+    assert!(node.command(&["purge", &origin.url(&package_path(0))]).status().unwrap().success());
     node.wait_for_log("the index cannot be written");
-    (0..3).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
-    (0..3).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
-    let sent: Vec<usize> = (0..3).map(|i| origin.body_bytes_sent(&name(i)) / 300_000).collect();
+    (0..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
+    (0..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
+    let sent: Vec<usize> = (0..3).map(|i| origin.body_bytes_sent(&package_path(i)) / 300_000).collect();
     assert_eq!(sent, [3, 1, 2], "one package was a hit, and the others passed through: {}", node.log());
 
     limit("unlimited");
-    (0..3).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
+    (0..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
     node.wait_for_objects(3);
     node.kill();
     node.run();
-    (0..3).for_each(|i| publish_and_download(&origin, &node, &name(i), &bodies[i]));
-    let sent: Vec<usize> = (0..3).map(|i| origin.body_bytes_sent(&name(i)) / 300_000).collect();
+    (0..3).for_each(|i| publish_and_download(&origin, &node, &package_path(i), &bodies[i]));
+    let sent: Vec<usize> = (0..3).map(|i| origin.body_bytes_sent(&package_path(i)) / 300_000).collect();
     assert_eq!(sent, [4, 1, 3], "{}", node.log());
 }
 
@@ -328,15 +328,15 @@ fn unmounted_cache_disk_is_bypassed_until_a_disk_is_mounted_again() {
 fn inode_exhaustion_evicts_objects() {
     // About 130 inodes remain for the cache, and each object needs two.
     let (origin, node) = start_node_with_small_disk("size=64m,nr_inodes=400");
-    let name = |i: u64| format!("/p{i}_1.deb");
+    let package_path = |i: u64| format!("/p{i}_1.deb");
     for i in 0..150 {
-        publish_and_download(&origin, &node, &name(i), &pseudo_random_bytes(i, 20_000));
+        publish_and_download(&origin, &node, &package_path(i), &pseudo_random_bytes(i, 20_000));
     }
     let last = 149;
-    let sent = origin.body_bytes_sent(&name(last));
-    assert_complete_download(&origin, &node, &name(last), &pseudo_random_bytes(last, 20_000));
+    let sent = origin.body_bytes_sent(&package_path(last));
+    assert_complete_download(&origin, &node, &package_path(last), &pseudo_random_bytes(last, 20_000));
     assert_eq!(
-        (origin.body_bytes_sent(&name(last)), get_health_response(&node).0),
+        (origin.body_bytes_sent(&package_path(last)), get_health_response(&node).0),
         (sent, 200),
         "the last package is cached: {}",
         node.log()
@@ -361,20 +361,20 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
     node.run();
     assert_eq!(count_in_log(&node, "does not support memory mapping"), 1, "{}", node.log());
     let sizes = [3000, 50_000, 100_000, 3_000_000];
-    let name = |size: usize| format!("/p{size}_1.deb");
-    sizes.iter().for_each(|size| origin.put(&name(*size), Page::new(pseudo_random_bytes(1, *size))));
+    let package_path = |size: usize| format!("/p{size}_1.deb");
+    sizes.iter().for_each(|size| origin.put(&package_path(*size), Page::new(pseudo_random_bytes(1, *size))));
     for round in 0..4 {
         sizes
             .iter()
-            .for_each(|size| assert_complete_download(&origin, &node, &name(*size), &pseudo_random_bytes(1, *size)));
-        let part = node.get_with_headers(&origin.url(&name(3_000_000)), &["Range: bytes=70000-200000"]);
+            .for_each(|size| assert_complete_download(&origin, &node, &package_path(*size), &pseudo_random_bytes(1, *size)));
+        let part = node.get_with_headers(&origin.url(&package_path(3_000_000)), &["Range: bytes=70000-200000"]);
         assert!(part.status == 206 && part.body == pseudo_random_bytes(1, 3_000_000)[70_000..=200_000]);
         if round == 1 {
             node.stop();
             node.run();
         }
     }
-    sizes.iter().for_each(|size| assert_eq!(origin.body_bytes_sent(&name(*size)), *size, "once: {}", node.log()));
+    sizes.iter().for_each(|size| assert_eq!(origin.body_bytes_sent(&package_path(*size)), *size, "once: {}", node.log()));
     let doctor = node.doctor();
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("does not support memory-mapped files"), "{doctor:?}");
     node.stop();
@@ -405,7 +405,7 @@ fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
 /// Starts a site of two nodes. The second node has a full disk.
 pub(crate) fn start_site_with_one_full_disk(origins: &[&str], configure: impl Fn(Node) -> Node) -> [Node; 2] {
     let addresses = [reserve_loopback_port(), reserve_loopback_port()];
-    let [mut holder, full] = [0, 1].map(|place| configure(configure_site_node(place, &addresses, origins, "")));
+    let [mut holder, full] = [0, 1].map(|index| configure(configure_site_node(index, &addresses, origins, "")));
     holder.run();
     let (namespace, cache) = (Namespace::new(), full.dir().join("cache"));
     namespace.mount_tmpfs(&cache, "size=32m");

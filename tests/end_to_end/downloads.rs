@@ -84,9 +84,9 @@ fn interrupted_download_resumes_with_a_range_of_the_same_version() {
     origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(3_000_000, 1)));
     let response = node.get(&origin.url(RPM_PATH));
     assert!(response.complete && response.body == body);
-    let seen = origin.requests(RPM_PATH);
-    assert_eq!(seen.len(), 2);
-    assert!(seen[1].headers["range"].starts_with("bytes=") && seen[1].headers.contains_key("if-range"), "{seen:?}");
+    let requests = origin.requests(RPM_PATH);
+    assert_eq!(requests.len(), 2);
+    assert!(requests[1].headers["range"].starts_with("bytes=") && requests[1].headers.contains_key("if-range"), "{requests:?}");
     assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
 }
 
@@ -139,11 +139,11 @@ fn client_never_gets_a_range_that_it_did_not_request() {
     let mut node = Node::start(&[origin.address()], "[freshness]\nother = \"rfc9111\"\n");
     let long = Page::new(pseudo_random_bytes(1, 3_000_000)).with_header("Cache-Control: max-age=600");
     let short = Page { body: Arc::new(long.body[..1_000_000].to_vec()), ..long.clone() };
-    let odd = |failure| short.clone().with_misbehaviour(failure);
+    let short_with = |misbehaviour| short.clone().with_misbehaviour(misbehaviour);
     for path in [RPM_PATH, "/anything.bin"] {
         let url = origin.url(path);
         // Leave a partial download of a long file, and then replace the file upstream with a shorter one.
-        for page in [short.clone(), odd(Misbehaviour::AlwaysNotModified)] {
+        for page in [short.clone(), short_with(Misbehaviour::AlwaysNotModified)] {
             origin.put(path, long.clone().with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
             let mut client = send_request(&node, &url, "");
             client.read_head().unwrap();
@@ -152,10 +152,10 @@ fn client_never_gets_a_range_that_it_did_not_request() {
             node.stop();
             origin.put(path, page.clone());
             node.run();
-            let asked = origin.requests(path).len();
+            let request_count = origin.requests(path).len();
             let response = node.get(&url);
-            let seen = &origin.requests(path)[asked..];
-            assert!(seen[0].headers.contains_key("range") && !seen[1].headers.contains_key("range"), "{seen:?}");
+            let requests = &origin.requests(path)[request_count..];
+            assert!(requests[0].headers.contains_key("range") && !requests[1].headers.contains_key("range"), "{requests:?}");
             match page.misbehaviour {
                 Misbehaviour::None => {
                     assert!(response.status == 200 && response.body == *short.body, "{path}: {}", response.status)
@@ -167,7 +167,7 @@ fn client_never_gets_a_range_that_it_did_not_request() {
     }
     // A body shorter than its `Content-Length` fails through the node too, but the failure is not cached.
     let url = origin.url("/promised_1.deb");
-    origin.put("/promised_1.deb", odd(Misbehaviour::TooShort));
+    origin.put("/promised_1.deb", short_with(Misbehaviour::TooShort));
     assert!(!node.get(&url).complete);
     origin.put("/promised_1.deb", short.clone());
     assert_eq!(node.get(&url).body, *short.body);
@@ -182,10 +182,10 @@ fn resumed_download_never_combines_two_versions_of_a_file() {
     let url = origin.url(RPM_PATH);
     let mut client = send_request(&node, &url, "");
     client.read_head().unwrap();
-    let mut got = client.read(500_000);
+    let mut received = client.read(500_000);
     origin.put(RPM_PATH, Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT"));
-    got.extend(client.read(3_000_000));
-    assert!(got == old[..got.len()] || got == old, "the body mixes two versions");
+    received.extend(client.read(3_000_000));
+    assert!(received == old[..received.len()] || received == old, "the body mixes two versions");
     let next = node.get(&url);
     assert!(next.complete && (next.body == new || next.body == old));
     assert!(node.get(&url).body == new);
@@ -194,9 +194,9 @@ fn resumed_download_never_combines_two_versions_of_a_file() {
 #[test]
 fn interrupted_download_continues_from_another_mirror() {
     let (first, second) = (Origin::start(), Origin::start());
-    let more =
+    let config =
         format!("[repos.lab]\nupstreams = [\"http://{}/one\", \"http://{}/two\"]\n", first.address(), second.address());
-    let node = Node::start(&[first.address(), second.address()], &more);
+    let node = Node::start(&[first.address(), second.address()], &config);
     let body = pseudo_random_bytes(1, 4_000_000);
     first.put("/one/a.rpm", Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(1_500_000, 100)));
     second.put("/two/a.rpm", Page::new(body.clone()));
@@ -206,23 +206,23 @@ fn interrupted_download_continues_from_another_mirror() {
     // The same file is also served under the second mirror's URL, because both URLs refer to one cached object.
     assert!(node.get(&second.url("/two/a.rpm")).body == body);
     second.put("/two/b.rpm", Page::new(body.clone()));
-    let lacking = imirror_tests::http::request(&node.address(), "GET", "/lab/b.rpm", &node.address(), &[]);
-    assert_eq!(lacking.status, 200, "a 404 from one mirror leads to the next");
+    let response = imirror_tests::http::request(&node.address(), "GET", "/lab/b.rpm", &node.address(), &[]);
+    assert_eq!(response.status, 200, "a 404 from one mirror leads to the next");
 }
 
 #[test]
 fn digest_mismatch_never_yields_a_complete_response() {
     let (origin, node) = start_origin_and_node();
-    let right = pseudo_random_bytes(1, 300_000);
-    let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256_hex(&right));
-    let mut wrong = right.clone();
+    let correct = pseudo_random_bytes(1, 300_000);
+    let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256_hex(&correct));
+    let mut wrong = correct.clone();
     wrong[150_000] ^= 1;
     origin.put(&path, Page::new(wrong));
     let response = node.get(&origin.url(&path));
     assert!(!response.complete, "status {}, {} bytes", response.status, response.body.len());
     assert!(node.cached_object_paths().is_empty());
-    origin.put(&path, Page::new(right.clone()));
-    assert!(node.get(&origin.url(&path)).body == right);
+    origin.put(&path, Page::new(correct.clone()));
+    assert!(node.get(&origin.url(&path)).body == correct);
 }
 
 #[test]

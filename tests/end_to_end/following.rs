@@ -70,7 +70,7 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
         format!("deb [arch=amd64 signed-by={}/key.gpg] {} stable main\n", tree.path().display(), origin.url(""));
     let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
     // Simulate clones of one disk image by running the same client file system on three hosts.
-    let clones = [3, 4, 5].map(|place| lan.host(place));
+    let clones = [3, 4, 5].map(|index| lan.host(index));
     let download = |host: &Host| {
         assert!(host.run_in_network_namespace(|| machine.sh(APT_DOWNLOAD_SCRIPT)).contains(&sha256_hex(&package)))
     };
@@ -93,7 +93,7 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
     added.wait_for(|| live_node_count(&added) == 2 && live_node_count(&replacement) == 2);
     download(clones[0]);
     added.stop();
-    let stranger = start_node(&lan, 0, &other_site_token(), "");
+    let foreign_node = start_node(&lan, 0, &other_site_token(), "");
     download(clones[1]);
     replacement.wait_for(|| has_served(&replacement, clones[1]));
     let entry = client_statistics(&replacement, clones[1]);
@@ -101,7 +101,7 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
 
     drop(replacement);
     download(clones[2]);
-    assert!(clones.iter().all(|host| client_statistics(&stranger, host).is_null()), "{}", stranger.status());
+    assert!(clones.iter().all(|host| client_statistics(&foreign_node, host).is_null()), "{}", foreign_node.status());
 }
 
 #[test]
@@ -122,9 +122,9 @@ fn client_finds_a_node_by_mdns_and_accepts_a_new_site_token_until_the_old_key_is
         second.run();
         assert!(uses_second(&early));
         let adopted = std::fs::read_to_string(early.directory.path().join("state.json")).unwrap();
-        let shown = second.command(&["site", "show", "--json"]).output().unwrap().stdout;
+        let site_info = second.command(&["site", "show", "--json"]).output().unwrap().stdout;
         assert!(
-            adopted.contains(serde_json::from_slice::<serde_json::Value>(&shown).unwrap()["key"].as_str().unwrap())
+            adopted.contains(serde_json::from_slice::<serde_json::Value>(&site_info).unwrap()["key"].as_str().unwrap())
         );
 
         second.stop();
@@ -144,7 +144,7 @@ fn client_that_switches_nodes_gets_packages_that_match_its_metadata() {
     let origin = start_origin(&lan);
     // Let metadata stay fresh for an hour, so that the two nodes can serve different versions of the repository at the
     // same time.
-    let mut site = [0, 1].map(|place| start_node(&lan, place, SITE_TOKEN, "[freshness]\nmetadata = \"1h\"\n"));
+    let mut site = [0, 1].map(|index| start_node(&lan, index, SITE_TOKEN, "[freshness]\nmetadata = \"1h\"\n"));
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     let builds = [1, 2, 3, 4].map(|seed| pseudo_random_bytes(seed, 50_000));
     let package = origin.url(&pool_path("hello"));
@@ -156,7 +156,7 @@ fn client_that_switches_nodes_gets_packages_that_match_its_metadata() {
     };
     // The package is rebuilt under the same name each day.
     let rebuild = |day: u8| publish_deb_repository(&origin, day + 1, &[("hello", &builds[usize::from(day)])]);
-    let gets = |node: &Node| {
+    let served_build = |node: &Node| {
         let body = client.get(node, &package, &[]);
         builds.iter().position(|build| *build == body)
     };
@@ -169,19 +169,19 @@ fn client_that_switches_nodes_gets_packages_that_match_its_metadata() {
     client.assert_switches_to(&site[0], &site[1]);
     update(&site[0]);
     client.assert_switches_to(&site[1], &site[0]);
-    assert_eq!(gets(&site[1]), Some(1), "the client has newer metadata than the node");
+    assert_eq!(served_build(&site[1]), Some(1), "the client has newer metadata than the node");
 
     rebuild(2);
     fetch_metadata(&site[1], &origin);
-    assert_eq!(gets(&site[1]), Some(1), "the client has older metadata than the node");
+    assert_eq!(served_build(&site[1]), Some(1), "the client has older metadata than the node");
     assert!(site[1].get(&package).body == builds[2], "other clients are not affected");
     update(&site[1]);
-    assert_eq!(gets(&site[1]), Some(2), "the client has updated through this node");
+    assert_eq!(served_build(&site[1]), Some(2), "the client has updated through this node");
 
     rebuild(3);
     client.assert_switches_to(&site[0], &site[1]);
     update(&site[0]);
     site[0].stop();
     assert_eq!(client.choose_node(&[]), Some(site[1].address()));
-    assert_eq!(gets(&site[1]), Some(3), "the previous node is down, so this node revalidates its metadata");
+    assert_eq!(served_build(&site[1]), Some(3), "the previous node is down, so this node revalidates its metadata");
 }

@@ -18,10 +18,10 @@ fn body_text(response: &Response) -> String {
     String::from_utf8_lossy(&response.body).into_owned()
 }
 
-/// Counts the lines that contain `what` in the access log of a stopped node.
-fn logged_request_count(node: &Node, what: &str) -> usize {
+/// Counts the lines that contain `text` in the access log of a stopped node.
+fn logged_request_count(node: &Node, text: &str) -> usize {
     let log = std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
-    log.lines().filter(|line| line.contains(what)).count()
+    log.lines().filter(|line| line.contains(text)).count()
 }
 
 #[test]
@@ -32,9 +32,9 @@ fn request_that_already_passed_through_the_site_is_refused() {
     origin.put("/index.html", Page::new(b"hello".to_vec()));
     let id = nodes[0].status()["site"]["id"].as_str().unwrap().to_owned();
     let site_id = format!("CDN-Loop: a.example.org, imirror-{id}; n=1");
-    let circles =
+    let loop_headers =
         ["Via: 1.1 squid (squid/5.7), 1.1 lab1 (imirror)", "Via: 1.1 lab2 (imirror), 1.1 squid (squid/5.7)", &site_id];
-    for header in circles {
+    for header in loop_headers {
         for path in [DEB_PATH, "/index.html"] {
             let response = nodes[0].get_with_headers(&origin.url(path), &[header]);
             assert_eq!(response.status, 508, "{header} {path}: {}", body_text(&response));
@@ -80,8 +80,8 @@ fn node_refuses_to_be_its_own_proxy_or_mirror() {
     }
     drop(node);
 
-    let itself = format!("[repos.lab]\nupstreams = [\"http://{address}/lab\"]\n");
-    let mut node = Node::start_at(address, &[&address.to_string()], &itself);
+    let config = format!("[repos.lab]\nupstreams = [\"http://{address}/lab\"]\n");
+    let mut node = Node::start_at(address, &[&address.to_string()], &config);
     let response = node.request("GET", "/lab/a_1_all.deb", &address.to_string(), &[]);
     assert_eq!(response.status, 403, "{}", body_text(&response));
     assert!(body_text(&response).contains("belongs to this node itself"), "{}", body_text(&response));
@@ -92,15 +92,15 @@ fn node_refuses_to_be_its_own_proxy_or_mirror() {
 #[test]
 fn loop_between_two_nodes_is_detected() {
     // Test two nodes of the same site, and then nodes of different sites.
-    for is_one in [true, false] {
+    for is_same_site in [true, false] {
         let addresses = free_loopback_addresses(2);
-        let proxy = |place: usize| format!("proxy = \"http://{}\"\n", addresses[1 - place]);
-        let mut nodes = match is_one {
+        let proxy = |index: usize| format!("proxy = \"http://{}\"\n", addresses[1 - index]);
+        let mut nodes = match is_same_site {
             true => start_site_at_addresses(&addresses, &[], proxy),
             false => {
-                let node = |place: usize| {
-                    let name = ["lab1", "lab2"][place];
-                    let mut node = Node::new(addresses[place], &[], &proxy(place)).with_env_var("IMIRROR_NAME", name);
+                let node = |index: usize| {
+                    let name = ["lab1", "lab2"][index];
+                    let mut node = Node::new(addresses[index], &[], &proxy(index)).with_env_var("IMIRROR_NAME", name);
                     node.run();
                     node
                 };
@@ -122,16 +122,16 @@ fn loop_between_two_nodes_is_detected() {
             assert!(output.contains("loop") || output.contains(" 502"), "{target}: {output}");
         }
         nodes.iter_mut().for_each(Node::stop);
-        let all: usize = nodes.iter().map(|node| logged_request_count(node, "repo.example.org")).sum();
+        let logged_requests: usize = nodes.iter().map(|node| logged_request_count(node, "repo.example.org")).sum();
         // The upper bound allows for the nodes' background checks of the failed upstream host, which loop and are
         // logged like client requests.
-        assert!((8..=24).contains(&all), "{all} log lines for four requests; each loops once");
+        assert!((8..=24).contains(&logged_requests), "{logged_requests} log lines for four requests; each loops once");
     }
 }
 
 #[test]
 fn loop_between_a_node_and_squid_is_detected() {
-    for is_told in [true, false] {
+    for has_loop_prevention in [true, false] {
         let origin = Origin::start();
         let mut squid = Squid::new();
         let proxy = format!("proxy = \"http://{}\"\n", squid.address());
@@ -140,7 +140,7 @@ fn loop_between_a_node_and_squid_is_detected() {
         // Remove the Squid settings that prevent the loop, so that the nodes have to detect it.
         let lines: String = lines
             .lines()
-            .filter(|line| is_told || !line.contains(" deny imirror_"))
+            .filter(|line| has_loop_prevention || !line.contains(" deny imirror_"))
             .map(|line| format!("{line}\n"))
             .collect();
         squid.configure(&format!("{lines}http_access allow localhost\n"));
@@ -150,18 +150,18 @@ fn loop_between_a_node_and_squid_is_detected() {
             let body = pseudo_random_bytes(number, 10_000);
             origin.put(&path, Page::new(body.clone()));
             let response = squid.get(&origin.url(&path));
-            assert_eq!((response.status, response.body == body), (200, true), "{is_told}: {}", body_text(&response));
+            assert_eq!((response.status, response.body == body), (200, true), "{has_loop_prevention}: {}", body_text(&response));
             assert_eq!(origin.requests(&path).len(), 1);
             let through_node = origin.requests(&path)[0].headers["via"].contains("(imirror)");
-            assert_eq!(through_node, is_told, "Squid goes direct for the node if configured, otherwise for the client");
+            assert_eq!(through_node, has_loop_prevention, "Squid goes direct for the node if configured, otherwise for the client");
         }
         nodes.iter_mut().for_each(Node::stop);
         for number in 0..8 {
-            let all: usize =
+            let logged_requests: usize =
                 nodes.iter().map(|node| logged_request_count(node, &format!("/p{number}_1_amd64.deb"))).sum();
             // Without the settings that prevent the loop, Squid tries both nodes. Each node contacts Squid, which
             // forwards to the node responsible for the package.
-            assert!(all == 1 || !is_told && all <= 4, "{is_told}: {all} requests");
+            assert!(logged_requests == 1 || !has_loop_prevention && logged_requests <= 4, "{has_loop_prevention}: {logged_requests} requests");
         }
     }
 }
@@ -208,7 +208,7 @@ fn loop_is_detected_when_squid_hides_via() {
     assert_eq!((response.status, response.body == body), (200, true), "{}", body_text(&response));
     assert_eq!(origin.requests(DEB_PATH).len(), 1);
     nodes.iter_mut().for_each(Node::stop);
-    let all: usize = nodes.iter().map(|node| logged_request_count(node, DEB_PATH)).sum();
+    let logged_requests: usize = nodes.iter().map(|node| logged_request_count(node, DEB_PATH)).sum();
     // Squid tries both nodes. Each node contacts Squid, which forwards to the node responsible for the package.
-    assert!((2..=4).contains(&all), "{all} requests");
+    assert!((2..=4).contains(&logged_requests), "{logged_requests} requests");
 }

@@ -26,8 +26,8 @@ fn start_site_with_icp(count: u8, origin: &Origin) -> (Vec<Node>, Vec<SocketAddr
     let addresses = free_loopback_addresses(count);
     let port = free_udp_port(&addresses);
     let icp_addresses: Vec<_> = addresses.iter().map(|address| SocketAddr::new(address.ip(), port)).collect();
-    let more = |place: usize| format!("[icp]\nlisten = \"{}\"\n", icp_addresses[place]);
-    (start_site_at_addresses(&addresses, &[origin.address()], more), icp_addresses)
+    let config = |index: usize| format!("[icp]\nlisten = \"{}\"\n", icp_addresses[index]);
+    (start_site_at_addresses(&addresses, &[origin.address()], config), icp_addresses)
 }
 
 /// Returns the opcode of the ICP response, or `None` if none arrives within `timeout`.
@@ -68,17 +68,17 @@ fn icp_query_is_a_hit_if_any_node_of_the_site_has_the_file() {
         ICP_OP_MISS_NOFETCH,
         "the node would not cache this URL"
     );
-    for no_url in ["", "example.org/a.deb", "ftp://example.org/a.deb", "http://a b/"] {
-        assert_eq!(icp_opcode(icp_addresses[1], no_url), ICP_OP_ERR, "{no_url}");
+    for invalid_url in ["", "example.org/a.deb", "ftp://example.org/a.deb", "http://a b/"] {
+        assert_eq!(icp_opcode(icp_addresses[1], invalid_url), ICP_OP_ERR, "{invalid_url}");
     }
     assert_eq!(origin.requests(&numbered_package_path(1)).len(), 1, "ICP queries cause no upstream request");
     // As the ICP hit promised, the file comes from the peer without an upstream request.
-    let only = ["Cache-Control: only-if-cached"];
-    let response = site[1].get_with_headers(&url, &only);
+    let only_if_cached = ["Cache-Control: only-if-cached"];
+    let response = site[1].get_with_headers(&url, &only_if_cached);
     assert_body(&response, &body);
     assert!(response.header("cache-status").unwrap().starts_with("lab1; hit, lab2; "), "{response:?}");
     publish_numbered_package(&origin, 2);
-    assert_eq!(site[1].get_with_headers(&origin.url(&numbered_package_path(2)), &only).status, 504);
+    assert_eq!(site[1].get_with_headers(&origin.url(&numbered_package_path(2)), &only_if_cached).status, 504);
     assert!(
         origin.requests(&numbered_package_path(2)).is_empty() && origin.requests(&numbered_package_path(1)).len() == 1
     );
@@ -110,9 +110,9 @@ fn invalid_icp_query_is_counted_and_ignored() {
         bytes[at] = byte;
         bytes
     };
-    let wrong = [vec![], query[..10].to_vec(), changed(0, 2), changed(1, 3), changed(3, 0), vec![1; 20_000]];
+    let invalid_queries = [vec![], query[..10].to_vec(), changed(0, 2), changed(1, 3), changed(3, 0), vec![1; 20_000]];
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    wrong.iter().for_each(|datagram| assert_eq!(socket.send_to(datagram, icp_addresses[0]).unwrap(), datagram.len()));
+    invalid_queries.iter().for_each(|datagram| assert_eq!(socket.send_to(datagram, icp_addresses[0]).unwrap(), datagram.len()));
     // The node ignores the invalid queries, so the next ICP response must belong to this valid query.
     assert_eq!(icp_response(icp_addresses[0], &query, Duration::from_secs(30)), Some(ICP_OP_MISS));
     let metrics = String::from_utf8(site[0].request("GET", "/-/metrics", &site[0].address(), &[]).body).unwrap();
@@ -126,18 +126,18 @@ fn invalid_icp_query_is_counted_and_ignored() {
 
     let address = free_loopback_addresses(1)[0];
     let icp_address = SocketAddr::new(address.ip(), free_udp_port(&[address]));
-    let stranger = Node::start_at(
+    let restricted_node = Node::start_at(
         address,
         &[],
         &format!("[icp]\nlisten = \"{icp_address}\"\n[clients]\nallow = [\"192.0.2.0/24\"]\n"),
     );
     assert_eq!(icp_opcode(icp_address, &origin.url("/a.deb")), ICP_OP_DENIED);
-    drop(stranger);
+    drop(restricted_node);
     let taken = Node::new(free_loopback_addresses(1)[0], &[], &format!("[icp]\nlisten = \"{}\"\n", icp_addresses[0]));
-    let ended = taken.command(&["run"]).output().unwrap();
-    let output = String::from_utf8_lossy(&ended.stderr);
+    let result = taken.command(&["run"]).output().unwrap();
+    let output = String::from_utf8_lossy(&result.stderr);
     assert!(
-        !ended.status.success() && output.contains(&format!("cannot listen for ICP on {}", icp_addresses[0])),
+        !result.status.success() && output.contains(&format!("cannot listen for ICP on {}", icp_addresses[0])),
         "{output}"
     );
     assert!(output.contains("icp_port") && output.contains("[icp] listen"), "{output}");
@@ -156,8 +156,8 @@ fn squid_queries_the_nodes_over_icp() {
     let ports = ["--icp-port", &ports[0], "--squid-icp-port", &ports[1]];
     // By default, Squid waits only a few milliseconds longer than the usual response time, which is too short on a busy
     // machine.
-    let patient = "\nminimum_icp_query_timeout 2000\n";
-    let lines = |kind: &str| generated_squid_config(&site[0], &[&["--kind", kind], &ports[..]].concat()) + patient;
+    let long_icp_timeout = "\nminimum_icp_query_timeout 2000\n";
+    let lines = |kind: &str| generated_squid_config(&site[0], &[&["--kind", kind], &ports[..]].concat()) + long_icp_timeout;
 
     let squid = Squid::start_with_config(&lines("sibling"));
     assert_body(&squid.get(&url), &body);
@@ -176,8 +176,8 @@ fn squid_queries_the_nodes_over_icp() {
         "{:?}",
         parent.wait_for_log_entry(&url, 1)
     );
-    let asked = fetch_through_squid(&parent, &origin, 3);
-    assert!(asked.contains("PARENT") && asked.contains("/127.0.0."), "{asked}");
+    let hierarchy = fetch_through_squid(&parent, &origin, 3);
+    assert!(hierarchy.contains("PARENT") && hierarchy.contains("/127.0.0."), "{hierarchy}");
 
     site.iter_mut().for_each(Node::kill);
     for (number, squid) in [(4, &squid), (5, &parent)] {

@@ -34,9 +34,9 @@ pub(super) fn build_wheel(name: &str) -> (Vec<u8>, String) {
     let dir = TempDir::new().unwrap();
     let (data, target) = (dir.path().join("data"), dir.path().join("wheel"));
     std::fs::write(&data, pseudo_random_bytes(1, 400_000)).unwrap();
-    let made = Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
-    assert!(made.status.success(), "{made:?}");
-    (std::fs::read(target).unwrap(), String::from_utf8(made.stdout).unwrap())
+    let output = Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    (std::fs::read(target).unwrap(), String::from_utf8(output.stdout).unwrap())
 }
 
 /// Installs the module with pip from an index served by the node or local proxy at `cache`. On failure, returns pip's
@@ -69,8 +69,8 @@ pub(super) fn start_origin_and_node() -> (Origin, Node, TempDir) {
 #[test]
 fn pip_gets_an_index_and_its_files_from_the_node() {
     let (origin, node, _dir) = start_origin_and_node();
-    let (bytes, place) = build_wheel("lab");
-    let file = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
+    let (bytes, digest_dir) = build_wheel("lab");
+    let file = format!("/packages/{digest_dir}/lab-1.0-py3-none-any.whl");
     origin.put(&file, Page::new(bytes.clone()));
     let link = format!("<a href=\"{}#sha256={}\">lab-1.0-py3-none-any.whl</a>", origin.url(&file), sha256_hex(&bytes));
     let page = Page::new(format!("<!DOCTYPE html><html><body>{link}</body></html>").into());
@@ -88,24 +88,24 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
 
     // A browser gets the index page with its original links.
     let page = format!("/HTTPS///{index}lab/");
-    let shown = node.request("GET", &page, &node.address(), &["Accept: text/html,application/xhtml+xml"]);
-    assert!(String::from_utf8(shown.body).unwrap().contains(&link));
+    let browser_response = node.request("GET", &page, &node.address(), &["Accept: text/html,application/xhtml+xml"]);
+    assert!(String::from_utf8(browser_response.body).unwrap().contains(&link));
     // The response to a request with a password is never cached.
-    let seen = origin.requests("/simple/lab/").len();
+    let request_count = origin.requests("/simple/lab/").len();
     let accept = "Accept: application/vnd.pypi.simple.v1+json";
     let headers = [accept, "Authorization: Basic bGFiOng="];
-    let own = node.request("GET", &page, &node.address(), &headers);
-    assert!(String::from_utf8(own.body).unwrap().contains("href=\"/HTTPS///"));
-    assert_eq!(origin.requests("/simple/lab/")[seen].headers["authorization"], "Basic bGFiOng=");
+    let private_response = node.request("GET", &page, &node.address(), &headers);
+    assert!(String::from_utf8(private_response.body).unwrap().contains("href=\"/HTTPS///"));
+    assert_eq!(origin.requests("/simple/lab/")[request_count].headers["authorization"], "Basic bGFiOng=");
 }
 
 #[test]
 fn pip_installs_through_the_local_proxy_with_and_without_the_node() {
     let (origin, mut node, dir) = start_origin_and_node();
     let proxy = LocalProxy::start(&node, &dir.path().join("ca.pem"));
-    let (bytes, place) = build_wheel("lab");
+    let (bytes, digest_dir) = build_wheel("lab");
     let name = "lab-1.0-py3-none-any.whl";
-    let file = format!("/packages/{place}/{name}");
+    let file = format!("/packages/{digest_dir}/{name}");
     origin.put(&file, Page::new(bytes.clone()));
     let listed =
         serde_json::json!({"filename": name, "url": origin.url(&file), "hashes": {"sha256": sha256_hex(&bytes)}});
@@ -134,23 +134,23 @@ fn wheel_is_verified_against_the_digest_on_its_index_page() {
     let (bytes, _) = build_wheel("lab");
     let name = "lab-1.0-py3-none-any.whl";
     let file = format!("/whl/{name}");
-    let with = |fragment: &str| {
+    let publish_page = |fragment: &str| {
         let page = format!("<a href='../{name}{fragment}'>{name}</a>");
         origin.put("/whl/lab/", Page::new(page.into()).with_header("Content-Type: text/html"));
     };
     let index = format!("{}/whl/", origin.address());
     let wrong = [&bytes[..bytes.len() - 1], b"x"].concat();
-    with(&format!("#sha256={}", sha256_hex(&bytes)));
+    publish_page(&format!("#sha256={}", sha256_hex(&bytes)));
     origin.put(&file, Page::new(wrong));
     let refused = pip_install(&node.address(), &index, "lab").unwrap_err();
     assert!(!refused.is_empty());
     origin.put(&file, Page::new(bytes.clone()));
     for fragment in [&*format!("#sha256={}", sha256_hex(&bytes)), ""] {
-        with(fragment);
+        publish_page(fragment);
         assert_eq!(pip_install(&node.address(), &index, "lab"), Ok(()), "{fragment}");
     }
     assert_eq!(
-        origin.requests(&file).iter().filter(|seen| seen.sent == bytes.len()).count(),
+        origin.requests(&file).iter().filter(|request| request.sent == bytes.len()).count(),
         2,
         "one corrupt download and one correct download"
     );
@@ -189,14 +189,14 @@ fn wheel_cached_without_its_page_is_verified_once_the_cached_page_is_served() {
 #[test]
 fn wheel_that_contradicts_the_digest_in_its_path_is_not_cached() {
     let (origin, node, _dir) = start_origin_and_node();
-    let (bytes, place) = build_wheel("lab");
-    let file = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
+    let (bytes, digest_dir) = build_wheel("lab");
+    let file = format!("/packages/{digest_dir}/lab-1.0-py3-none-any.whl");
     let mut damaged = bytes.clone();
     damaged[1000] ^= 1;
     let target = format!("/HTTPS///{}{file}", origin.address());
     origin.put(&file, Page::new(damaged));
-    let got = node.request("GET", &target, &node.address(), &[]);
-    assert!(got.status != 200 || !got.complete);
+    let response = node.request("GET", &target, &node.address(), &[]);
+    assert!(response.status != 200 || !response.complete);
     assert!(node.cached_object_paths().is_empty());
     origin.put(&file, Page::new(bytes.clone()).with_misbehaviour(Misbehaviour::CutAt(200_000, 2)));
     assert_eq!(node.request("GET", &target, &node.address(), &[]).body, bytes);
@@ -230,8 +230,8 @@ fn damaged_cached_index_page_is_downloaded_again_in_the_same_request() {
         flip_byte(&node.cached_object_paths()[0], length as u64 - 1);
         node.run();
         for _ in 0..2 {
-            let got = get_index_page(&node, &index, &[ACCEPT_JSON]);
-            assert!(got.status == 200 && got.complete && got.body == text, "{length}: {}", got.status);
+            let response = get_index_page(&node, &index, &[ACCEPT_JSON]);
+            assert!(response.status == 200 && response.complete && response.body == text, "{length}: {}", response.status);
         }
         assert_eq!(index.body_bytes_sent(INDEX_PAGE_PATH), 2 * length);
     }
@@ -283,8 +283,8 @@ fn oversized_or_deeply_nested_index_page_gets_502() {
 fn links_to_other_hosts_are_not_rewritten_in_a_password_protected_index_page() {
     let other = "<a href='https://files.example.org/b.whl'>";
     let (index, node) = start_index_and_node(Page::new(format!("<a href='/a.whl'>{other}").into()));
-    let got = get_index_page(&node, &index, &[ACCEPT_JSON, "Authorization: Basic bGFiOng="]);
-    assert_eq!(String::from_utf8(got.body).unwrap(), format!("<a href='/{}/a.whl'>{other}", index.address()));
+    let response = get_index_page(&node, &index, &[ACCEPT_JSON, "Authorization: Basic bGFiOng="]);
+    assert_eq!(String::from_utf8(response.body).unwrap(), format!("<a href='/{}/a.whl'>{other}", index.address()));
 }
 
 #[test]
@@ -294,5 +294,5 @@ fn client_that_accepts_only_html_gets_html() {
     for accept in [format!("Accept: {html}"), format!("{ACCEPT_JSON}; q=0, {html}")] {
         assert_eq!(get_index_page(&node, &index, &[&accept]).header("content-type"), Some(html), "{accept}");
     }
-    assert!(index.requests(INDEX_PAGE_PATH).iter().all(|seen| seen.headers["accept"] == "text/html"));
+    assert!(index.requests(INDEX_PAGE_PATH).iter().all(|request| request.headers["accept"] == "text/html"));
 }

@@ -17,8 +17,8 @@ use super::packages::{
 };
 
 /// Returns the install command that the first node prints.
-fn install_command(trial: &PackageFixture) -> String {
-    trial.first_node_site_info()["install"].as_str().expect("the node is running").to_owned()
+fn install_command(fixture: &PackageFixture) -> String {
+    fixture.first_node_site_info()["install"].as_str().expect("the node is running").to_owned()
 }
 
 /// Returns the machine's users and every file that an installation can touch. Changes that other processes make under
@@ -39,69 +39,69 @@ fn changed_files(machine: &Machine, before: &BTreeSet<String>) -> Vec<String> {
     users_and_files(machine).symmetric_difference(before).cloned().collect()
 }
 
-/// Asserts that `line` fails with a message containing `words` and leaves no files behind.
-fn assert_refused(machine: &Machine, line: &str, words: &str) {
+/// Asserts that `line` fails with a message containing `expected_message` and leaves no files behind.
+fn assert_refused(machine: &Machine, line: &str, expected_message: &str) {
     let before = users_and_files(machine);
     let output = machine.command(line).output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && message.contains(words), "{line}\n{message}");
+    assert!(!output.status.success() && message.contains(expected_message), "{line}\n{message}");
     assert_eq!(changed_files(machine, &before), [""; 0], "{message}");
 }
 
 #[test]
 fn one_command_turns_an_empty_machine_into_a_node() {
-    let trial = PackageFixture::new(debian_family());
-    let (machine, line) = (&trial.machine, install_command(&trial));
+    let fixture = PackageFixture::new(debian_family());
+    let (machine, line) = (&fixture.machine, install_command(&fixture));
     let before = users_and_files(machine);
     let output = machine.shell(&line);
-    let page = format!("http://{}/-/", trial.node_address());
+    let page = format!("http://{}/-/", fixture.node_address());
     assert!(
-        output.contains(trial.first_node_site_info()["id"].as_str().unwrap()) && output.contains(&page),
+        output.contains(fixture.first_node_site_info()["id"].as_str().unwrap()) && output.contains(&page),
         "{output}"
     );
     assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
-    trial.assert_installed();
-    trial.assert_requires_root();
-    trial.wait_until_joined();
+    fixture.assert_installed();
+    fixture.assert_requires_root();
+    fixture.wait_until_joined();
     machine.shell("imirror uninstall");
     assert_eq!(changed_files(machine, &before), [""; 0], "no files remain");
 
     machine.shell(&line);
-    trial.download_test_package();
+    fixture.download_test_package();
     // The status counts an object only after it has been synced to disk and written to the index.
     let files_on_disk = || machine.shell("find /var/cache/imirror/objects -type f ! -name '*.*'").lines().count();
-    machine.wait_for("all cached files are counted", || trial.status()["cache"]["objects"] == files_on_disk());
-    let first = trial.status();
+    machine.wait_for("all cached files are counted", || fixture.status()["cache"]["objects"] == files_on_disk());
+    let first = fixture.status();
     let pid = || machine.shell("systemctl show -P MainPID imirror");
-    trial.wait_until_joined();
+    fixture.wait_until_joined();
     let (running, output) = (pid(), machine.shell(&line));
     assert!(output.contains("it was not restarted") && pid() == running, "{output}");
     // Simulate an installed binary of a different version.
     machine.shell("cp /usr/bin/imirror other; echo >> other; mv other /usr/bin/imirror; systemctl restart imirror");
     machine.shell(&line);
-    let is_upgraded = || {
+    let assert_upgraded = || {
         assert!(std::fs::read(machine.path("/usr/bin/imirror")).unwrap() == std::fs::read(imirror_binary()).unwrap());
-        let now = trial.status();
-        for same in ["/node/id", "/site/id", "/cache/objects"] {
-            assert_eq!(now.pointer(same), first.pointer(same), "{same}");
+        let current = fixture.status();
+        for pointer in ["/node/id", "/site/id", "/cache/objects"] {
+            assert_eq!(current.pointer(pointer), first.pointer(pointer), "{pointer}");
         }
-        trial.wait_until_joined();
+        fixture.wait_until_joined();
     };
-    is_upgraded();
+    assert_upgraded();
     machine.shell("imirror uninstall --keep");
     assert!(!machine.path("/usr/bin/imirror").exists() && !machine.succeeds("systemctl is-active imirror"));
     machine.shell(&line);
-    is_upgraded();
+    assert_upgraded();
 }
 
 #[test]
 fn install_command_reports_an_incompatible_machine() {
-    let trial = PackageFixture::new(debian_family());
-    let (machine, line) = (&trial.machine, install_command(&trial));
+    let fixture = PackageFixture::new(debian_family());
+    let (machine, line) = (&fixture.machine, install_command(&fixture));
     std::fs::write(machine.shared_dir().join("line"), &line).unwrap();
     assert_refused(machine, "setarch i686 sh line", "this machine is i686");
     assert_refused(machine, &line.replace("/install", "/other"), "cannot fetch");
-    let script = machine.shell(&format!("curl -fsS http://{}/-/program/install", trial.first.address()));
+    let script = machine.shell(&format!("curl -fsS http://{}/-/program/install", fixture.first.address()));
     std::fs::write(machine.shared_dir().join("script"), &script).unwrap();
     machine.shell("rm -f /usr/bin/sudo");
     assert_refused(machine, "setpriv --reuid 65534 --clear-groups sh script", "the installation requires root");
@@ -113,68 +113,68 @@ fn install_command_reports_an_incompatible_machine() {
 
     // Make the test server offer a binary that requires a newer C library than the machine has.
     let newer = Command::new("sed").arg("s/GLIBC_2\\.34/GLIBC_9.99/g").arg(imirror_binary()).output().unwrap().stdout;
-    let script = script.replace(&trial.first.address(), trial.origin.address());
+    let script = script.replace(&fixture.first.address(), fixture.origin.address());
     let path = format!("/-/program/imirror-{}", machine.shell("uname -m").trim());
-    trial.origin.put(&path, Page::new(newer.clone()));
+    fixture.origin.put(&path, Page::new(newer.clone()));
     let digest = sha256_hex(&std::fs::read(imirror_binary()).unwrap());
-    for (script, words) in [
+    for (script, expected_message) in [
         (&script, "Download the script again"),
         (&script.replace(&digest, &sha256_hex(&newer)), "needs a newer C library"),
     ] {
         std::fs::write(machine.shared_dir().join("script"), script).unwrap();
-        assert_refused(machine, "sh script", words);
+        assert_refused(machine, "sh script", expected_message);
     }
 }
 
 /// A user who ran the binary manually before installing it keeps the cache and the site.
 #[test]
 fn installed_service_keeps_the_cache_and_site_of_a_manually_started_node() {
-    let trial = PackageFixture::new(debian_family());
-    let machine = &trial.machine;
+    let fixture = PackageFixture::new(debian_family());
+    let machine = &fixture.machine;
     std::fs::copy(imirror_binary(), machine.shared_dir().join("imirror")).unwrap();
-    trial.origin.put("/a_1.deb", Page::new(vec![1; 100_000]));
+    fixture.origin.put("/a_1.deb", Page::new(vec![1; 100_000]));
     machine.shell("useradd --create-home --home-dir /srv/ann ann");
     let as_ann = "setpriv --reuid ann --regid ann --init-groups env HOME=/srv/ann";
-    let tries = |who: &str| {
+    let run_manually = |prefix: &str| {
         machine.shell(&format!(
-            "{who} ./imirror run > /dev/null 2>&1 & until {who} ./imirror status; do :; done 2> /dev/null"
+            "{prefix} ./imirror run > /dev/null 2>&1 & until {prefix} ./imirror status; do :; done 2> /dev/null"
         ));
         let fetch =
-            format!("curl -fsSo /dev/null --proxy http://{} {}", trial.node_address(), trial.origin.url("/a_1.deb"));
+            format!("curl -fsSo /dev/null --proxy http://{} {}", fixture.node_address(), fixture.origin.url("/a_1.deb"));
         machine.shell(&fetch);
         let status = || {
-            let output = machine.shell(&format!("{who} ./imirror status --json"));
+            let output = machine.shell(&format!("{prefix} ./imirror status --json"));
             serde_json::from_str::<serde_json::Value>(&output).unwrap()
         };
         machine.wait_for("it is stored", || status()["cache"]["objects"] == 1);
         status()
     };
-    let is_the_same = |tried: &serde_json::Value| {
+    let assert_same_node = |manual_status: &serde_json::Value| {
         assert_eq!(machine.shell("systemctl is-active imirror"), "active\n");
-        let now = trial.status();
-        for same in ["/node/id", "/site/id", "/cache/objects"] {
-            assert_eq!(now.pointer(same), tried.pointer(same), "{same}");
+        let current = fixture.status();
+        for pointer in ["/node/id", "/site/id", "/cache/objects"] {
+            assert_eq!(current.pointer(pointer), manual_status.pointer(pointer), "{pointer}");
         }
         assert_eq!(machine.shell("find /var/lib/imirror /var/cache/imirror ! -user imirror"), "");
     };
 
     // A node that root starts manually already uses the service's state and cache directories.
-    let tried = tries("");
+    let manual_status = run_manually("");
     machine.shell("./imirror install");
-    is_the_same(&tried);
+    assert_same_node(&manual_status);
     machine.shell("imirror uninstall");
 
-    let tried = tries(as_ann);
-    let token = trial.first_node_site_info()["token"].as_str().unwrap().to_owned();
+    let manual_status = run_manually(as_ann);
+    let token = fixture.first_node_site_info()["token"].as_str().unwrap().to_owned();
     for subcommand in ["status", "site show", &format!("join {token}")] {
-        let ran = machine.command(&format!("SUDO_USER=ann ./imirror {subcommand}")).output().unwrap();
-        let output = String::from_utf8_lossy(&ran.stderr);
-        assert!(!ran.status.success() && output.contains("running as user ann"), "{subcommand}: {output}");
+        let result = machine.command(&format!("SUDO_USER=ann ./imirror {subcommand}")).output().unwrap();
+        let output = String::from_utf8_lossy(&result.stderr);
+        assert!(!result.status.success() && output.contains("running as user ann"), "{subcommand}: {output}");
     }
     // Without a terminal, the installer cannot prompt, so it prints the command to run.
-    let ran = machine.command("SUDO_USER=ann setsid --wait ./imirror install").output().unwrap();
-    let output = String::from_utf8_lossy(&ran.stderr).into_owned();
-    assert!(!ran.status.success() && output.trim_end().ends_with("sudo ./imirror install --take-over ann"), "{output}");
+    let result = machine.command("SUDO_USER=ann setsid --wait ./imirror install").output().unwrap();
+    let output = String::from_utf8_lossy(&result.stderr).into_owned();
+    assert!(!result.status.success() && output.trim_end().ends_with("sudo ./imirror install --take-over ann"), "{output}");
     // A failed installation restores the previous state.
     let broken = "/etc/systemd/system/imirror.service.d";
     machine.shell(&format!("mkdir -p {broken}; printf '[Service]\\nExecStartPre=/bin/false\\n' > {broken}/no.conf"));
@@ -186,14 +186,14 @@ fn installed_service_keeps_the_cache_and_site_of_a_manually_started_node() {
     terminal.wait_for("Should the service take over its cache and site? [Y/n]");
     terminal.press_keys("\r");
     assert_eq!(terminal.wait_for_exit(), Some(0), "{}", terminal.text());
-    is_the_same(&tried);
+    assert_same_node(&manual_status);
     machine.shell("test ! -e /srv/ann/.cache/imirror -a ! -e /srv/ann/.local/state/imirror");
 }
 
 /// Builds a release with `deploy/release`, publishes its files on the origin, and returns their base URL.
-fn build_and_publish_release(trial: &PackageFixture) -> String {
+fn build_and_publish_release(fixture: &PackageFixture) -> String {
     let dir = tempfile::tempdir().unwrap();
-    let (stripped, dist, url) = (dir.path().join("program"), dir.path().join("dist"), trial.origin.url("/dist"));
+    let (stripped, dist, url) = (dir.path().join("program"), dir.path().join("dist"), fixture.origin.url("/dist"));
     run_command(Command::new("strip").arg("-o").arg(&stripped).arg(imirror_binary()));
     // A small program whose ELF header names 64-bit ARM stands in for the second architecture.
     let (other, mut content) = (dir.path().join("other"), std::fs::read("/bin/true").unwrap());
@@ -219,7 +219,7 @@ fn build_and_publish_release(trial: &PackageFixture) -> String {
     let files: Vec<&str> = files.lines().filter(|path| !path.ends_with('/')).collect();
     assert!(files.contains(&"./usr/lib/imirror/imirror-aarch64") && files.contains(&"./usr/sbin/imirror-setup"));
     assert_eq!(BTreeSet::from_iter(&files).len(), files.len(), "{files:?}");
-    trial.origin.serve_directory(dir.path());
+    fixture.origin.serve_directory(dir.path());
     url
 }
 
@@ -228,24 +228,24 @@ fn build_and_publish_release(trial: &PackageFixture) -> String {
 #[test]
 fn readme_install_command_turns_a_fresh_system_into_a_node() {
     let dir = tempfile::tempdir().unwrap();
-    let make = format!("{ROOT_FILESYSTEM_BUILD_SCRIPT}\nsystem fresh apt busybox curl systemd");
-    run_command(Command::new("sh").args(["-ec", &make]).current_dir(&dir));
-    let named = std::env::var_os("SYSTEMS").unwrap_or_default();
-    let others = std::env::split_paths(&named).filter(|root| root.is_dir());
+    let build_script = format!("{ROOT_FILESYSTEM_BUILD_SCRIPT}\nsystem fresh apt busybox curl systemd");
+    run_command(Command::new("sh").args(["-ec", &build_script]).current_dir(&dir));
+    let systems = std::env::var_os("SYSTEMS").unwrap_or_default();
+    let others = std::env::split_paths(&systems).filter(|root| root.is_dir());
     let readme = std::fs::read_to_string(source_tree_path("README.md")).unwrap();
     let line = readme.lines().find(|line| line.contains("https://HOST/install")).expect("the install command").trim();
     for root in others.chain([dir.path().join("fresh")]) {
-        let trial = PackageFixture::with_root_filesystem(&root, debian_family());
-        let (machine, url) = (&trial.machine, build_and_publish_release(&trial));
+        let fixture = PackageFixture::with_root_filesystem(&root, debian_family());
+        let (machine, url) = (&fixture.machine, build_and_publish_release(&fixture));
         // The machine has no sudo, and the command already runs as root.
         let line = line.replace("https://HOST", &url).replace("sudo ", "");
-        let is_node = |line: &str| {
+        let assert_installs_node = |line: &str| {
             let output = machine.shell(line);
             assert!(output.contains("is installed and running as a service"), "{}: {output}", root.display());
             assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
         };
-        is_node(&line);
-        trial.download_test_package();
+        assert_installs_node(&line);
+        fixture.download_test_package();
         let serves_other =
             "sum=$(curl -fsS http://localhost:3142/-/program/imirror-aarch64 | sha256sum | cut -d ' ' -f 1)
             curl -fsS http://localhost:3142/-/setup.sh | grep -c \"^$sum aarch64'\"";
@@ -254,7 +254,7 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
         let removed = machine.shell("rm -f /usr/bin/curl /usr/sbin/userdel; imirror uninstall");
         assert!(removed.starts_with("imirror was removed. The user `imirror` remains"), "{removed}");
         machine.shell("ln -sf $(command -v busybox) /usr/bin/wget");
-        is_node(&line.replace("curl -fsS", "wget -qO-"));
+        assert_installs_node(&line.replace("curl -fsS", "wget -qO-"));
     }
 }
 

@@ -166,7 +166,7 @@ fn an_image_that_is_larger_than_the_cache_passes_through() {
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
     let mut node = node.with_env_var("IMIRROR_CACHE_SIZE", "16MiB");
     node.run();
-    let length = |path: &str| {
+    let count_pieces = |path: &str| {
         let mut connection = Connection::open(&node.address());
         connection.send(&format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(path)));
         let (status, _) = connection.read_head().unwrap();
@@ -174,7 +174,7 @@ fn an_image_that_is_larger_than_the_cache_passes_through() {
         let pieces = (0..).take_while(|_| connection.read(1 << 20) == piece).take(if path == small { 6 } else { 40 });
         pieces.count()
     };
-    assert_eq!((length(small), length(large), length(small)), (6, 40, 6));
+    assert_eq!((count_pieces(small), count_pieces(large), count_pieces(small)), (6, 40, 6));
     assert_eq!(origin.body_bytes_sent(small), 6 << 20, "an oversized file evicts nothing");
 }
 
@@ -188,7 +188,7 @@ fn non_installer_content_passes_through() {
             let response = node.get_with_headers(&origin.url(path), &["X-Mine: yes"]);
             assert!(has_complete_body(&response, &pseudo_random_bytes(1, 1000)), "{path}");
         }
-        let seen = origin.requests(path);
-        assert!(seen.len() == 2 && seen.iter().all(|seen| seen.headers.contains_key("x-mine")), "{path}");
+        let requests = origin.requests(path);
+        assert!(requests.len() == 2 && requests.iter().all(|request| request.headers.contains_key("x-mine")), "{path}");
     }
 }

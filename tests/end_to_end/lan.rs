@@ -24,12 +24,12 @@ fn start_echo_server(host: &Host) -> SocketAddr {
 }
 
 fn is_echoed_back(stream: &mut TcpStream, text: &[u8]) -> bool {
-    let mut back = vec![0; text.len()];
-    let mut writing = stream.try_clone().unwrap();
+    let mut echoed = vec![0; text.len()];
+    let mut writer = stream.try_clone().unwrap();
     std::thread::scope(|scope| {
         // Write from another thread, because the data can exceed the socket buffers.
-        let written = scope.spawn(move || writing.write_all(text).is_ok());
-        stream.read_exact(&mut back).is_ok() && written.join().unwrap() && back == text
+        let written = scope.spawn(move || writer.write_all(text).is_ok());
+        stream.read_exact(&mut echoed).is_ok() && written.join().unwrap() && echoed == text
     })
 }
 
@@ -58,9 +58,9 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
     assert!(can_connect(lan.host(0), server), "the host can still reach itself");
     stream.write_all(b"lost and ").unwrap();
     lan.reconnect_host(0);
-    let mut back = [0; 9];
-    stream.read_exact(&mut back).unwrap();
-    assert!(&back == b"lost and " && is_echoed_back(&mut stream, b"found"), "the connection survived the outage");
+    let mut echoed = [0; 9];
+    stream.read_exact(&mut echoed).unwrap();
+    assert!(&echoed == b"lost and " && is_echoed_back(&mut stream, b"found"), "the connection survived the outage");
 
     lan.partition(&[0], &[1]);
     assert!(is_blocked(lan.host(1), server));
@@ -77,10 +77,10 @@ fn rate_limit_applies_to_both_ends_of_a_link() {
     lan.limit_host_bandwidth(0, "4mbit");
     assert!(is_echoed_back(&mut stream, &pseudo_random_bytes(1, 600_000)));
     for (host, device) in [(lan.internet_host(), "p1"), (lan.host(0), "eth0")] {
-        let shown = host.command("tc").args(["-s", "qdisc", "show", "dev", device]).output().unwrap();
-        let shown = String::from_utf8(shown.stdout).unwrap();
-        let held_back = shown.split("overlimits ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
-        assert!(shown.contains("rate 4Mbit") && held_back != "0", "{shown}");
+        let output = host.command("tc").args(["-s", "qdisc", "show", "dev", device]).output().unwrap();
+        let output = String::from_utf8(output.stdout).unwrap();
+        let overlimits = output.split("overlimits ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+        assert!(output.contains("rate 4Mbit") && overlimits != "0", "{output}");
     }
 }
 
@@ -90,23 +90,23 @@ fn ipv6_only_lan_has_no_ipv4_addresses() {
     assert_eq!(lan.host(1).address().to_string(), "fd77::2");
     let server = start_echo_server(lan.host(0));
     assert!(is_echoed_back(&mut lan.host(1).connect(server).unwrap(), b"by IPv6"));
-    let shown = lan.command_on_host(1, "ip").args(["-4", "addr", "show", "dev", "eth0"]).output().unwrap();
-    assert!(shown.status.success() && shown.stdout.is_empty(), "{shown:?}");
+    let output = lan.command_on_host(1, "ip").args(["-4", "addr", "show", "dev", "eth0"]).output().unwrap();
+    assert!(output.status.success() && output.stdout.is_empty(), "{output:?}");
 }
 
 #[test]
 fn dropping_the_simulated_lan_kills_its_processes() {
     let lan = Lan::new(1);
-    let mut left = lan.command_on_host(0, "sleep").arg("1000").spawn().unwrap();
+    let mut child = lan.command_on_host(0, "sleep").arg("1000").spawn().unwrap();
     // The process is in the host's namespace once the launcher has executed `sleep`.
-    let name = format!("/proc/{}/comm", left.id());
+    let name = format!("/proc/{}/comm", child.id());
     wait_until(|| std::fs::read_to_string(&name).unwrap().trim() == "sleep");
     let test_that_fails = std::panic::catch_unwind(move || {
         let _lan = lan;
         std::panic::resume_unwind(Box::new("on purpose"));
     });
     assert!(test_that_fails.is_err());
-    assert_eq!(left.wait().unwrap().signal(), Some(9));
+    assert_eq!(child.wait().unwrap().signal(), Some(9));
 }
 
 #[test]

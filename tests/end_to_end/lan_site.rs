@@ -17,15 +17,15 @@ pub(crate) const SITE_TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72
 pub(crate) const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
 pub(crate) const NODE_NAMES: [&str; 5] = ["lab1", "lab2", "lab3", "lab4", "lab5"];
 
-pub(crate) fn start_node(lan: &Lan, place: usize, token: &str, more: &str) -> Node {
-    let mut node = Node::on_host(lan.host(place), NODE_NAMES[place], more).with_env_var("IMIRROR_SITE_TOKEN", token);
+pub(crate) fn start_node(lan: &Lan, index: usize, token: &str, more: &str) -> Node {
+    let mut node = Node::on_host(lan.host(index), NODE_NAMES[index], more).with_env_var("IMIRROR_SITE_TOKEN", token);
     node.run();
     node
 }
 
 /// Starts `nodes` nodes configured with only the token, and waits until they have discovered each other.
 pub(crate) fn start_site(lan: &Lan, nodes: usize) -> Vec<Node> {
-    let site: Vec<Node> = (0..nodes).map(|place| start_node(lan, place, SITE_TOKEN, "")).collect();
+    let site: Vec<Node> = (0..nodes).map(|index| start_node(lan, index, SITE_TOKEN, "")).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
     site
 }
@@ -81,7 +81,7 @@ fn nodes_find_each_other_through_seed_addresses_without_multicast() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let site: Vec<Node> = (0..3).map(|place| start_node(&lan, place, SITE_TOKEN, &seeds)).collect();
+    let site: Vec<Node> = (0..3).map(|index| start_node(&lan, index, SITE_TOKEN, &seeds)).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
     assert_peer_hit(&site, &origin);
 }
@@ -93,9 +93,9 @@ fn machine_behind_a_router_joins_the_site_with_the_printed_join_command() {
                      nft add rule bridge router f udp dport 5353 drop";
     lan.shell(multicast, &[]);
     let first = start_node(&lan, 0, SITE_TOKEN, "");
-    let shown = String::from_utf8(first.command(&["site", "show"]).output().unwrap().stdout).unwrap();
+    let output = String::from_utf8(first.command(&["site", "show"]).output().unwrap().stdout).unwrap();
     let line =
-        shown.lines().find_map(|line| line.strip_prefix("To add another machine, run this on it: imirror ")).unwrap();
+        output.lines().find_map(|line| line.strip_prefix("To add another machine, run this on it: imirror ")).unwrap();
     let mut second = Node::on_host(lan.host(1), "lab2", "");
     let joined = second.command(&line.split(' ').collect::<Vec<_>>()).output().unwrap();
     assert!(joined.status.success(), "{joined:?}");
@@ -108,7 +108,7 @@ fn two_sites_on_one_lan_stay_separate() {
     let lan = Lan::new(4);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
     let nodes: Vec<Node> =
-        (0..4).map(|place| start_node(&lan, place, if place < 2 { SITE_TOKEN } else { &other }, "")).collect();
+        (0..4).map(|index| start_node(&lan, index, if index < 2 { SITE_TOKEN } else { &other }, "")).collect();
     nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     let id = |node: &Node| node.status()["site"]["id"].as_str().unwrap().to_owned();
     assert!(id(&nodes[0]) == id(&nodes[1]) && id(&nodes[2]) == id(&nodes[3]) && id(&nodes[0]) != id(&nodes[2]));
@@ -131,21 +131,21 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     // The node with the other token ignores this site's mDNS announcements, so give it a peer's address (a seed) to
     // make it attempt a connection.
     let seeds = format!("[site]\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let stranger = start_node(&lan, 2, &other, &seeds);
+    let foreign_node = start_node(&lan, 2, &other, &seeds);
     site[0].wait_for(|| counter_value(&site[0], "imirror_handshakes_refused_total ") >= 3);
     assert_eq!(site[0].log().matches("was rejected because").count(), 1, "the rejection is logged once");
     // No content is shared with the other site's node in either direction.
     assert_peer_hit(&site, &origin);
     let body = pseudo_random_bytes(1, 2_000_000);
-    assert!(stranger.get(&origin.url(RPM_PATH)).body == body);
+    assert!(foreign_node.get(&origin.url(RPM_PATH)).body == body);
     assert_eq!(origin.body_bytes_sent(RPM_PATH), 2 * body.len());
-    let (theirs, body) = ("/Packages/b-1-1.x86_64.rpm", pseudo_random_bytes(2, 100_000));
-    origin.put(theirs, Page::new(body.clone()));
-    for node in [&stranger, &site[0], &site[1]] {
-        assert!(node.get(&origin.url(theirs)).body == body);
+    let (second_path, body) = ("/Packages/b-1-1.x86_64.rpm", pseudo_random_bytes(2, 100_000));
+    origin.put(second_path, Page::new(body.clone()));
+    for node in [&foreign_node, &site[0], &site[1]] {
+        assert!(node.get(&origin.url(second_path)).body == body);
     }
-    assert_eq!(origin.body_bytes_sent(theirs), 2 * body.len());
-    assert_eq!([live_node_count(&site[0]), live_node_count(&site[1]), live_node_count(&stranger)], [2, 2, 1]);
+    assert_eq!(origin.body_bytes_sent(second_path), 2 * body.len());
+    assert_eq!([live_node_count(&site[0]), live_node_count(&site[1]), live_node_count(&foreign_node)], [2, 2, 1]);
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     let url = origin.url(RPM_PATH);
     let seed = format!("{}:3142", lan.host(0).address());
     let listen = (lan.host(2).address(), 3142).into();
-    let _liar =
+    let _corrupt_peer =
         lan.host(2).run_in_network_namespace(|| CorruptPeer::start(SITE_TOKEN, listen, &seed, &url, &body, 2_000_000));
     site.iter().for_each(|node| node.wait_for(|| knows_object_count_of_peer(node, "liar", 1)));
     // The client runs on a different host from the node.
@@ -168,8 +168,8 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     site[0].wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
     assert_eq!(counter_value(&site[0], "imirror_misbehaved_total "), 1);
     assert!(site[1].get(&url).body == body);
-    let said = |node: &Node| node.log().matches("a peer violated the protocol").count();
-    assert!(said(&site[0]) == 1 && said(&site[1]) <= 1);
+    let violation_count = |node: &Node| node.log().matches("a peer violated the protocol").count();
+    assert!(violation_count(&site[0]) == 1 && violation_count(&site[1]) <= 1);
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn five_nodes_share_one_fetch_over_a_slow_uplink() {
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
     // Downloads run at 16 Mbit/s.
-    (0..5).for_each(|place| lan.limit_host_bandwidth(place, "16mbit"));
+    (0..5).for_each(|index| lan.limit_host_bandwidth(index, "16mbit"));
     std::thread::scope(|scope| {
         for client in 0..10 {
             let (node, url, body) = (&site[client % 5], &url, &body);
@@ -272,14 +272,14 @@ fn rolling_restart_under_load_causes_no_client_error() {
     let paths: Vec<String> = (0..40).map(|n| format!("/Packages/p{n}-1-1.x86_64.rpm")).collect();
     let body = |n: usize| pseudo_random_bytes(n as u64, 100_000 + n);
     paths.iter().enumerate().for_each(|(n, path)| origin.put(path, Page::new(body(n))));
-    let addresses: Vec<_> = (0..3).map(|place| SocketAddr::new(lan.host(place).address(), 3142)).collect();
-    let (over, done) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let addresses: Vec<_> = (0..3).map(|index| SocketAddr::new(lan.host(index).address(), 3142)).collect();
+    let (stop, request_count) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         for client in 0..4 {
-            let (lan, origin, paths, addresses, over, done) = (&lan, &origin, &paths, &addresses, &over, &done);
+            let (lan, origin, paths, addresses, stop, request_count) = (&lan, &origin, &paths, &addresses, &stop, &request_count);
             scope.spawn(move || {
                 let mut n = client * 10;
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     n = (n + 1) % paths.len();
                     // Like a client with a mirror list, use the first node that responds, starting at a different one
                     // each time.
@@ -293,22 +293,22 @@ fn rolling_restart_under_load_causes_no_client_error() {
                         "{n}: {}",
                         response.status
                     );
-                    done.fetch_add(1, Ordering::Relaxed);
+                    request_count.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }
-        for place in 0..3 {
-            let before = done.load(Ordering::Relaxed);
-            site[place].wait_for(|| done.load(Ordering::Relaxed) > before + 20);
-            site[place].stop();
-            site[place].run();
+        for index in 0..3 {
+            let before = request_count.load(Ordering::Relaxed);
+            site[index].wait_for(|| request_count.load(Ordering::Relaxed) > before + 20);
+            site[index].stop();
+            site[index].run();
             site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
         }
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
     });
     // Check that the clients made enough requests. Upstream traffic is not checked: without `imirror drain`, objects
     // that only a restarting node has are downloaded again.
-    assert!(done.load(Ordering::Relaxed) > 60);
+    assert!(request_count.load(Ordering::Relaxed) > 60);
 }
 
 /// Requests `url` through `node`. Returns `None` if the connection fails or closes before a response. A real client
@@ -336,23 +336,23 @@ fn check_site_survives_address_change(more: &[&str; 3]) {
         &[],
     );
     let origin = start_origin(&lan);
-    let mut site: Vec<Node> = (0..3).map(|place| start_node(&lan, place, SITE_TOKEN, more[place])).collect();
+    let mut site: Vec<Node> = (0..3).map(|index| start_node(&lan, index, SITE_TOKEN, more[index])).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
     change_second_host_address(&lan, &mut site[1]);
-    let is_there = |node: &Node| {
+    let knows_new_address = |node: &Node| {
         let status = node.status();
         let nodes = status["site"]["nodes"].as_array().unwrap();
         nodes.iter().any(|node| node["address"] == "10.77.0.99:3142" && node["state"] == "alive")
     };
     for node in [&site[0], &site[2]] {
-        node.wait_for(|| is_there(node) && live_node_count(node) == 3);
+        node.wait_for(|| knows_new_address(node) && live_node_count(node) == 3);
     }
     // While its address changed, the node was unreachable and considered its peers dead. Some requests go upstream
     // until all nodes have recovered.
-    let tries = AtomicUsize::new(0);
+    let attempts = AtomicUsize::new(0);
     for (holder, reader) in [(1, 0), (1, 2), (0, 1)] {
         site[reader].wait_for(|| {
-            let path = format!("/Packages/m{}-1-1.x86_64.rpm", tries.fetch_add(1, Ordering::Relaxed));
+            let path = format!("/Packages/m{}-1-1.x86_64.rpm", attempts.fetch_add(1, Ordering::Relaxed));
             let (url, body) = (origin.url(&path), pseudo_random_bytes(1, 200_000));
             origin.put(&path, Page::new(body.clone()));
             assert!(site[holder].get(&url).body == body && site[reader].get(&url).body == body);
@@ -380,7 +380,7 @@ fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
     lan.shell(rules, &[]);
     let origin = start_origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let site: Vec<Node> = (0..2).map(|place| start_node(&lan, place, SITE_TOKEN, &seeds)).collect();
+    let site: Vec<Node> = (0..2).map(|index| start_node(&lan, index, SITE_TOKEN, &seeds)).collect();
     site[1].wait_for_log("responds over TCP but not over UDP");
     let url = origin.url(RPM_PATH);
     origin.put(RPM_PATH, Page::new(pseudo_random_bytes(1, 500_000)));
@@ -394,7 +394,7 @@ fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
     }
     assert_eq!(origin.requests(RPM_PATH).len(), 2, "each node downloads separately");
     assert_eq!(site[1].log().matches("responds over TCP but not over UDP").count(), 1, "the warning is logged once");
-    let examined = site[1].command(&["doctor"]).output().unwrap();
-    let output = String::from_utf8_lossy(&examined.stdout).into_owned();
+    let doctor = site[1].command(&["doctor"]).output().unwrap();
+    let output = String::from_utf8_lossy(&doctor.stdout).into_owned();
     assert!(output.contains(&format!("{}:3142 responds over TCP but not over UDP", lan.host(0).address())), "{output}");
 }

@@ -18,8 +18,8 @@ fn memory_does_not_grow_with_the_size_of_an_object() {
     const CHUNK_COUNT: usize = 500;
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    let piece = pseudo_random_bytes(1, CHUNK_BYTES);
-    origin.put("/image_1.deb", Page::new(piece.clone()).with_repeated_body(CHUNK_COUNT));
+    let chunk = pseudo_random_bytes(1, CHUNK_BYTES);
+    origin.put("/image_1.deb", Page::new(chunk.clone()).with_repeated_body(CHUNK_COUNT));
 
     // The client reads nothing until the node has downloaded the whole file.
     let mut client = send_request(&node, &origin.url("/image_1.deb"));
@@ -30,7 +30,7 @@ fn memory_does_not_grow_with_the_size_of_an_object() {
     assert!(is_downloaded, "the download must not wait for the client");
     let read = |node: &Node, client: &mut Connection| {
         for i in 0..CHUNK_COUNT {
-            assert!(client.read(CHUNK_BYTES) == piece, "piece {i}");
+            assert!(client.read(CHUNK_BYTES) == chunk, "piece {i}");
             assert_memory_bounded(node);
         }
         assert!(client.read(1).is_empty(), "the body has ended");

@@ -32,14 +32,14 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     let (lists, second, third) = (Origin::start(), Origin::start(), Origin::start());
     let dead = reserve_loopback_port().to_string();
     let allow = [lists.address(), second.address(), third.address(), &dead];
-    let more = format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(METALINK_PATH));
-    let (gone, two, three) = (format!("http://{dead}/one"), second.url("/two"), third.url("/three"));
-    lists.put(METALINK_PATH, metalink_page(&[gone.clone(), two.clone()]));
-    let mut node = Node::start(&allow, &more);
-    assert_eq!(mirrors_known_to(&node), [gone.as_str(), two.as_str()]);
-    let screen = node.command(&["status"]).output().unwrap();
+    let config = format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(METALINK_PATH));
+    let (dead_mirror, two, three) = (format!("http://{dead}/one"), second.url("/two"), third.url("/three"));
+    lists.put(METALINK_PATH, metalink_page(&[dead_mirror.clone(), two.clone()]));
+    let mut node = Node::start(&allow, &config);
+    assert_eq!(mirrors_known_to(&node), [dead_mirror.as_str(), two.as_str()]);
+    let status = node.command(&["status"]).output().unwrap();
     let line = format!("2 mirrors listed by {}", lists.url(METALINK_PATH));
-    assert!(String::from_utf8_lossy(&screen.stdout).contains(&line), "{screen:?}");
+    assert!(String::from_utf8_lossy(&status.stdout).contains(&line), "{status:?}");
 
     // The first mirror is down.
     let body = pseudo_random_bytes(1, 300_000);
@@ -47,7 +47,7 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     let first = get(&node, "/lab/a.rpm");
     assert_eq!((first.status, first.body == body), (200, true), "{}", first.status);
     // The URLs on all mirrors refer to the same cached object.
-    assert!(node.get(&format!("{gone}/a.rpm")).body == body && node.get(&format!("{two}/a.rpm")).body == body);
+    assert!(node.get(&format!("{dead_mirror}/a.rpm")).body == body && node.get(&format!("{two}/a.rpm")).body == body);
     assert_eq!(second.body_bytes_sent("a.rpm"), body.len());
 
     // A new metalink takes effect without a restart, and cached objects remain available.

@@ -25,9 +25,9 @@ fn get(node: &Node, path: &str) -> Response {
 /// Returns a metalink that lists `mirrors` and the checksums of the given `versions` of `repomd.xml`. The first version
 /// is the current one.
 fn metalink_page(versions: &[&[u8]], mirrors: &[String]) -> Page {
-    let version = |root: &&[u8]| {
-        let digest = sha256_hex(root);
-        format!("<size>{}</size><verification><hash type=\"sha256\">{digest}</hash></verification>\n", root.len())
+    let version = |repomd: &&[u8]| {
+        let digest = sha256_hex(repomd);
+        format!("<size>{}</size><verification><hash type=\"sha256\">{digest}</hash></verification>\n", repomd.len())
     };
     let older: String =
         versions[1..].iter().map(|it| format!("<mm0:alternate>{}</mm0:alternate>", version(it))).collect();
@@ -48,9 +48,9 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     let mirrors = [one.url("/pub/lab"), two.url("/lab")];
     let lines = format!("# repo = lab\n{}/\n{}/\n", mirrors[0], mirrors[1]);
     lists.put(&format!("/mirrorlist{MIRROR_LIST_QUERY}"), Page::new(lines.into_bytes()));
-    let shown = get(&node, &node_path_for_mirror_list(&lists, "/mirrorlist", "/"));
-    assert_eq!(String::from_utf8(shown.body).unwrap(), format!("{}\n{}\n", mirrors[0], mirrors[1]));
-    assert!(shown.headers.iter().any(|(name, value)| name == "content-type" && value.starts_with("text/plain")));
+    let listing = get(&node, &node_path_for_mirror_list(&lists, "/mirrorlist", "/"));
+    assert_eq!(String::from_utf8(listing.body).unwrap(), format!("{}\n{}\n", mirrors[0], mirrors[1]));
+    assert!(listing.headers.iter().any(|(name, value)| name == "content-type" && value.starts_with("text/plain")));
 
     // A file that one mirror lacks comes from the next one.
     let body = pseudo_random_bytes(1, 100_000);
@@ -69,12 +69,12 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     assert_eq!(two.body_bytes_sent(".rpm"), body.len());
     assert_eq!(lists.requests(&format!("/mirrorlist{MIRROR_LIST_QUERY}")).len(), 1);
 
-    let ask = |method: &str, path: &str| request(&node.address(), method, path, "any", &[]).status;
-    assert_eq!(ask("POST", &node_path_for_mirror_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
-    assert_eq!(ask("GET", "/-/list/http/example.org/mirrorlist"), 400);
-    let none = get(&node, &node_path_for_mirror_list(&lists, "/nothing", REPOMD_PATH));
-    let text = String::from_utf8(none.body).unwrap();
-    assert!(none.status == 502 && text.contains("/nothing") && text.contains("404"), "{text}");
+    let status_of = |method: &str, path: &str| request(&node.address(), method, path, "any", &[]).status;
+    assert_eq!(status_of("POST", &node_path_for_mirror_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
+    assert_eq!(status_of("GET", "/-/list/http/example.org/mirrorlist"), 400);
+    let missing = get(&node, &node_path_for_mirror_list(&lists, "/nothing", REPOMD_PATH));
+    let text = String::from_utf8(missing.body).unwrap();
+    assert!(missing.status == 502 && text.contains("/nothing") && text.contains("404"), "{text}");
 }
 
 #[test]
@@ -83,37 +83,37 @@ fn only_repomd_versions_listed_in_the_metalink_are_served() {
     let mut node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let mirrors = [one.url("/lab"), two.url("/lab")];
     let list = format!("/metalink{MIRROR_LIST_QUERY}");
-    let roots: Vec<Vec<u8>> = ["wrong", "first", "second", "third 3"].map(|text| text.as_bytes().to_vec()).to_vec();
-    let [wrong, first, second, third] = &roots[..] else { unreachable!() };
-    let root = |node: &Node| {
+    let versions: Vec<Vec<u8>> = ["wrong", "first", "second", "third 3"].map(|text| text.as_bytes().to_vec()).to_vec();
+    let [wrong, first, second, third] = &versions[..] else { unreachable!() };
+    let repomd = |node: &Node| {
         String::from_utf8(get(node, &node_path_for_mirror_list(&lists, "/metalink", REPOMD_PATH)).body).unwrap()
     };
     let file = format!("/lab{REPOMD_PATH}");
-    let put = |origin: &Origin, root: &Vec<u8>| origin.put(&file, Page::new(root.clone()));
+    let put = |origin: &Origin, repomd: &Vec<u8>| origin.put(&file, Page::new(repomd.clone()));
 
     // The preferred mirror serves wrong content of the same length.
     lists.put(&list, metalink_page(&[first], &mirrors));
     put(&one, wrong);
     put(&two, first);
-    assert_eq!(root(&node), "first");
+    assert_eq!(repomd(&node), "first");
     // The metalink now lists a new `repomd.xml`. The node serves the previous version until a mirror has the new one.
     lists.put(&list, metalink_page(&[second, first], &mirrors));
     node.signal("-HUP");
     node.wait_for(|| lists.requests(&list).len() >= 2);
-    assert_eq!(root(&node), "first");
+    assert_eq!(repomd(&node), "first");
     put(&one, second);
-    node.wait_for(|| root(&node) == "second");
+    node.wait_for(|| repomd(&node) == "second");
     // A `repomd.xml` whose checksum is not in the metalink is rejected, even if it is newer.
     put(&one, third);
     put(&two, third);
-    assert_eq!(root(&node), "second");
+    assert_eq!(repomd(&node), "second");
 
     // The node remembers the metalink's mirrors and checksums across a restart, even if it cannot download the metalink
     // again.
     lists.put(&list, metalink_page(&[second], &mirrors).with_misbehaviour(Misbehaviour::Status(503)));
     node.stop();
     node.run();
-    assert_eq!(root(&node), "second");
+    assert_eq!(repomd(&node), "second");
     node.stop();
 }
 
@@ -124,8 +124,8 @@ fn dnf_downloads_through_a_metalink() {
     let (lists, one, two) = (Origin::start(), Origin::start(), Origin::start());
     one.serve_directory(&tree.path().join("repo"));
     two.serve_directory(&tree.path().join("repo"));
-    let root = std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap();
-    lists.put(&format!("/metalink{MIRROR_LIST_QUERY}"), metalink_page(&[&root], &[one.url(""), two.url("")]));
+    let repomd = std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap();
+    lists.put(&format!("/metalink{MIRROR_LIST_QUERY}"), metalink_page(&[&repomd], &[one.url(""), two.url("")]));
     let node = Node::start(&[lists.address(), one.address(), two.address()], "");
     let by_list = format!("baseurl=http://{}{}", node.address(), node_path_for_mirror_list(&lists, "/metalink", "/"));
     let by_mirror = format!("baseurl=http://{}/{}", node.address(), two.address());
@@ -147,9 +147,9 @@ fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
     let mut node = Node::start(&[lists.address(), mirror.address()], "");
     lists.put(&format!("/metalink{MIRROR_LIST_QUERY}"), metalink_page(&[b"root"], &[mirror.url("/lab")]));
     mirror.put(&format!("/lab{REPOMD_PATH}"), Page::new(b"root".to_vec()));
-    let counted = || lists.requests(&format!("/metalink{MIRROR_LIST_QUERY}&countme=1"));
+    let countme_requests = || lists.requests(&format!("/metalink{MIRROR_LIST_QUERY}&countme=1"));
     let agent = "libdnf (Fedora Linux 43; generic; Linux.x86_64)";
-    let ask = |node: &Node, agent: &str| {
+    let request_repomd = |node: &Node, agent: &str| {
         let headers = [format!("User-Agent: {agent}")];
         let response = request(
             &node.address(),
@@ -160,18 +160,18 @@ fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
         );
         assert_eq!(response.body, b"root");
     };
-    ask(&node, "curl/8.15.0");
-    ask(&node, agent);
-    node.wait_for(|| counted().len() == 1);
-    assert_eq!(counted()[0].headers["user-agent"], agent);
+    request_repomd(&node, "curl/8.15.0");
+    request_repomd(&node, agent);
+    node.wait_for(|| countme_requests().len() == 1);
+    assert_eq!(countme_requests()[0].headers["user-agent"], agent);
     // dnf's `countme` parameter reaches upstream only once a week for each machine.
     node.wait_for(|| node.dir().join("state/countme").exists());
-    ask(&node, agent);
+    request_repomd(&node, agent);
     node.stop();
     node.run();
-    ask(&node, agent);
+    request_repomd(&node, agent);
     node.stop();
-    assert_eq!(counted().len(), 1);
+    assert_eq!(countme_requests().len(), 1);
 }
 
 /// Recent package managers can fetch the top-level metadata from one mirror, and package indexes and packages from
@@ -202,8 +202,8 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
         mirrors.iter().for_each(|mirror| mirror.serve_directory(&repository));
         let node = Node::start(&mirrors.each_ref().map(Origin::address), "");
         for (path, mirror) in order {
-            let got = node.get(&mirrors[mirror].url(path));
-            assert!(got.status == 200 && (path != rpm || got.body == package), "{order:?}");
+            let response = node.get(&mirrors[mirror].url(path));
+            assert!(response.status == 200 && (path != rpm || response.body == package), "{order:?}");
         }
         assert!(mirrors.iter().all(|mirror| node.get(&mirror.url(rpm)).body == package), "{order:?}");
         let sent: usize = mirrors.iter().map(|mirror| mirror.body_bytes_sent(".rpm")).sum();

@@ -105,19 +105,19 @@ fn token_in_a_url_is_redacted_everywhere() {
     }
     node.wait_for(|| node.status()["repos"][0]["roots"][0]["packages"] == 1);
     let page = |path: &str| String::from_utf8(node.request("GET", path, &node.address(), &[]).body).unwrap();
-    let said = |subcommand: &[&str]| String::from_utf8(node.command(subcommand).output().unwrap().stdout).unwrap();
+    let output_of = |subcommand: &[&str]| String::from_utf8(node.command(subcommand).output().unwrap().stdout).unwrap();
     let access_log = node.dir().join("state/access.log");
     node.wait_for(|| std::fs::read_to_string(&access_log).unwrap().contains("b_1_all.deb"));
-    for (place, text) in [
-        ("status", said(&["status"])),
+    for (source, text) in [
+        ("status", output_of(&["status"])),
         ("status --json", node.status().to_string()),
-        ("lookup", said(&["lookup", &origin.url(&format!("{base}/pool/a_1_all.deb"))])),
+        ("lookup", output_of(&["lookup", &origin.url(&format!("{base}/pool/a_1_all.deb"))])),
         ("metrics", page("/-/metrics")),
         ("pages", ["/-/", "/-/activity", "/-/files", "/-/repositories"].map(page).concat()),
         ("access.log", std::fs::read_to_string(&access_log).unwrap()),
     ] {
-        assert!(text.contains("/***/deb"), "{place}: {text}");
-        assert!(!text.contains(SECRET_URL_TOKEN), "{place}: {text}");
+        assert!(text.contains("/***/deb"), "{source}: {text}");
+        assert!(!text.contains(SECRET_URL_TOKEN), "{source}: {text}");
     }
     assert!(!node.log().contains(SECRET_URL_TOKEN), "{}", node.log());
 }
@@ -125,14 +125,14 @@ fn token_in_a_url_is_redacted_everywhere() {
 #[test]
 fn deployment_files_use_only_existing_metrics() {
     let node = Node::start(&[], "");
-    let there = String::from_utf8(fetch_metrics(&node)).unwrap();
-    let there: BTreeSet<_> = there.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
-    for (file, least) in [("grafana/imirror.json", 12), ("prometheus/alerts.yml", 9), ("prometheus/alerts_test.yml", 4)]
+    let exported = String::from_utf8(fetch_metrics(&node)).unwrap();
+    let exported: BTreeSet<_> = exported.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+    for (file, count_min) in [("grafana/imirror.json", 12), ("prometheus/alerts.yml", 9), ("prometheus/alerts_test.yml", 4)]
     {
-        let named = metric_names_in(&std::fs::read_to_string(deploy_file(file)).unwrap());
-        assert!(named.len() >= least, "{file}: {named:?}");
-        for name in named {
-            assert!(there.contains(name.as_str()), "{file} names {name}");
+        let used = metric_names_in(&std::fs::read_to_string(deploy_file(file)).unwrap());
+        assert!(used.len() >= count_min, "{file}: {used:?}");
+        for name in used {
+            assert!(exported.contains(name.as_str()), "{file} names {name}");
         }
     }
 }
@@ -171,8 +171,8 @@ fn grafana_dashboard_is_valid() {
         assert!(expression.contains("$instance") && target["datasource"]["uid"] == "${datasource}", "{expression}");
         // Substitute the Grafana variables, and wrap the expression in a recording rule so that `promtool` can check
         // it.
-        let filled = expression.replace("$__rate_interval", "5m").replace("$__range", "1d").replace("$instance", ".*");
-        rules += &format!("  - record: panel:{i}\n    expr: {}\n", serde_json::Value::from(filled));
+        let query = expression.replace("$__rate_interval", "5m").replace("$__range", "1d").replace("$instance", ".*");
+        rules += &format!("  - record: panel:{i}\n    expr: {}\n", serde_json::Value::from(query));
     }
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("rules.yml");

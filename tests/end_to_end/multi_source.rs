@@ -23,8 +23,8 @@ struct SlowPeersFixture {
     url: String,
     body: Vec<u8>,
     /// The number of bytes that each of the two nodes with the object had sent before the download.
-    before: [u64; 2],
-    fetched: usize,
+    bytes_sent_before: [u64; 2],
+    upstream_requests_before: usize,
 }
 
 impl SlowPeersFixture {
@@ -32,7 +32,7 @@ impl SlowPeersFixture {
         let (lan, origin, url, body) = Self::start_lan_and_origin();
         // Partition the two nodes, so that each fetches its own copy.
         lan.partition(&[0], &[1]);
-        let mut site: Vec<Node> = (0..2).map(|place| start_node(&lan, place, SITE_TOKEN, "")).collect();
+        let mut site: Vec<Node> = (0..2).map(|index| start_node(&lan, index, SITE_TOKEN, "")).collect();
         assert!(site.iter().all(|node| node.get(&url).body == body));
         lan.remove_partitions();
         site.push(start_node(&lan, 2, SITE_TOKEN, ""));
@@ -51,10 +51,10 @@ impl SlowPeersFixture {
     }
 
     fn with_throttled_links(lan: Lan, origin: Origin, url: String, body: Vec<u8>, site: Vec<Node>) -> Self {
-        [0, 1].iter().for_each(|place| lan.limit_host_bandwidth(*place, PEER_LINK_RATE));
-        let fetched = origin.requests(RPM_PATH).len();
-        let before = [0, 1].map(|place| lan.bytes_sent_by(place));
-        Self { site, origin, lan, url, body, before, fetched }
+        [0, 1].iter().for_each(|index| lan.limit_host_bandwidth(*index, PEER_LINK_RATE));
+        let upstream_requests_before = origin.requests(RPM_PATH).len();
+        let bytes_sent_before = [0, 1].map(|index| lan.bytes_sent_by(index));
+        Self { site, origin, lan, url, body, bytes_sent_before, upstream_requests_before }
     }
 
     /// Requests the object from the node that lacks it. Returns the client connection once the first bytes have arrived
@@ -74,13 +74,13 @@ impl SlowPeersFixture {
     }
 
     fn bytes_sent_by_source_peers(&self) -> [u64; 2] {
-        [0, 1].map(|place| self.lan.bytes_sent_by(place) - self.before[place])
+        [0, 1].map(|index| self.lan.bytes_sent_by(index) - self.bytes_sent_before[index])
     }
 
     /// Asserts that the client receives the rest of the object, with no upstream request and little duplicate transfer.
     fn assert_download_completes(&self, mut client: Connection) {
         assert!(client.read(FILE_BYTES - 100_000) == self.body[100_000..]);
-        assert_eq!(self.origin.requests(RPM_PATH).len(), self.fetched);
+        assert_eq!(self.origin.requests(RPM_PATH).len(), self.upstream_requests_before);
         let received = self.downloading_node().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
         let size = FILE_BYTES as u64;
         assert!((size..=size * 105 / 100).contains(&received), "{received} bytes for {size}");
@@ -93,10 +93,10 @@ impl SlowPeersFixture {
 
 #[test]
 fn two_slow_peers_each_send_half_of_the_file() {
-    let scene = SlowPeersFixture::with_two_nodes();
-    let client = scene.start_client_download();
-    scene.assert_download_completes(client);
-    let sent = scene.bytes_sent_by_source_peers();
+    let fixture = SlowPeersFixture::with_two_nodes();
+    let client = fixture.start_client_download();
+    fixture.assert_download_completes(client);
+    let sent = fixture.bytes_sent_by_source_peers();
     // Equal shares on both links halve the download time. Packet headers add about 5%.
     assert!(sent.iter().sum::<u64>() < FILE_BYTES as u64 * 110 / 100, "{sent:?}");
     assert!(sent.iter().all(|sent| *sent > FILE_BYTES as u64 * 2 / 5), "{sent:?}");
@@ -104,19 +104,19 @@ fn two_slow_peers_each_send_half_of_the_file() {
 
 #[test]
 fn download_from_two_peers_completes_when_one_freezes() {
-    let mut scene = SlowPeersFixture::with_two_nodes();
-    let client = scene.start_client_download();
-    scene.site[0].signal("-STOP");
-    scene.assert_download_completes(client);
-    scene.site[0].kill();
+    let mut fixture = SlowPeersFixture::with_two_nodes();
+    let client = fixture.start_client_download();
+    fixture.site[0].signal("-STOP");
+    fixture.assert_download_completes(client);
+    fixture.site[0].kill();
 }
 
 #[test]
 fn download_from_two_peers_completes_when_one_dies() {
-    let mut scene = SlowPeersFixture::with_two_nodes();
-    let client = scene.start_client_download();
-    scene.site[1].kill();
-    scene.assert_download_completes(client);
+    let mut fixture = SlowPeersFixture::with_two_nodes();
+    let client = fixture.start_client_download();
+    fixture.site[1].kill();
+    fixture.assert_download_completes(client);
 }
 
 #[test]
@@ -126,16 +126,16 @@ fn download_from_two_peers_completes_when_one_sends_wrong_bytes() {
     assert!(holder.get(&url).body == body);
     let seed = format!("{}:3142", lan.host(0).address());
     let listen = (lan.host(1).address(), 3142).into();
-    let _liar =
+    let _corrupt_peer =
         lan.host(1).run_in_network_namespace(|| CorruptPeer::start(SITE_TOKEN, listen, &seed, &url, &body, 1_500_000));
     let requester = start_node(&lan, 2, SITE_TOKEN, "");
     requester.wait_for(|| {
         knows_object_count_of_peer(&requester, NODE_NAMES[0], 1) && knows_object_count_of_peer(&requester, "liar", 1)
     });
-    let scene = SlowPeersFixture::with_throttled_links(lan, origin, url, body, vec![holder, requester]);
-    let client = scene.start_client_download();
-    scene.assert_download_completes(client);
-    scene
+    let fixture = SlowPeersFixture::with_throttled_links(lan, origin, url, body, vec![holder, requester]);
+    let client = fixture.start_client_download();
+    fixture.assert_download_completes(client);
+    fixture
         .downloading_node()
         .wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
 }

@@ -54,8 +54,8 @@ fn each_kind_of_client_gets_its_mirror_list_format() {
         text.lines().filter_map(|line| line.trim().strip_prefix("<url ")?.split(['>', '<']).nth(1)).collect();
     assert_eq!(urls, [format!("http://{own}/lab/41/repodata/repomd.xml"), format!("{base}/41/repodata/repomd.xml")]);
 
-    let ask = |method: &str, path: &str, host: &str| request(&own, method, path, host, &[]);
-    let pac = ask("HEAD", "/-/proxy.pac", &own);
+    let send = |method: &str, path: &str, host: &str| request(&own, method, path, host, &[]);
+    let pac = send("HEAD", "/-/proxy.pac", &own);
     assert_eq!((pac.status, pac.header("content-type")), (200, Some("application/x-ns-proxy-autoconfig")));
     for (method, path, host, status) in [
         ("POST", "/-/mirrorlist/lab", own.as_str(), 405),
@@ -65,12 +65,12 @@ fn each_kind_of_client_gets_its_mirror_list_format() {
         ("GET", "/-/mirrors/lab", &own, 404),
         ("GET", "/-/mirrorlist/lab", "lab1.example.org", 200),
     ] {
-        assert_eq!(ask(method, path, host).status, status, "{method} {path} for {host}");
+        assert_eq!(send(method, path, host).status, status, "{method} {path} for {host}");
     }
     // The generated mirror list refers to the node by the host name that the client used in its request.
     let port = own.rsplit(':').next().unwrap();
-    let named = ask("GET", "/-/mirrorlist/lab", &format!("localhost:{port}"));
-    assert_eq!(String::from_utf8(named.body).unwrap(), format!("http://localhost:{port}/lab\n"));
+    let by_name = send("GET", "/-/mirrorlist/lab", &format!("localhost:{port}"));
+    assert_eq!(String::from_utf8(by_name.body).unwrap(), format!("http://localhost:{port}/lab\n"));
 }
 
 #[test]
@@ -79,12 +79,12 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
-    let root = sha256_hex(&std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap());
-    origin.put("/right", metalink_page(&origin, &root));
+    let repomd_digest = sha256_hex(&std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap());
+    origin.put("/right", metalink_page(&origin, &repomd_digest));
     origin.put("/wrong", metalink_page(&origin, &sha256_hex(b"another")));
-    let more =
+    let config =
         ["right", "wrong"].map(|name| format!("[repos.{name}]\nmetalink = \"{}\"\n", origin.url(&format!("/{name}"))));
-    let node = Node::start(&[origin.address()], &more.concat());
+    let node = Node::start(&[origin.address()], &config.concat());
     let lists = format!("http://{}/-", node.address());
     for line in [format!("mirrorlist={lists}/mirrorlist/right"), format!("metalink={lists}/metalink/right")] {
         let dir = TempDir::new().unwrap();
@@ -111,7 +111,7 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
 #[test]
 fn generated_metalink_gets_new_digests_when_the_upstream_metalink_is_reloaded() {
     let origin = Origin::start();
-    let digest = |of: &str| sha256_hex(of.as_bytes());
+    let digest = |text: &str| sha256_hex(text.as_bytes());
     origin.put("/list", metalink_page(&origin, &digest("old")));
     let node = Node::start(&[origin.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", origin.url("/list")));
     assert!(get_node_list(&node, "/-/metalink/lab").contains(&digest("old")));
@@ -167,18 +167,18 @@ fn setup_distributes_clients_among_the_nodes() {
     let lan = Lan::new(3);
     let nodes = start_site(&lan, 2);
     let own = String::from("10.77.0.1:3142");
-    let given = nodes_in_setup_scripts(&lan);
-    assert_eq!(given.len(), 8);
-    assert!(given.iter().all(|nodes| nodes.len() == 2 && nodes.contains(&own)), "{given:?}");
-    let first = given.iter().filter(|nodes| nodes[0] == own).count();
-    assert!((3..=5).contains(&first), "clients are spread evenly: {given:?}");
-    assert_eq!(nodes_in_setup_scripts(&lan), given, "each client keeps its nodes");
+    let assigned = nodes_in_setup_scripts(&lan);
+    assert_eq!(assigned.len(), 8);
+    assert!(assigned.iter().all(|nodes| nodes.len() == 2 && nodes.contains(&own)), "{assigned:?}");
+    let first = assigned.iter().filter(|nodes| nodes[0] == own).count();
+    assert!((3..=5).contains(&first), "clients are spread evenly: {assigned:?}");
+    assert_eq!(nodes_in_setup_scripts(&lan), assigned, "each client keeps its nodes");
     // A machine that runs a node uses its own node.
     for (host, url) in [(0, "http://localhost:3142"), (0, "http://10.77.0.2:3142"), (1, "http://10.77.0.1:3142")] {
         let script = run_command(lan.command_on_host(host, "curl").args(["-sSf", &format!("{url}/-/setup")]));
-        let itself = if url.contains("localhost") { "localhost" } else { ["10.77.0.1", "10.77.0.2"][host] };
+        let own_host = if url.contains("localhost") { "localhost" } else { ["10.77.0.1", "10.77.0.2"][host] };
         assert!(
-            script.starts_with(&format!("IMIRROR_SITE='{itself}:3142 ")),
+            script.starts_with(&format!("IMIRROR_SITE='{own_host}:3142 ")),
             "{host} {url}: {:?}",
             script.lines().next()
         );
@@ -188,15 +188,15 @@ fn setup_distributes_clients_among_the_nodes() {
     lan.partition(&[1], &[2]);
     let machine = TempDir::new().unwrap();
     std::fs::create_dir_all(machine.path().join("etc/apt/apt.conf.d")).unwrap();
-    let set_up_where = |hosts: &str| {
+    let set_up_with_hosts = |hosts: &str| {
         let line = "echo \"$1\" >\"$0/hosts\"; mount --bind \"$0/hosts\" /etc/hosts
             curl -sSf http://10.77.0.1:3142/-/setup | sh -s -- --root \"$0\" >/dev/null 2>&1; cat \"$0/usr/local/lib/imirror/nodes\"";
         run_command(lan.command_on_host(2, "unshare").args(["-m", "sh", "-c", line]).arg(machine.path()).arg(hosts))
     };
-    let output = set_up_where("10.77.0.2 lab1");
+    let output = set_up_with_hosts("10.77.0.2 lab1");
     assert_eq!(output, "10.77.0.1:3142\n");
     // A node's address can change, so setup uses its host name if the name resolves to the node.
-    let output = set_up_where("10.77.0.1 lab1");
+    let output = set_up_with_hosts("10.77.0.1 lab1");
     assert_eq!(output, "lab1:3142\n");
 
     nodes[1].signal("-KILL");

@@ -13,14 +13,14 @@ use imirror_tests::pseudo_random_bytes;
 
 use super::site::start_site;
 
-/// Starts a download and reads its first `at_first` bytes.
-fn begin_stalled_download(node: &Node, origin: &Origin, path: &str, at_first: usize) -> (Connection, Vec<u8>, usize) {
+/// Starts a download and reads its first `initial_bytes` bytes.
+fn begin_stalled_download(node: &Node, origin: &Origin, path: &str, initial_bytes: usize) -> (Connection, Vec<u8>, usize) {
     let mut connection = Connection::open(&node.address());
     connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(path), origin.address()));
     let (status, headers) = connection.read_head().unwrap();
     let length = headers.iter().find(|(name, _)| name == "content-length").unwrap().1.parse().unwrap();
-    let part = connection.read(at_first);
-    assert_eq!((status, part.len()), (200, at_first));
+    let part = connection.read(initial_bytes);
+    assert_eq!((status, part.len()), (200, initial_bytes));
     (connection, part, length)
 }
 
@@ -65,15 +65,15 @@ fn shutdown_closes_a_pipelined_connection_between_responses() {
     let mut idle = Connection::open(&node.address());
     idle.send(&get);
     assert_eq!(idle.read_response(false).expect("a response").body, body);
-    let mut row = Connection::open(&node.address());
-    row.send(&get.repeat(PIPELINED_REQUEST_COUNT));
-    assert_eq!(row.read_head().expect("a response").0, 200);
+    let mut pipelined = Connection::open(&node.address());
+    pipelined.send(&get.repeat(PIPELINED_REQUEST_COUNT));
+    assert_eq!(pipelined.read_head().expect("a response").0, 200);
     node.signal("-TERM");
     node.wait_for_log("stopping");
     assert!(idle.read_response(false).is_none(), "the idle connection is closed without further data");
-    assert!(row.read(body.len()) == body);
+    assert!(pipelined.read(body.len()) == body);
     let mut responses = 1;
-    while let Some(response) = row.read_response(false) {
+    while let Some(response) = pipelined.read_response(false) {
         assert!(response.complete && response.body == body);
         responses += 1;
     }
@@ -111,7 +111,7 @@ fn second_signal_stops_the_node_at_once_and_loses_nothing() {
     origin.put("/p_1.deb", Page::new(body.clone()));
     node.run();
     assert_eq!(node.get(&origin.url("/p_1.deb")).body, body);
-    let ranges: Vec<_> = origin.requests("/p_1.deb").iter().map(|seen| seen.headers.get("range").cloned()).collect();
+    let ranges: Vec<_> = origin.requests("/p_1.deb").iter().map(|request| request.headers.get("range").cloned()).collect();
     assert_eq!(ranges, [None, Some("bytes=2000000-".into())], "{}", node.log());
 }
 
@@ -131,11 +131,11 @@ fn node_sends_status_notifications_to_systemd() {
         .with_env_var("WATCHDOG_USEC", "50000");
     node.run();
     assert_eq!(next().trim(), "READY=1");
-    let mut alive = 0;
+    let mut watchdog_pings = 0;
     let mut line = None;
-    while alive < 5 || line.is_none() {
+    while watchdog_pings < 5 || line.is_none() {
         match next().trim() {
-            "WATCHDOG=1" => alive += 1,
+            "WATCHDOG=1" => watchdog_pings += 1,
             other => line = other.strip_prefix("STATUS=").map(ToOwned::to_owned).or_else(|| panic!("{other}")),
         }
     }
@@ -166,56 +166,56 @@ fn startup_error_and_exit_code(node: &Node) -> (String, Option<i32>) {
 
 #[test]
 fn startup_failure_reports_cause_and_remedy() {
-    let fresh = || Node::new(reserve_loopback_port(), &[], "");
-    let expect = |node: &Node, words: &[&str], code| {
-        let (text, ended) = startup_error_and_exit_code(node);
-        assert!(ended == Some(code) && words.iter().all(|word| text.contains(word)), "{words:?} {ended:?}: {text}");
+    let new_node = || Node::new(reserve_loopback_port(), &[], "");
+    let expect = |node: &Node, expected: &[&str], code| {
+        let (text, exit_code) = startup_error_and_exit_code(node);
+        assert!(exit_code == Some(code) && expected.iter().all(|word| text.contains(word)), "{expected:?} {exit_code:?}: {text}");
     };
 
-    let node = fresh();
+    let node = new_node();
     std::fs::write(node.dir().join("cache"), "").unwrap();
     expect(&node, &["/cache", "not a directory", "`cache_dir`"], 1);
 
-    let node = fresh();
+    let node = new_node();
     std::fs::write(node.dir().join("state"), "").unwrap();
     expect(&node, &["imirror.toml:3", "/state/token", "Not a directory"], 2);
 
     // Dropping all capabilities makes root subject to file permissions.
-    let node = fresh().wrapped_in(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
+    let node = new_node().wrapped_in(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
     let cache = node.dir().join("cache");
     std::fs::create_dir(&cache).unwrap();
     std::fs::set_permissions(&cache, std::fs::Permissions::from_mode(0o500)).unwrap();
     expect(&node, &["/cache", "Permission denied", "make the user that runs imirror its owner", "`cache_dir`"], 1);
 
-    let node = fresh();
+    let node = new_node();
     let cache = node.dir().join("cache");
     let namespace = Namespace::new();
     namespace.mount_tmpfs(&cache, "ro");
     expect(&node.in_mount_namespace(namespace), &["/cache", "read-only", "`cache_dir`"], 1);
 
-    let node = fresh();
+    let node = new_node();
     let taken = std::net::TcpListener::bind(node.address()).unwrap();
     expect(&node, &[&node.address(), "another imirror or apt-cacher-ng", "`listen` or IMIRROR_LISTEN"], 1);
     drop(taken);
 
-    let node = fresh().with_env_var("IMIRROR_SOCKET", "/proc/nowhere/control.sock");
+    let node = new_node().with_env_var("IMIRROR_SOCKET", "/proc/nowhere/control.sock");
     expect(&node, &["/proc/nowhere", "--socket or IMIRROR_SOCKET"], 1);
 
-    let node = fresh();
+    let node = new_node();
     let config = node.dir().join("imirror.toml");
     let text = std::fs::read_to_string(&config).unwrap();
-    for (wrong, words) in [
+    for (wrong, expected) in [
         ("cache_size = \"lots\"", "imirror.toml:5: `cache_size`"),
         ("cache_sise = \"1GiB\"", "imirror.toml:5: unknown key `cache_sise`"),
     ] {
         std::fs::write(&config, text.replace("cache_size = \"1GiB\"", wrong)).unwrap();
-        expect(&node, &[words], 2);
+        expect(&node, &[expected], 2);
     }
-    let without = Command::new(imirror_tests::node::imirror_binary())
+    let missing_config = Command::new(imirror_tests::node::imirror_binary())
         .args(["run", "--config", "/nowhere.toml"])
         .output()
         .unwrap();
-    assert_eq!(without.status.code(), Some(2), "{without:?}");
+    assert_eq!(missing_config.status.code(), Some(2), "{missing_config:?}");
 }
 
 fn output_of(node: &Node, line: &[&str]) -> String {
@@ -234,13 +234,13 @@ fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
         gone.iter().map(|it| it["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     nodes[0].wait_for(|| names(&nodes[0]) == ["lab3"]);
-    let shown = output_of(&nodes[0], &["nodes"]);
-    let line = shown.lines().find(|line| line.starts_with("lab3")).expect("the dead node is listed");
-    assert!(line.contains("missing for") && shown.contains("stopped"), "{shown}");
+    let output = output_of(&nodes[0], &["nodes"]);
+    let line = output.lines().find(|line| line.starts_with("lab3")).expect("the dead node is listed");
+    assert!(line.contains("missing for") && output.contains("stopped"), "{output}");
     assert!(output_of(&nodes[0], &["status"]).contains("lab3 missing for"), "{}", output_of(&nodes[0], &["status"]));
-    let examined = String::from_utf8(nodes[0].doctor().stdout).unwrap();
-    assert!(examined.contains("warn  node            lab3 has been missing"), "{examined}");
-    assert!(examined.contains("warn  node            lab2 stopped"), "{examined}");
+    let doctor_output = String::from_utf8(nodes[0].doctor().stdout).unwrap();
+    assert!(doctor_output.contains("warn  node            lab3 has been missing"), "{doctor_output}");
+    assert!(doctor_output.contains("warn  node            lab2 stopped"), "{doctor_output}");
 }
 
 #[test]
@@ -258,9 +258,9 @@ fn unresponsive_upstream_is_reported_as_unreachable_but_a_mistyped_host_name_is_
     );
     assert_eq!(node.get(&format!("http://{silent}/p_1.deb")).status, 502);
     node.wait_for(|| output_of(&node, &["status"]).contains("UNREACHABLE"));
-    let examined = String::from_utf8(node.doctor().stdout).unwrap();
-    assert!(examined.contains(&format!("warn  upstream        {silent}")), "{examined}");
-    assert!(examined.contains("Check the internet connection"), "{examined}");
+    let doctor_output = String::from_utf8(node.doctor().stdout).unwrap();
+    assert!(doctor_output.contains(&format!("warn  upstream        {silent}")), "{doctor_output}");
+    assert!(doctor_output.contains("Check the internet connection"), "{doctor_output}");
 }
 
 #[test]
@@ -278,9 +278,9 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
     let text = std::fs::read_to_string(&config).unwrap() + "[clients]\nallow = [\"192.0.2.0/24\"]\n";
     std::fs::write(&config, text).unwrap();
     node.run();
-    let shown = output_of(&node, &["clients"]);
-    assert!(shown.contains("4.0 KiB   2.0 KiB  lab1") && shown.contains("refused"), "{shown}");
-    assert!(shown.contains("allow = [\"192.0.2.0/24\", \"127.0.0.1\"]"), "{shown}");
+    let output = output_of(&node, &["clients"]);
+    assert!(output.contains("4.0 KiB   2.0 KiB  lab1") && output.contains("refused"), "{output}");
+    assert!(output.contains("allow = [\"192.0.2.0/24\", \"127.0.0.1\"]"), "{output}");
     let refused = node.get(&origin.url("/p_1.deb"));
     assert!(refused.status == 403 && String::from_utf8_lossy(&refused.body).contains("\"127.0.0.1\"]"), "{refused:?}");
 }
@@ -293,12 +293,12 @@ fn why_command_reports_location_source_and_errors_of_a_file() {
     origin.put("/pool/vlc_3.0.21-1_amd64.deb", Page::new(pseudo_random_bytes(1, 3000)));
     (0..2).for_each(|_| assert_eq!(nodes[0].get(&url).status, 200));
     for name in ["vlc", "vlc:amd64", "vlc_3.0.21-1_amd64.deb", &url, url.trim_start_matches("http://")] {
-        let why = output_of(&nodes[0], &["why", name]);
-        assert!(why.starts_with(&format!("{url}\n")), "{name}: {why}");
+        let output = output_of(&nodes[0], &["why", name]);
+        assert!(output.starts_with(&format!("{url}\n")), "{name}: {output}");
         for part in
             ["2.9 KiB, cached", "came from     127.0.0.1", "for 127.0.0.1: downloaded from upstream", "from this node"]
         {
-            assert!(why.contains(part), "{part}: {why}");
+            assert!(output.contains(part), "{part}: {output}");
         }
     }
     // Wait until `imirror lookup` on the second node reports that the file would come from the first node.
@@ -309,19 +309,19 @@ fn why_command_reports_location_source_and_errors_of_a_file() {
         output_of(&nodes[1], &["why", &url])
     );
     // The second node also finds the file by package name, and shows the clients of the node that holds it.
-    let why = output_of(&nodes[1], &["why", "vlc"]);
+    let output = output_of(&nodes[1], &["why", "vlc"]);
     for part in [&url, "other nodes   lab1", "for 127.0.0.1: downloaded from upstream", "from lab1 after revalidation"]
     {
-        assert!(why.contains(part), "{part}: {why}");
+        assert!(output.contains(part), "{part}: {output}");
     }
     assert_eq!(nodes[0].get(&origin.url("/pool/none_1_all.deb")).status, 404);
-    let why = output_of(&nodes[0], &["why", "none"]);
-    assert!(why.contains("not found upstream (status 404)") && !why.contains("came from"), "{why}");
+    let output = output_of(&nodes[0], &["why", "none"]);
+    assert!(output.contains("not found upstream (status 404)") && !output.contains("came from"), "{output}");
     // A private response passes through and is not stored.
     origin.put("/pool/private_1_all.deb", Page::new(pseudo_random_bytes(2, 500)).with_header("Cache-Control: private"));
     assert_eq!(nodes[0].get(&origin.url("/pool/private_1_all.deb")).status, 200);
-    let why = output_of(&nodes[0], &["why", "private"]);
-    assert!(why.contains("not cached") && why.contains("\n  log  "), "{why}");
+    let output = output_of(&nodes[0], &["why", "private"]);
+    assert!(output.contains("not cached") && output.contains("\n  log  "), "{output}");
     let nothing = nodes[0].command(&["why", "vcl"]).output().unwrap();
     assert!(
         nothing.status.code() == Some(1) && nothing.stdout.starts_with(b"No client has requested vcl"),
@@ -332,8 +332,8 @@ fn why_command_reports_location_source_and_errors_of_a_file() {
     // A failed request is shown with its cause.
     origin.set_down(true);
     assert!(nodes[0].get(&origin.url("/pool/lost_1_all.deb")).status >= 500);
-    let why = output_of(&nodes[0], &["why", "lost"]);
-    assert!(why.contains("failed") && why.contains("\n  log  "), "{why}");
+    let output = output_of(&nodes[0], &["why", "lost"]);
+    assert!(output.contains("failed") && output.contains("\n  log  "), "{output}");
 }
 
 #[test]
@@ -343,15 +343,15 @@ fn join_command_takes_effect_when_a_manually_started_node_is_restarted() {
         node.run();
         node
     });
-    let shown: serde_json::Value = serde_json::from_str(&output_of(&first, &["site", "show", "--json"])).unwrap();
-    let token = shown["token"].as_str().unwrap();
+    let site_info: serde_json::Value = serde_json::from_str(&output_of(&first, &["site", "show", "--json"])).unwrap();
+    let token = site_info["token"].as_str().unwrap();
     // Running the join command a second time has the same result.
     for _ in 0..2 {
-        let told = output_of(&second, &["join", token]);
-        assert!(told.contains("when the node restarts: stop it with Ctrl-C and start it again"), "{told}");
+        let output = output_of(&second, &["join", token]);
+        assert!(output.contains("when the node restarts: stop it with Ctrl-C and start it again"), "{output}");
     }
     second.stop();
     second.run();
     assert!(output_of(&second, &["join", token]).contains("is already part of site"));
-    assert_eq!(second.status()["site"]["id"], shown["id"]);
+    assert_eq!(second.status()["site"]["id"], site_info["id"]);
 }

@@ -92,115 +92,115 @@ fn ostree_pull(repo: &Path) -> Output {
 
 #[test]
 fn ostree_objects_are_downloaded_once_for_all_clients() {
-    let world = OstreeFixture::new();
+    let fixture = OstreeFixture::new();
     for version in 1..=2 {
-        world.commit(version);
+        fixture.commit(version);
         for client in ["one", "other"] {
-            let repo = if version == 1 { world.create_client_repo(client) } else { world.path(client) };
+            let repo = if version == 1 { fixture.create_client_repo(client) } else { fixture.path(client) };
             let pulled = ostree_pull(&repo);
-            assert!(pulled.status.success(), "{pulled:?}\n{}", world.node.log());
+            assert!(pulled.status.success(), "{pulled:?}\n{}", fixture.node.log());
         }
     }
-    for (path, bytes) in [world.files(".filez"), world.files(".commit"), world.files(".dirtree")].concat() {
-        let sent = world.origin.body_bytes_sent(&path);
+    for (path, bytes) in [fixture.files(".filez"), fixture.files(".commit"), fixture.files(".dirtree")].concat() {
+        let sent = fixture.origin.body_bytes_sent(&path);
         assert!(sent <= bytes.len(), "{path}: {sent} bytes for {}", bytes.len());
     }
-    assert!(!world.node.cached_object_paths().is_empty());
+    assert!(!fixture.node.cached_object_paths().is_empty());
 }
 
 #[test]
 fn objects_and_deltas_come_through_the_local_proxy_once() {
     let (origin, node, dir) = start_origin_and_node();
-    let mut world = OstreeFixture { origin, node, dir };
-    let proxy = LocalProxy::start(&world.node, &world.path("ca.pem"));
-    let mirror = format!("http://{}/HTTPS///{}", proxy.address(), world.origin.address());
+    let mut fixture = OstreeFixture { origin, node, dir };
+    let proxy = LocalProxy::start(&fixture.node, &fixture.path("ca.pem"));
+    let mirror = format!("http://{}/HTTPS///{}", proxy.address(), fixture.origin.address());
     let pull_into = |repo: &Path| {
         let pulled = ostree_pull(repo);
         assert!(pulled.status.success(), "{pulled:?}\n{}", proxy.log());
     };
-    let clients = ["one", "other", "late"].map(|name| world.create_client_repo_with_mirror(name, &mirror));
-    world.commit(1);
+    let clients = ["one", "other", "late"].map(|name| fixture.create_client_repo_with_mirror(name, &mirror));
+    fixture.commit(1);
     clients[..2].iter().for_each(|repo| pull_into(repo));
-    let objects = world.files(".filez");
+    let objects = fixture.files(".filez");
 
-    world.commit(2);
-    let server = world.path("server");
+    fixture.commit(2);
+    let server = fixture.path("server");
     run_command(Command::new("ostree").args(["static-delta", "generate", "test"]).arg(repo_option(&server)));
     run_command(Command::new("ostree").args(["summary", "-u"]).arg(repo_option(&server)));
-    world.origin.serve_directory(&server);
+    fixture.origin.serve_directory(&server);
     clients[..2].iter().for_each(|repo| pull_into(repo));
-    let parts: Vec<_> = world.files("0").into_iter().filter(|(path, _)| path.ends_with("/0")).collect();
+    let parts: Vec<_> = fixture.files("0").into_iter().filter(|(path, _)| path.ends_with("/0")).collect();
     assert_eq!(parts.len(), 1);
     for (path, bytes) in [objects, parts].concat() {
-        assert_eq!(world.origin.body_bytes_sent(&path), bytes.len(), "{path}: {}", proxy.log());
+        assert_eq!(fixture.origin.body_bytes_sent(&path), bytes.len(), "{path}: {}", proxy.log());
     }
-    world.node.stop();
+    fixture.node.stop();
     pull_into(&clients[2]);
 }
 
 #[test]
 fn damaged_or_repacked_ostree_object_is_not_cached() {
-    let world = OstreeFixture::new();
-    world.commit(1);
-    let (path, right) = world.files(".filez").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
-    let get = || world.node.request("GET", &format!("/{}{path}", world.origin.address()), "x", &[]);
-    let mut damaged = right.clone();
-    damaged[right.len() / 2] ^= 1;
+    let fixture = OstreeFixture::new();
+    fixture.commit(1);
+    let (path, correct) = fixture.files(".filez").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
+    let get = || fixture.node.request("GET", &format!("/{}{path}", fixture.origin.address()), "x", &[]);
+    let mut damaged = correct.clone();
+    damaged[correct.len() / 2] ^= 1;
     let page = b"<!doctype html><html><body>Please log in</body></html>".to_vec();
-    for wrong in [damaged, right[..right.len() - 1].to_vec(), [&right[..], b"x"].concat(), page] {
-        world.origin.put(&path, Page::new(wrong));
-        let got = get();
-        assert!(got.status != 200 || !got.complete, "{} bytes", got.body.len());
-        assert!(world.node.cached_object_paths().is_empty());
+    for wrong in [damaged, correct[..correct.len() - 1].to_vec(), [&correct[..], b"x"].concat(), page] {
+        fixture.origin.put(&path, Page::new(wrong));
+        let response = get();
+        assert!(response.status != 200 || !response.complete, "{} bytes", response.body.len());
+        assert!(fixture.node.cached_object_paths().is_empty());
     }
-    world.origin.put(&path, Page::new(right.clone()));
-    assert!(get().body == right && get().body == right);
+    fixture.origin.put(&path, Page::new(correct.clone()));
+    assert!(get().body == correct && get().body == correct);
 }
 
 #[test]
 fn libostree_fails_over_at_once_when_upstream_is_down() {
-    let world = OstreeFixture::new();
-    world.commit(1);
-    world.origin.set_down(true);
+    let fixture = OstreeFixture::new();
+    fixture.commit(1);
+    fixture.origin.set_down(true);
     let agent = ["User-Agent: libostree/2022.7 flatpak/1.14"];
-    for path in ["config", "summary", &world.files(".commit")[0].0] {
-        let target = format!("/{}/{}", world.origin.address(), path.trim_start_matches('/'));
-        let asked = Instant::now();
-        let refused = world.node.request("GET", &target, "x", &agent);
+    for path in ["config", "summary", &fixture.files(".commit")[0].0] {
+        let target = format!("/{}/{}", fixture.origin.address(), path.trim_start_matches('/'));
+        let started = Instant::now();
+        let refused = fixture.node.request("GET", &target, "x", &agent);
         assert_eq!((refused.status, refused.body.len()), (404, 0), "{path}");
-        assert!(asked.elapsed() < Duration::from_secs(30), "the node fails before the client times out");
+        assert!(started.elapsed() < Duration::from_secs(30), "the node fails before the client times out");
     }
 }
 
 #[test]
 fn flatpak_installs_from_the_node() {
-    let world = OstreeFixture::new();
-    let (repo, build) = (world.path("server"), world.path("build"));
+    let fixture = OstreeFixture::new();
+    let (repo, build) = (fixture.path("server"), fixture.path("build"));
     std::fs::create_dir_all(build.join("usr/share")).unwrap();
     std::fs::create_dir_all(build.join("files")).unwrap();
     std::fs::write(build.join("usr/share/large"), pseudo_random_bytes(1, 900_000)).unwrap();
     std::fs::write(build.join("metadata"), "[Runtime]\nname=org.example.Platform\n").unwrap();
     let flatpak = |arguments: &[&str], user: &str| {
         let mut command = Command::new("flatpak");
-        command.args(arguments).env("FLATPAK_USER_DIR", world.path(user)).env("HOME", world.dir.path());
-        command.env("XDG_RUNTIME_DIR", world.dir.path());
+        command.args(arguments).env("FLATPAK_USER_DIR", fixture.path(user)).env("HOME", fixture.dir.path());
+        command.env("XDG_RUNTIME_DIR", fixture.dir.path());
         run_command(&mut command)
     };
     let (repo_path, build_path) = (repo.to_str().unwrap(), build.to_str().unwrap());
     flatpak(&["build-export", "--disable-sandbox", "--runtime", repo_path, build_path, "stable"], "none");
     flatpak(&["build-update-repo", repo_path], "none");
-    world.origin.serve_directory(&repo);
+    fixture.origin.serve_directory(&repo);
     for user in ["one", "other"] {
-        let url = world.origin.url("/");
+        let url = fixture.origin.url("/");
         flatpak(&["--user", "remote-add", "--no-gpg-verify", "lab", &format!("file://{repo_path}")], user);
-        let config = world.path(user).join("repo/config");
+        let config = fixture.path(user).join("repo/config");
         let text = std::fs::read_to_string(&config).unwrap();
-        let ours = format!("url={url}\ncontenturl={}\n", world.base_url_at_node());
-        let text = text.replace(&format!("url=file://{repo_path}\n"), &ours);
+        let remote_settings = format!("url={url}\ncontenturl={}\n", fixture.base_url_at_node());
+        let text = text.replace(&format!("url=file://{repo_path}\n"), &remote_settings);
         assert!(text.contains("contenturl"), "{text}");
         std::fs::write(&config, text).unwrap();
         flatpak(&["--user", "install", "-y", "--noninteractive", "lab", "org.example.Platform//stable"], user);
     }
-    let (path, bytes) = world.files(".filez").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
-    assert_eq!(world.origin.body_bytes_sent(&path), bytes.len(), "two users, one download");
+    let (path, bytes) = fixture.files(".filez").into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
+    assert_eq!(fixture.origin.body_bytes_sent(&path), bytes.len(), "two users, one download");
 }

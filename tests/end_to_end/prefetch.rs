@@ -69,8 +69,8 @@ fn get(node: &Node, origin: &Origin, name: &str, version: u8) -> Vec<u8> {
 /// Waits until the prefetcher has downloaded `packages` packages completely.
 fn wait_for_prefetcher(node: &Node, packages: u64) {
     node.wait_for(|| {
-        let helper = &node.status()["helper"];
-        helper["wanted"] == packages && helper["present"] == packages
+        let prefetcher = &node.status()["helper"];
+        prefetcher["wanted"] == packages && prefetcher["present"] == packages
     });
 }
 
@@ -161,7 +161,7 @@ fn prepopulated_package_installs_with_its_dependencies_while_upstream_is_down() 
     let tree = TempDir::new().unwrap();
     let root = tree.path().join("repo");
     std::fs::create_dir_all(root.join("pool")).unwrap();
-    for (name, headers) in [
+    for (name, control_fields) in [
         ("im-vlc", "Depends: im-vlc-bin (>= 1.0), im-codec\nRecommends: im-skins"),
         ("im-vlc-bin", "Depends: im-missing | im-libc"),
         ("im-libc", ""),
@@ -171,21 +171,21 @@ fn prepopulated_package_installs_with_its_dependencies_while_upstream_is_down() 
     ] {
         let build = tree.path().join(name);
         std::fs::create_dir_all(build.join("DEBIAN")).unwrap();
-        let headers = if headers.is_empty() { String::new() } else { format!("{headers}\n") };
+        let control_fields = if control_fields.is_empty() { String::new() } else { format!("{control_fields}\n") };
         let control = format!(
-            "Package: {name}\nVersion: 1.0\nArchitecture: amd64\nMaintainer: A <a@example.org>\n{headers}Description: test\n"
+            "Package: {name}\nVersion: 1.0\nArchitecture: amd64\nMaintainer: A <a@example.org>\n{control_fields}Description: test\n"
         );
         std::fs::write(build.join("DEBIAN/control"), control).unwrap();
         let package = root.join(format!("pool/{name}_1.0_amd64.deb"));
         run_command(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
     }
-    let lists = "mkdir -p dists/stable/main/binary-amd64 && \
+    let index_script = "mkdir -p dists/stable/main/binary-amd64 && \
         apt-ftparchive packages pool > dists/stable/main/binary-amd64/Packages && \
         gzip -k dists/stable/main/binary-amd64/Packages && \
         apt-ftparchive -o APT::FTPArchive::Release::Suite=stable -o APT::FTPArchive::Release::Components=main \
             -o APT::FTPArchive::Release::Architectures=amd64 release dists/stable > Release && \
         mv Release dists/stable/Release";
-    run_command(Command::new("sh").args(["-c", lists]).current_dir(&root));
+    run_command(Command::new("sh").args(["-c", index_script]).current_dir(&root));
     let origin = Origin::start();
     origin.serve_directory(&root);
     let node =
@@ -296,10 +296,10 @@ fn publish_repository_of_each_family(origin: &Origin) -> [(String, Vec<u8>); 4] 
 
 #[test]
 fn prefetcher_finds_repositories_of_every_format_given_only_the_mirror_root() {
-    for shows_dirs in [false, true] {
+    for has_directory_listing in [false, true] {
         let origin = Origin::start();
         let packages = publish_repository_of_each_family(&origin);
-        if shows_dirs {
+        if has_directory_listing {
             let page = "<html><a href=\"../\">..</a><a href=\"9/\">9/</a><a href=\"44/\">44/</a><a href=\"test/\">test/</a></html>";
             origin.put("/fedora/linux/releases/", Page::new(page.into()));
         }
@@ -307,7 +307,7 @@ fn prefetcher_finds_repositories_of_every_format_given_only_the_mirror_root() {
         let settings = format!("{PREFETCHER_CONFIG}{listed}\n[repos.mirror]\nupstreams = [\"{}\"]\n", origin.url(""));
         let node = Node::start(&[origin.address()], &settings);
         wait_for_prefetcher(&node, 4);
-        if shows_dirs {
+        if has_directory_listing {
             assert!(origin.requests("/fedora/linux/releases/43/Everything/x86_64/os/repodata/repomd.xml").is_empty());
         }
         origin.set_down(true);
@@ -330,10 +330,10 @@ fn prefetcher_waits_for_its_time_window_and_yields_to_clients() {
     let node = Node::start(&[origin.address()], &format!("{settings}window = \"{window}\"\nprepopulate = [\"vlc\"]\n"));
     fetch_metadata(&node, &origin);
     // The prefetcher reports "waiting" even without work, so also wait until it has read the package index.
-    let has_read = || node.status()["repos"].to_string().contains("\"lists\":1");
-    node.wait_for(|| has_read() && run_prefetch_command(&node, &["status"]).1.starts_with("waiting "));
-    let helper = node.status()["helper"].clone();
-    assert_eq!((helper["present"].as_u64(), origin.body_bytes_sent("vlc_1_amd64.deb")), (Some(0), 0));
+    let has_read_index = || node.status()["repos"].to_string().contains("\"lists\":1");
+    node.wait_for(|| has_read_index() && run_prefetch_command(&node, &["status"]).1.starts_with("waiting "));
+    let prefetcher = node.status()["helper"].clone();
+    assert_eq!((prefetcher["present"].as_u64(), origin.body_bytes_sent("vlc_1_amd64.deb")), (Some(0), 0));
 
     // Start a manual run. At the configured rate limit, it would take most of an hour.
     let mut run = node.command(&["prefetch", "run"]).spawn().unwrap();
@@ -356,18 +356,18 @@ fn prefetcher_resumes_after_a_restart() {
     fetch_metadata(&node, &origin);
     node.wait_for(|| node.status()["helper"]["current"]["bytes"].as_u64().is_some_and(|bytes| bytes > 0));
     node.stop();
-    let mut again = node.with_env_var("IMIRROR_HELPER_RATE_LIMIT", "0");
-    again.run();
-    wait_for_prefetcher(&again, 1);
-    let seen = origin.requests(&pool_path("vlc", 1));
-    assert!(seen.len() == 2 && seen[1].headers.contains_key("range"), "the download is resumed");
-    assert_eq!(get(&again, &origin, "vlc", 1), package("vlc", 1, "", size).body);
+    let mut restarted = node.with_env_var("IMIRROR_HELPER_RATE_LIMIT", "0");
+    restarted.run();
+    wait_for_prefetcher(&restarted, 1);
+    let requests = origin.requests(&pool_path("vlc", 1));
+    assert!(requests.len() == 2 && requests[1].headers.contains_key("range"), "the download is resumed");
+    assert_eq!(get(&restarted, &origin, "vlc", 1), package("vlc", 1, "", size).body);
 }
 
 #[test]
 fn disabled_prefetcher_runs_only_on_request() {
-    let asked = |origin: &Origin| [RELEASE_PATH, PACKAGES_PATH].map(|path| origin.requests(path).len());
-    let [(origin, node, by_clients), (_other_origin, switched_on, _)] = [false, true].map(|enabled| {
+    let metadata_request_counts = |origin: &Origin| [RELEASE_PATH, PACKAGES_PATH].map(|path| origin.requests(path).len());
+    let [(origin, node, by_clients), (_other_origin, enabled_node, _)] = [false, true].map(|enabled| {
         let origin = Origin::start();
         publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);
         let settings = PREFETCHER_CONFIG.replace("true", &enabled.to_string());
@@ -376,14 +376,14 @@ fn disabled_prefetcher_runs_only_on_request() {
         for _ in 0..3 {
             get(&node, &origin, "vlc", 1);
         }
-        let by_clients = asked(&origin);
+        let by_clients = metadata_request_counts(&origin);
         publish_repository(&origin, 2, &[package("vlc", 2, "", 2000), package("mc", 1, "", 3000)]);
         (origin, node, by_clients)
     });
     // Wait until the node with prefetching enabled has finished. By then, the node with prefetching disabled would also
     // have prefetched if it ignored its setting.
-    wait_for_prefetcher(&switched_on, 2);
-    assert_eq!(asked(&origin), by_clients);
+    wait_for_prefetcher(&enabled_node, 2);
+    assert_eq!(metadata_request_counts(&origin), by_clients);
     assert_eq!((origin.body_bytes_sent("vlc_2_amd64.deb"), origin.body_bytes_sent("mc_1_amd64.deb")), (0, 0));
     let status = run_prefetch_command(&node, &["status"]).1;
     assert!(
@@ -454,18 +454,18 @@ fn superseded_packages_are_evicted_first() {
         publish_repository(&origin, day, &[package("hot", day, "", size), package("cold", 1, "", size)]);
         fetch_metadata(&node, &origin);
     }
-    let said = |name: &str, version| {
+    let lookup = |name: &str, version| {
         let output = node.command(&["lookup", "--json", &origin.url(&pool_path(name, version))]).output().unwrap();
         serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()
     };
-    let (old, current) = (said("hot", 1), said("cold", 1));
+    let (old, current) = (lookup("hot", 1), lookup("cold", 1));
     assert_eq!((&old["said"]["generation"], &old["stored"].is_null()), (&"superseded".into(), &false));
     assert_eq!((&current["said"]["generation"], &current["said"]["verified"]), (&"current".into(), &true.into()));
     assert!(old["popularity"].as_f64().unwrap() > 19.0 && current["popularity"].as_f64().unwrap() < 1.1);
 
     get(&node, &origin, "hot", 5);
-    node.wait_for(|| said("hot", 1)["stored"].is_null());
-    assert!(!said("cold", 1)["stored"].is_null(), "a current package stays, although it is not requested");
+    node.wait_for(|| lookup("hot", 1)["stored"].is_null());
+    assert!(!lookup("cold", 1)["stored"].is_null(), "a current package stays, although it is not requested");
     let metrics = node.request("GET", "/-/metrics", &node.address(), &[]).body;
     let metrics = String::from_utf8(metrics).unwrap();
     assert!(
@@ -485,10 +485,10 @@ fn dnf_installs_prepopulated_packages_while_upstream_is_down() {
         ("im-plugin", ""),
         ("im-other", ""),
     ];
-    for (name, more) in packages {
+    for (name, dependencies) in packages {
         let spec = tree.path().join(format!("SPECS/{name}.spec"));
         let text = format!(
-            "Name: {name}\nVersion: 1.0\nRelease: 1\nSummary: t\nLicense: MIT\nBuildArch: noarch\n{more}\n%description\nt\n%files\n"
+            "Name: {name}\nVersion: 1.0\nRelease: 1\nSummary: t\nLicense: MIT\nBuildArch: noarch\n{dependencies}\n%description\nt\n%files\n"
         );
         std::fs::write(&spec, text).unwrap();
         let top = format!("_topdir {}", tree.path().display());
@@ -501,8 +501,8 @@ fn dnf_installs_prepopulated_packages_while_upstream_is_down() {
     let node = Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"imirror-hello\"]\n"));
     let lines = format!("baseurl=http://{}/\nproxy=http://{}\n", origin.address(), node.address());
     // The first client downloads only the metadata.
-    let mut look = dnf_install(&lines, &tree.path().join("first"));
-    look.arg("--assumeno").output().unwrap();
+    let mut first_client = dnf_install(&lines, &tree.path().join("first"));
+    first_client.arg("--assumeno").output().unwrap();
     wait_for_prefetcher(&node, 3);
     assert_eq!(origin.body_bytes_sent("im-other-1.0-1.noarch.rpm"), 0);
     origin.set_down(true);

@@ -12,7 +12,7 @@ pub(super) struct BadInputCase {
     _group: String,
     pub(super) from: MisbehavingSide,
     #[serde(rename = "where")]
-    pub(super) place: ApplicableUrlForms,
+    pub(super) url_forms: ApplicableUrlForms,
     /// The script to send, with one character for each byte. `ScriptPlaceholders` defines placeholders such as `{BASE}`
     /// and `{HOST}`. The `script` module describes the commands between `<<` and `>>`, except for `<<NEXT>>`, which
     /// starts the next connection.
@@ -65,7 +65,7 @@ pub(super) struct ScriptPlaceholders {
     pub(super) base: String,
     /// The `Host` header, which names the origin in a proxy request and the node in a mirror request.
     pub(super) host: String,
-    pub(super) secret: u16,
+    pub(super) forbidden_port: u16,
     pub(super) node: String,
     pub(super) origin_port: u16,
 }
@@ -75,7 +75,7 @@ impl ScriptPlaceholders {
     pub(super) fn expand(&self, text: &str) -> String {
         text.replace("{BASE}", &self.base)
             .replace("{HOST}", &self.host)
-            .replace("{SECRET}", &self.secret.to_string())
+            .replace("{SECRET}", &self.forbidden_port.to_string())
             .replace("{PROXY}", &self.node)
             .replace("{ORIGIN_PORT}", &self.origin_port.to_string())
     }

@@ -42,8 +42,8 @@ enum RequestUrlForm {
 #[test]
 fn malformed_http_for_non_package_proxy_urls_is_handled_safely() {
     run_in_isolated_network(|| {
-        run_malformed_http_cases(&[(RequestUrlForm::Forward, "")], &|place| {
-            matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward)
+        run_malformed_http_cases(&[(RequestUrlForm::Forward, "")], &|url_forms| {
+            matches!(url_forms, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward)
         })
     });
 }
@@ -51,17 +51,17 @@ fn malformed_http_for_non_package_proxy_urls_is_handled_safely() {
 /// With `other = "rfc9111"`, the node also caches files that are not packages.
 #[test]
 fn malformed_http_is_handled_safely_when_all_content_is_cached() {
-    let which = |place| matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward);
+    let is_selected = |url_forms| matches!(url_forms, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward);
     run_in_isolated_network(move || {
-        run_cases_with_config("[freshness]\nother = \"rfc9111\"\n", &[(RequestUrlForm::Forward, "")], &which)
+        run_cases_with_config("[freshness]\nother = \"rfc9111\"\n", &[(RequestUrlForm::Forward, "")], &is_selected)
     });
 }
 
 #[test]
 fn malformed_http_for_package_proxy_urls_is_handled_safely() {
     run_in_isolated_network(|| {
-        run_malformed_http_cases(&[(RequestUrlForm::Forward, PACKAGE_PATH)], &|place| {
-            matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward)
+        run_malformed_http_cases(&[(RequestUrlForm::Forward, PACKAGE_PATH)], &|url_forms| {
+            matches!(url_forms, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward)
         })
     });
 }
@@ -69,8 +69,8 @@ fn malformed_http_for_package_proxy_urls_is_handled_safely() {
 #[test]
 fn malformed_http_for_non_package_mirror_urls_is_handled_safely() {
     run_in_isolated_network(|| {
-        run_malformed_http_cases(&[(RequestUrlForm::Mirror, "")], &|place| {
-            matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Mirror)
+        run_malformed_http_cases(&[(RequestUrlForm::Mirror, "")], &|url_forms| {
+            matches!(url_forms, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Mirror)
         })
     });
 }
@@ -78,8 +78,8 @@ fn malformed_http_for_non_package_mirror_urls_is_handled_safely() {
 #[test]
 fn malformed_http_for_package_mirror_urls_is_handled_safely() {
     run_in_isolated_network(|| {
-        run_malformed_http_cases(&[(RequestUrlForm::Mirror, PACKAGE_PATH)], &|place| {
-            matches!(place, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Mirror)
+        run_malformed_http_cases(&[(RequestUrlForm::Mirror, PACKAGE_PATH)], &|url_forms| {
+            matches!(url_forms, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Mirror)
         })
     });
 }
@@ -88,8 +88,8 @@ fn malformed_http_for_package_mirror_urls_is_handled_safely() {
 #[test]
 fn stalled_clients_and_servers_time_out() {
     run_in_isolated_network(|| {
-        run_malformed_http_cases(&[(RequestUrlForm::Forward, ""), (RequestUrlForm::Forward, PACKAGE_PATH)], &|place| {
-            place == ApplicableUrlForms::Slow
+        run_malformed_http_cases(&[(RequestUrlForm::Forward, ""), (RequestUrlForm::Forward, PACKAGE_PATH)], &|url_forms| {
+            url_forms == ApplicableUrlForms::Slow
         })
     });
 }
@@ -100,8 +100,8 @@ fn run_in_isolated_network(test: impl FnOnce() + Send + 'static) {
     with_loopback_only(move || {
         // Without `nodad`, nothing can listen on the address until duplicate address detection has finished.
         let v6 = "addr add fd00:ec2::254/128 dev lo nodad";
-        for words in ["addr add 169.254.169.254/32 dev lo", v6] {
-            assert!(Command::new("ip").args(words.split(' ')).status().expect("iproute2").success(), "ip {words}");
+        for arguments in ["addr add 169.254.169.254/32 dev lo", v6] {
+            assert!(Command::new("ip").args(arguments.split(' ')).status().expect("iproute2").success(), "ip {arguments}");
         }
         test();
     });
@@ -120,17 +120,17 @@ fn start_origin_and_node(more: &str) -> (Arc<Origin>, Node) {
     (origin, node)
 }
 
-fn run_malformed_http_cases(ways: &[(RequestUrlForm, &str)], which: &dyn Fn(ApplicableUrlForms) -> bool) {
-    run_cases_with_config("", ways, which);
+fn run_malformed_http_cases(forms: &[(RequestUrlForm, &str)], is_selected: &dyn Fn(ApplicableUrlForms) -> bool) {
+    run_cases_with_config("", forms, is_selected);
 }
 
 /// Runs the cases against a node with the extra configuration `more`. If `more` is not empty, the node is expected to
 /// cache all cacheable responses.
-fn run_cases_with_config(more: &str, ways: &[(RequestUrlForm, &str)], which: &dyn Fn(ApplicableUrlForms) -> bool) {
+fn run_cases_with_config(more: &str, forms: &[(RequestUrlForm, &str)], is_selected: &dyn Fn(ApplicableUrlForms) -> bool) {
     let (origin, mut node) = start_origin_and_node(more);
     let cases = cases::all_cases();
-    let chosen: Vec<_> = cases.iter().filter(|case| which(case.place)).collect();
-    let work: Vec<_> = ways.iter().flat_map(|way| chosen.iter().map(move |case| (*case, *way))).collect();
+    let chosen: Vec<_> = cases.iter().filter(|case| is_selected(case.url_forms)).collect();
+    let work: Vec<_> = forms.iter().flat_map(|form| chosen.iter().map(move |case| (*case, *form))).collect();
     let failures = run_cases_concurrently(&work, &node.address(), &origin, !more.is_empty());
     let table: String = failures.iter().map(|row| format!("{row}\n")).collect();
     assert!(failures.is_empty(), "{} of {} fail\n{table}", failures.len(), work.len());
@@ -146,20 +146,20 @@ fn run_cases_concurrently(
 ) -> Vec<String> {
     let next = AtomicUsize::new(0);
     // Slow cases mostly wait, so run all of them at once.
-    let players =
-        if work.iter().all(|(case, _)| case.place == ApplicableUrlForms::Slow) { work.len() } else { CONCURRENT_CASES };
+    let worker_count =
+        if work.iter().all(|(case, _)| case.url_forms == ApplicableUrlForms::Slow) { work.len() } else { CONCURRENT_CASES };
     let player = || {
         let mut rows = Vec::new();
-        while let Some((index, (case, way))) = {
+        while let Some((index, (case, form))) = {
             let index = next.fetch_add(1, Ordering::Relaxed);
-            work.get(index).map(|one| (index, one))
+            work.get(index).map(|item| (index, item))
         } {
-            rows.extend(run_case(case, *way, index, node, origin, stores_all).err().map(|row| (index, row)));
+            rows.extend(run_case(case, *form, index, node, origin, stores_all).err().map(|row| (index, row)));
         }
         rows
     };
     let mut rows: Vec<_> = std::thread::scope(|scope| {
-        let running: Vec<_> = (0..players).map(|_| scope.spawn(player)).collect();
+        let running: Vec<_> = (0..worker_count).map(|_| scope.spawn(player)).collect();
         running.into_iter().flat_map(|player| player.join().expect("the worker did not panic")).collect()
     });
     rows.sort();
@@ -169,53 +169,53 @@ fn run_cases_concurrently(
 /// Runs one test case with a URL path that no other case uses. On failure, returns a line for the failure report.
 fn run_case(
     case: &BadInputCase,
-    (way, suffix): (RequestUrlForm, &str),
+    (form, suffix): (RequestUrlForm, &str),
     index: usize,
     node: &str,
     origin: &Origin,
     stores_all: bool,
 ) -> Result<(), String> {
     let authority = origin.authority();
-    let (base, host) = match way {
+    let (base, host) = match form {
         RequestUrlForm::Forward => (format!("http://{authority}"), authority.clone()),
         RequestUrlForm::Mirror => (format!("/{authority}"), node.to_owned()),
     };
-    let secret = origin.forbidden_port();
-    let macros =
-        ScriptPlaceholders { base: base.clone(), host, secret, node: node.to_owned(), origin_port: origin.port };
-    let mark = format!("mark{index:03}");
-    let path = format!("/{mark}{suffix}");
-    let plain = macros.expand(&format!("GET {{BASE}}{path} HTTP/1.1\r\nHost: {{HOST}}\r\n\r\n"));
+    let forbidden_port = origin.forbidden_port();
+    let placeholders =
+        ScriptPlaceholders { base: base.clone(), host, forbidden_port, node: node.to_owned(), origin_port: origin.port };
+    let marker = format!("mark{index:03}");
+    let path = format!("/{marker}{suffix}");
+    let plain = placeholders.expand(&format!("GET {{BASE}}{path} HTTP/1.1\r\nHost: {{HOST}}\r\n\r\n"));
     let scripts = match case.from {
         MisbehavingSide::Client => {
-            macros.expand(&case.raw).replace("{P}", &path).split("<<NEXT>>").map(str::to_owned).collect()
+            placeholders.expand(&case.raw).replace("{P}", &path).split("<<NEXT>>").map(str::to_owned).collect()
         }
         MisbehavingSide::Upstream => {
             // In the origin's response, `{HOST}` is always the origin, regardless of the request form.
             origin.set_scripted_response(
-                &mark,
-                ScriptPlaceholders { host: authority.clone(), ..macros }.expand(&case.raw),
+                &marker,
+                ScriptPlaceholders { host: authority.clone(), ..placeholders }.expand(&case.raw),
             );
             vec![plain.clone()]
         }
     };
-    let (timeout, second) = match case.place {
+    let (timeout, follow_up_timeout) = match case.url_forms {
         ApplicableUrlForms::Slow => (Timeouts::SLOW_CASE, Timeouts::FOLLOW_UP_REQUEST),
         _ => (Timeouts::ORDINARY, Timeouts::ORDINARY),
     };
-    let trespasses = origin.forbidden_connections().len();
+    let forbidden_before = origin.forbidden_connections().len();
     let exchanges = scripts.iter().map(|script| player::run_client_script(node, script, timeout)).collect();
-    let seen = origin.requests_containing(&mark);
-    let again = case.also.iter().any(|token| matches!(token.as_str(), "not-cached" | "no-cookie-replay")).then(|| {
+    let origin_requests = origin.requests_containing(&marker);
+    let follow_up = case.also.iter().any(|token| matches!(token.as_str(), "not-cached" | "no-cookie-replay")).then(|| {
         let exchange =
-            player::run_client_script(node, &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"), second);
-        (exchange, origin.requests_containing(&mark).len() > seen.len())
+            player::run_client_script(node, &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"), follow_up_timeout);
+        (exchange, origin.requests_containing(&marker).len() > origin_requests.len())
     });
-    let trespassed = origin.forbidden_connections().len() > trespasses;
+    let reached_forbidden_address = origin.forbidden_connections().len() > forbidden_before;
     let stored = stores_all || !suffix.is_empty();
-    let course = Transcript { case, exchanges, seen, again, base, authority, stored, trespassed };
-    let verdict = course.verdict().and_then(|()| check_node_still_serves(node, origin, index));
-    verdict.map_err(|wrong| format!("{:32} {wrong}\n    got  {}\n    why  {}", case.name, course.summary(), case.why))
+    let transcript = Transcript { case, exchanges, origin_requests, follow_up, base, authority, stored, reached_forbidden_address };
+    let verdict = transcript.verdict().and_then(|()| check_node_still_serves(node, origin, index));
+    verdict.map_err(|failure| format!("{:32} {failure}\n    got  {}\n    why  {}", case.name, transcript.summary(), case.why))
 }
 
 /// Checks that the node still handles a normal request.

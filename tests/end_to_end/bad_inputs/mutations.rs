@@ -56,20 +56,20 @@ const TRICKY_BYTE_SEQUENCES: [&[u8]; 24] = [
 fn request_split_at_any_byte_gets_the_same_response() {
     run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
-        let at = node.address();
+        let address = node.address();
         let requests: Vec<_> =
             valid_requests(&origin, "split").into_iter().map(|r| with_connection_close(&r)).collect();
-        let whole: Vec<_> = requests.iter().map(|r| send_in_pieces(&at, &[r])).collect();
+        let whole: Vec<_> = requests.iter().map(|r| send_in_pieces(&address, &[r])).collect();
         let cuts: Vec<_> =
-            requests.iter().enumerate().flat_map(|(which, r)| (1..r.len()).map(move |cut| (which, cut))).collect();
+            requests.iter().enumerate().flat_map(|(request_index, r)| (1..r.len()).map(move |cut| (request_index, cut))).collect();
         run_checks_in_parallel(cuts.len(), |index| {
-            let (which, cut) = cuts[index];
-            let (first, second) = requests[which].split_at(cut);
-            let got = response_summary(&send_in_pieces(&at, &[first, second]));
-            let expected = response_summary(&whole[which]);
-            match got == expected && !got.is_empty() {
+            let (request_index, cut) = cuts[index];
+            let (first, second) = requests[request_index].split_at(cut);
+            let actual = response_summary(&send_in_pieces(&address, &[first, second]));
+            let expected = response_summary(&whole[request_index]);
+            match actual == expected && !actual.is_empty() {
                 true => Ok(()),
-                false => Err(format!("cut at {cut}: {}\n{got:?}\nand not\n{expected:?}", printable(&requests[which]))),
+                false => Err(format!("cut at {cut}: {}\n{actual:?}\nand not\n{expected:?}", printable(&requests[request_index]))),
             }
         });
         assert_node_behaved_safely(&mut node, &origin);
@@ -81,14 +81,14 @@ fn request_split_at_any_byte_gets_the_same_response() {
 fn pipelined_requests_get_their_responses_in_order() {
     run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
-        let at = node.address();
+        let address = node.address();
         run_checks_in_parallel(PIPELINED_SEQUENCE_COUNT, |index| {
             let mut random = Random::new(RANDOM_SEED, index);
             let count = 2 + random.below(6);
             let paths: Vec<_> =
                 (0..count).map(|n| format!("/row{index}/{n}{}", random.choose(&["", PACKAGE_PATH]))).collect();
             let host = origin.authority();
-            let mut row: Vec<u8> = Vec::new();
+            let mut pipeline: Vec<u8> = Vec::new();
             for (n, path) in paths.iter().enumerate() {
                 let end = if n + 1 == count { "Connection: close\r\n" } else { "" };
                 let (method, body) = *random.choose(&[
@@ -96,19 +96,19 @@ fn pipelined_requests_get_their_responses_in_order() {
                     ("POST", "Content-Length: 5\r\n\r\nhello"),
                     ("POST", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"),
                 ]);
-                row.extend(format!("{method} http://{host}{path} HTTP/1.1\r\nHost: {host}\r\n{end}{body}").bytes());
+                pipeline.extend(format!("{method} http://{host}{path} HTTP/1.1\r\nHost: {host}\r\n{end}{body}").bytes());
             }
-            let (first, second) = row.split_at(random.below(row.len()));
-            let exchange = send_in_pieces(&at, &[first, second]);
-            let own = |(response, path): (&Response, &String)| {
+            let (first, second) = pipeline.split_at(random.below(pipeline.len()));
+            let exchange = send_in_pieces(&address, &[first, second]);
+            let matches_request = |(response, path): (&Response, &String)| {
                 response.status == 200
                     && response.end == Completeness::Whole
                     && response.contains_text(&format!("TARGET={path}\n"))
             };
             let responses: Vec<_> = exchange.responses.iter().filter(|response| response.status >= 200).collect();
-            match responses.len() == count && responses.into_iter().zip(&paths).all(own) {
+            match responses.len() == count && responses.into_iter().zip(&paths).all(matches_request) {
                 true => verdict::check_no_garbage_or_leak(&exchange),
-                false => Err(format!("{}\n{:?}", printable(&row), response_summary(&exchange))),
+                false => Err(format!("{}\n{:?}", printable(&pipeline), response_summary(&exchange))),
             }
         });
         assert_origin_requests_unambiguous(&origin);
@@ -122,23 +122,23 @@ fn pipelined_requests_get_their_responses_in_order() {
 fn damaged_requests_get_a_response_and_affect_no_other_client() {
     run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
-        let at = node.address();
+        let address = node.address();
         // Leave out HEAD requests: once the method is damaged, it is unclear whether the response has a body.
-        let mut sound = valid_requests(&origin, "damaged");
-        sound.retain(|request| !request.starts_with(b"HEAD"));
+        let mut valid = valid_requests(&origin, "damaged");
+        valid.retain(|request| !request.starts_with(b"HEAD"));
         run_checks_in_parallel(MUTATED_REQUEST_COUNT, |index| {
             let mut random = Random::new(RANDOM_SEED, index);
-            let damaged = mutated_request(&sound, &mut random);
+            let damaged = mutated_request(&valid, &mut random);
             let (first, second) = damaged.split_at(random.below(damaged.len() + 1));
             let steps = [Step::Send(first.to_vec()), Step::Send(second.to_vec()), Step::Finish];
-            let exchange = player::run_exchange(&at, &steps, Timeouts::ORDINARY);
+            let exchange = player::run_exchange(&address, &steps, Timeouts::ORDINARY);
             let ended = match exchange.closed {
                 true => verdict::check_no_garbage_or_leak(&exchange),
                 false => Err("the node holds on to a client that has gone".into()),
             };
             ended
-                .and_then(|()| check_node_still_serves(&at, &origin, index))
-                .map_err(|wrong| format!("{wrong}: {}", printable(&damaged)))
+                .and_then(|()| check_node_still_serves(&address, &origin, index))
+                .map_err(|failure| format!("{failure}: {}", printable(&damaged)))
         });
         assert_origin_requests_unambiguous(&origin);
         assert_node_behaved_safely(&mut node, &origin);
@@ -173,11 +173,11 @@ fn with_connection_close(request: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a request with one to four mutations, sometimes followed by another request.
-fn mutated_request(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
-    let mut bytes = random.choose(sound).clone();
+fn mutated_request(valid: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
+    let mut bytes = random.choose(valid).clone();
     if random.below(4) == 0 {
-        let behind: &Vec<u8> = random.choose(sound);
-        bytes.extend_from_slice(behind);
+        let next_request: &Vec<u8> = random.choose(valid);
+        bytes.extend_from_slice(next_request);
     }
     for _ in 0..1 + random.below(4) {
         let at = random.below(bytes.len() + 1);
@@ -188,8 +188,8 @@ fn mutated_request(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
             2 => drop(bytes.splice(at..at, random.choose(&TRICKY_BYTE_SEQUENCES).iter().copied())),
             3 => drop(bytes.drain(at..until)),
             4 => {
-                let again = bytes[at..until].to_vec();
-                drop(bytes.splice(at..at, again.iter().copied().cycle().take(again.len() * (1 + random.below(20)))));
+                let repeated = bytes[at..until].to_vec();
+                drop(bytes.splice(at..at, repeated.iter().copied().cycle().take(repeated.len() * (1 + random.below(20)))));
             }
             5 => bytes.truncate(at),
             6 => {
@@ -205,8 +205,8 @@ fn mutated_request(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
 /// Removes a line, duplicates it or changes its line ending.
 fn mutate_one_line(bytes: &mut Vec<u8>, random: &mut Random) {
     let ends: Vec<_> = (1..bytes.len()).filter(|at| bytes[at - 1..=*at] == *b"\r\n").map(|at| at + 1).collect();
-    let Some(which) = (!ends.is_empty()).then(|| random.below(ends.len())) else { return };
-    let (start, end) = (if which == 0 { 0 } else { ends[which - 1] }, ends[which]);
+    let Some(line_index) = (!ends.is_empty()).then(|| random.below(ends.len())) else { return };
+    let (start, end) = (if line_index == 0 { 0 } else { ends[line_index - 1] }, ends[line_index]);
     let line = bytes[start..end].to_vec();
     match random.below(3) {
         0 => drop(bytes.drain(start..end)),
@@ -217,8 +217,8 @@ fn mutate_one_line(bytes: &mut Vec<u8>, random: &mut Random) {
 
 /// Sends the pieces with short pauses, so that the node reads them separately, and then reads the whole response.
 fn send_in_pieces(node: &str, pieces: &[&[u8]]) -> ConnectionRecord {
-    let moment = Step::Sleep(Duration::from_millis(1));
-    let steps: Vec<_> = pieces.iter().flat_map(|piece| [Step::Send(piece.to_vec()), moment.clone()]).collect();
+    let pause = Step::Sleep(Duration::from_millis(1));
+    let steps: Vec<_> = pieces.iter().flat_map(|piece| [Step::Send(piece.to_vec()), pause.clone()]).collect();
     player::run_exchange(node, &steps, Timeouts::ORDINARY)
 }
 
@@ -234,18 +234,18 @@ fn printable(bytes: &[u8]) -> String {
 }
 
 fn assert_origin_requests_unambiguous(origin: &Arc<Origin>) {
-    for seen in origin.all_requests() {
+    for request in origin.all_requests() {
         assert!(
-            verdict::is_unambiguous_request(&seen),
+            verdict::is_unambiguous_request(&request),
             "the origin was sent {} {}",
-            printable(&seen.head),
-            printable(&seen.body)
+            printable(&request.head),
+            printable(&request.body)
         );
     }
 }
 
-/// Runs `one` for `count` indices on several threads and reports the failures.
-fn run_checks_in_parallel(count: usize, one: impl Fn(usize) -> Result<(), String> + Sync) {
+/// Runs `check` for `count` indices on several threads and reports the failures.
+fn run_checks_in_parallel(count: usize, check: impl Fn(usize) -> Result<(), String> + Sync) {
     let next = AtomicUsize::new(0);
     let worker = || {
         let mut failures = Vec::new();
@@ -254,7 +254,7 @@ fn run_checks_in_parallel(count: usize, one: impl Fn(usize) -> Result<(), String
             if index >= count {
                 return failures;
             }
-            failures.extend(one(index).err().map(|wrong| format!("{index}: {wrong}\n")));
+            failures.extend(check(index).err().map(|failure| format!("{index}: {failure}\n")));
         }
     };
     let failures: Vec<String> = std::thread::scope(|scope| {
@@ -290,7 +290,7 @@ impl Random {
         self.next() as u8
     }
 
-    fn choose<'a, T>(&mut self, of: &'a [T]) -> &'a T {
-        &of[self.below(of.len())]
+    fn choose<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len())]
     }
 }

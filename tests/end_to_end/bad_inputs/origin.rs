@@ -67,22 +67,22 @@ pub(super) struct Origin {
     pub(super) port: u16,
     requests: Mutex<Vec<RecordedRequest>>,
     /// The scripted responses, keyed by a marker in the request path.
-    lies: Mutex<HashMap<String, String>>,
-    trespasses: Mutex<Vec<String>>,
+    scripts: Mutex<HashMap<String, String>>,
+    forbidden_connections: Mutex<Vec<String>>,
 }
 
 impl Origin {
     /// Starts the origin on loopback. Also listens on a second port on all local addresses, which the node must never
     /// contact.
     pub(super) fn start() -> Arc<Self> {
-        let (listener, secret) = bind_origin_and_forbidden_ports();
+        let (listener, forbidden_listener) = bind_origin_and_forbidden_ports();
         let origin = Arc::new(Self {
             port: listener.local_addr().unwrap().port(),
             requests: Mutex::default(),
-            lies: Mutex::default(),
-            trespasses: Mutex::default(),
+            scripts: Mutex::default(),
+            forbidden_connections: Mutex::default(),
         });
-        origin.clone().record_forbidden_connections(secret);
+        origin.clone().record_forbidden_connections(forbidden_listener);
         let served = origin.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -107,10 +107,10 @@ impl Origin {
             for mut stream in listener.incoming().flatten() {
                 let mut head = [0; 1024];
                 let _ = stream.set_read_timeout(Some(Duration::from_millis(500)));
-                self.trespasses.lock().unwrap().push(format!("at {:?}", stream.local_addr()));
+                self.forbidden_connections.lock().unwrap().push(format!("at {:?}", stream.local_addr()));
                 let len = stream.read(&mut head).unwrap_or(0);
                 let text = format!("with {:?}", String::from_utf8_lossy(&head[..len]));
-                self.trespasses.lock().unwrap().push(text);
+                self.forbidden_connections.lock().unwrap().push(text);
                 let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 6\r\nConnection: close\r\n\r\nSECRET");
             }
         });
@@ -118,18 +118,18 @@ impl Origin {
 
     /// Returns the requests to the listeners that must not be reached.
     pub(super) fn forbidden_connections(&self) -> Vec<String> {
-        self.trespasses.lock().unwrap().clone()
+        self.forbidden_connections.lock().unwrap().clone()
     }
 
-    /// Responds with `script` to requests whose path contains `mark`. `{P}` in the script is replaced with the path.
-    pub(super) fn set_scripted_response(&self, mark: &str, script: String) {
-        self.lies.lock().unwrap().insert(mark.to_owned(), script);
+    /// Responds with `script` to requests whose path contains `marker`. `{P}` in the script is replaced with the path.
+    pub(super) fn set_scripted_response(&self, marker: &str, script: String) {
+        self.scripts.lock().unwrap().insert(marker.to_owned(), script);
     }
 
-    /// Returns the requests that contain `mark` in their request line or headers.
-    pub(super) fn requests_containing(&self, mark: &str) -> Vec<RecordedRequest> {
-        let has_mark = |seen: &&RecordedRequest| seen.head.windows(mark.len()).any(|w| w == mark.as_bytes());
-        self.requests.lock().unwrap().iter().filter(has_mark).cloned().collect()
+    /// Returns the requests that contain `marker` in their request line or headers.
+    pub(super) fn requests_containing(&self, marker: &str) -> Vec<RecordedRequest> {
+        let has_marker = |request: &&RecordedRequest| request.head.windows(marker.len()).any(|w| w == marker.as_bytes());
+        self.requests.lock().unwrap().iter().filter(has_marker).cloned().collect()
     }
 
     /// Returns all requests received so far.
@@ -141,16 +141,16 @@ impl Origin {
         let mut reader = BufReader::new(stream.try_clone().unwrap());
         // Keep the sender of the cancellation channel alive, so that a scripted response is never cancelled. If the
         // node disconnects, a write error ends the script.
-        let (_going, over) = mpsc::channel();
-        while let Some((seen, index)) = self.read_request(&mut reader) {
-            let path = seen.path().to_owned();
-            let lie = {
-                let lies = self.lies.lock().unwrap();
-                lies.iter().find(|(mark, _)| path.contains(mark.as_str())).map(|(_, script)| script.clone())
+        let (_cancel_sender, cancelled) = mpsc::channel();
+        while let Some((request, index)) = self.read_request(&mut reader) {
+            let path = request.path().to_owned();
+            let scripted_response = {
+                let scripts = self.scripts.lock().unwrap();
+                scripts.iter().find(|(marker, _)| path.contains(marker.as_str())).map(|(_, script)| script.clone())
             };
-            let done = match lie {
-                Some(script) => script::run_script(&script::parse(&script.replace("{P}", &path)), &mut stream, &over),
-                None => stream.write_all(&default_response(&seen)).map(|()| ConnectionState::Open),
+            let done = match scripted_response {
+                Some(script) => script::run_script(&script::parse(&script.replace("{P}", &path)), &mut stream, &cancelled),
+                None => stream.write_all(&default_response(&request)).map(|()| ConnectionState::Open),
             };
             let broken = self.requests.lock().unwrap()[index].bad_chunk;
             if broken || !matches!(done, Ok(ConnectionState::Open)) {
@@ -169,16 +169,16 @@ impl Origin {
                 return None;
             }
         }
-        let mut seen = RecordedRequest::parse(head);
+        let mut request = RecordedRequest::parse(head);
         let index = {
             let mut requests = self.requests.lock().unwrap();
-            requests.push(seen.clone());
+            requests.push(request.clone());
             requests.len() - 1
         };
         let _ = reader.get_ref().set_read_timeout(Some(Duration::from_secs(5)));
-        let read = read_body(reader, &mut seen);
-        self.requests.lock().unwrap()[index] = seen.clone();
-        read.map(|()| (seen, index))
+        let read = read_body(reader, &mut request);
+        self.requests.lock().unwrap()[index] = request.clone();
+        read.map(|()| (request, index))
     }
 }
 
@@ -202,23 +202,23 @@ impl RecordedRequest {
     }
 }
 
-/// Reads the request body into `seen`. Returns `None` if the body does not arrive.
-fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut RecordedRequest) -> Option<()> {
+/// Reads the request body into `request`. Returns `None` if the body does not arrive.
+fn read_body(reader: &mut BufReader<TcpStream>, request: &mut RecordedRequest) -> Option<()> {
     let chunked =
-        seen.header_values("transfer-encoding").last().is_some_and(|v| v.to_ascii_lowercase().contains("chunked"));
+        request.header_values("transfer-encoding").last().is_some_and(|v| v.to_ascii_lowercase().contains("chunked"));
     if !chunked {
-        let length = seen.header_values("content-length").first().and_then(|v| v.parse::<usize>().ok());
-        seen.body = vec![0; length.unwrap_or(0).min(BODY_BYTES_MAX)];
-        return reader.read_exact(&mut seen.body).ok();
+        let length = request.header_values("content-length").first().and_then(|v| v.parse::<usize>().ok());
+        request.body = vec![0; length.unwrap_or(0).min(BODY_BYTES_MAX)];
+        return reader.read_exact(&mut request.body).ok();
     }
     loop {
         let mut line = Vec::new();
         // Stop at an incomplete line, so that a truncated body is not reported as malformed chunked encoding.
         reader.read_until(b'\n', &mut line).ok().filter(|_| line.ends_with(b"\n"))?;
-        seen.body.extend_from_slice(&line);
+        request.body.extend_from_slice(&line);
         let size = String::from_utf8_lossy(&line).split(';').next().unwrap_or_default().trim().to_owned();
         let Some(size) = usize::from_str_radix(&size, 16).ok().filter(|size| *size <= BODY_BYTES_MAX) else {
-            seen.bad_chunk = true;
+            request.bad_chunk = true;
             return Some(());
         };
         if size == 0 {
@@ -226,12 +226,12 @@ fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut RecordedRequest) -> O
         }
         let mut chunk = vec![0; size + 2];
         reader.read_exact(&mut chunk).ok()?;
-        seen.body.extend_from_slice(&chunk);
+        request.body.extend_from_slice(&chunk);
     }
     loop {
         let mut trailer = Vec::new();
         reader.read_until(b'\n', &mut trailer).ok()?;
-        seen.body.extend_from_slice(&trailer);
+        request.body.extend_from_slice(&trailer);
         if matches!(trailer.as_slice(), b"\r\n" | b"\n" | b"") {
             return Some(());
         }
@@ -240,23 +240,23 @@ fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut RecordedRequest) -> O
 
 /// Returns a valid response that echoes the request. `?size=N` lengthens it, and `?vary=1` or `?vary=star` adds a
 /// `Vary` header.
-fn default_response(seen: &RecordedRequest) -> Vec<u8> {
-    let line = |name: &str, label: &str| format!("{label}={}\n", seen.header_values(name).join(","));
-    let mirrored: String =
-        REFLECTED_HEADERS.iter().filter(|name| seen.has_header(name)).map(|name| line(name, name)).collect();
-    let size = seen.target.split_once("size=").map_or("", |(_, rest)| rest);
+fn default_response(request: &RecordedRequest) -> Vec<u8> {
+    let line = |name: &str, label: &str| format!("{label}={}\n", request.header_values(name).join(","));
+    let reflected: String =
+        REFLECTED_HEADERS.iter().filter(|name| request.has_header(name)).map(|name| line(name, name)).collect();
+    let size = request.target.split_once("size=").map_or("", |(_, rest)| rest);
     let digits = size.find(|c: char| !c.is_ascii_digit()).unwrap_or(size.len());
     let body = format!(
-        "METHOD={}\nTARGET={}\n{}{}{mirrored}END\n{}",
-        seen.method,
-        seen.path(),
+        "METHOD={}\nTARGET={}\n{}{}{reflected}END\n{}",
+        request.method,
+        request.path(),
         line("host", "HOST"),
         line("accept-encoding", "AE"),
         "z".repeat(size[..digits].parse().unwrap_or(0))
     );
     let vary = match () {
-        () if seen.target.contains("vary=1") => "Vary: Accept-Encoding\r\n",
-        () if seen.target.contains("vary=star") => "Vary: *\r\n",
+        () if request.target.contains("vary=1") => "Vary: Accept-Encoding\r\n",
+        () if request.target.contains("vary=star") => "Vary: *\r\n",
         () => "",
     };
     let head = format!(
@@ -264,7 +264,7 @@ fn default_response(seen: &RecordedRequest) -> Vec<u8> {
          Content-Length: {}\r\n\r\n",
         body.chars().count()
     );
-    script::latin1(&if seen.method == "HEAD" { head } else { head + &body })
+    script::latin1(&if request.method == "HEAD" { head } else { head + &body })
 }
 
 /// Binds a free port for the origin. Also binds that port number plus 777 on all IPv4 and IPv6 addresses, as the port
@@ -273,8 +273,8 @@ fn bind_origin_and_forbidden_ports() -> (TcpListener, TcpListener) {
     for _ in 0..100 {
         let origin = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = origin.local_addr().unwrap().port();
-        if let Some(Ok(secret)) = port.checked_add(777).map(|port| TcpListener::bind(("::", port))) {
-            return (origin, secret);
+        if let Some(Ok(forbidden_listener)) = port.checked_add(777).map(|port| TcpListener::bind(("::", port))) {
+            return (origin, forbidden_listener);
         }
     }
     panic!("no pair of ports is free");

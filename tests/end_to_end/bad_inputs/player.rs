@@ -52,7 +52,7 @@ pub(super) struct ConnectionRecord {
     pub(super) data: Vec<u8>,
     /// Whether the node closed the connection.
     pub(super) closed: bool,
-    pub(super) took: Duration,
+    pub(super) elapsed: Duration,
 }
 
 /// A final or interim response.
@@ -112,25 +112,25 @@ pub(super) fn run_exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Con
         return exchange;
     };
     stream.set_nodelay(true).expect("TCP_NODELAY can be set");
-    let mut writing = stream.try_clone().expect("a descriptor");
-    let (going, over) = mpsc::channel();
-    let deaf = steps.iter().any(|step| matches!(step, Step::NoRead(_)));
+    let mut write_stream = stream.try_clone().expect("a descriptor");
+    let (cancel_sender, cancelled) = mpsc::channel();
+    let delays_reading = steps.iter().any(|step| matches!(step, Step::NoRead(_)));
     // A client that has announced its last request waits for the node to close the connection.
     let waits_for_close = sent.contains("Connection: close") || steps.contains(&Step::Finish);
     let steps = steps.to_vec();
-    let writer = std::thread::spawn(move || drop(script::run_script(&steps, &mut writing, &over)));
-    let writer = match deaf {
+    let writer = std::thread::spawn(move || drop(script::run_script(&steps, &mut write_stream, &cancelled)));
+    let writer = match delays_reading {
         true => writer.join().map(|()| None).expect("the writer did not panic"),
         false => Some(writer),
     };
     let head_only = first_line.starts_with("HEAD ");
     exchange.read(&stream, timeout.for_request_size(sent.len()), waits_for_close, head_only);
     let _ = script::reset_on_close(&stream);
-    drop(going);
+    drop(cancel_sender);
     let _ = stream.shutdown(std::net::Shutdown::Both);
     writer.into_iter().for_each(|writer| writer.join().expect("the writer did not panic"));
     (exchange.responses, exchange.garbage) = parse_responses(&exchange.data, head_only);
-    exchange.took = start.elapsed();
+    exchange.elapsed = start.elapsed();
     exchange
 }
 

@@ -54,14 +54,14 @@ pub(super) fn parse(script: &str) -> Vec<Step> {
     let mut text = Vec::new();
     let mut rest = script;
     while let Some((before, more)) = rest.split_once("<<") {
-        let (inside, after) = more.split_once(">>").expect("each `<<` has a closing `>>`");
+        let (command, after) = more.split_once(">>").expect("each `<<` has a closing `>>`");
         text.extend(latin1(before));
         rest = after;
-        match parse_repetition(inside) {
+        match parse_repetition(command) {
             Some(bytes) => text.extend(bytes),
             None => {
                 push_pending_send_step(&mut text, &mut steps);
-                steps.push(parse_command(inside));
+                steps.push(parse_command(command));
             }
         }
     }
@@ -76,26 +76,26 @@ fn push_pending_send_step(text: &mut Vec<u8>, steps: &mut Vec<Step>) {
     }
 }
 
-fn parse_repetition(inside: &str) -> Option<Vec<u8>> {
-    let (count, text) = inside.split_once('*')?;
+fn parse_repetition(command: &str) -> Option<Vec<u8>> {
+    let (count, text) = command.split_once('*')?;
     Some(latin1(text).repeat(count.parse().ok()?))
 }
 
-fn parse_command(inside: &str) -> Step {
-    let (word, arguments) = inside.split_once(' ').unwrap_or((inside, ""));
+fn parse_command(command: &str) -> Step {
+    let (name, arguments) = command.split_once(' ').unwrap_or((command, ""));
     let seconds = |text: &str| Duration::from_secs_f64(text.parse().expect("seconds"));
-    match word {
+    match name {
         "FIN" => Step::Finish,
         "CLOSE" => Step::Close,
         "RST" => Step::Reset,
         "SLEEP" => Step::Sleep(seconds(arguments)),
         "NOREAD" => Step::NoRead(seconds(arguments)),
         "DRIP" => {
-            let (count, apart) = arguments.split_once(' ').expect("count and seconds");
-            Step::Drip(count.parse().expect("a count"), seconds(apart))
+            let (count, interval) = arguments.split_once(' ').expect("count and seconds");
+            Step::Drip(count.parse().expect("a count"), seconds(interval))
         }
         "INF" => Step::Endless(latin1(&arguments.replace("{32768}", &"z".repeat(32768)))),
-        _ => panic!("unknown command: {word}"),
+        _ => panic!("unknown command: {name}"),
     }
 }
 
@@ -104,8 +104,8 @@ pub(super) fn latin1(text: &str) -> Vec<u8> {
 }
 
 /// Runs the steps of a script on `stream`. Stops early if the connection ends, or if the caller cancels the script by
-/// dropping the sender of the channel `over`.
-pub(super) fn run_script(steps: &[Step], stream: &mut TcpStream, over: &Receiver<()>) -> io::Result<ConnectionState> {
+/// dropping the sender of the channel `cancelled`.
+pub(super) fn run_script(steps: &[Step], stream: &mut TcpStream, cancelled: &Receiver<()>) -> io::Result<ConnectionState> {
     for step in steps {
         match step {
             Step::Send(bytes) => stream.write_all(bytes)?,
@@ -113,15 +113,15 @@ pub(super) fn run_script(steps: &[Step], stream: &mut TcpStream, over: &Receiver
             Step::Close => return Ok(ConnectionState::Ended),
             Step::Reset => {
                 // Give the peer time to read, because a reset discards unread data.
-                pause(over, Duration::from_millis(200))?;
+                pause(cancelled, Duration::from_millis(200))?;
                 reset_on_close(stream)?;
                 return Ok(ConnectionState::Ended);
             }
-            Step::Sleep(time) | Step::NoRead(time) => pause(over, *time)?,
-            Step::Drip(count, apart) => {
+            Step::Sleep(time) | Step::NoRead(time) => pause(cancelled, *time)?,
+            Step::Drip(count, interval) => {
                 for _ in 0..*count {
                     stream.write_all(b"a")?;
-                    pause(over, *apart)?;
+                    pause(cancelled, *interval)?;
                 }
             }
             Step::Endless(block) => {
@@ -141,8 +141,8 @@ pub(super) fn reset_on_close(stream: &TcpStream) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_socket_linger(stream, Some(Duration::ZERO))?)
 }
 
-fn pause(over: &Receiver<()>, time: Duration) -> io::Result<()> {
-    match over.recv_timeout(time) {
+fn pause(cancelled: &Receiver<()>, time: Duration) -> io::Result<()> {
+    match cancelled.recv_timeout(time) {
         Err(RecvTimeoutError::Timeout) => Ok(()),
         _ => Err(io::ErrorKind::Interrupted.into()),
     }

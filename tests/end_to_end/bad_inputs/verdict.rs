@@ -13,9 +13,9 @@ pub(super) struct Transcript<'a> {
     /// outcomes that the test case lists as safe.
     pub(super) exchanges: Vec<ConnectionRecord>,
     /// The requests that the origin received during the exchanges.
-    pub(super) seen: Vec<RecordedRequest>,
+    pub(super) origin_requests: Vec<RecordedRequest>,
     /// A later plain GET of the same path, and whether it reached the origin.
-    pub(super) again: Option<(ConnectionRecord, bool)>,
+    pub(super) follow_up: Option<(ConnectionRecord, bool)>,
     /// The target prefix that the node strips before forwarding: `http://HOST` or `/HOST`.
     pub(super) base: String,
     /// The origin's host and port.
@@ -23,7 +23,7 @@ pub(super) struct Transcript<'a> {
     /// Whether the node caches this kind of path.
     pub(super) stored: bool,
     /// Whether the node connected to an address that it must never contact while this test case ran.
-    pub(super) trespassed: bool,
+    pub(super) reached_forbidden_address: bool,
 }
 
 impl Transcript<'_> {
@@ -44,7 +44,7 @@ impl Transcript<'_> {
 
     /// Returns a short description for the table of failures.
     pub(super) fn summary(&self) -> String {
-        let one = |exchange: &ConnectionRecord| {
+        let summarise = |exchange: &ConnectionRecord| {
             let ends = exchange.responses.iter().take(3).map(|response| match response.end {
                 Completeness::Whole => response.status.to_string(),
                 Completeness::Cut => format!("{}!cut", response.status),
@@ -56,21 +56,21 @@ impl Transcript<'_> {
             }
             words.join(" ")
         };
-        let mut text: Vec<_> = self.exchanges.iter().map(one).collect();
-        if let Some((again, asked)) = &self.again {
-            text.push(format!("again{}: {}", if *asked { " (upstream)" } else { "" }, one(again)));
+        let mut text: Vec<_> = self.exchanges.iter().map(summarise).collect();
+        if let Some((follow_up, reached_origin)) = &self.follow_up {
+            text.push(format!("again{}: {}", if *reached_origin { " (upstream)" } else { "" }, summarise(follow_up)));
         }
-        format!("{} [upstream {}]", text.join("; "), self.seen.len())
+        format!("{} [upstream {}]", text.join("; "), self.origin_requests.len())
     }
 
     /// Checks the safety conditions that every test case must meet, whichever outcomes it lists as acceptable.
     fn check_common_invariants(&self) -> Result<(), String> {
-        if self.trespassed {
+        if self.reached_forbidden_address {
             return Err("the node connected to a forbidden listener".into());
         }
         self.exchanges
             .iter()
-            .chain(self.again.as_ref().map(|(exchange, _)| exchange))
+            .chain(self.follow_up.as_ref().map(|(exchange, _)| exchange))
             .try_for_each(check_no_garbage_or_leak)?;
         match self.case.from {
             MisbehavingSide::Client => self.exchanges.iter().try_for_each(check_responses),
@@ -96,8 +96,8 @@ impl Transcript<'_> {
                     && (exchange.responses.is_empty()
                         || exchange.responses.iter().any(|response| response.end == Completeness::Cut))
             }
-            "timely-head" => status.is_some() && exchange.took < Duration::from_secs(60),
-            "clean" => self.seen.iter().all(is_unambiguous_request),
+            "timely-head" => status.is_some() && exchange.elapsed < Duration::from_secs(60),
+            "clean" => self.origin_requests.iter().all(is_unambiguous_request),
             _ => panic!("{}: unknown result {token}", self.case.name),
         }
     }
@@ -105,36 +105,36 @@ impl Transcript<'_> {
     /// Returns whether the additional condition named by `token` holds.
     fn extra_condition_holds(&self, token: &str) -> bool {
         let counts = |prefix: &str| token.strip_prefix(prefix).map(|count| count.parse::<usize>().unwrap());
-        if let Some(most) = counts("upstream<=") {
-            return self.seen.len() <= most;
+        if let Some(max) = counts("upstream<=") {
+            return self.origin_requests.len() <= max;
         }
-        if let Some(least) = counts("upstream>=") {
-            return self.seen.len() >= least;
+        if let Some(min) = counts("upstream>=") {
+            return self.origin_requests.len() >= min;
         }
         if let Some(times) = counts("amp<=") {
             let bytes: usize = self.exchanges.iter().map(|exchange| exchange.data.len()).sum();
             return bytes <= times * 600 + 4096;
         }
-        let all = |right: &dyn Fn(&RecordedRequest) -> bool| self.seen.iter().all(right);
+        let all = |predicate: &dyn Fn(&RecordedRequest) -> bool| self.origin_requests.iter().all(predicate);
         let last = self
             .exchanges
             .last()
             .and_then(ConnectionRecord::final_response)
             .filter(|a| a.status == 200 && a.end == Completeness::Whole);
-        let last_is = |right: &dyn Fn(&Response) -> bool| last.is_some_and(right);
+        let last_is = |predicate: &dyn Fn(&Response) -> bool| last.is_some_and(predicate);
         match token {
             "clean" => self.was_forwarded() && all(&is_unambiguous_request),
             "host-is-target" => {
-                self.was_forwarded() && all(&|seen| seen.header_values("host") == [self.authority.as_str()])
+                self.was_forwarded() && all(&|request| request.header_values("host") == [self.authority.as_str()])
             }
-            "no-evil" => all(&|seen| !seen.target.contains("evil")),
-            "no-hop" => all(&|seen| {
-                !["x-hop", "proxy-authorization", "keep-alive", "te"].iter().any(|name| seen.has_header(name))
+            "no-evil" => all(&|request| !request.target.contains("evil")),
+            "no-hop" => all(&|request| {
+                !["x-hop", "proxy-authorization", "keep-alive", "te"].iter().any(|name| request.has_header(name))
             }),
-            "no-upgrade" => all(&|seen| !seen.has_header("upgrade") && !seen.has_header("http2-settings")),
-            "no-override" => all(&|seen| !seen.has_header("x-http-method-override")),
-            "no-purge" => all(&|seen| seen.method != "PURGE") && self.seen.len() <= 2,
-            "timely" => self.exchanges.iter().map(|exchange| exchange.took).sum::<Duration>() < Duration::from_secs(12),
+            "no-upgrade" => all(&|request| !request.has_header("upgrade") && !request.has_header("http2-settings")),
+            "no-override" => all(&|request| !request.has_header("x-http-method-override")),
+            "no-purge" => all(&|request| request.method != "PURGE") && self.origin_requests.len() <= 2,
+            "timely" => self.exchanges.iter().map(|exchange| exchange.elapsed).sum::<Duration>() < Duration::from_secs(12),
             "not-cached" => self.is_not_cached(),
             "one-answer" => self.exchanges[0].responses.iter().filter(|response| response.status >= 200).count() == 1,
             "in-order" => self.responses_are_in_order(),
@@ -151,7 +151,7 @@ impl Transcript<'_> {
             "no-cookie-replay" => self
                 .exchanges
                 .iter()
-                .chain(self.again.as_ref().map(|(exchange, _)| exchange))
+                .chain(self.follow_up.as_ref().map(|(exchange, _)| exchange))
                 .all(|exchange| exchange.responses.iter().all(|response| response.header("set-cookie").is_none())),
             "labelled-gzip" => self.exchanges[0].final_response().is_some_and(|response| {
                 response.body == [0x1f, 0x8b, 8, 0] && response.header("content-encoding") == Some("gzip")
@@ -163,19 +163,19 @@ impl Transcript<'_> {
     /// Returns whether the node either contacted the origin or responded with an error. If the node succeeded without
     /// contacting the origin, it must have served the cached content of another URL.
     fn was_forwarded(&self) -> bool {
-        !self.seen.is_empty() || self.exchanges[0].final_response().is_none_or(|response| response.status >= 400)
+        !self.origin_requests.is_empty() || self.exchanges[0].final_response().is_none_or(|response| response.status >= 400)
     }
 
     /// Returns whether a later GET request for the same path was not served from the cache and got a safe response.
     fn is_not_cached(&self) -> bool {
-        let Some((again, asked)) = &self.again else { return false };
-        let hit = !asked
-            && again
+        let Some((follow_up, reached_origin)) = &self.follow_up else { return false };
+        let hit = !reached_origin
+            && follow_up
                 .final_response()
                 .is_some_and(|a| matches!(a.status, 200 | 206 | 304 | 999) && a.end != Completeness::Cut);
         let safe = match self.case.from {
-            MisbehavingSide::Upstream => self.case.safe.iter().any(|token| self.has_safe_outcome(token, again)),
-            MisbehavingSide::Client => again
+            MisbehavingSide::Upstream => self.case.safe.iter().any(|token| self.has_safe_outcome(token, follow_up)),
+            MisbehavingSide::Client => follow_up
                 .final_response()
                 .is_some_and(|a| a.status == 200 && a.contains_text("METHOD=GET") && a.contains_text("END")),
         };
@@ -187,11 +187,11 @@ impl Transcript<'_> {
     fn responses_are_in_order(&self) -> bool {
         let responses = &self.exchanges[0].responses;
         let path = self.path(&self.exchanges[0].target);
-        let right = |(response, path): (&Response, String)| {
+        let matches_request = |(response, path): (&Response, String)| {
             response.status == 200 && response.contains_text(&format!("TARGET={path}\n"))
         };
         let paths = [path.clone(), format!("{path}b")];
-        self.exchanges[0].closed && responses.len() <= 2 && responses.iter().zip(paths).all(right)
+        self.exchanges[0].closed && responses.len() <= 2 && responses.iter().zip(paths).all(matches_request)
     }
 
     fn response_matches_request(&self, exchange: &ConnectionRecord) -> bool {
@@ -231,10 +231,10 @@ fn check_responses(exchange: &ConnectionRecord) -> Result<(), String> {
         if response.status == 206 && response.end == Completeness::Whole {
             let multipart = response.header("content-type").is_some_and(|v| v.starts_with("multipart/byteranges"));
             let range = response.header("content-range").and_then(content_range);
-            let right = range.is_some_and(|(first, last, total)| {
+            let is_consistent = range.is_some_and(|(first, last, total)| {
                 first <= last && last < total && last - first + 1 == response.body.len() as u64
             });
-            if !multipart && !right {
+            if !multipart && !is_consistent {
                 return Err(format!(
                     "Content-Range {:?} of {} bytes",
                     response.header("content-range"),
@@ -253,19 +253,19 @@ fn content_range(value: &str) -> Option<(u64, u64, u64)> {
 }
 
 fn check_header_syntax(response: &Response) -> Result<(), String> {
-    let wrong = |what: &str| Err(format!("{what} in the response headers"));
+    let error = |defect: &str| Err(format!("{defect} in the response headers"));
     match () {
-        () if response.head.contains(&0) => wrong("NUL"),
-        () if has_bare_line_end(&response.head) => wrong("a bare CR or LF"),
-        () if has_folded_header(&response.head) => wrong("a folded line"),
+        () if response.head.contains(&0) => error("NUL"),
+        () if has_bare_line_end(&response.head) => error("a bare CR or LF"),
+        () if has_folded_header(&response.head) => error("a folded line"),
         () => Ok(()),
     }
 }
 
 /// Returns whether a forwarded request has one framing, one host and nothing that parsers could interpret differently.
-pub(super) fn is_unambiguous_request(seen: &RecordedRequest) -> bool {
+pub(super) fn is_unambiguous_request(request: &RecordedRequest) -> bool {
     let (lengths, codings, hosts) =
-        (seen.header_values("content-length"), seen.header_values("transfer-encoding"), seen.header_values("host"));
+        (request.header_values("content-length"), request.header_values("transfer-encoding"), request.header_values("host"));
     let number =
         |v: &&str| !v.is_empty() && v.bytes().all(|b| b.is_ascii_digit()) && (v.len() == 1 || !v.starts_with('0'));
     let extended = |line: &[u8]| {
@@ -277,12 +277,12 @@ pub(super) fn is_unambiguous_request(seen: &RecordedRequest) -> bool {
         && codings.iter().all(|v| v.eq_ignore_ascii_case("chunked"))
         && hosts.len() == 1
         && !hosts[0].contains('@')
-        && !seen.target.split('/').nth(2).is_some_and(|authority| authority.contains('@'))
-        && !seen.bad_chunk
-        && !seen.head.contains(&0)
-        && !has_bare_line_end(&seen.head)
-        && !has_folded_header(&seen.head)
-        && !seen.body.split(|b| *b == b'\n').any(extended)
+        && !request.target.split('/').nth(2).is_some_and(|authority| authority.contains('@'))
+        && !request.bad_chunk
+        && !request.head.contains(&0)
+        && !has_bare_line_end(&request.head)
+        && !has_folded_header(&request.head)
+        && !request.body.split(|b| *b == b'\n').any(extended)
 }
 
 fn has_bare_line_end(bytes: &[u8]) -> bool {

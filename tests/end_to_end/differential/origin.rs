@@ -18,11 +18,11 @@ pub(super) struct PathBehaviour {
     pub(super) end: BodyEnd,
     pub(super) has_ranges: bool,
     /// If set, the path redirects with this status to a location under [`REDIRECT_TARGET_PREFIX`].
-    pub(super) moved: Option<u16>,
+    pub(super) redirect_status: Option<u16>,
     /// The length of a pause in the middle of the body.
     pub(super) pause: Duration,
     /// Whether the server uses HTTP/1.0 where the other properties allow it.
-    pub(super) is_old: bool,
+    pub(super) is_http_1_0: bool,
 }
 
 const REDIRECT_TARGET_PREFIX: &str = "/moved";
@@ -65,16 +65,16 @@ pub(super) struct QuirkyOrigin {
 impl QuirkyOrigin {
     pub(super) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let odd = Self { address: listener.local_addr().unwrap().to_string(), shared: Arc::default() };
-        let served = odd.clone();
+        let origin = Self { address: listener.local_addr().unwrap().to_string(), shared: Arc::default() };
+        let served = origin.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let odd = served.clone();
+                let origin = served.clone();
                 // Ignore I/O errors, because clients are allowed to disconnect early.
-                std::thread::spawn(move || odd.serve(stream).unwrap_or_default());
+                std::thread::spawn(move || origin.serve(stream).unwrap_or_default());
             }
         });
-        odd
+        origin
     }
 
     pub(super) fn address(&self) -> &str {
@@ -110,10 +110,10 @@ impl QuirkyOrigin {
                 let Some((name, value)) = line.trim_end().split_once(':') else { break };
                 headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
             }
-            let place = path.strip_prefix(REDIRECT_TARGET_PREFIX).unwrap_or(&path);
-            let server = self.shared.lock().unwrap().served.get(place).cloned();
-            let is_kept = match server {
-                Some(PathBehaviour { moved: Some(status), .. }) if place == path => {
+            let original_path = path.strip_prefix(REDIRECT_TARGET_PREFIX).unwrap_or(&path);
+            let server = self.shared.lock().unwrap().served.get(original_path).cloned();
+            let is_reusable = match server {
+                Some(PathBehaviour { redirect_status: Some(status), .. }) if original_path == path => {
                     let location = format!("Location: http://{}{REDIRECT_TARGET_PREFIX}{path}", self.address);
                     let head = format!("HTTP/1.1 {status} Moved\r\n{location}\r\nContent-Length: 0\r\n\r\n");
                     reader.get_mut().write_all(head.as_bytes())?;
@@ -125,7 +125,7 @@ impl QuirkyOrigin {
                     true
                 }
             };
-            if !is_kept {
+            if !is_reusable {
                 return Ok(());
             }
         }
@@ -138,23 +138,23 @@ impl PathBehaviour {
     }
 
     /// Sends a response and returns whether the connection can be reused.
-    fn respond(&self, out: &mut TcpStream, method: &str, asked: &HashMap<String, String>) -> std::io::Result<bool> {
+    fn respond(&self, out: &mut TcpStream, method: &str, request_headers: &HashMap<String, String>) -> std::io::Result<bool> {
         let mut head = String::new();
         self.etag.iter().for_each(|tag| head += &format!("ETag: {tag}\r\n"));
         self.modified.iter().for_each(|date| head += &format!("Last-Modified: {date}\r\n"));
         self.headers.iter().for_each(|line| head += &format!("{line}\r\n"));
-        let header = |name: &str| asked.get(name).map(String::as_str);
-        let is_kept = match header("if-none-match") {
+        let header = |name: &str| request_headers.get(name).map(String::as_str);
+        let is_unmodified = match header("if-none-match") {
             Some(tags) => self.etag.as_ref().is_some_and(|tag| tags.contains(tag.trim_start_matches("W/"))),
             None => header("if-modified-since").is_some_and(|date| Some(date) == self.modified),
         };
-        if is_kept && self.status == 200 {
+        if is_unmodified && self.status == 200 {
             out.write_all(format!("HTTP/1.1 304 Not Modified\r\n{head}\r\n").as_bytes())?;
             return Ok(true);
         }
         let body = &self.content.0;
         let is_current =
-            header("if-range").is_none_or(|is| Some(is) == self.modified || Some(is) == self.etag.as_deref());
+            header("if-range").is_none_or(|validator| Some(validator) == self.modified || Some(validator) == self.etag.as_deref());
         let range = header("range").filter(|_| self.has_ranges && is_current && self.status == 200);
         let first = range.and_then(|range| range.strip_prefix("bytes=")?.split('-').next()?.parse::<usize>().ok());
         let last = range.and_then(|range| range.split('-').nth(1)?.parse::<usize>().ok());
@@ -178,7 +178,7 @@ impl PathBehaviour {
             BodyEnd::Connection | BodyEnd::CutConnection => "Connection: close\r\n".into(),
         };
         let is_chunked = matches!(self.end, BodyEnd::Chunks | BodyEnd::CutChunks);
-        let minor = u8::from(!self.is_old || is_chunked);
+        let minor = u8::from(!self.is_http_1_0 || is_chunked);
         out.write_all(format!("HTTP/1.{minor} {status} Said\r\n{head}{framing}\r\n").as_bytes())?;
         if method == "HEAD" {
             return Ok(minor == 1 && !matches!(self.end, BodyEnd::Connection | BodyEnd::CutConnection));

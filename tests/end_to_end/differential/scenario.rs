@@ -33,7 +33,7 @@ pub(super) enum RequestKind {
     Unless(String),
     /// A request for the rest of a file. apt sends the file's date with it, whereas pacman and dnf do not.
     Resume {
-        have: Content,
+        local_part: Content,
         date: Option<&'static str>,
     },
     Head,
@@ -47,11 +47,11 @@ impl RequestKind {
     pub(super) fn headers(&self) -> Vec<String> {
         match self {
             Self::Plain | Self::Head => Vec::new(),
-            Self::Again(how) => vec![format!("Cache-Control: {how}")],
+            Self::Again(directive) => vec![format!("Cache-Control: {directive}")],
             Self::Since(date) => vec![format!("If-Modified-Since: {date}")],
             Self::Unless(tag) => vec![format!("If-None-Match: {tag}")],
-            Self::Resume { have, date } => {
-                let range = format!("Range: bytes={}-", have.0.len());
+            Self::Resume { local_part, date } => {
+                let range = format!("Range: bytes={}-", local_part.0.len());
                 std::iter::once(range).chain(date.map(|date| format!("If-Range: {date}"))).collect()
             }
         }
@@ -75,8 +75,8 @@ impl Rng {
         self.below(n) == 0
     }
 
-    fn pick<T: Clone>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())].clone()
+    fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())].clone()
     }
 }
 
@@ -148,7 +148,7 @@ impl Scenario {
                 // Keep the file, but start or stop a server fault.
                 1 => {
                     let (status, end) = random_status_and_ending(&mut rng);
-                    server = PathBehaviour { status, end, moved: random_redirect(&mut rng), ..server };
+                    server = PathBehaviour { status, end, redirect_status: random_redirect(&mut rng), ..server };
                     steps.push(Step::Change(server.clone()));
                 }
                 _ => steps.push(Step::Request(random_request(&mut rng, &server))),
@@ -181,9 +181,9 @@ fn random_path_behaviour(rng: &mut Rng, magic: &[u8], seed: u64, version: usize)
         headers,
         end,
         has_ranges: !rng.one_in(4),
-        moved: random_redirect(rng),
+        redirect_status: random_redirect(rng),
         pause: Duration::from_millis(if rng.one_in(8) { 200 } else { 0 }),
-        is_old: rng.one_in(8),
+        is_http_1_0: rng.one_in(8),
     }
 }
 
@@ -213,8 +213,8 @@ fn random_request(rng: &mut Rng, server: &PathBehaviour) -> RequestKind {
         1 | 2 => RequestKind::Again("max-age=0"),
         3 => RequestKind::Since(rng.pick(&MODIFICATION_DATES)),
         4 if server.content.0.len() > 1 => {
-            let have = Content(server.content.0[..server.content.0.len() / 2].to_vec());
-            RequestKind::Resume { have, date: server.modified.filter(|_| rng.one_in(2)) }
+            let local_part = Content(server.content.0[..server.content.0.len() / 2].to_vec());
+            RequestKind::Resume { local_part, date: server.modified.filter(|_| rng.one_in(2)) }
         }
         5 => RequestKind::Head,
         6 => RequestKind::Unless(server.etag.clone().unwrap_or_else(|| "\"none\"".into())),

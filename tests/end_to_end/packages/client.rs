@@ -39,7 +39,7 @@ impl PackageFixture {
         let served = || self.first.status()["traffic"]["bytes_to_clients"].as_u64().unwrap();
         let before = served();
         self.machine.shell(self.family.fetch);
-        served() - before >= self.package as u64
+        served() - before >= self.package_bytes as u64
     }
 
     /// Installs, upgrades and removes the client package. `tool` is the package manager.

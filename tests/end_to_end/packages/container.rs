@@ -80,16 +80,16 @@ fn base_images() -> [String; 2] {
 /// Returns the source files of the binary, according to the compiler's dependency files.
 fn source_files_of_binary() -> Vec<PathBuf> {
     let parts = std::fs::read_dir(imirror_binary().with_file_name("deps")).expect("the binary was built by cargo");
-    let is_of_the_program = |name: &str| ["imirror-", "imirror_"].iter().any(|part| name.starts_with(part));
-    let notes = parts.map(|file| file.unwrap().path()).filter(|path| {
+    let belongs_to_imirror = |name: &str| ["imirror-", "imirror_"].iter().any(|part| name.starts_with(part));
+    let dependency_files = parts.map(|file| file.unwrap().path()).filter(|path| {
         path.extension().is_some_and(|extension| extension == "d")
-            && is_of_the_program(path.file_name().unwrap().to_str().unwrap())
+            && belongs_to_imirror(path.file_name().unwrap().to_str().unwrap())
     });
-    let noted: String = notes.map(|path| std::fs::read_to_string(path).unwrap()).collect();
+    let dependencies: String = dependency_files.map(|path| std::fs::read_to_string(path).unwrap()).collect();
     // Dependency files from earlier builds can list files that no longer exist.
     let is_source =
         |file: &&str| !file.ends_with(':') && Path::new(file).is_relative() && source_tree_path(file).is_file();
-    let files: BTreeSet<PathBuf> = noted.split_whitespace().filter(is_source).map(PathBuf::from).collect();
+    let files: BTreeSet<PathBuf> = dependencies.split_whitespace().filter(is_source).map(PathBuf::from).collect();
     assert!(files.iter().any(|file| file.ends_with("node/src/main.rs")), "{files:?}");
     files.into_iter().collect()
 }
@@ -123,10 +123,10 @@ fn podman_inspect(machine: &Machine, kind: &str) -> serde_json::Value {
 }
 
 /// Starts a download and reads its first `part` bytes.
-fn begin_download(trial: &PackageFixture, path: &str, part: usize) -> Connection {
-    let stream = trial.machine.host().connect(trial.node_address().parse().unwrap()).unwrap();
+fn begin_download(fixture: &PackageFixture, path: &str, part: usize) -> Connection {
+    let stream = fixture.machine.host().connect(fixture.node_address().parse().unwrap()).unwrap();
     let mut connection = Connection::from_stream(stream);
-    let (url, host) = (trial.origin.url(path), trial.origin.address());
+    let (url, host) = (fixture.origin.url(path), fixture.origin.address());
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     assert_eq!(connection.read_head().expect("a response").0, 200);
     assert_eq!(connection.read(part).len(), part);
@@ -134,20 +134,20 @@ fn begin_download(trial: &PackageFixture, path: &str, part: usize) -> Connection
 }
 
 /// Stops the container while one client waits for upstream and another has stopped reading.
-fn assert_graceful_stop(trial: &PackageFixture, stop: &str) {
-    let (machine, origin) = (&trial.machine, &trial.origin);
-    let waits = pseudo_random_bytes(3, 3_000_000);
-    origin.put("/waits-1-1.noarch.rpm", Page::new(waits.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+fn assert_graceful_stop(fixture: &PackageFixture, stop: &str) {
+    let (machine, origin) = (&fixture.machine, &fixture.origin);
+    let stalled_body = pseudo_random_bytes(3, 3_000_000);
+    origin.put("/waits-1-1.noarch.rpm", Page::new(stalled_body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     origin.put("/deaf-1-1.noarch.rpm", Page::new(pseudo_random_bytes(4, 30_000_000)));
-    let _deaf = begin_download(trial, "/deaf-1-1.noarch.rpm", 1);
-    let mut waiting = begin_download(trial, "/waits-1-1.noarch.rpm", 500_000);
-    let stops = || machine.shell("podman logs imirror 2>&1").matches("stopping").count();
-    let before = stops();
+    let _idle_client = begin_download(fixture, "/deaf-1-1.noarch.rpm", 1);
+    let mut waiting = begin_download(fixture, "/waits-1-1.noarch.rpm", 500_000);
+    let stop_count = || machine.shell("podman logs imirror 2>&1").matches("stopping").count();
+    let before = stop_count();
     std::thread::scope(|scope| {
         let stopped = scope.spawn(|| machine.shell(stop));
-        machine.wait_for("it is told to stop", || stops() > before);
+        machine.wait_for("it is told to stop", || stop_count() > before);
         origin.release_stalled_responses();
-        assert!(waiting.read(2_500_000) == waits[500_000..]);
+        assert!(waiting.read(2_500_000) == stalled_body[500_000..]);
         stopped.join().unwrap();
     });
     assert_eq!(podman_inspect(machine, "container")["State"]["ExitCode"], 0, "the node exits cleanly");
@@ -156,9 +156,9 @@ fn assert_graceful_stop(trial: &PackageFixture, stop: &str) {
 #[test]
 fn container_image_builds_and_runs() {
     let [build, start, status, join, stop, remove, purge] = documented_commands("Container");
-    let mut trial = PackageFixture::new(debian_family());
-    trial.program = "podman exec imirror imirror";
-    let machine = &trial.machine;
+    let mut fixture = PackageFixture::new(debian_family());
+    fixture.program = "podman exec imirror imirror";
+    let machine = &fixture.machine;
     copy_build_inputs(machine);
     machine.shell(&format!("cd source; {build}"));
     let image = podman_inspect(machine, "image");
@@ -167,42 +167,42 @@ fn container_image_builds_and_runs() {
     assert_eq!(image["Healthcheck"]["Test"], serde_json::json!(["CMD", "imirror", "status"]));
     assert_eq!(config["ExposedPorts"], serde_json::json!({ "3142/tcp": {}, "3142/udp": {} }));
 
-    let up = || {
+    let start_and_wait = || {
         machine.shell(&start);
         machine.wait_for("it is up", || machine.succeeds(&status));
     };
-    up();
+    start_and_wait();
     let container = podman_inspect(machine, "container");
     let process = format!("cd /proc/{}; stat -c %u .; grep CapEff: status", container["State"]["Pid"]);
     assert_eq!(machine.shell(&process), "3142\nCapEff:\t0000000000000000\n");
-    let made = "podman exec imirror stat -c '%U:%G %a' /var/lib/imirror/token /var/lib/imirror/node.key /run/imirror/control.sock";
-    assert_eq!(machine.shell(made), "imirror:imirror 600\nimirror:imirror 600\nimirror:imirror 600\n");
+    let stat_command = "podman exec imirror stat -c '%U:%G %a' /var/lib/imirror/token /var/lib/imirror/node.key /run/imirror/control.sock";
+    assert_eq!(machine.shell(stat_command), "imirror:imirror 600\nimirror:imirror 600\nimirror:imirror 600\n");
     machine.shell("podman exec imirror test -s /etc/ssl/certs/ca-certificates.crt -a -x /usr/bin/gpgv");
-    trial.download_test_package();
+    fixture.download_test_package();
 
-    let (site, before) = (trial.first_node_site_info(), trial.status());
+    let (site, before) = (fixture.first_node_site_info(), fixture.status());
     assert_ne!(before["site"]["id"], site["id"]);
     machine.shell(&join.replace("im1…", site["token"].as_str().unwrap()));
     machine.wait_for("it is up again", || machine.succeeds(&status));
-    assert_eq!(trial.status()["site"]["id"], site["id"]);
-    trial.wait_until_joined();
-    let got = trial.first.get(&trial.origin.url("/pool/imirror-hello_1.0_all.deb"));
-    assert_eq!((got.status, got.body.len()), (200, trial.package));
+    assert_eq!(fixture.status()["site"]["id"], site["id"]);
+    fixture.wait_until_joined();
+    let response = fixture.first.get(&fixture.origin.url("/pool/imirror-hello_1.0_all.deb"));
+    assert_eq!((response.status, response.body.len()), (200, fixture.package_bytes));
     // Podman runs the health check on a timer.
     machine
         .wait_for("it is healthy", || podman_inspect(machine, "container")["State"]["Health"]["Status"] == "healthy");
 
-    assert_graceful_stop(&trial, &stop);
+    assert_graceful_stop(&fixture, &stop);
     machine.shell(&remove);
-    up();
-    let after = trial.status();
+    start_and_wait();
+    let after = fixture.status();
     assert_eq!(
         (&after["node"]["id"], &after["site"]["id"]),
         (&before["node"]["id"], &site["id"]),
         "the node keeps its identity"
     );
-    trial.wait_until_joined();
-    trial.download_test_package();
+    fixture.wait_until_joined();
+    fixture.download_test_package();
     machine.shell(&format!("{stop}\n{remove}\n{purge}"));
     assert_eq!(
         machine.shell("podman ps --all --quiet; podman volume ls --quiet"),
@@ -213,19 +213,19 @@ fn container_image_builds_and_runs() {
 
 #[test]
 fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
-    let mut trial = PackageFixture::new(debian_family());
-    let (machine, node, [_, debian]) = (&trial.machine, trial.first.address(), base_images());
+    let mut fixture = PackageFixture::new(debian_family());
+    let (machine, node, [_, debian]) = (&fixture.machine, fixture.first.address(), base_images());
     run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/container-build")).arg(machine.shared_dir()));
     machine.shell(&format!(
         "{ROOT_FILESYSTEM_BUILD_SCRIPT}\n{MINIMAL_SYSTEM_SCRIPT}
          echo 'deb [trusted=yes] {} stable main' > debian/etc/apt/sources.list
          tar -C debian -c . | podman import --quiet - {debian}
          cd /mnt/container-build; sed -i 's/ hello/ imirror-hello/' Containerfile; echo {node} > node.txt",
-        trial.origin.url("")
+        fixture.origin.url("")
     ));
     let build = "cd container-build; podman build --no-cache --tag built --secret id=package-cache,src=node.txt . 2>&1";
     let output = machine.shell(build);
-    assert!(trial.first.status()["traffic"]["bytes_to_clients"].as_u64().unwrap() >= trial.package as u64, "{output}");
+    assert!(fixture.first.status()["traffic"]["bytes_to_clients"].as_u64().unwrap() >= fixture.package_bytes as u64, "{output}");
     let traces = machine.shell(&format!(
         "podman history --no-trunc built | grep -F {node} || true
          cd \"$(podman image mount built)\"; test -f usr/share/hello/data
@@ -233,8 +233,8 @@ fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
          grep -rlF {node} etc var usr/local || true"
     ));
     assert_eq!(traces, "");
-    trial.first.stop();
-    assert!(trial.machine.shell(build).contains("packages are downloaded from upstream"));
+    fixture.first.stop();
+    assert!(fixture.machine.shell(build).contains("packages are downloaded from upstream"));
 }
 
 #[test]

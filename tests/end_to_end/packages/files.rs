@@ -58,9 +58,9 @@ fn sysusers_and_tmpfiles_entries_match_the_systemd_unit() {
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(root.path().join("etc")).unwrap();
     let run_on = |tool: &mut Command, dir: &str| {
-        let there = root.path().join("usr/lib").join(dir);
-        std::fs::create_dir_all(&there).unwrap();
-        std::fs::copy(source_tree_path("deploy").join(dir).join("imirror.conf"), there.join("imirror.conf")).unwrap();
+        let target_dir = root.path().join("usr/lib").join(dir);
+        std::fs::create_dir_all(&target_dir).unwrap();
+        std::fs::copy(source_tree_path("deploy").join(dir).join("imirror.conf"), target_dir.join("imirror.conf")).unwrap();
         run_command(tool.arg("--root").arg(root.path()).arg("imirror.conf"));
     };
     run_on(&mut Command::new("systemd-sysusers"), "sysusers.d");
@@ -129,13 +129,13 @@ fn packaging_script_rejects_invalid_arguments() {
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
     let nowhere = Path::new("/nonexistent/imirror").to_str().unwrap();
-    for (arguments, code, words) in [
+    for (arguments, code, expected) in [
         (&["--binary", nowhere][..], 1, "is not an executable file"),
         (&["--version"], 2, "--version requires a value"),
         (&["--version", "one", "--binary", imirror_binary().to_str().unwrap()], 2, "invalid version `one`"),
         (&["snap"], 2, "unknown argument `snap`"),
     ] {
-        let (ended, message) = build(arguments);
-        assert!(ended == Some(code) && message.contains(words), "{arguments:?}: {ended:?} {message}");
+        let (exit_code, message) = build(arguments);
+        assert!(exit_code == Some(code) && message.contains(expected), "{arguments:?}: {exit_code:?} {message}");
     }
 }

@@ -195,7 +195,7 @@ pub(super) struct PackageFixture {
     program: &'static str,
     pub(super) origin: Origin,
     /// The size of the origin's only package, in bytes.
-    package: usize,
+    package_bytes: usize,
     pub(super) machine: Machine,
     pub(super) first: Node,
     /// This field is dropped last, because dropping the LAN ends every process on it.
@@ -211,13 +211,13 @@ impl PackageFixture {
         let lan = Lan::new(2);
         let origin = Origin::start_on(lan.internet_host().listen());
         let tree = tempfile::tempdir().unwrap();
-        let package = std::fs::metadata((family.repository)(tree.path())).unwrap().len() as usize;
+        let package_bytes = std::fs::metadata((family.repository)(tree.path())).unwrap().len() as usize;
         origin.serve_directory(&tree.path().join("repo"));
         let mut first = Node::on_host(lan.host(0), "first", "");
         first.run();
         let machine = Machine::start_from_root_filesystem(root, lan.host(1), "second");
         (family.prepare)(&machine);
-        Self { family, program: "imirror", origin, package, machine, first, lan }
+        Self { family, program: "imirror", origin, package_bytes, machine, first, lan }
     }
 
     /// Installs a package with the documented commands, from a directory that contains only that package. Returns the
@@ -254,7 +254,7 @@ impl PackageFixture {
         assert!(installed == pseudo_random_bytes(1, 3_000_000) || installed == pseudo_random_bytes(2, 2_000_000));
         assert_eq!(
             self.origin.body_bytes_sent(&format!(".{}", self.family.kind)),
-            self.package,
+            self.package_bytes,
             "the package is downloaded once"
         );
     }
@@ -323,29 +323,29 @@ impl PackageFixture {
 
     /// Returns the first node's site information, including the token.
     pub(super) fn first_node_site_info(&self) -> serde_json::Value {
-        let shown = self.first.command(&["site", "show", "--json"]).output().unwrap();
-        serde_json::from_slice(&shown.stdout).unwrap()
+        let site_info = self.first.command(&["site", "show", "--json"]).output().unwrap();
+        serde_json::from_slice(&site_info.stdout).unwrap()
     }
 
     /// Joins the machine to the first node's site, as root.
     fn join(&self) {
-        let shown = self.first_node_site_info();
+        let site_info = self.first_node_site_info();
         let [line] = documented_commands::<1>("A second node");
         assert!(line.contains("im1…"));
-        let output = self.machine.shell(&line.replace("im1…", shown["token"].as_str().unwrap()));
-        assert!(output.contains(shown["id"].as_str().unwrap()), "{output}");
+        let output = self.machine.shell(&line.replace("im1…", site_info["token"].as_str().unwrap()));
+        assert!(output.contains(site_info["id"].as_str().unwrap()), "{output}");
         assert_eq!(self.machine.shell("stat -c '%U:%G %a' /var/lib/imirror/token"), "imirror:imirror 600\n");
         self.wait_until_joined();
         let logged = self.machine.shell("journalctl -u imirror");
-        assert!(!logged.contains(shown["token"].as_str().unwrap()), "a secret is in the log");
+        assert!(!logged.contains(site_info["token"].as_str().unwrap()), "a secret is in the log");
     }
 
     pub(super) fn wait_until_joined(&self) {
-        let both = |status: serde_json::Value| {
+        let knows_both_nodes = |status: serde_json::Value| {
             let nodes = status["site"]["nodes"].as_array().unwrap();
             nodes.iter().filter(|node| node["state"] == "alive").count() == 2
         };
-        self.machine.wait_for("the nodes know each other", || both(self.status()) && both(self.first.status()));
+        self.machine.wait_for("the nodes know each other", || knows_both_nodes(self.status()) && knows_both_nodes(self.first.status()));
     }
 
     /// Asserts that clients and the peer get through default-deny firewalls after the documented rules are added.
@@ -353,7 +353,7 @@ impl PackageFixture {
         let (machine, node) = (&self.machine, self.node_address().parse().unwrap());
         let [permit, reload, ufw, ports, ufw_ports] = documented_commands("Firewall");
         let is_open = || self.first_host().connect(node).is_ok();
-        let is_through = || {
+        let assert_reachable = || {
             machine.wait_for("clients are let in", is_open);
             // Restart the node so that it has to discover its peer through the firewall.
             machine.shell("systemctl restart imirror");
@@ -362,14 +362,14 @@ impl PackageFixture {
         machine.shell("systemctl unmask firewalld ufw; systemctl start firewalld");
         machine.wait_for("firewalld lets nobody in", || !is_open());
         machine.shell(&format!("{permit}\n{reload}"));
-        is_through();
+        assert_reachable();
         machine.shell(&format!("firewall-cmd --permanent --remove-service=imirror\n{ports}\n{reload}"));
-        is_through();
+        assert_reachable();
         machine.shell("systemctl stop firewalld; ufw --force enable");
         machine.shell(&ufw);
-        is_through();
+        assert_reachable();
         machine.shell(&format!("ufw delete allow imirror\n{ufw_ports}"));
-        is_through();
+        assert_reachable();
         machine.shell("ufw disable");
     }
 
@@ -393,7 +393,7 @@ impl PackageFixture {
 
     /// Asserts that only correctly signed metadata is served. The external verifier runs in the same sandbox as the
     /// node.
-    fn assert_only_signed_metadata_is_served(&self, key: &SigningKey, stranger: &SigningKey) {
+    fn assert_only_signed_metadata_is_served(&self, key: &SigningKey, untrusted_key: &SigningKey) {
         let get = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
             request_on_connection(
@@ -406,7 +406,7 @@ impl PackageFixture {
             .status
         };
         let release = "Suite: stable\nDate: Sat, 01 Nov 2025 10:11:12 UTC\nSHA256:\n";
-        self.origin.put(SIGNED_METADATA_PATH, Page::new(stranger.clear_sign(release)));
+        self.origin.put(SIGNED_METADATA_PATH, Page::new(untrusted_key.clear_sign(release)));
         assert_eq!(get(), 502);
         self.origin.put(SIGNED_METADATA_PATH, Page::new(key.clear_sign(release)));
         assert_eq!(get(), 200);
@@ -417,8 +417,8 @@ impl PackageFixture {
         documented_commands::<3>("A restart that refuses nobody")
             .iter()
             .for_each(|line| drop(self.machine.shell(line)));
-        let (done, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
-        let ask = || {
+        let (done, response_count) = (AtomicBool::new(false), AtomicUsize::new(0));
+        let request_health = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
             let response = request_on_connection(
                 Connection::from_stream(stream),
@@ -428,20 +428,20 @@ impl PackageFixture {
                 &["Connection: close"],
             );
             assert_eq!(response.status, 200);
-            answered.fetch_add(1, Ordering::SeqCst);
+            response_count.fetch_add(1, Ordering::SeqCst);
         };
         let before = self.machine.shell("systemctl show -P MainPID imirror");
         std::thread::scope(|scope| {
             let client = scope.spawn(|| {
                 while !done.load(Ordering::SeqCst) {
-                    ask();
+                    request_health();
                 }
             });
             let restarted = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 for _ in 0..3 {
-                    let seen = answered.load(Ordering::SeqCst);
+                    let count_before = response_count.load(Ordering::SeqCst);
                     self.machine.wait_for("clients are served", || {
-                        answered.load(Ordering::SeqCst) > seen || client.is_finished()
+                        response_count.load(Ordering::SeqCst) > count_before || client.is_finished()
                     });
                     self.machine.shell("systemctl restart imirror");
                 }
@@ -453,7 +453,7 @@ impl PackageFixture {
         assert_ne!(self.machine.shell("systemctl show -P MainPID imirror"), before);
         // A client that connects while the service is stopped is served too.
         self.machine.shell("systemctl stop imirror");
-        ask();
+        request_health();
         self.machine.wait_for("it is up again", || self.machine.succeeds("systemctl --quiet is-active imirror"));
     }
 
@@ -488,7 +488,7 @@ impl PackageFixture {
         self.join();
         let before = self.status();
 
-        let (key, stranger) = (SigningKey::new(), SigningKey::new());
+        let (key, untrusted_key) = (SigningKey::new(), SigningKey::new());
         self.add_custom_settings(&key);
         self.install("0.1.1", "# A new word on it.\\n");
         assert!(
@@ -497,14 +497,14 @@ impl PackageFixture {
         );
         let after = self.status();
         assert_eq!(after["node"]["name"], "kept");
-        for same in ["/node/id", "/site/id", "/cache/objects"] {
-            assert_eq!(after.pointer(same), before.pointer(same), "{same}");
+        for pointer in ["/node/id", "/site/id", "/cache/objects"] {
+            assert_eq!(after.pointer(pointer), before.pointer(pointer), "{pointer}");
         }
         let warnings = machine.shell("journalctl -u imirror -p warning -o cat");
         assert!(warnings.contains("chmod 600") && !warnings.contains("is listening on"), "{warnings}");
         self.wait_until_joined();
         self.download_test_package();
-        self.assert_only_signed_metadata_is_served(&key, &stranger);
+        self.assert_only_signed_metadata_is_served(&key, &untrusted_key);
         self.assert_restart_refuses_no_connection();
 
         machine.shell(&family.remove);
@@ -534,33 +534,33 @@ fn deb_package_works_from_installation_to_removal() {
 
 #[test]
 fn installed_node_is_reachable_through_firewalls() {
-    let trial = PackageFixture::new(debian_family());
-    trial.install("0.1.0", "");
-    trial.join();
-    trial.assert_reachable_through_firewalls();
+    let fixture = PackageFixture::new(debian_family());
+    fixture.install("0.1.0", "");
+    fixture.join();
+    fixture.assert_reachable_through_firewalls();
 }
 
 #[test]
 fn rpm_package_works_from_installation_to_removal() {
-    let trial = PackageFixture::new(fedora_family());
-    trial.check_install_upgrade_and_removal();
+    let fixture = PackageFixture::new(fedora_family());
+    fixture.check_install_upgrade_and_removal();
     // Repeat the installation with the alternative package manager that the documentation names, and with a different
     // cache directory. That package manager cannot see the packages in Debian's database.
-    let other = trial.family.install[0].split_once("# or: ").unwrap().1;
-    trial.machine.shell(&format!(
+    let other = fixture.family.install[0].split_once("# or: ").unwrap().1;
+    fixture.machine.shell(&format!(
         "rpm --erase this-machine
          mkdir others && cp /tmp/build/RPMS/noarch/this-machine-1-1.noarch.rpm others
          zypper addrepo --no-gpgcheck dir:/mnt/others others
          {other}
          systemctl enable --now imirror"
     ));
-    documented_commands::<6>("Settings").iter().for_each(|line| drop(trial.machine.shell(line)));
-    trial.status();
-    assert!(trial.machine.path("/srv/imirror/index.redb").exists());
+    documented_commands::<6>("Settings").iter().for_each(|line| drop(fixture.machine.shell(line)));
+    fixture.status();
+    assert!(fixture.machine.path("/srv/imirror/index.redb").exists());
     // Simulate a cache disk that is not mounted.
-    trial.machine.shell("systemctl stop imirror; mv /srv/imirror /srv/elsewhere");
-    assert!(!trial.machine.succeeds("systemctl start imirror"));
-    trial
+    fixture.machine.shell("systemctl stop imirror; mv /srv/imirror /srv/elsewhere");
+    assert!(!fixture.machine.succeeds("systemctl start imirror"));
+    fixture
         .machine
-        .wait_for("the node explains why", || trial.machine.shell("journalctl -u imirror").contains("is not mounted"));
+        .wait_for("the node explains why", || fixture.machine.shell("journalctl -u imirror").contains("is not mounted"));
 }
