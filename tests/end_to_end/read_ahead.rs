@@ -28,13 +28,13 @@ fn package_body(number: usize) -> Vec<u8> {
     [b"!<arch>\n".to_vec(), pseudo_random_bytes(number as u64, 3000 + number)].concat()
 }
 
-fn publish_packages(origin: &Origin, numbers: Range<usize>, failure: &Misbehaviour) {
+fn publish_packages(origin: &Origin, numbers: Range<usize>, misbehaviour: &Misbehaviour) {
     for number in numbers {
         origin.put(
             &package_path(number),
             Page::new(package_body(number))
                 .with_header("Cache-Control: max-age=3600")
-                .with_misbehaviour(failure.clone()),
+                .with_misbehaviour(misbehaviour.clone()),
         );
     }
 }
@@ -250,7 +250,7 @@ fn long_pipelines_do_not_starve_another_client() {
     publish_packages(&origin, 0..500, &Misbehaviour::NoResponse);
     publish_packages(&origin, 500..501, &Misbehaviour::None);
     let _stuck: Vec<_> =
-        (0..5).map(|at| send(&node.address(), &pipelined_get_requests(&origin, at * 100..at * 100 + 100))).collect();
+        (0..5).map(|client| send(&node.address(), &pipelined_get_requests(&origin, client * 100..client * 100 + 100))).collect();
     node.wait_for(|| origin_request_count(&origin, 0..500) >= 20);
     assert_package_responses(&mut send(&node.address(), &pipelined_get_requests(&origin, 500..501)), 500..501);
     assert!(origin_request_count(&origin, 0..500) <= 5 + 18, "five current requests and the node's read-ahead slots");

@@ -111,10 +111,10 @@ impl RedirectedNetwork {
 
     /// Checks requests that are sent directly to the node's address and port.
     fn assert_serves_direct_requests(&self) {
-        let ask = |path: &str| get(self.lan.host(0), "10.77.0.2:3142", "10.77.0.2:3142", path);
-        assert_eq!(ask("/-/health").body, b"ok\n");
-        assert_eq!(ask("/debian/pool/a_1_all.deb").body, b"the repository's");
-        assert_eq!(ask("/192.0.2.80/debian/pool/a_1_all.deb").body, b"the server's");
+        let get_directly = |path: &str| get(self.lan.host(0), "10.77.0.2:3142", "10.77.0.2:3142", path);
+        assert_eq!(get_directly("/-/health").body, b"ok\n");
+        assert_eq!(get_directly("/debian/pool/a_1_all.deb").body, b"the repository's");
+        assert_eq!(get_directly("/192.0.2.80/debian/pool/a_1_all.deb").body, b"the server's");
     }
 }
 
@@ -125,39 +125,39 @@ fn get(from: &Host, address: &str, host: &str, path: &str) -> Response {
 
 #[test]
 fn traffic_redirected_by_a_router_is_served() {
-    let site = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
-    site.assert_serves_packages_and_forwards_the_rest();
-    site.assert_serves_direct_requests();
-    assert_eq!(site.origin.requests("/-/health").len(), 1, "a host is probed only once");
+    let network = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
+    network.assert_serves_packages_and_forwards_the_rest();
+    network.assert_serves_direct_requests();
+    assert_eq!(network.origin.requests("/-/health").len(), 1, "a host is probed only once");
 
     // Cached files are served even if the server is down and cannot be probed.
-    let mut site = site;
-    site.origin.set_down(true);
-    site.node.stop();
-    site.node.run();
-    assert_eq!(site.get("192.0.2.80", "/elsewhere/pool/a_1_all.deb").body, b"the repository's");
+    let mut network = network;
+    network.origin.set_down(true);
+    network.node.stop();
+    network.node.run();
+    assert_eq!(network.get("192.0.2.80", "/elsewhere/pool/a_1_all.deb").body, b"the repository's");
 }
 
 #[test]
 fn traffic_intercepted_by_a_gateway_node_is_served() {
-    let site = RedirectedNetwork::with_firewall_rules(NODE_AS_GATEWAY_SCRIPT);
-    site.assert_serves_packages_and_forwards_the_rest();
-    site.assert_serves_direct_requests();
-    assert_eq!(site.get("[2001:db8::80]", "/index.html").body, b"a page");
-    assert!(site.origin.requests("/-/health").is_empty(), "the original destination makes a probe unnecessary");
-    let response = site.get("192.0.2.80", "/");
+    let network = RedirectedNetwork::with_firewall_rules(NODE_AS_GATEWAY_SCRIPT);
+    network.assert_serves_packages_and_forwards_the_rest();
+    network.assert_serves_direct_requests();
+    assert_eq!(network.get("[2001:db8::80]", "/index.html").body, b"a page");
+    assert!(network.origin.requests("/-/health").is_empty(), "the original destination makes a probe unnecessary");
+    let response = network.get("192.0.2.80", "/");
     assert!(response.header("via").is_some_and(|via| via.contains("lab1 (imirror)")));
     // A forged `Host` header must not reach services on the node's loopback interface.
-    let refused = get(site.lan.host(0), "192.0.2.80:80", "127.0.0.1", "/a.deb");
+    let refused = get(network.lan.host(0), "192.0.2.80:80", "127.0.0.1", "/a.deb");
     assert_eq!(refused.status, 403, "{}", String::from_utf8_lossy(&refused.body));
 }
 
 #[test]
 fn requests_through_a_reverse_proxy_or_port_forward_are_not_taken_for_intercepted_traffic() {
-    let site = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
-    site.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(pseudo_random_bytes(1, 50_000)));
+    let network = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
+    network.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(pseudo_random_bytes(1, 50_000)));
     // Start a reverse proxy that forwards the `Host` header and does not identify itself.
-    let (proxy, node): (_, SocketAddr) = (site.lan.host(2).clone(), "10.77.0.2:3142".parse().unwrap());
+    let (proxy, node): (_, SocketAddr) = (network.lan.host(2).clone(), "10.77.0.2:3142".parse().unwrap());
     let listener = proxy.run_in_network_namespace(|| TcpListener::bind("10.77.0.3:80").unwrap());
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
@@ -167,14 +167,14 @@ fn requests_through_a_reverse_proxy_or_port_forward_are_not_taken_for_intercepte
     });
     // The router maps a port of its own to the node.
     for name in ["10.77.0.3", "10.77.0.253"] {
-        assert_eq!(site.get(name, "/-/health").body, b"ok\n", "{name}");
-        assert_eq!(site.get(name, "/debian/pool/a_1_all.deb").body, pseudo_random_bytes(1, 50_000), "{name}");
+        assert_eq!(network.get(name, "/-/health").body, b"ok\n", "{name}");
+        assert_eq!(network.get(name, "/debian/pool/a_1_all.deb").body, pseudo_random_bytes(1, 50_000), "{name}");
         assert_eq!(
-            site.get(name, "/192.0.2.80/elsewhere/pool/a_1_all.deb").body,
+            network.get(name, "/192.0.2.80/elsewhere/pool/a_1_all.deb").body,
             pseudo_random_bytes(1, 50_000),
             "{name}"
         );
-        assert_eq!(site.get(name, "/v2/").status, 200, "{name}");
+        assert_eq!(network.get(name, "/v2/").status, 200, "{name}");
     }
 }
 

@@ -54,41 +54,41 @@ fn registry_error_message(response: &Response) -> String {
 
 #[test]
 fn same_digest_is_cached_once_for_all_registries() {
-    let world = RegistryCaFixture::new();
-    let (one, other) = (Registry::start(&world.authority), Registry::start(&world.authority));
+    let ca = RegistryCaFixture::new();
+    let (one, other) = (Registry::start(&ca.authority), Registry::start(&ca.authority));
     let layer = pseudo_random_bytes(1, 1_000_000);
     let [manifest, digest] = one.push_image("lab/a:1", layer.clone());
     other.push_image("team/b:2", layer.clone());
-    let node = world.start_node(&[&one, &other]);
-    let ask = |method, path: &str| node.request(method, path, &node.address(), &[]);
-    assert_eq!((ask("GET", "/v2/").status, ask("GET", "/v2/").body), (200, b"{}".to_vec()));
+    let node = ca.start_node(&[&one, &other]);
+    let send = |method, path: &str| node.request(method, path, &node.address(), &[]);
+    assert_eq!((send("GET", "/v2/").status, send("GET", "/v2/").body), (200, b"{}".to_vec()));
 
-    let got = get(&node, &one, &format!("lab/a/blobs/{digest}"));
-    assert!(got.body == layer && got.complete);
+    let response = get(&node, &one, &format!("lab/a/blobs/{digest}"));
+    assert!(response.body == layer && response.complete);
     // containerd and Docker name the registry in the query string.
     let name = other.name().replace(':', "%3A");
-    let got = ask("GET", &format!("/v2/team/b/blobs/{digest}?ns={name}"));
-    assert!(got.body == layer && got.header("docker-content-digest") == Some(&digest));
-    let head = ask("HEAD", &format!("/v2/team/b/blobs/{digest}?ns={name}"));
+    let response = send("GET", &format!("/v2/team/b/blobs/{digest}?ns={name}"));
+    assert!(response.body == layer && response.header("docker-content-digest") == Some(&digest));
+    let head = send("HEAD", &format!("/v2/team/b/blobs/{digest}?ns={name}"));
     assert_eq!((head.status, head.header("content-length")), (200, Some("1000000")));
     assert_eq!((one.content_bytes_sent(&digest), other.content_bytes_sent(&digest)), (layer.len(), 0));
 
     // The token is sent to the registry but not to the redirect target.
-    let [.., asked, sent] = &one.requests("GET", &digest)[..] else {
+    let [.., registry_request, redirected_request] = &one.requests("GET", &digest)[..] else {
         panic!("expected a blob request and its redirect")
     };
-    assert!(asked.headers.contains_key("authorization") && !sent.headers.contains_key("authorization"));
+    assert!(registry_request.headers.contains_key("authorization") && !redirected_request.headers.contains_key("authorization"));
 
     for tag in ["1", &manifest] {
-        let got = get(&node, &one, &format!("lab/a/manifests/{tag}"));
-        assert_eq!((got.status, got.header("docker-content-digest")), (200, Some(&*manifest)));
-        assert_eq!(got.header("content-type"), Some("application/vnd.oci.image.manifest.v1+json"));
-        assert_eq!(format!("sha256:{}", sha256_hex(&got.body)), manifest);
+        let response = get(&node, &one, &format!("lab/a/manifests/{tag}"));
+        assert_eq!((response.status, response.header("docker-content-digest")), (200, Some(&*manifest)));
+        assert_eq!(response.header("content-type"), Some("application/vnd.oci.image.manifest.v1+json"));
+        assert_eq!(format!("sha256:{}", sha256_hex(&response.body)), manifest);
         let path = format!("/v2/{}/lab/a/manifests/{tag}", one.name());
-        let head = ask("HEAD", &path);
-        let length = Some(got.body.len().to_string());
+        let head = send("HEAD", &path);
+        let length = Some(response.body.len().to_string());
         assert_eq!((head.status, head.header("content-length").map(str::to_owned)), (200, length));
-        assert_eq!(ask("POST", &path).status, 405);
+        assert_eq!(send("POST", &path).status, 405);
     }
     assert_eq!(one.requests("GET", "/manifests/").len(), 1, "a tag is looked up by HEAD");
     assert_eq!(one.requests("GET", "/token").len(), 1, "the token is reused");
@@ -110,12 +110,12 @@ fn same_digest_is_cached_once_for_all_registries() {
 
 #[test]
 fn tag_resolves_to_its_current_or_last_known_digest() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
-    let mut node = world.start_node(&[&registry]);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
+    let mut node = ca.start_node(&[&registry]);
     let digest_of = |node: &Node, tag: &str| {
-        let got = get(node, &registry, &format!("lab/a/manifests/{tag}"));
-        got.header("docker-content-digest").map(str::to_owned).ok_or(got.status)
+        let response = get(node, &registry, &format!("lab/a/manifests/{tag}"));
+        response.header("docker-content-digest").map(str::to_owned).ok_or(response.status)
     };
     for seed in 0..2 {
         let [manifest, _] = registry.push_image("lab/a:latest", pseudo_random_bytes(seed, 1000));
@@ -132,42 +132,42 @@ fn tag_resolves_to_its_current_or_last_known_digest() {
 
 #[test]
 fn interrupted_layer_download_resumes_from_a_new_signed_url() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let layer = pseudo_random_bytes(1, 3_000_000);
     let [_, digest] = registry.push_image("lab/a:1", layer.clone());
     registry.inject_fault("?signature=", Misbehaviour::CutAt(1_000_000), 1);
-    let node = world.start_node(&[&registry]);
-    let got = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
-    assert!(got.body == layer && got.complete);
+    let node = ca.start_node(&[&registry]);
+    let response = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
+    assert!(response.body == layer && response.complete);
     assert_eq!(registry.content_bytes_sent(&digest), layer.len(), "no byte is downloaded twice");
 }
 
 #[test]
 fn content_that_does_not_match_its_digest_is_never_served() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let [manifest, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 50_000));
-    let node = world.start_node(&[&registry]);
+    let node = ca.start_node(&[&registry]);
     let page = b"<!doctype html><html><body>Please log in</body></html>".to_vec();
     let [manifest, blob] = [format!("lab/a/manifests/{manifest}"), format!("lab/a/blobs/{digest}")];
-    for wrong in [page, pseudo_random_bytes(2, 50_000), vec![0]] {
+    for wrong_content in [page, pseudo_random_bytes(2, 50_000), vec![0]] {
         for path in ["lab/a/manifests/1", &manifest] {
-            registry.inject_fault("/manifests/", Misbehaviour::Instead(wrong.clone()), 1);
+            registry.inject_fault("/manifests/", Misbehaviour::Instead(wrong_content.clone()), 1);
             assert_eq!(get(&node, &registry, path).status, 404);
         }
-        registry.inject_fault("?signature=", Misbehaviour::Instead(wrong.clone()), 1);
-        let got = get(&node, &registry, &blob);
-        assert!(got.status != 200 || got.body.is_empty() && !got.complete, "{} bytes", got.body.len());
+        registry.inject_fault("?signature=", Misbehaviour::Instead(wrong_content.clone()), 1);
+        let response = get(&node, &registry, &blob);
+        assert!(response.status != 200 || response.body.is_empty() && !response.complete, "{} bytes", response.body.len());
     }
     // Each image repository needs its own bearer token.
-    for (name, failure, path) in [
+    for (name, misbehaviour, path) in [
         ("lab/b", Misbehaviour::Status(401, "WWW-Authenticate: Bearer"), "/manifests/"),
         ("lab/c", Misbehaviour::Status(500, "X: y"), "/token"),
         ("lab/d", Misbehaviour::Status(200, "Content-Type: text/html"), "/token"),
     ] {
         registry.push_image(&format!("{name}:1"), pseudo_random_bytes(3, 10));
-        registry.inject_fault(path, failure, 1);
+        registry.inject_fault(path, misbehaviour, 1);
         let responses = [(); 2].map(|()| get(&node, &registry, &format!("{name}/manifests/1")).status);
         assert_eq!(responses, [404, 200], "{name}");
     }
@@ -179,12 +179,12 @@ fn content_that_does_not_match_its_digest_is_never_served() {
 
 #[test]
 fn rate_limited_registry_is_paused_for_the_whole_site() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let addresses: Vec<SocketAddr> = (0..2).map(|_| reserve_loopback_port()).collect();
     let nodes: Vec<Node> = (0..2)
-        .map(|place| {
-            let mut node = world.with_trusted_ca(configure_site_node(place, &addresses, &registry.addresses(), ""));
+        .map(|index| {
+            let mut node = ca.with_trusted_ca(configure_site_node(index, &addresses, &registry.addresses(), ""));
             node.run();
             node
         })
@@ -201,18 +201,18 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
         registry_error_message(&refused)
     );
 
-    let hears = || get(&nodes[1], &registry, "lab/nothing/manifests/1").body;
-    nodes[1].wait_for(|| String::from_utf8_lossy(&hears()).contains("429"));
+    let response_at_second_node = || get(&nodes[1], &registry, "lab/nothing/manifests/1").body;
+    nodes[1].wait_for(|| String::from_utf8_lossy(&response_at_second_node()).contains("429"));
     // A node announces the latest manifest of a tag to its peers after a short delay.
     nodes[1].wait_for(|| get(&nodes[1], &registry, "lab/known/manifests/1").status == 200);
-    let asked = || registry.requests("", "/manifests/").len();
-    let progress = asked();
+    let manifest_requests = || registry.requests("", "/manifests/").len();
+    let before = manifest_requests();
     for node in [&nodes[1], &nodes[0]] {
         assert_eq!(get(node, &registry, "lab/unknown/manifests/1").status, 404);
         let last = get(node, &registry, "lab/known/manifests/1");
         assert_eq!(last.header("docker-content-digest"), Some(&*known), "the cached tag is still served");
     }
-    assert_eq!(asked(), progress, "no node contacts the rate-limited registry");
+    assert_eq!(manifest_requests(), before, "no node contacts the rate-limited registry");
     for node in &nodes {
         let health = node.request("GET", "/-/api/health", &node.address(), &[]).body;
         let health = String::from_utf8_lossy(&health);
@@ -222,26 +222,26 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
 
 #[test]
 fn image_content_too_large_for_the_cache_passes_through_whole() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let layer = pseudo_random_bytes(1, 9_000_000);
     let [_, digest] = registry.push_image("lab/a:1", layer.clone());
     let node = Node::new(reserve_loopback_port(), &registry.addresses(), "").with_env_var("IMIRROR_CACHE_SIZE", "4MiB");
-    let mut node = world.with_trusted_ca(node);
+    let mut node = ca.with_trusted_ca(node);
     node.run();
     registry.inject_fault("?signature=", Misbehaviour::CutAt(5_000_000), 1);
-    let got = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
-    assert!(got.complete && got.body == layer, "{} bytes", got.body.len());
+    let response = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
+    assert!(response.complete && response.body == layer, "{} bytes", response.body.len());
     assert!(node.cached_object_paths().is_empty());
 }
 
 #[test]
 fn damaged_manifest_is_downloaded_again_in_the_same_request() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let manifest = pseudo_random_bytes(1, 50_000);
     let digest = registry.store_content(manifest.clone());
-    let mut node = world.start_node(&[&registry]);
+    let mut node = ca.start_node(&[&registry]);
     let path = format!("lab/a/manifests/{digest}");
     assert_eq!(get(&node, &registry, &path).status, 200);
     node.wait_for_objects(1);
@@ -249,22 +249,22 @@ fn damaged_manifest_is_downloaded_again_in_the_same_request() {
     flip_byte(&node.cached_object_paths()[0], 20_000);
     node.run();
     for _ in 0..2 {
-        let got = get(&node, &registry, &path);
-        assert!(got.status == 200 && got.body == manifest, "{}", got.status);
+        let response = get(&node, &registry, &path);
+        assert!(response.status == 200 && response.body == manifest, "{}", response.status);
     }
     assert_eq!(registry.content_bytes_sent(&digest), 2 * manifest.len());
 }
 
 #[test]
 fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let [manifest, _] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
-    let [holder, full] = start_site_with_one_full_disk(&registry.addresses(), |node| world.with_trusted_ca(node));
+    let [holder, full] = start_site_with_one_full_disk(&registry.addresses(), |node| ca.with_trusted_ca(node));
     let expected = get(&holder, &registry, "lab/a/manifests/1").body;
     for reference in ["1", &manifest] {
-        let got = get(&full, &registry, &format!("lab/a/manifests/{reference}"));
-        assert_eq!((got.status, &got.body), (200, &expected));
+        let response = get(&full, &registry, &format!("lab/a/manifests/{reference}"));
+        assert_eq!((response.status, &response.body), (200, &expected));
     }
     registry.set_down(true);
     // The node that has cached the manifest announces the tag to its peers after a short delay.
@@ -273,10 +273,10 @@ fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
 
 #[test]
 fn oversized_manifest_is_refused_without_a_download() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let digest = registry.store_content(vec![b' '; 4 * 1024 * 1024 + 1]);
-    let node = world.start_node(&[&registry]);
+    let node = ca.start_node(&[&registry]);
     let refused = get(&node, &registry, &format!("lab/a/manifests/{digest}"));
     assert!(
         refused.status == 404 && registry_error_message(&refused).contains("a manifest of more than"),
@@ -288,10 +288,10 @@ fn oversized_manifest_is_refused_without_a_download() {
 
 #[test]
 fn purged_tag_is_not_served_while_the_registry_is_down() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
-    let node = world.start_node(&[&registry]);
+    let node = ca.start_node(&[&registry]);
     assert_eq!(get(&node, &registry, "lab/a/manifests/1").status, 200);
     registry.set_down(true);
     assert_eq!(get(&node, &registry, "lab/a/manifests/1").status, 200);
@@ -302,11 +302,11 @@ fn purged_tag_is_not_served_while_the_registry_is_down() {
 
 #[test]
 fn single_429_without_retry_after_is_retried_and_does_not_pause_the_registry() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let [_, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
     registry.push_image("lab/b:1", pseudo_random_bytes(2, 1000));
-    let node = world.start_node(&[&registry]);
+    let node = ca.start_node(&[&registry]);
     registry.inject_fault("/manifests/", Misbehaviour::Status(429, "X: y"), 1);
     registry.inject_fault("/blobs/", Misbehaviour::Status(429, "Retry-After: 1.5ms"), 1);
     for path in ["lab/a/manifests/1", "lab/b/manifests/1", &format!("lab/a/blobs/{digest}")] {
@@ -316,10 +316,10 @@ fn single_429_without_retry_after_is_retried_and_does_not_pause_the_registry() {
 
 #[test]
 fn layer_429_with_retry_after_reaches_the_client() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     let [_, digest] = registry.push_image("lab/a:1", pseudo_random_bytes(1, 1000));
-    let node = world.start_node(&[&registry]);
+    let node = ca.start_node(&[&registry]);
     let path = format!("lab/a/blobs/{digest}");
     registry.inject_fault("/blobs/", Misbehaviour::Status(429, "Retry-After: 5"), 1);
     let limited = get(&node, &registry, &path);
@@ -329,12 +329,12 @@ fn layer_429_with_retry_after_reaches_the_client() {
 
 #[test]
 fn paged_tag_list_is_complete_when_its_links_are_followed() {
-    let world = RegistryCaFixture::new();
-    let registry = Registry::start(&world.authority);
+    let ca = RegistryCaFixture::new();
+    let registry = Registry::start(&ca.authority);
     for tag in ["a", "b", "c"] {
         registry.push_image(&format!("first.last/a:{tag}"), pseudo_random_bytes(1, 10));
     }
-    let node = world.start_node(&[&registry]);
+    let node = ca.start_node(&[&registry]);
     let tags = |page: &Response| serde_json::from_slice::<serde_json::Value>(&page.body).unwrap()["tags"].to_string();
     let first = get(&node, &registry, "first.last/a/tags/list?n=2");
     assert_eq!(tags(&first), r#"["a","b"]"#);
@@ -374,14 +374,14 @@ fn podman_pull(storage: &Path, etc: &Path, image: &str) -> Output {
 #[test]
 fn podman_pulls_through_the_node_or_the_local_proxy_and_falls_back_to_upstream() {
     with_loopback_only(|| {
-        let world = RegistryCaFixture::new();
-        let etc = world.dir.path();
+        let ca = RegistryCaFixture::new();
+        let etc = ca.dir.path();
         let hosts = etc.join("hosts");
         std::fs::write(&hosts, format!("127.0.0.1 localhost\n127.0.0.1 {REGISTRY_HOST}\n")).unwrap();
         let listen = |port| TcpListener::bind(("127.0.0.1", port)).unwrap();
         let blobs = format!("{REGISTRY_HOST}:8443");
         let names = [REGISTRY_HOST, &blobs];
-        let registry = Registry::start_on(listen(443), listen(8443), names, &world.authority, REGISTRY_HOST);
+        let registry = Registry::start_on(listen(443), listen(8443), names, &ca.authority, REGISTRY_HOST);
         let layer = layer_archive(&pseudo_random_bytes(1, 2_000_000));
         let [manifest, digest] = registry.push_image("lab/a:1", layer.clone());
 
@@ -390,7 +390,7 @@ fn podman_pulls_through_the_node_or_the_local_proxy_and_falls_back_to_upstream()
         rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNS).expect("mount namespaces need root");
         let mount = "mount --make-rprivate / && mount --bind \"$0\" /etc/hosts";
         assert!(Command::new("sh").args(["-c", mount]).arg(&hosts).status().unwrap().success());
-        let mut node = world.with_trusted_ca(Node::new(reserve_loopback_port(), &["127.0.0.1"], ""));
+        let mut node = ca.with_trusted_ca(Node::new(reserve_loopback_port(), &["127.0.0.1"], ""));
         node.run();
         let proxy = LocalProxy::start(&node, &etc.join("ca.pem"));
         let use_mirror = |address: &str| {

@@ -30,19 +30,19 @@ pub(crate) fn http_date(day: u8) -> String {
 
 /// Publishes a repository of `packages` on `origin`.
 pub(crate) fn publish_deb_repository(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
-    let paragraph = |(name, body): &(&str, &[u8])| {
+    let stanza = |(name, body): &(&str, &[u8])| {
         let (path, size, sha) = (&pool_path(name)[3..], body.len(), sha256_hex(body));
         format!("Package: {name}\nVersion: 1\nArchitecture: amd64\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n")
     };
-    let list: String = packages.iter().map(paragraph).collect();
+    let index: String = packages.iter().map(stanza).collect();
     let release = format!(
         "Suite: stable\nDate: {} UTC\nSHA256:\n {} {} main/binary-amd64/Packages\n",
         http_date(day),
-        sha256_hex(list.as_bytes()),
-        list.len()
+        sha256_hex(index.as_bytes()),
+        index.len()
     );
     let page = |body: Vec<u8>| Page::new(body).with_last_modified(&format!("{} GMT", http_date(day)));
-    origin.put(PACKAGES_PATH, page(list.into_bytes()));
+    origin.put(PACKAGES_PATH, page(index.into_bytes()));
     origin.put(RELEASE_PATH, page(release.into_bytes()));
     for (name, body) in packages {
         origin.put(&pool_path(name), page(body.to_vec()));
@@ -72,12 +72,12 @@ fn package_from_two_mirrors_is_fetched_once() {
     fetch_metadata(&node, &one);
     assert!(get(&node, &one, "hello").body == body);
     fetch_metadata(&node, &two);
-    let by_two = get(&node, &two, "hello");
-    assert!(by_two.body == body);
+    let second_response = get(&node, &two, "hello");
+    assert!(second_response.body == body);
     assert!(
-        by_two.header("cache-status").is_some_and(|status| status.ends_with("; hit")),
+        second_response.header("cache-status").is_some_and(|status| status.ends_with("; hit")),
         "{:?}",
-        by_two.header("cache-status")
+        second_response.header("cache-status")
     );
     assert_eq!((one.body_bytes_sent(".deb"), two.body_bytes_sent(".deb")), (body.len(), 0));
     // A file that is listed in the metadata needs no revalidation.
@@ -100,19 +100,19 @@ fn package_from_two_mirrors_is_fetched_once() {
 fn purge_of_one_url_removes_the_object_under_all_urls() {
     let (one, two) = (Origin::start(), Origin::start());
     let body = pseudo_random_bytes(1, 100_000);
-    let lab = format!("[repos.lab]\nupstreams = [\"{}\"]\n", one.url("/d"));
-    let node = Node::start(&[one.address(), two.address()], &lab);
+    let repo_config = format!("[repos.lab]\nupstreams = [\"{}\"]\n", one.url("/d"));
+    let node = Node::start(&[one.address(), two.address()], &repo_config);
     for origin in [&one, &two] {
         publish_deb_repository(origin, 1, &[("hello", &body)]);
         fetch_metadata(&node, origin);
     }
     let path = pool_path("hello");
-    let by_node = format!("http://{}", node.address());
+    let node_url = format!("http://{}", node.address());
     let urls = [
         one.url(&path),
         two.url(&path),
-        format!("{by_node}/lab{}", &path[2..]),
-        format!("{by_node}/{}{path}", two.address()),
+        format!("{node_url}/lab{}", &path[2..]),
+        format!("{node_url}/{}{path}", two.address()),
     ];
     for (fetched, url) in (1..).zip(&urls) {
         for origin in [&one, &two] {
@@ -123,13 +123,13 @@ fn purge_of_one_url_removes_the_object_under_all_urls() {
             fetched * body.len(),
             "before {url} is purged"
         );
-        let looked_up = node.command(&["lookup", url]).output().unwrap();
-        assert!(String::from_utf8_lossy(&looked_up.stdout).contains("serve it from the cache"), "{looked_up:?}");
+        let lookup = node.command(&["lookup", url]).output().unwrap();
+        assert!(String::from_utf8_lossy(&lookup.stdout).contains("serve it from the cache"), "{lookup:?}");
         let purged = node.command(&["purge", url]).output().unwrap();
         assert!(purged.stdout.starts_with(b"Purged 1 file "), "{url}: {purged:?}");
     }
-    let own = node.command(&["purge", &format!("{by_node}/-/health")]).output().unwrap();
-    assert!(!own.status.success(), "{own:?}");
+    let purge_of_node_url = node.command(&["purge", &format!("{node_url}/-/health")]).output().unwrap();
+    assert!(!purge_of_node_url.status.success(), "{purge_of_node_url:?}");
 }
 
 #[test]
@@ -152,15 +152,15 @@ fn package_cached_before_its_index_is_reused_for_other_mirrors() {
 #[test]
 fn different_packages_with_the_same_file_name_are_cached_separately() {
     let (one, two) = (Origin::start(), Origin::start());
-    let (here, there) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
-    publish_deb_repository(&one, 1, &[("hello", &here)]);
-    publish_deb_repository(&two, 2, &[("hello", &there)]);
+    let (first_body, second_body) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    publish_deb_repository(&one, 1, &[("hello", &first_body)]);
+    publish_deb_repository(&two, 2, &[("hello", &second_body)]);
     let node = Node::start(&[one.address(), two.address()], "");
-    for (origin, body) in [(&one, &here), (&two, &there)] {
+    for (origin, body) in [(&one, &first_body), (&two, &second_body)] {
         fetch_metadata(&node, origin);
         assert!(get(&node, origin, "hello").body == *body);
     }
-    assert!(get(&node, &one, "hello").body == here && get(&node, &two, "hello").body == there);
+    assert!(get(&node, &one, "hello").body == first_body && get(&node, &two, "hello").body == second_body);
 }
 
 #[test]
@@ -309,8 +309,8 @@ fn corrupt_mirror_is_detected_and_avoided() {
     for origin in [&bad, &good] {
         publish_deb_repository(origin, 1, &[("small", &small), ("large", &large), ("next", &next)]);
     }
-    let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", bad.url("/d"), good.url("/d"));
-    let node = Node::start(&[bad.address(), good.address()], &more);
+    let repo_config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", bad.url("/d"), good.url("/d"));
+    let node = Node::start(&[bad.address(), good.address()], &repo_config);
     fetch_metadata(&node, &bad);
     let mut tampered = small.clone();
     tampered[20_000] ^= 1;
@@ -395,16 +395,16 @@ fn files_listed_in_metadata_are_fetched_from_any_mirror_that_has_them() {
 
 #[test]
 fn requested_mirrors_404_reaches_the_client_when_the_other_mirror_is_down() {
-    let (named, other) = (Origin::start(), Origin::start());
+    let (requested, other) = (Origin::start(), Origin::start());
     let body = pseudo_random_bytes(1, 100_000);
-    let node = Node::start(&[named.address(), other.address()], "");
-    for origin in [&named, &other] {
+    let node = Node::start(&[requested.address(), other.address()], "");
+    for origin in [&requested, &other] {
         publish_deb_repository(origin, 1, &[("hello", &body)]);
         fetch_metadata(&node, origin);
     }
-    named.remove(&pool_path("hello"));
+    requested.remove(&pool_path("hello"));
     other.set_down(true);
-    assert_eq!(get(&node, &named, "hello").status, 404, "the client gets the 404 and can try its next mirror");
+    assert_eq!(get(&node, &requested, "hello").status, 404, "the client gets the 404 and can try its next mirror");
 }
 
 #[test]
@@ -412,11 +412,11 @@ fn malformed_metadata_passes_through_unchanged() {
     let origin = Origin::start();
     let body = pseudo_random_bytes(1, 50_000);
     publish_deb_repository(&origin, 1, &[("hello", &body)]);
-    let (release, list) = (b"Origin: nobody\n".to_vec(), b"no: list\nat all".to_vec());
+    let (release, index) = (b"Origin: nobody\n".to_vec(), b"no: list\nat all".to_vec());
     origin.put(RELEASE_PATH, Page::new(release.clone()));
-    origin.put(PACKAGES_PATH, Page::new(list.clone()));
+    origin.put(PACKAGES_PATH, Page::new(index.clone()));
     let node = Node::start(&[origin.address()], "");
-    assert!(node.get(&origin.url(RELEASE_PATH)).body == release && node.get(&origin.url(PACKAGES_PATH)).body == list);
+    assert!(node.get(&origin.url(RELEASE_PATH)).body == release && node.get(&origin.url(PACKAGES_PATH)).body == index);
     assert!(get(&node, &origin, "hello").body == body);
     node.wait_for(|| node.status()["errors"][0]["what"] == origin.url(RELEASE_PATH));
     assert!(node.log().contains("cannot parse the metadata"));
@@ -446,16 +446,16 @@ fn new_index_is_not_checked_against_old_checksums_when_the_release_file_is_uncac
 fn checksum_in_metadata_overrides_a_checksum_in_the_file_name() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    let list = b"<metadata packages=\"0\"></metadata>".to_vec();
+    let index = b"<metadata packages=\"0\"></metadata>".to_vec();
     let path = format!("repodata/{}-primary.xml", "ab".repeat(32));
-    let (sha, len) = (sha256_hex(&list), list.len());
-    let root = format!(
+    let (sha, len) = (sha256_hex(&index), index.len());
+    let repomd = format!(
         "<repomd><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"{path}\"/><size>{len}</size></data></repomd>"
     );
-    origin.put("/r/repodata/repomd.xml", Page::new(root.into_bytes()));
-    origin.put(&format!("/r/{path}"), Page::new(list.clone()));
+    origin.put("/r/repodata/repomd.xml", Page::new(repomd.into_bytes()));
+    origin.put(&format!("/r/{path}"), Page::new(index.clone()));
     assert_eq!(node.get(&origin.url("/r/repodata/repomd.xml")).status, 200);
-    assert!(node.get(&origin.url(&format!("/r/{path}"))).body == list);
+    assert!(node.get(&origin.url(&format!("/r/{path}"))).body == index);
 }
 
 /// Runs `client` once for each of two mirrors of one repository.
@@ -469,14 +469,14 @@ fn run_client_for_each_of_two_mirrors(
     one.serve_directory(tree);
     two.serve_directory(tree);
     let node = Node::start(&[one.address(), two.address()], "");
-    let wanted = std::fs::read(package).unwrap();
+    let expected = std::fs::read(package).unwrap();
     for origin in [&one, &two] {
         let dir = tempfile::tempdir().unwrap();
-        assert!(client(&node, origin, dir.path()) == wanted);
+        assert!(client(&node, origin, dir.path()) == expected);
     }
     assert_eq!(
         (one.body_bytes_sent(suffix), two.body_bytes_sent(suffix)),
-        (wanted.len(), 0),
+        (expected.len(), 0),
         "two clients, one download"
     );
 }
@@ -503,7 +503,7 @@ fn dnf_with_two_mirrors_causes_one_download() {
 
 /// Publishes an RPM repository whose index lists `package`, if given.
 fn publish_rpm_repository(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
-    let named = package.map(|(path, body)| {
+    let package_element = package.map(|(path, body)| {
         format!(
             "<package type=\"rpm\"><name>a</name><arch>x86_64</arch><version epoch=\"0\" ver=\"1\" rel=\"1\"/>\
              <checksum type=\"sha256\">{}</checksum><size package=\"{}\"/><location href=\"{path}\"/></package>",
@@ -511,13 +511,13 @@ fn publish_rpm_repository(origin: &Origin, base: &str, package: Option<(&str, &[
             body.len()
         )
     });
-    let list = format!("<metadata packages=\"0\">{}</metadata>", named.unwrap_or_default()).into_bytes();
-    let (sha, len) = (sha256_hex(&list), list.len());
-    let root = format!(
+    let index = format!("<metadata packages=\"0\">{}</metadata>", package_element.unwrap_or_default()).into_bytes();
+    let (sha, len) = (sha256_hex(&index), index.len());
+    let repomd = format!(
         "<repomd><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
     );
-    origin.put(&format!("{base}/repodata/primary.xml"), Page::new(list));
-    origin.put(&format!("{base}/repodata/repomd.xml"), Page::new(root.into_bytes()));
+    origin.put(&format!("{base}/repodata/primary.xml"), Page::new(index));
+    origin.put(&format!("{base}/repodata/repomd.xml"), Page::new(repomd.into_bytes()));
 }
 
 #[test]
@@ -525,15 +525,15 @@ fn packages_outside_a_configured_repository_directory_are_served() {
     let (origin, other) = (Origin::start(), Origin::start());
     publish_rpm_repository(&origin, "/yum/repos/lab", None);
     publish_rpm_repository(&other, "/other", None);
-    let (body, others) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
+    let (body, other_body) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     origin.put("/yum/pool/a-1-1.x86_64.rpm", Page::new(body.clone()));
-    other.put("/pool/a-1-1.x86_64.rpm", Page::new(others.clone()));
-    let more = format!(
+    other.put("/pool/a-1-1.x86_64.rpm", Page::new(other_body.clone()));
+    let repo_config = format!(
         "[repos.lab]\nupstreams = [\"{}\"]\n[repos.other]\nupstreams = [\"{}\"]\n",
         origin.url("/yum/repos/lab"),
         other.url("/other")
     );
-    let node = Node::start(&[origin.address(), other.address()], &more);
+    let node = Node::start(&[origin.address(), other.address()], &repo_config);
     let get = |path: &str| request(&node.address(), "GET", path, &node.address(), &[]);
     // Clients normalise `/lab/../../pool/a-1-1.x86_64.rpm` to this path.
     let path = "/pool/a-1-1.x86_64.rpm";
@@ -545,7 +545,7 @@ fn packages_outside_a_configured_repository_directory_are_served() {
     }
     assert_eq!(origin.body_bytes_sent(".rpm"), body.len());
     assert_eq!(get("/other/repodata/repomd.xml").status, 200);
-    node.wait_for(|| get(path).body == others);
+    node.wait_for(|| get(path).body == other_body);
     assert_eq!(get("/none/here").status, 404);
 }
 
@@ -554,21 +554,21 @@ fn packages_outside_a_configured_repository_directory_are_served() {
 fn packages_outside_the_repository_directory_are_matched_to_its_index() {
     let (one, two) = (Origin::start(), Origin::start());
     let body = pseudo_random_bytes(1, 50_000);
-    let more = format!("[repos.lab]\nupstreams = [\"{}\"]\n", two.url("/x/yum/repos/lab"));
-    let node = Node::start(&[one.address(), two.address()], &more);
-    let known = |repository: usize| node.status()["repos"][repository]["roots"][0]["packages"] == 1;
-    for (origin, above) in [(&one, ""), (&two, "/x")] {
+    let repo_config = format!("[repos.lab]\nupstreams = [\"{}\"]\n", two.url("/x/yum/repos/lab"));
+    let node = Node::start(&[one.address(), two.address()], &repo_config);
+    let is_parsed = |repository: usize| node.status()["repos"][repository]["roots"][0]["packages"] == 1;
+    for (origin, prefix) in [(&one, ""), (&two, "/x")] {
         publish_rpm_repository(
             origin,
-            &format!("{above}/yum/repos/lab"),
+            &format!("{prefix}/yum/repos/lab"),
             Some(("../../pool/ab/a-1-1.x86_64.rpm", &body)),
         );
-        origin.put(&format!("{above}/yum/pool/ab/a-1-1.x86_64.rpm"), Page::new(body.clone()));
+        origin.put(&format!("{prefix}/yum/pool/ab/a-1-1.x86_64.rpm"), Page::new(body.clone()));
         for file in ["repomd.xml", "primary.xml"] {
-            assert_eq!(node.get(&origin.url(&format!("{above}/yum/repos/lab/repodata/{file}"))).status, 200);
+            assert_eq!(node.get(&origin.url(&format!("{prefix}/yum/repos/lab/repodata/{file}"))).status, 200);
         }
     }
-    node.wait_for(|| known(0) && known(1));
+    node.wait_for(|| is_parsed(0) && is_parsed(1));
     assert!(node.get(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")).body == body);
     // `imirror lookup` has no side effects, and reports the same caching time for both URLs of the package.
     let lookup = |url: String| {
@@ -579,8 +579,8 @@ fn packages_outside_the_repository_directory_are_matched_to_its_index() {
     let stored_at = lookup(one.url("/yum/pool/ab/a-1-1.x86_64.rpm"));
     assert!(lookup(two.url("/x/yum/pool/ab/a-1-1.x86_64.rpm")) <= stored_at);
     assert!(node.get(&two.url("/x/yum/pool/ab/a-1-1.x86_64.rpm")).body == body);
-    let why = String::from_utf8(node.command(&["why", "a"]).output().unwrap().stdout).unwrap();
-    assert!(why.contains(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")) && !why.contains("/../"), "{why}");
+    let explanation = String::from_utf8(node.command(&["why", "a"]).output().unwrap().stdout).unwrap();
+    assert!(explanation.contains(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")) && !explanation.contains("/../"), "{explanation}");
     // Clients normalise `/lab/../../pool/ab/a-1-1.x86_64.rpm` to this path.
     assert!(request(&node.address(), "GET", "/pool/ab/a-1-1.x86_64.rpm", &node.address(), &[]).body == body);
     assert_eq!(
@@ -600,11 +600,11 @@ fn package_cached_without_its_index_is_not_fetched_again() {
     assert!(get(&site[0], &origin, "hello").body == hello);
     fetch_metadata(&site[1], &origin);
     // Wait until the second node has learned that its peer holds the package.
-    let only = ["Cache-Control: only-if-cached"];
-    site[1].wait_for(|| site[1].get_with_headers(&origin.url(&pool_path("hello")), &only).status == 200);
+    let only_if_cached = ["Cache-Control: only-if-cached"];
+    site[1].wait_for(|| site[1].get_with_headers(&origin.url(&pool_path("hello")), &only_if_cached).status == 200);
     assert!(get(&site[1], &origin, "hello").body == hello);
     assert!(get(&site[1], &origin, "other").body == other);
-    site[0].wait_for(|| site[0].get_with_headers(&origin.url(&pool_path("other")), &only).status == 200);
+    site[0].wait_for(|| site[0].get_with_headers(&origin.url(&pool_path("other")), &only_if_cached).status == 200);
     assert!(get(&site[0], &origin, "other").body == other);
     assert_eq!(origin.body_bytes_sent(".deb"), hello.len() + other.len());
     // A rebuilt package with the same name and length must not be mistaken for the cached one.
@@ -633,9 +633,9 @@ fn package_digests_are_known_as_soon_as_a_pacman_database_arrives() {
         let database = dir.path().join("lab.db");
         let mut tar = Command::new("tar");
         run_command(tar.arg("-C").arg(dir.path()).arg("-czf").arg(&database).arg(entry.file_name().unwrap()));
-        let (root, package) = (format!("/{number}/lab.db"), format!("/{number}/{file}"));
+        let (database_path, package) = (format!("/{number}/lab.db"), format!("/{number}/{file}"));
         for origin in [&one, &two] {
-            origin.put(&root, Page::new(std::fs::read(&database).unwrap()));
+            origin.put(&database_path, Page::new(std::fs::read(&database).unwrap()));
             origin.put(&package, Page::new(body.clone()));
         }
         let get = |connection: &mut Connection, origin: &Origin, path: &str| {
@@ -644,7 +644,7 @@ fn package_digests_are_known_as_soon_as_a_pacman_database_arrives() {
         };
         for origin in [&one, &two] {
             let mut connection = Connection::open(&node.address());
-            get(&mut connection, origin, &root);
+            get(&mut connection, origin, &database_path);
             assert!(get(&mut connection, origin, &package) == body);
         }
     }
@@ -684,17 +684,17 @@ fn generated_metalink_names_the_current_metadata() {
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
     let origin = Origin::start();
     origin.serve_directory(&tree.path().join("repo"));
-    let root = tree.path().join("repo/repodata/repomd.xml");
+    let repomd = tree.path().join("repo/repodata/repomd.xml");
     let node = Node::start(&[origin.address()], &format!("[repos.lab]\nupstreams = [\"{}\"]\n", origin.url("")));
-    let list = || request(&node.address(), "GET", "/-/metalink/lab", &node.address(), &[]).body;
-    let names = |root: &[u8]| {
-        String::from_utf8(list()).unwrap().contains(&format!("<hash type=\"sha256\">{}", sha256_hex(root)))
+    let metalink = || request(&node.address(), "GET", "/-/metalink/lab", &node.address(), &[]).body;
+    let metalink_lists = |repomd: &[u8]| {
+        String::from_utf8(metalink()).unwrap().contains(&format!("<hash type=\"sha256\">{}", sha256_hex(repomd)))
     };
-    assert!(names(&std::fs::read(&root).unwrap()));
+    assert!(metalink_lists(&std::fs::read(&repomd).unwrap()));
     let dir = TempDir::new().unwrap();
     run_command(&mut dnf_install(&format!("metalink=http://{}/-/metalink/lab", node.address()), dir.path()));
     assert!(package_downloaded_by_dnf(dir.path()) == package);
     // If the mirror is down, the metalink is not delayed for long and describes the cached metadata.
     origin.set_down(true);
-    assert!(names(&std::fs::read(&root).unwrap()));
+    assert!(metalink_lists(&std::fs::read(&repomd).unwrap()));
 }

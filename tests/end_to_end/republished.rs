@@ -33,8 +33,8 @@ fn package_content(name: &str, generation: u64) -> Vec<u8> {
     pseudo_random_bytes(generation * 7 + name.bytes().map(u64::from).sum::<u64>(), 30_000)
 }
 
-fn package_file_name(name: &str, generation: u64, form: &str) -> String {
-    match form {
+fn package_file_name(name: &str, generation: u64, extension: &str) -> String {
+    match extension {
         "deb" => format!("{name}_{generation}_amd64.deb"),
         _ => format!("{name}-{generation}-1.noarch.rpm"),
     }
@@ -43,38 +43,38 @@ fn package_file_name(name: &str, generation: u64, form: &str) -> String {
 /// The files of one generation: packages, package indexes and top-level metadata.
 struct RepositoryVersion {
     packages: Vec<(String, Vec<u8>)>,
-    lists: Vec<(String, Vec<u8>)>,
-    roots: Vec<(String, Vec<u8>)>,
+    indexes: Vec<(String, Vec<u8>)>,
+    top_level: Vec<(String, Vec<u8>)>,
 }
 
-fn packages_of_generation(generation: u64, form: &str, dir: &str) -> Vec<(String, Vec<u8>)> {
-    let one = |name: &&str| {
-        (format!("{dir}/{}", package_file_name(name, generation, form)), package_content(name, generation))
+fn packages_of_generation(generation: u64, extension: &str, dir: &str) -> Vec<(String, Vec<u8>)> {
+    let package = |name: &&str| {
+        (format!("{dir}/{}", package_file_name(name, generation, extension)), package_content(name, generation))
     };
-    PACKAGE_NAMES.iter().map(one).collect()
+    PACKAGE_NAMES.iter().map(package).collect()
 }
 
 fn deb_generation(number: u64, key: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "deb", "/d/pool");
-    let paragraph = |((path, body), name): (&(String, Vec<u8>), &&str)| {
+    let stanza = |((path, body), name): (&(String, Vec<u8>), &&str)| {
         let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
         format!(
             "Package: {name}\nVersion: {number}\nArchitecture: amd64\nMaintainer: A <a@example.org>\nFilename: {path}\nSize: {size}\nSHA256: {sha}\nDescription: test\n\n"
         )
     };
-    let list: String = packages.iter().zip(&PACKAGE_NAMES).map(paragraph).collect();
+    let index: String = packages.iter().zip(&PACKAGE_NAMES).map(stanza).collect();
     let name = "main/binary-amd64/Packages";
     let date = run_command(Command::new("date").args(["-u", "-R", "-d", &format!("2025-11-01 +{number} minutes")]));
     let release = format!(
         "Origin: test\nSuite: stable\nCodename: stable\nComponents: main\nArchitectures: amd64\nDate: {}UTC\nSHA256:\n {} {} {name}\n",
         date.trim().trim_end_matches("+0000"),
-        sha256_hex(list.as_bytes()),
-        list.len()
+        sha256_hex(index.as_bytes()),
+        index.len()
     );
     RepositoryVersion {
         packages,
-        lists: vec![(format!("/d/dists/stable/{name}"), list.into_bytes())],
-        roots: vec![("/d/dists/stable/InRelease".into(), key.clear_sign(&release))],
+        indexes: vec![(format!("/d/dists/stable/{name}"), index.into_bytes())],
+        top_level: vec![("/d/dists/stable/InRelease".into(), key.clear_sign(&release))],
     }
 }
 
@@ -87,22 +87,22 @@ fn rpm_generation(number: u64, _: &SigningKey) -> RepositoryVersion {
         )
     };
     let all: String = packages.iter().zip(&PACKAGE_NAMES).map(package).collect();
-    let list = format!(
+    let index = format!(
         r#"<?xml version="1.0"?><metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="{}">{all}</metadata>"#,
         PACKAGE_NAMES.len()
     );
-    let sha = sha256_hex(list.as_bytes());
+    let sha = sha256_hex(index.as_bytes());
     // Use the same index path in every repository version. This is the hardest case for a cache, because the URL does
     // not identify the content.
     let path = "repodata/primary.xml";
     let repomd = format!(
         r#"<?xml version="1.0"?><repomd xmlns="http://linux.duke.edu/metadata/repo"><revision>{number}</revision><data type="primary"><checksum type="sha256">{sha}</checksum><open-checksum type="sha256">{sha}</open-checksum><location href="{path}"/><timestamp>{number}</timestamp><size>{0}</size><open-size>{0}</open-size></data></repomd>"#,
-        list.len()
+        index.len()
     );
     RepositoryVersion {
         packages,
-        lists: vec![(format!("/r/{path}"), list.into_bytes())],
-        roots: vec![("/r/repodata/repomd.xml".into(), repomd.into_bytes())],
+        indexes: vec![(format!("/r/{path}"), index.into_bytes())],
+        top_level: vec![("/r/repodata/repomd.xml".into(), repomd.into_bytes())],
     }
 }
 
@@ -186,33 +186,33 @@ fn publish_files(origin: &Origin, files: &[(String, Vec<u8>)], number: u64) {
 #[derive(Default)]
 struct ReceivedGenerations {
     /// The number of distinct generations received.
-    different: AtomicUsize,
+    distinct_count: AtomicUsize,
     latest: AtomicU64,
 }
 
 /// Publishes generations on two mirrors until the test ends. The second mirror lags by up to one generation.
 fn publish_generations_continuously(
     origins: &[Origin; 2],
-    make: fn(u64, &SigningKey) -> RepositoryVersion,
+    build_version: fn(u64, &SigningKey) -> RepositoryVersion,
     key: &SigningKey,
-    form: &str,
+    extension: &str,
     is_over: &AtomicBool,
     clients: &[ReceivedGenerations],
 ) {
-    let dir = if form == "deb" { "/d/pool" } else { "/r/Packages" };
+    let dir = if extension == "deb" { "/d/pool" } else { "/r/Packages" };
     let mut lagging: Option<(RepositoryVersion, u64)> = None;
     let mut oldest = 1;
     for number in 2.. {
         if is_over.load(Ordering::SeqCst) {
             return;
         }
-        let generation = make(number, key);
+        let generation = build_version(number, key);
         let pause = || std::thread::sleep(PUBLISH_INTERVAL / 4);
         publish_files(&origins[0], &generation.packages, number);
         // The top-level metadata and the indexes are briefly inconsistent. Alternate which is updated first.
         let (first, second) = match number % 2 {
-            0 => (&generation.roots, &generation.lists),
-            _ => (&generation.lists, &generation.roots),
+            0 => (&generation.top_level, &generation.indexes),
+            _ => (&generation.indexes, &generation.top_level),
         };
         publish_files(&origins[0], first, number);
         pause();
@@ -220,9 +220,9 @@ fn publish_generations_continuously(
         pause();
         if let Some((old, number)) = lagging.take() {
             publish_files(&origins[1], &old.packages, number);
-            publish_files(&origins[1], &old.lists, number);
+            publish_files(&origins[1], &old.indexes, number);
             pause();
-            publish_files(&origins[1], &old.roots, number);
+            publish_files(&origins[1], &old.top_level, number);
             pause();
         }
         // Keep packages that a client may still need, because the node cannot serve an uncached file that no mirror
@@ -232,7 +232,7 @@ fn publish_generations_continuously(
             for origin in origins {
                 PACKAGE_NAMES
                     .iter()
-                    .for_each(|name| origin.remove(&format!("{dir}/{}", package_file_name(name, oldest, form))));
+                    .for_each(|name| origin.remove(&format!("{dir}/{}", package_file_name(name, oldest, extension))));
             }
             oldest += 1;
         }
@@ -244,11 +244,11 @@ fn publish_generations_continuously(
 fn run_client_repeatedly(
     is_over: &AtomicBool,
     progress: &ReceivedGenerations,
-    once: impl Fn() -> Vec<(String, Vec<u8>)>,
+    run_client: impl Fn() -> Vec<(String, Vec<u8>)>,
 ) -> Vec<u64> {
-    let mut got = Vec::new();
+    let mut received = Vec::new();
     while !is_over.load(Ordering::SeqCst) {
-        let files = once();
+        let files = run_client();
         assert_eq!(files.len(), PACKAGE_NAMES.len());
         let mut generations = BTreeSet::new();
         for (name, bytes) in files {
@@ -260,10 +260,10 @@ fn run_client_repeatedly(
         }
         assert_eq!(generations.len(), 1, "the packages come from several generations: {generations:?}");
         progress.latest.fetch_max(*generations.last().unwrap(), Ordering::SeqCst);
-        got.extend(generations);
-        progress.different.store(got.iter().collect::<BTreeSet<_>>().len(), Ordering::SeqCst);
+        received.extend(generations);
+        progress.distinct_count.store(received.iter().collect::<BTreeSet<_>>().len(), Ordering::SeqCst);
     }
-    got
+    received
 }
 
 fn downloaded_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
@@ -278,50 +278,50 @@ fn downloaded_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
 }
 
 fn run_clients_while_republishing(
-    form: &str,
-    make: fn(u64, &SigningKey) -> RepositoryVersion,
-    once: impl Fn(&str, &Origin, &Path, &SigningKey) -> Vec<(String, Vec<u8>)> + Sync,
+    extension: &str,
+    build_version: fn(u64, &SigningKey) -> RepositoryVersion,
+    run_client: impl Fn(&str, &Origin, &Path, &SigningKey) -> Vec<(String, Vec<u8>)> + Sync,
 ) {
     let key = SigningKey::new();
     let origins = [Origin::start(), Origin::start()];
     for origin in &origins {
-        let RepositoryVersion { packages, lists, roots } = make(1, &key);
-        [packages, lists, roots].iter().for_each(|files| publish_files(origin, files, 1));
+        let RepositoryVersion { packages, indexes, top_level } = build_version(1, &key);
+        [packages, indexes, top_level].iter().for_each(|files| publish_files(origin, files, 1));
     }
     let site = start_site_for_origins(2, &[origins[0].address(), origins[1].address()]);
     // Let each node cache consistent metadata from each mirror first. A node serves the last consistent version while a
     // mirror is being updated, so it must have one.
     for (node, origin) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        once(&site[node].address(), &origins[origin], TempDir::new().unwrap().path(), &key);
+        run_client(&site[node].address(), &origins[origin], TempDir::new().unwrap().path(), &key);
     }
     let (is_over, progress) = (AtomicBool::new(false), [(); 4].map(|()| ReceivedGenerations::default()));
-    let seen: Vec<Vec<u64>> = std::thread::scope(|scope| {
+    let received: Vec<Vec<u64>> = std::thread::scope(|scope| {
         let (key, origins, is_over, progress) = (&key, &origins, &is_over, &progress);
         let publisher =
-            scope.spawn(move || publish_generations_continuously(origins, make, key, form, is_over, progress));
-        let places = [(0, 0), (1, 0), (0, 1), (1, 1)].into_iter().zip(progress);
-        let clients: Vec<_> = places
+            scope.spawn(move || publish_generations_continuously(origins, build_version, key, extension, is_over, progress));
+        let assignments = [(0, 0), (1, 0), (0, 1), (1, 1)].into_iter().zip(progress);
+        let clients: Vec<_> = assignments
             .map(|((node, mirror), progress)| {
-                let (node, once) = (site[node].address(), &once);
+                let (node, run_client) = (site[node].address(), &run_client);
                 scope.spawn(move || {
                     let dir = TempDir::new().unwrap();
-                    run_client_repeatedly(is_over, progress, || once(&node, &origins[mirror], dir.path(), key))
+                    run_client_repeatedly(is_over, progress, || run_client(&node, &origins[mirror], dir.path(), key))
                 })
             })
             .collect();
         let end = Instant::now() + TEST_DURATION_MIN;
-        let got_on =
-            || progress.iter().all(|client| client.different.load(Ordering::SeqCst) >= GENERATIONS_PER_CLIENT_MIN);
+        let has_enough_generations =
+            || progress.iter().all(|client| client.distinct_count.load(Ordering::SeqCst) >= GENERATIONS_PER_CLIENT_MIN);
         // The loop also ends if a client fails.
-        while (Instant::now() < end || !got_on()) && clients.iter().all(|client| !client.is_finished()) {
+        while (Instant::now() < end || !has_enough_generations()) && clients.iter().all(|client| !client.is_finished()) {
             std::thread::sleep(Duration::from_millis(100));
         }
         is_over.store(true, Ordering::SeqCst);
         publisher.join().unwrap();
         clients.into_iter().map(|client| client.join().unwrap()).collect()
     });
-    for generations in &seen {
-        assert!(generations.is_sorted(), "a client got an older generation after a newer one: {seen:?}");
+    for generations in &received {
+        assert!(generations.is_sorted(), "a client got an older generation after a newer one: {received:?}");
     }
 }
 

@@ -57,7 +57,7 @@ fn fast_path_response_matches_the_normal_response() {
         let body = pseudo_random_bytes(seed, length);
         origin.put(&path, Page::new(body.clone()).with_header("X-Seen-By: nobody"));
         let target = format!("/{}{path}", origin.address());
-        let ask = |connection: &mut Connection, headers: &str| {
+        let response_headers = |connection: &mut Connection, headers: &str| {
             connection.send(&format!("GET {target} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n", node.address()));
             let mut response = connection.read_response(false).expect("a response");
             assert!(response.status == 200 && response.complete && response.body == body);
@@ -67,23 +67,23 @@ fn fast_path_response_matches_the_normal_response() {
             response.headers
         };
         let mut first = Connection::open(&node.address());
-        ask(&mut first, "");
-        let wanted = ask(&mut first, "");
-        assert!(wanted.iter().any(|(name, value)| name == "x-seen-by" && value == "nobody"), "{wanted:?}");
+        response_headers(&mut first, "");
+        let expected = response_headers(&mut first, "");
+        assert!(expected.iter().any(|(name, value)| name == "x-seen-by" && value == "nobody"), "{expected:?}");
         let mut second = Connection::open(&node.address());
         let apk = "User-Agent: libfetch/2.0\r\n";
-        let mut told = wanted.clone();
-        told.push(("connection".into(), "keep-alive".into()));
-        told.sort();
+        let mut with_keep_alive = expected.clone();
+        with_keep_alive.push(("connection".into(), "keep-alive".into()));
+        with_keep_alive.sort();
         for _ in 0..2 {
-            assert_eq!(ask(&mut second, ""), wanted);
-            assert_eq!(ask(&mut second, apk), told);
-            assert_eq!(ask(&mut second, &format!("Connection: keep-alive\r\n{apk}")), wanted);
+            assert_eq!(response_headers(&mut second, ""), expected);
+            assert_eq!(response_headers(&mut second, apk), with_keep_alive);
+            assert_eq!(response_headers(&mut second, &format!("Connection: keep-alive\r\n{apk}")), expected);
         }
         // An unknown request header makes the node use its full HTTP server (hyper) instead of the shortcut for
         // repeated hits.
-        assert_eq!(ask(&mut second, "X-Else: 1\r\n"), wanted);
-        assert_eq!(ask(&mut second, apk), told);
+        assert_eq!(response_headers(&mut second, "X-Else: 1\r\n"), expected);
+        assert_eq!(response_headers(&mut second, apk), with_keep_alive);
         let mut raw = std::net::TcpStream::connect(node.address()).unwrap();
         let get = format!("GET {target} HTTP/1.1\r\nHost: {}\r\n\r\n", node.address());
         raw.write_all(get.as_bytes()).unwrap();
@@ -140,9 +140,9 @@ fn connect_reaches_permitted_ports_only() {
     // With any other reason phrase, librepo takes this response for the origin server's.
     assert!(head.starts_with(b"HTTP/1.1 200 Connection established\r\n"), "{}", String::from_utf8_lossy(&head));
     client.write_all(b"hello").unwrap();
-    let mut back = [0; 5];
-    client.read_exact(&mut back).unwrap();
-    assert_eq!(&back, b"hello");
+    let mut echoed = [0; 5];
+    client.read_exact(&mut echoed).unwrap();
+    assert_eq!(&echoed, b"hello");
     echo.join().unwrap();
     assert_eq!(request(&node.address(), "CONNECT", "127.0.0.1:22", "127.0.0.1:22", &[]).status, 403);
 }
@@ -160,9 +160,9 @@ fn node_serves_its_own_endpoints_and_checks_the_host_name() {
     assert!(String::from_utf8(page("/-/clients", &address).body).unwrap().contains(&address));
     assert_eq!(page("/-/health", "lab1.example.org:3142").body, b"ok\n", "the health check accepts any host name");
     // A web page that uses DNS rebinding must not be able to read the status.
-    let elsewhere = page("/-/api/status", "evil.example.org");
-    assert_eq!(elsewhere.status, 307);
-    assert_eq!(elsewhere.header("location"), Some(format!("http://{address}/-/api/status").as_str()));
+    let redirect = page("/-/api/status", "evil.example.org");
+    assert_eq!(redirect.status, 307);
+    assert_eq!(redirect.header("location"), Some(format!("http://{address}/-/api/status").as_str()));
     assert_eq!(request(&address, "POST", "/-/api/purge?http://x/", &address, &[]).status, 404);
     // A request without `Host` cannot be checked for a foreign name. It is accepted only for HTTP/1.0, where the header
     // is optional.
@@ -208,14 +208,14 @@ fn all_upstream_requests_use_the_parent_proxy() {
 #[test]
 fn node_follows_redirects_itself() {
     let origin = Origin::start();
-    let elsewhere = Origin::start();
-    let node = Node::start(&[origin.address(), elsewhere.address()], "");
+    let target = Origin::start();
+    let node = Node::start(&[origin.address(), target.address()], "");
     let body = pseudo_random_bytes(1, 10_000);
-    elsewhere.put("/real_1.deb", Page::new(body.clone()));
+    target.put("/real_1.deb", Page::new(body.clone()));
     // Start a minimal server that responds with a redirect.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let location = elsewhere.url("/real_1.deb");
+    let location = target.url("/real_1.deb");
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let _ = stream.read(&mut [0; 4096]);
@@ -224,10 +224,10 @@ fn node_follows_redirects_itself() {
             let _ = stream.write_all(response.as_bytes());
         }
     });
-    let node2 = Node::start(&[&address, elsewhere.address()], "");
+    let node2 = Node::start(&[&address, target.address()], "");
     assert_eq!(node2.get(&format!("http://{address}/a_1.deb")).body, body);
     assert_eq!(node2.get(&format!("http://{address}/a_1.deb")).body, body);
-    assert_eq!(elsewhere.body_bytes_sent("real_1.deb"), body.len());
+    assert_eq!(target.body_bytes_sent("real_1.deb"), body.len());
     let refused = reserve_loopback_port();
     assert_eq!(node.get(&format!("http://{refused}/a_1.deb")).status, 403, "loopback is refused unless permitted");
 }

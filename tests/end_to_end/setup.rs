@@ -87,11 +87,11 @@ impl Machine {
 
     /// Returns the names, permissions and contents of all files that setup can change.
     pub(super) fn configuration_snapshot(&self) -> String {
-        let places = "/etc/apt /etc/yum.repos.d /etc/dnf /etc/zypp /etc/sysconfig /etc/pacman* /etc/apk /etc/profile.d /usr/local/*bin /usr/local/lib/imirror \
+        let paths = "/etc/apt /etc/yum.repos.d /etc/dnf /etc/zypp /etc/sysconfig /etc/pacman* /etc/apk /etc/profile.d /usr/local/*bin /usr/local/lib/imirror \
                       /usr/lib/zypp /usr/sbin/apk";
         // Hashing large programs would take seconds, so their size and modification time stand for their content.
         let contents = "\\( -size +1024k -printf '%p %s %T@\\n' -o -exec sha256sum {} + \\)";
-        self.sh(&format!("find {places} ! -type d -printf '%p %M\\n' {contents} 2>/dev/null | sort"))
+        self.sh(&format!("find {paths} ! -type d -printf '%p %M\\n' {contents} 2>/dev/null | sort"))
     }
 }
 
@@ -137,29 +137,29 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
         })
         .collect();
     files.push(("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()));
-    let costs = |machine: &Machine, packages: usize, why: &str| {
-        let all = origin.body_bytes_sent(name) + packages * bytes.len();
+    let assert_upstream_downloads = |machine: &Machine, packages: usize, case: &str| {
+        let expected_bytes = origin.body_bytes_sent(name) + packages * bytes.len();
         let output = machine.sh(APT_DOWNLOAD_SCRIPT);
-        assert!(output.contains(&sha256_hex(&bytes)), "{why}: {output}");
+        assert!(output.contains(&sha256_hex(&bytes)), "{case}: {output}");
         // The origin can update its byte count after the client has received the data.
-        let _ = poll_until(DEFAULT_TIMEOUT, || origin.body_bytes_sent(name) >= all);
-        assert_eq!(origin.body_bytes_sent(name), all, "{why}: {output}");
+        let _ = poll_until(DEFAULT_TIMEOUT, || origin.body_bytes_sent(name) >= expected_bytes);
+        assert_eq!(origin.body_bytes_sent(name), expected_bytes, "{case}: {output}");
     };
     let (first, second) = (Machine::with_files(&files), Machine::with_files(&files));
     let before = second.configuration_snapshot();
     for (machine, packages) in [(&first, 1), (&second, 0)] {
         let output = machine.sh(&format!("curl -fsS http://{address}/-/setup | sh -s -- --family apt"));
         assert!(output.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"), "{output}");
-        costs(machine, packages, "set up by one line");
+        assert_upstream_downloads(machine, packages, "set up by one line");
     }
     node.stop();
-    costs(&second, 1, "without the node");
+    assert_upstream_downloads(&second, 1, "without the node");
     node.run();
-    costs(&second, 0, "it is back");
+    assert_upstream_downloads(&second, 0, "it is back");
     node.stop();
     second.sh("/usr/local/sbin/imirror-setup --undo");
     assert_eq!(second.configuration_snapshot(), before, "--undo restores the configuration exactly, without a node");
-    costs(&second, 1, "by itself again");
+    assert_upstream_downloads(&second, 1, "by itself again");
 }
 
 // Each of the following shell scripts downloads the test package with an empty client cache, and prints its SHA-256.
@@ -243,15 +243,15 @@ impl AptFixture {
 
     /// Downloads the package with apt and returns the number of requests that bypassed the node.
     fn direct_request_count(&self) -> usize {
-        let asked = || {
+        let direct_requests = || {
             let paths = ["/dists/stable/InRelease", PACKAGE_INDEX_PATH, PACKAGE_PATH];
             let seen = paths.iter().flat_map(|path| self.origin.requests(path));
             seen.filter(|seen| !seen.headers.contains_key("via")).count()
         };
-        let before = asked();
+        let before = direct_requests();
         let output = self.client.sh(APT_DOWNLOAD_SCRIPT);
         assert!(output.contains(&self.digest), "{output}");
-        asked() - before
+        direct_requests() - before
     }
 }
 
@@ -290,12 +290,12 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
     for path in ["/dists/stable/InRelease", PACKAGE_INDEX_PATH] {
         redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(lab.origin.url(path))));
     }
-    let silent = UnresponsiveNode::start_as_only_node_of(&lab.client);
-    let (own, other) = (lab.origin.url(""), redirector.url(""));
-    lab.client.sh(&format!("sed -i s,{own},{other}, /etc/apt/sources.list"));
+    let unresponsive = UnresponsiveNode::start_as_only_node_of(&lab.client);
+    let (origin_url, redirector_url) = (lab.origin.url(""), redirector.url(""));
+    lab.client.sh(&format!("sed -i s,{origin_url},{redirector_url}, /etc/apt/sources.list"));
     for runs in 1..=2 {
         lab.client.sh("apt-get update --error-on=any");
-        assert_eq!(silent.connection_count(), runs);
+        assert_eq!(unresponsive.connection_count(), runs);
     }
 }
 
@@ -376,8 +376,8 @@ fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
     let (tree, authority) = (TempDir::new().unwrap(), CertificateAuthority::default());
     signed_deb_repository(tree.path());
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
-    for place in [SECRET_URL_TOKEN, "unsigned", "password", "public", "target"] {
-        let served = tree.path().join("served").join(place);
+    for directory in [SECRET_URL_TOKEN, "unsigned", "password", "public", "target"] {
+        let served = tree.path().join("served").join(directory);
         run_command(std::process::Command::new("mkdir").arg("-p").arg(served.parent().unwrap()));
         run_command(std::process::Command::new("cp").arg("-r").arg(tree.path().join("repo")).arg(served));
     }
@@ -392,8 +392,8 @@ fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
         .with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
     let key = tree.path().join("key.gpg");
-    let source = |place: &str, more: &str| {
-        format!("deb [arch=amd64 signed-by={}{more}] {} stable main\n", key.display(), origin.url(&format!("/{place}")))
+    let source = |directory: &str, more: &str| {
+        format!("deb [arch=amd64 signed-by={}{more}] {} stable main\n", key.display(), origin.url(&format!("/{directory}")))
     };
     let sources = source(SECRET_URL_TOKEN, "")
         + &source("unsigned", " trusted=true")
@@ -407,17 +407,17 @@ fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
         ("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()),
     ]);
     let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
-    for why in ["a query string or a token", "only HTTPS protects", "a user name and a password"] {
-        assert!(output.contains(why), "{why}: {output}");
+    for reason in ["a query string or a token", "only HTTPS protects", "a user name and a password"] {
+        assert!(output.contains(reason), "{reason}: {output}");
     }
     client.sh(APT_DOWNLOAD_SCRIPT);
-    let by_the_node = |place: &str| {
-        let seen = origin.requests(&format!("/{place}/dists/stable/InRelease"));
-        assert!(!seen.is_empty(), "{place}");
+    let is_fetched_by_node = |directory: &str| {
+        let seen = origin.requests(&format!("/{directory}/dists/stable/InRelease"));
+        assert!(!seen.is_empty(), "{directory}");
         seen.iter().any(|seen| seen.headers.contains_key("via"))
     };
     assert_eq!(
-        [SECRET_URL_TOKEN, "unsigned", "password", "public", "target"].map(by_the_node),
+        [SECRET_URL_TOKEN, "unsigned", "password", "public", "target"].map(is_fetched_by_node),
         [false, false, false, true, false]
     );
 }

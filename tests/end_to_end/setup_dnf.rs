@@ -26,8 +26,8 @@ impl DnfFixture {
         create_rpm_repository(files.path());
         let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
         origin.serve_directory(&files.path().join("repo"));
-        let root = String::from_utf8(origin.page(REPOMD_PATH).body.to_vec()).unwrap();
-        origin.put(&format!("{REPOMD_PATH}.asc"), Page::new(key.sign_detached(&root)));
+        let repomd = String::from_utf8(origin.page(REPOMD_PATH).body.to_vec()).unwrap();
+        origin.put(&format!("{REPOMD_PATH}.asc"), Page::new(key.sign_detached(&repomd)));
         let bundle = files.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
         let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
@@ -73,8 +73,8 @@ fn direct_metadata_request_count(origin: &Origin) -> usize {
 #[test]
 fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
     for system in ClientDistribution::BOTH {
-        let mut site = DnfFixture::new(system);
-        for (arguments, past) in [
+        let mut lab = DnfFixture::new(system);
+        for (arguments, bypasses) in [
             ("", false),
             ("--setopt=lab1.fastestmirror=1 --setopt=max_parallel_downloads=20", false),
             ("--setopt=lab1.repo_gpgcheck=0", false),
@@ -83,40 +83,40 @@ fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
             ("--setopt=lab1.username=me --setopt=lab1.password=secret", true),
         ] {
             assert_eq!(
-                site.bypasses_node_with_empty_cache(&format!("--repo=lab1 {arguments}")),
-                past,
+                lab.bypasses_node_with_empty_cache(&format!("--repo=lab1 {arguments}")),
+                bypasses,
                 "{system:?} {arguments}"
             );
         }
-        site.client.sh(&format!("echo proxy=http://{} >>/etc/dnf/dnf.conf", site.node.address()));
-        assert!(!site.bypasses_node_with_empty_cache(""), "{system:?}: the node was written there by hand");
-        site.node.stop();
-        assert!(site.bypasses_node_with_empty_cache(""), "{system:?}");
+        lab.client.sh(&format!("echo proxy=http://{} >>/etc/dnf/dnf.conf", lab.node.address()));
+        assert!(!lab.bypasses_node_with_empty_cache(""), "{system:?}: the node was written there by hand");
+        lab.node.stop();
+        assert!(lab.bypasses_node_with_empty_cache(""), "{system:?}");
     }
 }
 
 #[test]
 fn wget_is_used_when_curl_is_missing() {
-    let site = DnfFixture::new(ClientDistribution::Stable);
-    site.client.sh("rm /usr/bin/curl");
-    assert!(!site.bypasses_node_with_empty_cache(""));
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    lab.client.sh("rm /usr/bin/curl");
+    assert!(!lab.bypasses_node_with_empty_cache(""));
 }
 
 #[test]
 fn dnf_uses_the_node_when_the_first_of_several_base_urls_is_missing() {
-    let site = DnfFixture::new(ClientDistribution::Stable);
-    let urls = format!("{},{}", site.origin.url("/gone"), site.origin.url(""));
-    assert!(!site.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={urls}")));
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    let urls = format!("{},{}", lab.origin.url("/gone"), lab.origin.url(""));
+    assert!(!lab.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={urls}")));
 }
 
 #[test]
 fn package_named_like_a_subcommand_still_uses_the_node() {
     for system in ClientDistribution::BOTH {
-        let site = DnfFixture::new(system);
-        assert!(!site.bypasses_node("repoquery check"), "{system:?}");
-        let silent = UnresponsiveNode::start_as_only_node_of(&site.client);
-        site.bypasses_node("clean all");
-        assert_eq!(silent.connection_count(), 0, "{system:?}");
+        let lab = DnfFixture::new(system);
+        assert!(!lab.bypasses_node("repoquery check"), "{system:?}");
+        let unresponsive = UnresponsiveNode::start_as_only_node_of(&lab.client);
+        lab.bypasses_node("clean all");
+        assert_eq!(unresponsive.connection_count(), 0, "{system:?}");
     }
 }
 
@@ -124,13 +124,13 @@ fn package_named_like_a_subcommand_still_uses_the_node() {
 #[test]
 fn source_packages_are_downloaded_through_the_node() {
     for system in ClientDistribution::BOTH {
-        let site = DnfFixture::new(system);
-        site.client.sh(
+        let lab = DnfFixture::new(system);
+        lab.client.sh(
         "sed -n '/lab1/,/gpgkey/p' /etc/yum.repos.d/lab.repo | sed -e 's/lab1/&-source/' -e '$a enabled=0' >/etc/yum.repos.d/source.repo
         rm -rf /var/cache/dnf /var/cache/libdnf5",
     );
-        assert!(!site.bypasses_node("--repo=lab1 repoquery --srpm imirror-hello"));
-        assert!(site.client.sh("ls /var/cache/*dnf*").contains("lab1-source"));
+        assert!(!lab.bypasses_node("--repo=lab1 repoquery --srpm imirror-hello"));
+        assert!(lab.client.sh("ls /var/cache/*dnf*").contains("lab1-source"));
     }
 }
 
@@ -139,42 +139,42 @@ fn source_packages_are_downloaded_through_the_node() {
 #[test]
 fn dnf_prints_upstream_urls_instead_of_node_urls() {
     for system in ClientDistribution::BOTH {
-        let site = DnfFixture::new(system);
-        let url = site.client.sh("dnf -qy --releasever=1 --repo=lab1 repoquery --location imirror-hello");
-        assert!(url.starts_with(&site.origin.url("/")), "{url}");
+        let lab = DnfFixture::new(system);
+        let url = lab.client.sh("dnf -qy --releasever=1 --repo=lab1 repoquery --location imirror-hello");
+        assert!(url.starts_with(&lab.origin.url("/")), "{url}");
     }
 }
 
 #[test]
 fn cached_metadata_is_usable_with_and_without_the_node() {
     for system in ClientDistribution::BOTH {
-        let mut site = DnfFixture::new(system);
-        assert!(!site.bypasses_node_with_empty_cache(""));
-        site.node.stop();
-        assert!(!site.bypasses_node("repoquery"), "the metadata came through the node");
-        assert!(site.bypasses_node_with_empty_cache(""));
-        site.node.run();
-        let lists = || site.origin.body_bytes_sent("-primary.xml.gz");
-        let before = lists();
-        assert!(!site.bypasses_node("repoquery"));
-        assert_eq!(lists(), before, "the metadata bypassed the node");
+        let mut lab = DnfFixture::new(system);
+        assert!(!lab.bypasses_node_with_empty_cache(""));
+        lab.node.stop();
+        assert!(!lab.bypasses_node("repoquery"), "the metadata came through the node");
+        assert!(lab.bypasses_node_with_empty_cache(""));
+        lab.node.run();
+        let index_bytes = || lab.origin.body_bytes_sent("-primary.xml.gz");
+        let before = index_bytes();
+        assert!(!lab.bypasses_node("repoquery"));
+        assert_eq!(index_bytes(), before, "the metadata bypassed the node");
     }
 }
 
 #[test]
 fn dnf_tries_an_unresponsive_node_only_once() {
     for system in ClientDistribution::BOTH {
-        let site = DnfFixture::new(system);
-        let silent = UnresponsiveNode::start_as_only_node_of(&site.client);
-        assert!(site.bypasses_node_with_empty_cache(""));
-        assert_eq!(silent.connection_count(), 1);
+        let lab = DnfFixture::new(system);
+        let unresponsive = UnresponsiveNode::start_as_only_node_of(&lab.client);
+        assert!(lab.bypasses_node_with_empty_cache(""));
+        assert_eq!(unresponsive.connection_count(), 1);
     }
 }
 
 #[test]
 fn dnf_works_when_the_imirror_program_is_missing() {
     for system in ClientDistribution::BOTH {
-        let site = DnfFixture::new(system);
+        let lab = DnfFixture::new(system);
         let program = "/usr/local/lib/imirror/dnf-repositories";
         for broken in [
             format!("printf '#!/bin/sh\\necho nonsense\\nexit 7\\n' >{program}"),
@@ -182,20 +182,20 @@ fn dnf_works_when_the_imirror_program_is_missing() {
             format!("chmod 644 {program}"),
             "rm -r /usr/local/lib/imirror".into(),
         ] {
-            site.client.sh(&broken);
-            assert!(site.bypasses_node_with_empty_cache(""), "{system:?} {broken}");
+            lab.client.sh(&broken);
+            assert!(lab.bypasses_node_with_empty_cache(""), "{system:?} {broken}");
         }
     }
 }
 
 #[test]
 fn private_url_is_never_sent_to_a_node() {
-    let site = DnfFixture::new(ClientDistribution::Stable);
+    let lab = DnfFixture::new(ClientDistribution::Stable);
     let table = include_str!("../fixtures/private_urls.txt");
-    let kept = table.lines().filter_map(|line| line.strip_prefix("private ").or(line.strip_prefix("query ")));
-    let private: Vec<String> = kept.flat_map(|url| [format!("baseurl = {url}"), format!("metalink = {url}")]).collect();
+    let private_urls = table.lines().filter_map(|line| line.strip_prefix("private ").or(line.strip_prefix("query ")));
+    let private: Vec<String> = private_urls.flat_map(|url| [format!("baseurl = {url}"), format!("metalink = {url}")]).collect();
     let sections = private.iter().enumerate().map(|(n, line)| format!("[n{n}]\n{line}\ngpgcheck = 1\n"));
-    let output = site.client.sh(&format!(
+    let output = lab.client.sh(&format!(
         "IMIRROR_CHECK=yes /usr/local/lib/imirror/dnf-repositories 2>&1 <<'END'\n{}END\n",
         sections.collect::<String>()
     ));
@@ -206,11 +206,11 @@ fn private_url_is_never_sent_to_a_node() {
 /// that point at the node. Unsigned and private repositories must keep their original URLs in those copies.
 #[test]
 fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_repositories() {
-    let site = DnfFixture::new(ClientDistribution::Stable);
-    site.client.sh(
+    let lab = DnfFixture::new(ClientDistribution::Stable);
+    lab.client.sh(
         "touch /usr/bin/microdnf; sed -i /repo_gpgcheck/d /etc/yum.repos.d/lab.repo; mkdir /etc/dnf/repos.override.d",
     );
-    site.client.sh("/usr/local/sbin/imirror-setup --family dnf");
+    lab.client.sh("/usr/local/sbin/imirror-setup --family dnf");
     for (change, by_node) in [
         ("true", 5),
         ("sed -i '/lab1/a gpgcheck = No' /etc/yum.repos.d/lab.repo", 4),
@@ -219,28 +219,28 @@ fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_re
         ("echo '[main]' >/etc/dnf/dnf.conf", 0),
     ] {
         let copies =
-            site.client.sh(&format!("{change}; cat $(/usr/local/lib/imirror/dnf-copies | cut -d , -f 1)/lab.repo"));
-        assert_eq!(copies.matches(&site.node.address()).count(), by_node, "{change}: {copies}");
+            lab.client.sh(&format!("{change}; cat $(/usr/local/lib/imirror/dnf-copies | cut -d , -f 1)/lab.repo"));
+        assert_eq!(copies.matches(&lab.node.address()).count(), by_node, "{change}: {copies}");
     }
 }
 
 /// dnf5 does not let a plugin change a base URL given on the command line.
 #[test]
 fn base_url_on_the_dnf5_command_line_bypasses_the_cache() {
-    let site = DnfFixture::new(ClientDistribution::Today);
-    assert!(site.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={}", site.origin.url(""))));
+    let lab = DnfFixture::new(ClientDistribution::Today);
+    assert!(lab.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={}", lab.origin.url(""))));
 }
 
 #[test]
 fn mirrorlist_repository_uses_the_node_and_falls_back_when_it_is_down() {
     for system in ClientDistribution::BOTH {
-        let mut site = DnfFixture::new(system);
-        let list = format!("{}\n{}\n", site.origin.url("/gone"), site.origin.url(""));
-        site.origin.put("/mirrorlist?repo=lab&arch=noarch", Page::new(list.into_bytes()));
-        let url = site.origin.url("/mirrorlist?repo=lab\\&arch=noarch");
-        site.client.sh(&format!("sed -i 's,^baseurl=.*,mirrorlist={url},' /etc/yum.repos.d/lab.repo"));
-        assert!(!site.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
-        site.node.stop();
-        assert!(site.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
+        let mut lab = DnfFixture::new(system);
+        let list = format!("{}\n{}\n", lab.origin.url("/gone"), lab.origin.url(""));
+        lab.origin.put("/mirrorlist?repo=lab&arch=noarch", Page::new(list.into_bytes()));
+        let url = lab.origin.url("/mirrorlist?repo=lab\\&arch=noarch");
+        lab.client.sh(&format!("sed -i 's,^baseurl=.*,mirrorlist={url},' /etc/yum.repos.d/lab.repo"));
+        assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
+        lab.node.stop();
+        assert!(lab.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
     }
 }

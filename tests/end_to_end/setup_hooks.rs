@@ -113,7 +113,7 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
 #[test]
 fn each_package_manager_hook_chooses_a_node_once_per_run() {
     let lab = HooksFixture::new("dash");
-    let answer = |code: &str| {
+    let install_fake_binary = |code: &str| {
         lab.client.sh(&format!(
             "cd /usr/local/lib/imirror; : >site; printf '#!/bin/sh\\necho $* >>/calls\\n{code}\\n' >imirror; chmod 755 imirror"
         ))
@@ -127,13 +127,13 @@ fn each_package_manager_hook_chooses_a_node_once_per_run() {
     ];
     // Exit status 3 from `imirror client choose` means "use no node". The hook must then bypass the cache, although the
     // node in the client's static node list is up.
-    answer("exit 3");
+    install_fake_binary("exit 3");
     for command in commands {
         let before = lab.direct_request_count();
         lab.client.sh(command);
         assert!(lab.direct_request_count() > before, "{command}");
     }
-    answer(&format!("echo {}", lab.node.address()));
+    install_fake_binary(&format!("echo {}", lab.node.address()));
     let before = lab.direct_request_count();
     for command in commands {
         lab.client.sh(&format!(": >/calls; : >/usr/local/lib/imirror/nodes; {command}"));

@@ -129,10 +129,10 @@ impl ConcurrencyFixture {
             (ConcurrencyCountingServer::start(directory.path()), ConcurrencyCountingServer::start(directory.path()));
         let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("MIRROR", &mirror.address))).collect();
         let client = Machine::with_distribution(system, &files);
-        let real = Node::start(&[&mirror.address], "");
+        let real_node = Node::start(&[&mirror.address], "");
         client.sh(&format!(
             "curl -fsS http://{}/-/setup | sh -s -- --family {family}; cd /usr/local/lib/imirror; rm -f site; echo {} >nodes",
-            real.address(),
+            real_node.address(),
             node.address
         ));
         Self { mirror, node, client, download, _directory: directory }
@@ -170,8 +170,8 @@ fn apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
         let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes] http://MIRROR/debian ./\n")];
         let lab = ConcurrencyFixture::new(system, "apt", BUILD_REPOSITORY_SCRIPT, &files, DOWNLOAD_PACKAGES_SCRIPT);
         lab.assert_peak_concurrency("", 32, 0);
-        for off in ["http::Pipeline-Depth 0", "http::127.0.0.1::Pipeline-Depth 0", "Max-Pipeline-Depth 1"] {
-            lab.assert_peak_concurrency(&set(off), 1, 0);
+        for setting in ["http::Pipeline-Depth 0", "http::127.0.0.1::Pipeline-Depth 0", "Max-Pipeline-Depth 1"] {
+            lab.assert_peak_concurrency(&set(setting), 1, 0);
         }
         lab.assert_peak_concurrency(&set("http::example.org::Pipeline-Depth 0"), 32, 0);
         lab.assert_peak_concurrency(REMOVE_ALL_NODES_SCRIPT, 0, 10);

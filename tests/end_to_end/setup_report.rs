@@ -22,11 +22,11 @@ const PACKAGE_MANAGERS: [(&str, &str, &str, &str); 5] = [
 fn start_origin_and_client(
     system: ClientDistribution,
     authority: &CertificateAuthority,
-    is_curl_there: bool,
+    has_curl: bool,
 ) -> (Origin, Machine) {
     let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
-    for (_, root, text, _) in PACKAGE_MANAGERS {
-        origin.put(root, Page::new(text.into()));
+    for (_, metadata_path, text, _) in PACKAGE_MANAGERS {
+        origin.put(metadata_path, Page::new(text.into()));
     }
     let url = origin.url("");
     let client = Machine::with_distribution(
@@ -43,7 +43,7 @@ fn start_origin_and_client(
         ],
     );
     client.sh("chmod 755 /usr/sbin/apk");
-    if !is_curl_there {
+    if !has_curl {
         // Alpine has BusyBox wget and no curl.
         client.sh("rm /usr/bin/curl; ln -sf busybox /usr/bin/wget");
     }
@@ -57,30 +57,30 @@ fn run_setup_script(client: &Machine, node: &Node, manager: &str) -> String {
 /// Some servers accept requests only from package managers.
 #[test]
 fn repositories_are_probed_with_their_package_managers_user_agent() {
-    for (system, is_curl_there) in [(ClientDistribution::Stable, true), (ClientDistribution::Today, false)] {
+    for (system, has_curl) in [(ClientDistribution::Stable, true), (ClientDistribution::Today, false)] {
         let (authority, dir) = (CertificateAuthority::default(), TempDir::new().unwrap());
-        let (origin, client) = start_origin_and_client(system, &authority, is_curl_there);
+        let (origin, client) = start_origin_and_client(system, &authority, has_curl);
         let bundle = dir.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
         let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
         let mut node = node.with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap());
         node.run();
-        for (manager, root, _, agent) in PACKAGE_MANAGERS {
+        for (manager, metadata_path, _, agent) in PACKAGE_MANAGERS {
             let output = run_setup_script(&client, &node, manager);
             assert!(output.contains(&format!("{manager}: cached by")), "{system:?}: {output}");
-            let seen = origin.requests(root);
-            assert!(seen[0].headers["user-agent"].starts_with(agent), "{system:?}: {:?}", seen[0].headers);
+            let requests = origin.requests(metadata_path);
+            assert!(requests[0].headers["user-agent"].starts_with(agent), "{system:?}: {:?}", requests[0].headers);
         }
     }
 }
 
 #[test]
 fn untrusted_upstream_certificate_is_reported() {
-    for (system, is_curl_there) in [(ClientDistribution::Today, true), (ClientDistribution::Stable, false)] {
-        let (origin, client) = start_origin_and_client(system, &CertificateAuthority::default(), is_curl_there);
+    for (system, has_curl) in [(ClientDistribution::Today, true), (ClientDistribution::Stable, false)] {
+        let (origin, client) = start_origin_and_client(system, &CertificateAuthority::default(), has_curl);
         let node = Node::start(&[origin.address()], "");
         // BusyBox wget does not show the headers of an error response. apk gets a redirect instead of an error.
-        for (manager, ..) in PACKAGE_MANAGERS.into_iter().filter(|(manager, ..)| is_curl_there || *manager == "apk") {
+        for (manager, ..) in PACKAGE_MANAGERS.into_iter().filter(|(manager, ..)| has_curl || *manager == "apk") {
             let output = run_setup_script(&client, &node, manager);
             assert!(
                 output.contains("invalid peer certificate") && !output.contains("cached by"),

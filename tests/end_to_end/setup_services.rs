@@ -115,13 +115,13 @@ const LAB_REPO_CONTENT: &str = "# A comment.\n[one]\nname = The first\nbaseurl =
 
 fn fixture_with_packagekit_on_libdnf() -> PackageServicesFixture {
     let backend = ("/usr/lib64/packagekit-backend/libpk_backend_dnf.so", "");
-    let site = PackageServicesFixture::new(
+    let lab = PackageServicesFixture::new(
         ClientDistribution::Stable,
         &[PACKAGEKIT_UNIT_FILE, backend, ("/libdnf.py", FAKE_PACKAGEKIT_SCRIPT), (LAB_REPO_PATH, LAB_REPO_CONTENT)],
     );
-    let output = site.set_up("dnf");
+    let output = lab.set_up("dnf");
     assert!(output.contains("from now on: one") && !output.contains("Not cached"), "{output}");
-    site
+    lab
 }
 
 impl PackageServicesFixture {
@@ -149,134 +149,134 @@ impl PackageServicesFixture {
 
 #[test]
 fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
-    let mut site = fixture_with_packagekit_on_libdnf();
-    let before = site.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*");
+    let mut lab = fixture_with_packagekit_on_libdnf();
+    let before = lab.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*");
     for _ in 0..2 {
-        assert!(!site.refresh_bypasses_node("one", "one"));
-        site.client.shell("systemctl stop packagekit");
+        assert!(!lab.refresh_bypasses_node("one", "one"));
+        lab.client.shell("systemctl stop packagekit");
     }
-    assert_eq!(site.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*"), before);
+    assert_eq!(lab.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*"), before);
     // Simulate a package that adds a repository while the service is running.
-    site.run_in_service_namespace(
+    lab.run_in_service_namespace(
         "packagekit",
-        &format!("printf \"[new]\\nbaseurl={}\\n\" >/etc/yum.repos.d/new.repo", site.origin.url("/two")),
+        &format!("printf \"[new]\\nbaseurl={}\\n\" >/etc/yum.repos.d/new.repo", lab.origin.url("/two")),
     );
-    site.wait_for_repo_file_copy("/etc/yum.repos.d/new.repo", 1);
-    assert!(!site.refresh_bypasses_node("new", "two"));
-    site.client.shell("rm /etc/yum.repos.d/new.repo");
-    site.client.wait_for("it is gone", || {
-        !site.client.path("/run/imirror-client/dnf/repos.d/etc/yum.repos.d/new.repo").exists()
+    lab.wait_for_repo_file_copy("/etc/yum.repos.d/new.repo", 1);
+    assert!(!lab.refresh_bypasses_node("new", "two"));
+    lab.client.shell("rm /etc/yum.repos.d/new.repo");
+    lab.client.wait_for("it is gone", || {
+        !lab.client.path("/run/imirror-client/dnf/repos.d/etc/yum.repos.d/new.repo").exists()
     });
-    site.node.stop();
-    assert!(site.refresh_bypasses_node("one", "one"), "the node has stopped in the meantime");
-    site.client.shell("systemctl stop packagekit");
+    lab.node.stop();
+    assert!(lab.refresh_bypasses_node("one", "one"), "the node has stopped in the meantime");
+    lab.client.shell("systemctl stop packagekit");
     assert!(
-        !site.run_in_service_namespace("packagekit", "cat /etc/dnf/dnf.conf").contains("reposdir"),
+        !lab.run_in_service_namespace("packagekit", "cat /etc/dnf/dnf.conf").contains("reposdir"),
         "without a node, the service sees the real files"
     );
-    assert!(site.client.shell("ls -A /etc/yum.repos.d") == "lab.repo\n");
+    assert!(lab.client.shell("ls -A /etc/yum.repos.d") == "lab.repo\n");
 }
 
 /// GNOME Software upgrades the system by requesting another release from PackageKit. The releases in this test are
 /// named after the origin's directories.
 #[test]
 fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
-    let mut site = fixture_with_packagekit_on_libdnf();
+    let mut lab = fixture_with_packagekit_on_libdnf();
     for release in ["one", "two"] {
-        let mirrors = format!("{}\n{}\n", site.origin.url(&format!("/{release}")), site.origin.url("/gone"));
-        site.origin.put(&format!("/mirrorlist?repo={release}"), Page::new(mirrors.into_bytes()));
-        let root = format!("/{release}/repodata/repomd.xml");
-        site.origin.put(
-            &root,
-            Page::new([&site.origin.page(&root).body[..], format!("<!-- {release} -->").as_bytes()].concat()),
+        let mirrors = format!("{}\n{}\n", lab.origin.url(&format!("/{release}")), lab.origin.url("/gone"));
+        lab.origin.put(&format!("/mirrorlist?repo={release}"), Page::new(mirrors.into_bytes()));
+        let repomd = format!("/{release}/repodata/repomd.xml");
+        lab.origin.put(
+            &repomd,
+            Page::new([&lab.origin.page(&repomd).body[..], format!("<!-- {release} -->").as_bytes()].concat()),
         );
-        let urls = [root.as_str(), "/gone/repodata/repomd.xml"]
-            .map(|path| format!("<url protocol='http' type='http'>{}</url>", site.origin.url(path)));
+        let urls = [repomd.as_str(), "/gone/repodata/repomd.xml"]
+            .map(|path| format!("<url protocol='http' type='http'>{}</url>", lab.origin.url(path)));
         let metalink = format!(
             "<?xml version='1.0'?><metalink version='3.0'><files><file name='repomd.xml'><verification><hash type='sha256'>{}</hash>\
              </verification><resources>{}</resources></file></files></metalink>",
-            sha256_hex(&site.origin.page(&root).body),
+            sha256_hex(&lab.origin.page(&repomd).body),
             urls.concat()
         );
-        site.origin.put(&format!("/metalink?repo={release}"), Page::new(metalink.into_bytes()));
+        lab.origin.put(&format!("/metalink?repo={release}"), Page::new(metalink.into_bytes()));
     }
-    let base = site.origin.url("");
+    let base = lab.origin.url("");
     let repositories = format!(
         "[plain]\nbaseurl={base}/$releasever\n[listed]\nmirrorlist={base}/mirrorlist?repo=$releasever\n\
          [linked]\nmetalink={base}/metalink?repo=$releasever\n"
     );
-    std::fs::write(site.client.path(LAB_REPO_PATH), repositories).unwrap();
-    site.client.shell("rm /etc/os-release; echo VERSION_ID=one >/etc/os-release");
-    for is_node_off in [false, true] {
-        let each = ["plain", "listed", "linked"].into_iter().flat_map(|id| [(id, "one"), (id, "two")]);
+    std::fs::write(lab.client.path(LAB_REPO_PATH), repositories).unwrap();
+    lab.client.shell("rm /etc/os-release; echo VERSION_ID=one >/etc/os-release");
+    for is_node_down in [false, true] {
+        let cases = ["plain", "listed", "linked"].into_iter().flat_map(|id| [(id, "one"), (id, "two")]);
         // Skip one case: while the node is down, a `mirrorlist` repository works only for the installed release. This
         // is acceptable, because the distributions that PackageKit upgrades use metalinks.
-        for (id, release) in each.filter(|&asked| !is_node_off || asked != ("listed", "two")) {
-            site.client.shell("rm -rf /tmp/cache");
-            assert_eq!(site.refresh_bypasses_node(&format!("{id} {release}"), release), is_node_off, "{id} {release}");
-            let root = site.client.shell("cat /tmp/cache/*/repodata/repomd.xml");
-            assert!(root.ends_with(&format!("<!-- {release} -->")), "{id} {release}");
+        for (id, release) in cases.filter(|&case| !is_node_down || case != ("listed", "two")) {
+            lab.client.shell("rm -rf /tmp/cache");
+            assert_eq!(lab.refresh_bypasses_node(&format!("{id} {release}"), release), is_node_down, "{id} {release}");
+            let repomd = lab.client.shell("cat /tmp/cache/*/repodata/repomd.xml");
+            assert!(repomd.ends_with(&format!("<!-- {release} -->")), "{id} {release}");
         }
-        if !is_node_off {
+        if !is_node_down {
             // Remove the imirror program and mask its service, so that the copies of the repository files are no longer
             // updated.
-            site.client.shell("rm -r /usr/local/lib/imirror; ln -sf /dev/null /etc/systemd/system/imirror-dnf.service; systemctl daemon-reload");
-            site.node.stop();
+            lab.client.shell("rm -r /usr/local/lib/imirror; ln -sf /dev/null /etc/systemd/system/imirror-dnf.service; systemctl daemon-reload");
+            lab.node.stop();
         }
     }
 }
 
 #[test]
 fn packagekit_changes_are_written_to_the_real_repo_file_without_node_urls() {
-    let site = fixture_with_packagekit_on_libdnf();
-    let mut expected = site.read(LAB_REPO_PATH);
-    site.client.shell(&format!("chmod 640 {LAB_REPO_PATH}"));
+    let lab = fixture_with_packagekit_on_libdnf();
+    let mut expected = lab.read(LAB_REPO_PATH);
+    lab.client.shell(&format!("chmod 640 {LAB_REPO_PATH}"));
     for (change, old, new, by_node) in [
         ("two enabled 1", "enabled=0", "enabled=1", 2),
         ("one enabled 0", "enabled = 1", "enabled=0", 1),
         ("two cost 5", "[two]\n", "[two]\ncost=5\n", 1),
     ] {
-        site.run_libdnf_script(&format!("set {change}"));
+        lab.run_libdnf_script(&format!("set {change}"));
         expected = expected.replace(old, new);
-        site.client.wait_for(change, || site.read(LAB_REPO_PATH) == expected);
-        site.wait_for_repo_file_copy(LAB_REPO_PATH, by_node);
+        lab.client.wait_for(change, || lab.read(LAB_REPO_PATH) == expected);
+        lab.wait_for_repo_file_copy(LAB_REPO_PATH, by_node);
     }
-    assert!(!site.refresh_bypasses_node("two", "two"));
+    assert!(!lab.refresh_bypasses_node("two", "two"));
     // Disable a repository while systemd's path unit is not watching the repository files.
-    site.run_in_service_namespace(
+    lab.run_in_service_namespace(
         "packagekit",
         "systemctl stop imirror-dnf.path; python3 /libdnf.py set two enabled 0",
     );
-    site.client.shell("systemctl stop packagekit");
-    assert_eq!(site.read(LAB_REPO_PATH), expected.replace("enabled=1", "enabled=0"));
-    assert_eq!(site.client.shell(&format!("stat -c %a {LAB_REPO_PATH}")), "640\n");
+    lab.client.shell("systemctl stop packagekit");
+    assert_eq!(lab.read(LAB_REPO_PATH), expected.replace("enabled=1", "enabled=0"));
+    assert_eq!(lab.client.shell(&format!("stat -c %a {LAB_REPO_PATH}")), "640\n");
 }
 
 #[test]
 fn packagekit_works_when_the_imirror_program_is_missing() {
-    let site = fixture_with_packagekit_on_libdnf();
-    assert!(!site.refresh_bypasses_node("one", "one"));
-    site.client.shell(
+    let lab = fixture_with_packagekit_on_libdnf();
+    assert!(!lab.refresh_bypasses_node("one", "one"));
+    lab.client.shell(
         "systemctl stop packagekit; rm -r /usr/local/lib/imirror; sed -i s,/one,/two, /etc/yum.repos.d/lab.repo",
     );
-    assert!(site.refresh_bypasses_node("one", "two"));
+    assert!(lab.refresh_bypasses_node("one", "two"));
 }
 
 /// A service fails to start if systemd cannot bind-mount one of its files.
 #[test]
 fn service_is_reported_and_left_unchanged_if_its_settings_cannot_be_bind_mounted() {
-    let refuses = ("/etc/systemd/system/run-.service.d/no.conf", "[Service]\nBindPaths=/nowhere\n");
+    let failing_bind_mount = ("/etc/systemd/system/run-.service.d/no.conf", "[Service]\nBindPaths=/nowhere\n");
     let settings = ("/etc/pacman.conf", "[lab]\nServer = BASE/one\n");
-    let site = PackageServicesFixture::new(
+    let lab = PackageServicesFixture::new(
         ClientDistribution::Stable,
-        &[PACKAGEKIT_UNIT_FILE, PACKAGEKIT_ALPM_CONFIG_FILE, settings, refuses],
+        &[PACKAGEKIT_UNIT_FILE, PACKAGEKIT_ALPM_CONFIG_FILE, settings, failing_bind_mount],
     );
-    let output = site.set_up("pacman");
+    let output = lab.set_up("pacman");
     assert!(
         output.contains("pacman: cached by") && output.contains("packagekit: systemd cannot bind-mount a copy"),
         "{output}"
     );
-    assert!(!site.client.path("/etc/systemd/system/packagekit.service.d/imirror.conf").exists());
+    assert!(!lab.client.path("/etc/systemd/system/packagekit.service.d/imirror.conf").exists());
 }
 
 // --- dnf5 without its plugin
@@ -290,29 +290,29 @@ const DNF5_MAKECACHE_UNIT_FILE: (&str, &str) =
 #[test]
 fn dnf5_and_its_services_use_the_node_without_the_actions_plugin() {
     let repository = (LAB_REPO_PATH, "[lab]\nname=lab\nbaseurl=BASE/one\n");
-    let mut site = PackageServicesFixture::new(
+    let mut lab = PackageServicesFixture::new(
         ClientDistribution::Today,
         &[repository, DNF5_MAKECACHE_UNIT_FILE, ("/etc/dnf/vars/releasever", "1\n")],
     );
-    site.client.shell(REMOVE_DNF5_PLUGINS_SCRIPT);
-    let output = site.set_up("dnf");
+    lab.client.shell(REMOVE_DNF5_PLUGINS_SCRIPT);
+    let output = lab.set_up("dnf");
     assert!(
         output.contains("from now on: lab") && output.contains("libdnf5-plugin-actions, which cannot be"),
         "{output}"
     );
-    let goes_past = |site: &PackageServicesFixture, server: &str, line: &str| {
+    let bypasses_node = |lab: &PackageServicesFixture, server: &str, line: &str| {
         let line = format!("rm -rf /var/cache/libdnf5/lab-*/*; {line}");
-        site.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || site.client.shell(&line))
+        lab.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || lab.client.shell(&line))
     };
     assert!(output.contains("dnf5 in this shell, because /usr/bin comes before"), "{output}");
     let service = "systemctl start dnf5-makecache";
-    assert!(!goes_past(&site, "one", "/usr/local/bin/dnf5 makecache"));
-    assert!(!goes_past(&site, "one", service));
-    assert!(goes_past(&site, "one", "/usr/bin/dnf5 makecache"), "other processes do not see the overrides");
-    site.client.shell(&format!("sed -i s,/one,/two, {LAB_REPO_PATH}"));
-    assert!(!goes_past(&site, "two", service));
-    site.node.stop();
-    assert!(goes_past(&site, "two", service));
+    assert!(!bypasses_node(&lab, "one", "/usr/local/bin/dnf5 makecache"));
+    assert!(!bypasses_node(&lab, "one", service));
+    assert!(bypasses_node(&lab, "one", "/usr/bin/dnf5 makecache"), "other processes do not see the overrides");
+    lab.client.shell(&format!("sed -i s,/one,/two, {LAB_REPO_PATH}"));
+    assert!(!bypasses_node(&lab, "two", service));
+    lab.node.stop();
+    assert!(bypasses_node(&lab, "two", service));
 }
 
 #[test]
@@ -322,7 +322,7 @@ fn setup_installs_the_dnf5_actions_plugin_through_the_node_and_drops_its_workaro
         %install\ncd %{system}; mkdir -p %{buildroot}; cp --parents usr/lib/*/libdnf5/plugins/actions.so etc/dnf/libdnf5-plugins/actions.conf %{buildroot}\n\
         %files\n/usr/lib/*/libdnf5/plugins/actions.so\n/etc/dnf/libdnf5-plugins/actions.conf\n";
     let repository = (LAB_REPO_PATH, "[lab]\nname=lab\nbaseurl=BASE/plugin\ngpgcheck=0\n");
-    let site = PackageServicesFixture::new(
+    let lab = PackageServicesFixture::new(
         ClientDistribution::Today,
         &[repository, DNF5_MAKECACHE_UNIT_FILE, ("/etc/dnf/vars/releasever", "1\n")],
     );
@@ -331,23 +331,23 @@ fn setup_installs_the_dnf5_actions_plugin_through_the_node_and_drops_its_workaro
     let build = "rpmbuild -bb --quiet --define \"_topdir $PWD/build\" --define \"system $0\" spec
         mkdir -p served/plugin; mv build/RPMS/*/* served/plugin/actions-1-1.rpm; createrepo_c -q served/plugin";
     run_command(Command::new("sh").args(["-ec", build]).arg(ClientDistribution::Today.root()).current_dir(&tree));
-    site.origin.serve_directory(&tree.path().join("served"));
-    site.client.shell(REMOVE_DNF5_PLUGINS_SCRIPT);
-    let installs = || {
-        let output = site.set_up("dnf");
+    lab.origin.serve_directory(&tree.path().join("served"));
+    lab.client.shell(REMOVE_DNF5_PLUGINS_SCRIPT);
+    let run_setup = || {
+        let output = lab.set_up("dnf");
         assert!(output.contains("installed libdnf5-plugin-actions"), "{output}");
         output
     };
-    assert!(!site.bypasses_node("/plugin/actions-1-1.rpm", installs));
-    let files = site.read("/usr/local/lib/imirror/files");
+    assert!(!lab.bypasses_node("/plugin/actions-1-1.rpm", run_setup));
+    let files = lab.read("/usr/local/lib/imirror/files");
     assert!(
         files.contains("imirror.actions") && !files.contains("bin/dnf5") && !files.contains("imirror.conf"),
         "{files}"
     );
-    assert!(!site.client.path("/etc/systemd/system/dnf5-makecache.service.d").exists());
-    assert!(site.set_up("dnf").contains("already set up"));
-    let service = || site.client.shell("rm -rf /var/cache/libdnf5; systemctl start dnf5-makecache");
-    assert!(!site.bypasses_node("/plugin/repodata/repomd.xml", service));
+    assert!(!lab.client.path("/etc/systemd/system/dnf5-makecache.service.d").exists());
+    assert!(lab.set_up("dnf").contains("already set up"));
+    let service = || lab.client.shell("rm -rf /var/cache/libdnf5; systemctl start dnf5-makecache");
+    assert!(!lab.bypasses_node("/plugin/repodata/repomd.xml", service));
 }
 
 // --- PackageKit on libzypp
@@ -361,29 +361,29 @@ fn packagekit_on_libzypp_uses_the_node_and_edits_the_original_repo_files() {
         let mut files = vec![PACKAGEKIT_UNIT_FILE, EMPTY_ZYPP_SYSTEM_CHECK_FILE, backend, repository];
         // Older libzypp versions read no drop-in files, and their packages ship this file.
         files.extend((system == ClientDistribution::Stable).then_some(("/etc/zypp/zypp.conf", "[main]\n")));
-        let site = PackageServicesFixture::new(system, &files);
-        site.set_up("zypper");
+        let lab = PackageServicesFixture::new(system, &files);
+        lab.set_up("zypper");
         let zypper = |line: &str| {
-            site.run_in_service_namespace("packagekit", &format!("/usr/bin/zypper --non-interactive {line}"))
+            lab.run_in_service_namespace("packagekit", &format!("/usr/bin/zypper --non-interactive {line}"))
         };
         assert!(
-            !site.bypasses_node("/one/more-1-1.noarch.rpm", || zypper("install --no-recommends more")),
+            !lab.bypasses_node("/one/more-1-1.noarch.rpm", || zypper("install --no-recommends more")),
             "{system:?}"
         );
-        assert!(site.client.path("/etc/zypp/services.d/more.service").exists(), "{system:?}: the package's own");
+        assert!(lab.client.path("/etc/zypp/services.d/more.service").exists(), "{system:?}: the package's own");
         zypper("modifyrepo --disable lab");
         zypper("addrepo dir:/srv/added added");
         // Simulate another zypper process that holds the lock.
-        site.client.shell("echo 1 >/run/zypp.pid; systemctl stop packagekit; rm /run/zypp.pid");
-        assert!(site.read("/etc/zypp/repos.d/added.repo").contains("dir:/srv/added"), "{system:?}");
+        lab.client.shell("echo 1 >/run/zypp.pid; systemctl stop packagekit; rm /run/zypp.pid");
+        assert!(lab.read("/etc/zypp/repos.d/added.repo").contains("dir:/srv/added"), "{system:?}");
         assert!(
-            site.read(ZYPPER_REPO_PATH).contains("enabled=0") && !site.read(ZYPPER_REPO_PATH).contains("imirror"),
+            lab.read(ZYPPER_REPO_PATH).contains("enabled=0") && !lab.read(ZYPPER_REPO_PATH).contains("imirror"),
             "{}",
-            site.read(ZYPPER_REPO_PATH)
+            lab.read(ZYPPER_REPO_PATH)
         );
         // A libzypp upgrade removes this file. An empty replacement would hide the distribution's file in `/usr`.
-        site.client.shell("zypper modifyrepo --enable lab; rm -f /etc/zypp/zypp.conf; systemctl start packagekit");
-        assert!(!site.client.path("/etc/zypp/zypp.conf").exists());
+        lab.client.shell("zypper modifyrepo --enable lab; rm -f /etc/zypp/zypp.conf; systemctl start packagekit");
+        assert!(!lab.client.path("/etc/zypp/zypp.conf").exists());
     }
 }
 
@@ -397,17 +397,17 @@ const PACKAGEKIT_ALPM_CONFIG_FILE: (&str, &str) = ("/etc/PackageKit/alpm.d/pacma
 fn packagekit_uses_the_node_with_current_pacman_settings() {
     let settings =
         ("/etc/pacman.conf", "[options]\nArchitecture = auto\nSigLevel = Required\n[lab]\nServer = BASE/one\n");
-    let site = PackageServicesFixture::new(
+    let lab = PackageServicesFixture::new(
         ClientDistribution::Stable,
         &[PACKAGEKIT_UNIT_FILE, PACKAGEKIT_ALPM_CONFIG_FILE, settings],
     );
-    site.set_up("pacman");
+    lab.set_up("pacman");
     for (change, server) in [("true", "one"), ("sed -i s,/one,/two, /etc/pacman.conf", "two")] {
-        site.client.shell(&format!("systemctl stop packagekit; {change}"));
-        let own = format!("{}/{server}", site.origin.address());
+        lab.client.shell(&format!("systemctl stop packagekit; {change}"));
+        let mirror = format!("{}/{server}", lab.origin.address());
         assert_eq!(
-            site.run_in_service_namespace("packagekit", "grep ^Server /etc/pacman.conf"),
-            format!("Server = http://{}/{own}\nServer = http://{own}\n", site.node.address())
+            lab.run_in_service_namespace("packagekit", "grep ^Server /etc/pacman.conf"),
+            format!("Server = http://{}/{mirror}\nServer = http://{mirror}\n", lab.node.address())
         );
     }
 }
@@ -415,7 +415,7 @@ fn packagekit_uses_the_node_with_current_pacman_settings() {
 #[test]
 fn pamac_uses_the_node_and_can_write_its_settings() {
     const MIRROR_LIST_PATH: &str = "/etc/pacman.d/mirrorlist";
-    let site = PackageServicesFixture::new(
+    let lab = PackageServicesFixture::new(
         ClientDistribution::Today,
         &[
             ("/usr/lib/systemd/system/pamac-daemon.service", IDLE_SERVICE_UNIT),
@@ -426,24 +426,24 @@ fn pamac_uses_the_node_and_can_write_its_settings() {
             (MIRROR_LIST_PATH, "# Mirrors\nServer = BASE/one\n"),
         ],
     );
-    site.set_up("pacman");
-    let refresh = || site.run_in_service_namespace("pamac-daemon", "/usr/bin/pacman -Syy");
-    assert!(!site.bypasses_node("/one/lab.db", refresh));
+    lab.set_up("pacman");
+    let refresh = || lab.run_in_service_namespace("pamac-daemon", "/usr/bin/pacman -Syy");
+    assert!(!lab.bypasses_node("/one/lab.db", refresh));
     // Write the files as pamac and its mirror selection tool do.
-    let other = format!("Server = {}\n", site.origin.url("/two"));
-    site.run_in_service_namespace(
+    let other = format!("Server = {}\n", lab.origin.url("/two"));
+    lab.run_in_service_namespace(
         "pamac-daemon",
         &format!("sed -i \"1a IgnorePkg = linux\" /etc/pacman.conf; printf \"{other}\" >{MIRROR_LIST_PATH}"),
     );
-    site.client.wait_for("the list is the new one", || site.read(MIRROR_LIST_PATH) == other);
-    assert!(site.read("/etc/pacman.conf").contains("IgnorePkg"));
-    site.client.shell("systemctl stop pamac-daemon");
-    assert!(!site.bypasses_node("/two/lab.db", refresh));
+    lab.client.wait_for("the list is the new one", || lab.read(MIRROR_LIST_PATH) == other);
+    assert!(lab.read("/etc/pacman.conf").contains("IgnorePkg"));
+    lab.client.shell("systemctl stop pamac-daemon");
+    assert!(!lab.bypasses_node("/two/lab.db", refresh));
     // This repository is now protected by HTTPS but not by a signature, so it must bypass the cache, which clients
     // reach over plain HTTP.
-    site.client.shell(&format!("systemctl stop pamac-daemon; sed -i s,http:,https:, {MIRROR_LIST_PATH}"));
+    lab.client.shell(&format!("systemctl stop pamac-daemon; sed -i s,http:,https:, {MIRROR_LIST_PATH}"));
     assert_eq!(
-        site.run_in_service_namespace("pamac-daemon", &format!("grep ^Server {MIRROR_LIST_PATH}")),
+        lab.run_in_service_namespace("pamac-daemon", &format!("grep ^Server {MIRROR_LIST_PATH}")),
         other.replace("http:", "https:")
     );
 }

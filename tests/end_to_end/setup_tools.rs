@@ -46,8 +46,8 @@ impl LocalProxyFixture {
             ostree commit --repo=served/one --branch=tree tree; cp -r served/one served/two";
         run_command(Command::new("sh").args(["-ec", commit]).current_dir(dir.path()));
         origin.serve_directory(&dir.path().join("served"));
-        let (bytes, place) = build_wheel("lab");
-        let wheel = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
+        let (bytes, directory) = build_wheel("lab");
+        let wheel = format!("/packages/{directory}/lab-1.0-py3-none-any.whl");
         let link =
             format!("<a href=\"https://{host}{wheel}#sha256={}\">lab-1.0-py3-none-any.whl</a>", sha256_hex(&bytes));
         origin.put(&wheel, Page::new(bytes));
@@ -89,10 +89,10 @@ impl LocalProxyFixture {
 
 #[test]
 fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
-    let site = LocalProxyFixture::new();
-    let client = &site.client;
+    let lab = LocalProxyFixture::new();
+    let client = &lab.client;
     let before = client.shell(LIST_CONFIG_FILES_SCRIPT);
-    let output = site.set_up("--family podman --family pip --family ostree");
+    let output = lab.set_up("--family podman --family pip --family ostree");
     for expected in
         ["from now on: images of docker.io", "from now on: packages of", "from now on: os", "imirror-proxy.socket"]
     {
@@ -106,7 +106,7 @@ fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
         "{SETUP_COMMAND_PATH} --check --family podman --family pip --family ostree; \
          {OSTREE_PULL_SCRIPT}; {PIP_INSTALL_SCRIPT}"
     ));
-    assert_eq!(site.direct_wheel_requests(), 0);
+    assert_eq!(lab.direct_wheel_requests(), 0);
     assert!(client.shell(&format!("{SETUP_COMMAND_PATH} --status --family ostree")).contains("ostree: cached by"));
 
     // systemd keeps holding the port when the local proxy crashes, so another user can never take it.
@@ -128,16 +128,16 @@ fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
         "systemctl stop imirror-proxy.service; mv {binary} {binary}.good; head -c 4096 {binary}.good >{binary}
          chmod +x {binary}; {OSTREE_PULL_SCRIPT}; {PIP_INSTALL_SCRIPT}; systemctl is-active imirror-proxy.socket; mv {binary}.good {binary}"
     ));
-    assert_eq!(site.direct_wheel_requests(), 1);
+    assert_eq!(lab.direct_wheel_requests(), 1);
 
     client.shell(&format!("{SETUP_COMMAND_PATH} --undo"));
-    assert_eq!((client.shell(LIST_CONFIG_FILES_SCRIPT), site.running_units()), (before, String::new()));
+    assert_eq!((client.shell(LIST_CONFIG_FILES_SCRIPT), lab.running_units()), (before, String::new()));
 }
 
 #[test]
 fn upgrade_keeps_the_old_python_proxy_unless_the_new_local_proxy_works() {
-    let site = LocalProxyFixture::new();
-    let client = &site.client;
+    let lab = LocalProxyFixture::new();
+    let client = &lab.client;
     let before = client.shell(LIST_CONFIG_FILES_SCRIPT);
     std::fs::write(client.shared_dir().join("earlier.sh"), include_str!("../fixtures/python_proxy_setup.sh")).unwrap();
     client.shell("sh earlier.sh /; systemctl daemon-reload; systemctl start imirror-nearest.service");
@@ -146,19 +146,19 @@ fn upgrade_keeps_the_old_python_proxy_unless_the_new_local_proxy_works() {
     let broken = "/run/systemd/system/imirror-proxy.service.d";
     client
         .shell(&format!("mkdir {broken}; printf '[Service]\\nExecStart=\\nExecStart=/bin/false\\n' >{broken}/a.conf"));
-    let output = site.set_up("--family ostree");
+    let output = lab.set_up("--family ostree");
     assert!(output.contains("the earlier settings were restored: the local proxy does not work"), "{output}");
-    let now = client.shell(LIST_CONFIG_FILES_SCRIPT);
-    assert!(earlier.lines().all(|line| now.contains(line)), "{now}");
-    assert_eq!(site.running_units(), "imirror-nearest.service\n");
+    let after = client.shell(LIST_CONFIG_FILES_SCRIPT);
+    assert!(earlier.lines().all(|line| after.contains(line)), "{after}");
+    assert_eq!(lab.running_units(), "imirror-nearest.service\n");
 
     client.shell(&format!("rm -r {broken}"));
-    let output = site.set_up("--family ostree");
-    assert!(output.contains("from now on: os") && !site.running_units().contains("nearest"), "{output}");
+    let output = lab.set_up("--family ostree");
+    assert!(output.contains("from now on: os") && !lab.running_units().contains("nearest"), "{output}");
     client.shell(&format!("test ! -e /etc/pip.conf; {OSTREE_PULL_SCRIPT}; {PIP_INSTALL_SCRIPT}"));
-    assert_eq!(site.direct_wheel_requests(), 0, "pip stays set up");
+    assert_eq!(lab.direct_wheel_requests(), 0, "pip stays set up");
 
     // The setup script can undo the whole setup without the imirror binary.
     client.shell(&format!("rm /usr/local/lib/imirror/imirror; {SETUP_COMMAND_PATH} --undo"));
-    assert_eq!((client.shell(LIST_CONFIG_FILES_SCRIPT), site.running_units()), (before, String::new()));
+    assert_eq!((client.shell(LIST_CONFIG_FILES_SCRIPT), lab.running_units()), (before, String::new()));
 }

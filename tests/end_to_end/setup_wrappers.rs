@@ -28,13 +28,13 @@ struct WrapperFixture {
 }
 
 impl WrapperFixture {
-    fn new(make: fn(&Path) -> PathBuf) -> Self {
-        Self::with_distribution(ClientDistribution::Stable, make)
+    fn new(create_repository: fn(&Path) -> PathBuf) -> Self {
+        Self::with_distribution(ClientDistribution::Stable, create_repository)
     }
 
-    fn with_distribution(system: ClientDistribution, make: fn(&Path) -> PathBuf) -> Self {
+    fn with_distribution(system: ClientDistribution, create_repository: fn(&Path) -> PathBuf) -> Self {
         let tree = TempDir::new().unwrap();
-        let package = make(tree.path());
+        let package = create_repository(tree.path());
         let authority = CertificateAuthority::default();
         let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
         origin.serve_directory(&tree.path().join("repo"));
@@ -126,10 +126,10 @@ const ZYPPER_COMMAND: &str = "zypper --non-interactive --gpg-auto-import-keys --
 /// Creates an RPM repository with signed metadata.
 fn signed_rpm_repository(tree: &Path) -> PathBuf {
     let (package, key) = (create_rpm_repository(tree), SigningKey::new());
-    let list = tree.join("repo/repodata/repomd.xml");
+    let repomd = tree.join("repo/repodata/repomd.xml");
     std::fs::write(
         tree.join("repo/repodata/repomd.xml.asc"),
-        key.sign_detached(&std::fs::read_to_string(&list).unwrap()),
+        key.sign_detached(&std::fs::read_to_string(&repomd).unwrap()),
     )
     .unwrap();
     std::fs::copy(key.export_armoured_public_key(), tree.join("key.asc")).unwrap();
@@ -361,11 +361,11 @@ fn pacman_uses_the_node_and_falls_back_when_it_dies() {
         let (client, output) = pacman_client(&lab, PACMAN_SETTINGS);
         assert!(output.contains("pacman: cached by") && output.contains("from now on: lab"), "{output}");
         // Call pacman as AUR helpers do, and with a different root directory.
-        let by_helper = "cp /etc/pacman.conf /tmp/own.conf; rm -f /var/cache/pacman/pkg/*
+        let like_aur_helper = "cp /etc/pacman.conf /tmp/own.conf; rm -f /var/cache/pacman/pkg/*
         pacman --sync --refresh --config /tmp/own.conf --noconfirm --noprogressbar --downloadonly -- imirror-hello; sha256sum /var/cache/pacman/pkg/*";
-        let elsewhere = "rm -f /var/cache/pacman/pkg/*; mkdir -p /mnt/var/lib/pacman
+        let with_other_root = "rm -f /var/cache/pacman/pkg/*; mkdir -p /mnt/var/lib/pacman
         pacman -r /mnt -Sy --noconfirm --noprogressbar imirror-hello; pacman -r /mnt -Q imirror-hello; sha256sum /var/cache/pacman/pkg/*";
-        for download in [PACMAN_DOWNLOAD_SCRIPT, by_helper, elsewhere] {
+        for download in [PACMAN_DOWNLOAD_SCRIPT, like_aur_helper, with_other_root] {
             let output = client.sh(download);
             assert!(output.contains(&lab.package_sha256()), "{output}");
         }
@@ -416,9 +416,9 @@ fn private_urls_are_never_sent_to_a_node() {
         settings.push_str(&format!("[{kind}{number}]\nServer = {url}\n"));
     }
     let (client, _) = pacman_client(&lab, (PACMAN_SETTINGS.0, &settings));
-    let shown = client.sh("pacman --imirror | grep '^#'");
-    assert_eq!(shown.lines().count(), examples.lines().count(), "{shown}");
-    for (line, example) in shown.lines().zip(examples.lines()) {
+    let report = client.sh("pacman --imirror | grep '^#'");
+    assert_eq!(report.lines().count(), examples.lines().count(), "{report}");
+    for (line, example) in report.lines().zip(examples.lines()) {
         // A URL that contains a space is never sent to a node.
         let is_for_node = example.strip_prefix("public ").is_some_and(|url| !url.contains(' '));
         assert_eq!(line.starts_with("#+"), is_for_node, "{line}");
@@ -543,7 +543,7 @@ fn apk_wrapper_passes_through_exit_status_and_signals() {
 fn unresponsive_node_is_tried_once_per_run() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
-    let silent = UnresponsiveNode::start_as_only_node_of(&client);
+    let unresponsive = UnresponsiveNode::start_as_only_node_of(&client);
     client.sh("apk update; apk add first second");
-    assert_eq!((silent.connection_count(), lab.package_download_counts()), (2, (1, 0)), "two runs");
+    assert_eq!((unresponsive.connection_count(), lab.package_download_counts()), (2, (1, 0)), "two runs");
 }

@@ -70,8 +70,8 @@ fn fresh_response_is_not_requested_again() {
     assert_eq!(body_text(&node.get(&url)), "page");
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     let lookup = node.command(&["lookup", &url]).output().unwrap();
-    let words = String::from_utf8(lookup.stdout).unwrap();
-    assert!(words.contains("serve it from the cache without contacting upstream"), "{words}");
+    let output = String::from_utf8(lookup.stdout).unwrap();
+    assert!(output.contains("serve it from the cache without contacting upstream"), "{output}");
     // An origin without a clock sends only an expiry date.
     origin.put("/expires", page_with_headers("x", "Expires: Fri, 01 Jan 2100 00:00:00 GMT").without_validators());
     assert_eq!(origin_requests_caused_by(&origin, &node, "/expires", 3), 1);
@@ -102,12 +102,12 @@ fn uncacheable_response_is_not_stored() {
     assert_eq!(origin.requests(PAGE_PATH).len(), 2);
     assert!(node.cached_object_paths().is_empty());
     // A public response is stored without its cookie and private headers. Only the first client receives those.
-    let control = "Cache-Control: public, max-age=600, private=\"X-Token\", no-cache=\"X-Once\"";
-    let own = page_with_headers("x", control)
+    let cache_control = "Cache-Control: public, max-age=600, private=\"X-Token\", no-cache=\"X-Once\"";
+    let page = page_with_headers("x", cache_control)
         .with_header("Set-Cookie: a=b")
         .with_header("X-Token: 1")
         .with_header("X-Once: 1");
-    origin.put("/public.html", own);
+    origin.put("/public.html", page);
     for expected in [Some(()), None, None] {
         let response = node.get(&origin.url("/public.html"));
         for name in ["set-cookie", "x-token", "x-once"] {
@@ -136,8 +136,8 @@ fn cacheable_status_codes_are_cached_with_their_headers() {
         assert_eq!((gone.status, body_text(&gone)), (404, "gone"));
         assert_eq!(node.get(&origin.url("/found")).status, 302);
     }
-    let asked = |path| origin.requests(path).len();
-    assert_eq!((asked("/moved"), asked("/gone"), asked("/found")), (1, 1, 3));
+    let request_count = |path| origin.requests(path).len();
+    assert_eq!((request_count("/moved"), request_count("/gone"), request_count("/found")), (1, 1, 3));
 }
 
 #[test]
@@ -154,9 +154,9 @@ fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
     );
     let validated = node.get(&url);
     assert_eq!((validated.status, body_text(&validated), validated.header("x-any")), (200, "page", Some("2")));
-    let seen = origin.requests(PAGE_PATH);
-    assert!(seen[1].headers.contains_key("if-none-match") && seen[1].headers.contains_key("if-modified-since"));
-    assert_eq!((origin.body_bytes_sent(PAGE_PATH), seen.len()), (4, 2));
+    let requests = origin.requests(PAGE_PATH);
+    assert!(requests[1].headers.contains_key("if-none-match") && requests[1].headers.contains_key("if-modified-since"));
+    assert_eq!((origin.body_bytes_sent(PAGE_PATH), requests.len()), (4, 2));
     // The response is now fresh and has the updated headers.
     let hit = node.get(&url);
     assert_eq!((hit.header("x-any"), origin.requests(PAGE_PATH).len()), (Some("2"), 2));
@@ -172,36 +172,36 @@ fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
 #[test]
 fn headers_of_a_304_are_cached_only_if_other_clients_may_see_them() {
     let (origin, node) = start_origin_and_node();
-    for (i, control) in ["private, max-age=600", "no-store, max-age=600"].iter().enumerate() {
+    for (i, cache_control) in ["private, max-age=600", "no-store, max-age=600"].iter().enumerate() {
         let path = format!("/{i}.html");
         origin.put(&path, page_with_headers("page", STALE_RESPONSE_HEADERS));
         node.get(&origin.url(&path));
-        origin.put(&path, page_with_headers("page", &format!("Cache-Control: {control}")));
+        origin.put(&path, page_with_headers("page", &format!("Cache-Control: {cache_control}")));
         for _ in 0..3 {
             let before = origin.requests(&path).len();
             assert_eq!(body_text(&node.get(&origin.url(&path))), "page");
-            assert!(origin.requests(&path).len() > before, "{control}");
+            assert!(origin.requests(&path).len() > before, "{cache_control}");
         }
     }
     // A response to a request with credentials is never served to other clients, even if it is marked public.
-    for (path, control, asked) in [("/a", "max-age=600", 1), ("/b", "public, max-age=600", 0)] {
+    for (path, cache_control, expected_requests) in [("/a", "max-age=600", 1), ("/b", "public, max-age=600", 0)] {
         for headers in ["Authorization: Basic eDp5", "Cookie: u=bob"] {
             let url = origin.url(path);
             origin.put(path, page_with_headers(headers, STALE_RESPONSE_HEADERS));
             node.get_with_headers(&url, &["Cache-Control: no-cache"]);
-            let (sent, line) = (origin.body_bytes_sent(path), format!("Cache-Control: {control}"));
+            let (sent, line) = (origin.body_bytes_sent(path), format!("Cache-Control: {cache_control}"));
             origin.put(path, page_with_headers(headers, &line).with_header("X-User: bob"));
-            let bobs = node.get_with_headers(&url, &[headers]);
+            let bobs_response = node.get_with_headers(&url, &[headers]);
             assert_eq!(
-                (body_text(&bobs), bobs.header("x-user"), origin.body_bytes_sent(path)),
+                (body_text(&bobs_response), bobs_response.header("x-user"), origin.body_bytes_sent(path)),
                 (headers, Some("bob"), sent)
             );
-            assert!(age(&bobs) < 100, "{bobs:?}");
+            assert!(age(&bobs_response) < 100, "{bobs_response:?}");
             origin.put(path, page_with_headers(headers, FRESH_RESPONSE_HEADER));
             let before = origin.requests(path).len();
-            let others = node.get(&url);
-            assert_eq!((body_text(&others), others.header("x-user")), (headers, None));
-            assert_eq!(origin.requests(path).len() - before, asked, "{path} {headers}");
+            let anonymous_response = node.get(&url);
+            assert_eq!((body_text(&anonymous_response), anonymous_response.header("x-user")), (headers, None));
+            assert_eq!(origin.requests(path).len() - before, expected_requests, "{path} {headers}");
         }
     }
 }
@@ -260,20 +260,20 @@ fn conditional_and_range_requests_are_served_from_the_cache() {
     origin.put(PAGE_PATH, Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER));
     let url = origin.url(PAGE_PATH);
     let first = node.get(&url);
-    let tag = first.header("etag").unwrap().to_owned();
+    let etag = first.header("etag").unwrap().to_owned();
     let status = |headers: &[&str]| node.get_with_headers(&url, headers).status;
-    assert_eq!(status(&[&format!("If-None-Match: {tag}")]), 304);
-    assert_eq!(status(&["If-None-Match: \"x\"", &format!("If-None-Match: \"y\", {tag}")]), 304);
+    assert_eq!(status(&[&format!("If-None-Match: {etag}")]), 304);
+    assert_eq!(status(&["If-None-Match: \"x\"", &format!("If-None-Match: \"y\", {etag}")]), 304);
     assert_eq!(status(&["If-None-Match: \"x\""]), 200);
     assert_eq!(status(&["If-Modified-Since: Mon, 02 Jan 2023 03:04:05 GMT"]), 304);
     assert_eq!(status(&["If-Match: \"x\""]), 412);
     assert_eq!(status(&["Range: bytes=300000-"]), 416);
-    let part = node.get_with_headers(&url, &["Range: bytes=100-199", &format!("If-Range: {tag}")]);
+    let part = node.get_with_headers(&url, &["Range: bytes=100-199", &format!("If-Range: {etag}")]);
     assert_eq!((part.status, &part.body[..]), (206, &body[100..200]));
     assert_eq!(part.header("content-range"), Some("bytes 100-199/300000"));
     assert!(node.get_with_headers(&url, &["Range: bytes=100-199", "If-Range: \"x\""]).body == body);
     let head = send(&node, "HEAD", &url, &["Range: bytes=0-1"]);
-    assert_eq!((head.status, head.header("content-length"), head.header("etag")), (200, Some("300000"), Some(&*tag)));
+    assert_eq!((head.status, head.header("content-length"), head.header("etag")), (200, Some("300000"), Some(&*etag)));
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     // On a miss, a range request fetches the whole file only if the range covers all of it.
     origin.put("/big", Page::new(body.clone()).with_header(FRESH_RESPONSE_HEADER));
@@ -325,10 +325,10 @@ fn unsafe_method_invalidates_the_cached_copy() {
     origin.put("/form", page_with_headers("new", FRESH_RESPONSE_HEADER).with_header(&locations));
     let posted = send(&node, "POST", &origin.url("/form"), &["Content-Length: 3\r\n\r\nabc"]);
     assert_eq!(posted.status, 201);
-    for (path, asked) in paths.into_iter().zip([1, 1, 1, 0]) {
+    for (path, expected_requests) in paths.into_iter().zip([1, 1, 1, 0]) {
         let before = origin.requests(path).len();
         node.get_with_headers(&origin.url(path), &["Accept-Language: de"]);
-        assert_eq!(origin.requests(path).len() - before, asked, "{path}");
+        assert_eq!(origin.requests(path).len() - before, expected_requests, "{path}");
     }
     // Failed requests and safe methods do not invalidate the cached copy.
     origin.put("/kept", page_with_headers("x", FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::Status(409)));
@@ -356,31 +356,31 @@ fn put_request_invalidates_a_cached_package() {
 #[test]
 fn response_is_not_stored_if_the_resource_changes_during_its_download() {
     let (old, new) = (pseudo_random_bytes(1, 200_000), pseudo_random_bytes(2, 200_000));
-    for failure in [Misbehaviour::StallAt(100_000), Misbehaviour::NoResponse] {
+    for misbehaviour in [Misbehaviour::StallAt(100_000), Misbehaviour::NoResponse] {
         let (origin, node) = start_origin_and_node();
         let url = origin.url(PAGE_PATH);
         origin.put(
             PAGE_PATH,
-            Page::new(old.clone()).with_header(FRESH_RESPONSE_HEADER).with_misbehaviour(failure.clone()),
+            Page::new(old.clone()).with_header(FRESH_RESPONSE_HEADER).with_misbehaviour(misbehaviour.clone()),
         );
         let mut first = send_get_without_reading(&node, &url);
         wait_until(|| !origin.requests(PAGE_PATH).is_empty());
-        if failure != Misbehaviour::NoResponse {
+        if misbehaviour != Misbehaviour::NoResponse {
             assert_eq!(first.read_head().unwrap().0, 200);
         }
         origin.put(PAGE_PATH, Page::new(new.clone()).with_header(FRESH_RESPONSE_HEADER));
         assert_eq!(send(&node, "POST", &url, &["Content-Length: 3\r\n\r\nabc"]).status, 201);
         origin.release_stalled_responses();
-        let got = if failure == Misbehaviour::NoResponse {
+        let received = if misbehaviour == Misbehaviour::NoResponse {
             first.read_response(false).unwrap().body
         } else {
             first.read(old.len())
         };
-        assert!(got == old, "an earlier client gets the complete old version: {} bytes", got.len());
+        assert!(received == old, "an earlier client gets the complete old version: {} bytes", received.len());
         for _ in 0..2 {
             assert!(node.get(&url).body == new);
         }
-        assert_eq!(origin.requests(PAGE_PATH).iter().filter(|seen| seen.method == "GET").count(), 2);
+        assert_eq!(origin.requests(PAGE_PATH).iter().filter(|request| request.method == "GET").count(), 2);
     }
 }
 
@@ -395,20 +395,20 @@ fn upstream_error_serves_stale_content_only_where_permitted() {
         ("strict", "max-age=60, must-revalidate"),
         ("shared", "s-maxage=60"),
     ];
-    let ask = |name: &str| node.get(&origin.url(&path(name)));
-    for (name, control) in pages {
-        origin.put(&path(name), page_with_headers(name, &format!("Cache-Control: {control}\r\nAge: 100")));
-        ask(name);
+    let get = |name: &str| node.get(&origin.url(&path(name)));
+    for (name, cache_control) in pages {
+        origin.put(&path(name), page_with_headers(name, &format!("Cache-Control: {cache_control}\r\nAge: 100")));
+        get(name);
         origin.put(&path(name), page_with_headers(name, "").with_misbehaviour(Misbehaviour::Status(503)));
     }
     for (name, status) in [("silent", 503), ("granted", 200), ("spent", 503), ("strict", 503), ("shared", 503)] {
-        let response = ask(name);
+        let response = get(name);
         assert_eq!(response.status, status, "{name}");
         assert!(status != 200 || age(&response) >= 100 && body_text(&response) == name, "{response:?}");
     }
     origin.set_down(true);
     for (name, status) in [("silent", 200), ("granted", 200), ("spent", 502), ("strict", 502), ("shared", 502)] {
-        assert_eq!(ask(name).status, status, "{name}");
+        assert_eq!(get(name).status, status, "{name}");
     }
 }
 
@@ -437,10 +437,10 @@ fn only_if_cached_never_contacts_upstream() {
     let (origin, node) = start_origin_and_node();
     origin.put(PAGE_PATH, page_with_headers("page", FRESH_RESPONSE_HEADER));
     let url = origin.url(PAGE_PATH);
-    let only = ["Cache-Control: only-if-cached"];
-    assert_eq!((node.get_with_headers(&url, &only).status, origin.requests(PAGE_PATH).len()), (504, 0));
+    let only_if_cached = ["Cache-Control: only-if-cached"];
+    assert_eq!((node.get_with_headers(&url, &only_if_cached).status, origin.requests(PAGE_PATH).len()), (504, 0));
     node.get(&url);
-    assert_eq!(node.get_with_headers(&url, &only).status, 200);
+    assert_eq!(node.get_with_headers(&url, &only_if_cached).status, 200);
     assert_eq!(node.get_with_headers(&url, &["Cache-Control: only-if-cached, no-cache"]).status, 504);
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
 }
@@ -521,15 +521,15 @@ fn npm_request_headers_do_not_prevent_caching() {
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     assert_eq!(origin.requests(PAGE_PATH)[0].headers["npm-command"], "install");
     // If these headers affect the response, the origin lists them in `Vary`.
-    let varying = |text: &str| {
+    let publish_with_vary = |text: &str| {
         origin.put(PAGE_PATH, page_with_headers(text, FRESH_RESPONSE_HEADER).with_header("Vary: Npm-Command"))
     };
-    varying("to install");
+    publish_with_vary("to install");
     assert_eq!(
         body_text(&node.get_with_headers(&url, &["Npm-Command: install", "Cache-Control: no-cache"])),
         "to install"
     );
-    varying("for a build");
+    publish_with_vary("for a build");
     assert_eq!((body_text(&get("ci")), body_text(&get("install"))), ("for a build", "to install"));
 }
 
@@ -556,28 +556,28 @@ fn concurrent_clients_share_one_origin_request() {
 
 #[test]
 fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
-    for (before, outcome) in [(None, "collapsed"), (Some(STALE_RESPONSE_HEADERS), "fwd-status=304")] {
+    for (cached_headers, outcome) in [(None, "collapsed"), (Some(STALE_RESPONSE_HEADERS), "fwd-status=304")] {
         let (origin, node) = start_origin_and_node();
         let url = origin.url(PAGE_PATH);
-        if let Some(line) = before {
+        if let Some(line) = cached_headers {
             origin.put(PAGE_PATH, page_with_headers("page", line));
             node.get(&url);
         }
-        let asked = origin.requests(PAGE_PATH).len();
+        let earlier_requests = origin.requests(PAGE_PATH).len();
         origin.put(
             PAGE_PATH,
             page_with_headers("page", FRESH_RESPONSE_HEADER).with_misbehaviour(Misbehaviour::NoResponse),
         );
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..8).map(|_| scope.spawn(|| node.get(&url))).collect();
-            wait_until(|| origin.requests(PAGE_PATH).len() > asked);
+            wait_until(|| origin.requests(PAGE_PATH).len() > earlier_requests);
             origin.release_stalled_responses();
             let responses: Vec<_> = clients.into_iter().map(|client| client.join().unwrap()).collect();
             assert!(responses.iter().all(|response| body_text(response) == "page"));
             let first = responses.iter().filter(|a| a.header("cache-status").unwrap().contains(outcome)).count();
-            assert!(before.is_none() || first > 0, "{responses:?}");
+            assert!(cached_headers.is_none() || first > 0, "{responses:?}");
         });
-        assert_eq!(origin.requests(PAGE_PATH).len(), asked + 1);
+        assert_eq!(origin.requests(PAGE_PATH).len(), earlier_requests + 1);
     }
 }
 
@@ -585,10 +585,10 @@ fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
 fn clients_do_not_wait_for_an_unshareable_response() {
     let (origin, node) = start_origin_and_node();
     let private = "Cache-Control: private";
-    for failure in [Misbehaviour::StallAt(2), Misbehaviour::NoResponse] {
-        let path = format!("/{failure:?}");
+    for misbehaviour in [Misbehaviour::StallAt(2), Misbehaviour::NoResponse] {
+        let path = format!("/{misbehaviour:?}");
         let url = origin.url(&path);
-        origin.put(&path, page_with_headers("first", private).with_misbehaviour(failure));
+        origin.put(&path, page_with_headers("first", private).with_misbehaviour(misbehaviour));
         let first = send_get_without_reading(&node, &url);
         wait_until(|| !origin.requests(&path).is_empty());
         origin.put(&path, page_with_headers("second", private));
@@ -611,11 +611,11 @@ fn interrupted_download_resumes_with_the_original_request_headers() {
     let german = ["Accept-Language: de"];
     let response = node.get_with_headers(&origin.url("/cut.iso"), &german);
     assert!(response.complete && response.body == body);
-    let seen = origin.requests("/cut.iso");
-    assert_eq!((seen.len(), origin.body_bytes_sent("/cut.iso")), (2, body.len()));
-    assert!(seen[1].headers.contains_key("if-range") && seen[1].headers["accept-language"] == "de", "{seen:?}");
+    let requests = origin.requests("/cut.iso");
+    assert_eq!((requests.len(), origin.body_bytes_sent("/cut.iso")), (2, body.len()));
+    assert!(requests[1].headers.contains_key("if-range") && requests[1].headers["accept-language"] == "de", "{requests:?}");
     // After a restart, the next request resumes the download if the version is unchanged.
-    for (path, same) in [("/stopped.iso", true), ("/changed.iso", false)] {
+    for (path, is_unchanged) in [("/stopped.iso", true), ("/changed.iso", false)] {
         origin.put(path, page.clone().with_misbehaviour(Misbehaviour::StallAt(20_000_000)));
         let mut client = Connection::open(&node.address());
         let (url, host) = (origin.url(path), origin.address());
@@ -624,15 +624,15 @@ fn interrupted_download_resumes_with_the_original_request_headers() {
         assert!(client.read(20_000_000) == body[..20_000_000]);
         drop(client);
         node.stop();
-        let now = if same { body.clone() } else { pseudo_random_bytes(2, 30_000_000) };
+        let current_body = if is_unchanged { body.clone() } else { pseudo_random_bytes(2, 30_000_000) };
         origin
-            .put(path, Page::new(now.clone()).with_header(FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"));
+            .put(path, Page::new(current_body.clone()).with_header(FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"));
         node.run();
         let before = origin.body_bytes_sent(path);
-        assert!(node.get_with_headers(&url, &german).body == now);
+        assert!(node.get_with_headers(&url, &german).body == current_body);
         assert!(origin.requests(path).last().unwrap().headers.contains_key("range"));
-        assert_eq!(origin.body_bytes_sent(path) - before < 15_000_000, same);
-        assert!(node.get_with_headers(&url, &german).body == now);
+        assert_eq!(origin.body_bytes_sent(path) - before < 15_000_000, is_unchanged);
+        assert!(node.get_with_headers(&url, &german).body == current_body);
         assert_eq!(origin.requests(path).len(), 2);
     }
     origin.release_stalled_responses();
@@ -647,7 +647,7 @@ fn content_corrupted_on_disk_is_never_served() {
     node.stop();
     flip_byte(&node.cached_object_paths()[0], 1_500_000);
     node.run();
-    let healed = node.get(&origin.url("/a.iso"));
-    assert!(healed.complete && healed.body == body);
+    let response = node.get(&origin.url("/a.iso"));
+    assert!(response.complete && response.body == body);
     assert_eq!(origin.requests("/a.iso").len(), 2);
 }

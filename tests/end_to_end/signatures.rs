@@ -49,9 +49,9 @@ fn get(node: &Node, origin: &Origin, path: &str) -> Response {
 
 #[test]
 fn inline_signed_metadata_is_served_only_if_it_verifies() {
-    let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     let signed = |day: u8, key: &SigningKey| key.clear_sign(&release_file_text(day));
-    publish_file(&origin, IN_RELEASE_PATH, 1, signed(1, &stranger));
+    publish_file(&origin, IN_RELEASE_PATH, 1, signed(1, &unknown_key));
     let node = start_node_with_keyring(&origin, &key.public_key_path());
     let refused = get(&node, &origin, IN_RELEASE_PATH);
     let text = String::from_utf8_lossy(&refused.body).into_owned();
@@ -60,8 +60,8 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
     let good = get(&node, &origin, IN_RELEASE_PATH);
     assert_eq!((good.status, &good.body), (200, &published_body(&origin, IN_RELEASE_PATH)));
 
-    let more = [b"Origin: somebody else\n".to_vec(), signed(3, &key)].concat();
-    for bad in [signed(3, &stranger), more, tamper_with_signed_text(signed(3, &key)), release_file_text(3).into_bytes()]
+    let with_unsigned_prefix = [b"Origin: somebody else\n".to_vec(), signed(3, &key)].concat();
+    for bad in [signed(3, &unknown_key), with_unsigned_prefix, tamper_with_signed_text(signed(3, &key)), release_file_text(3).into_bytes()]
     {
         publish_file(&origin, IN_RELEASE_PATH, 3, bad);
         let response = get(&node, &origin, IN_RELEASE_PATH);
@@ -78,7 +78,7 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
 /// Debian 13 has only `sqv`, and other systems have `gpgv`. The node must use only options that old versions support.
 #[test]
 fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
-    let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     let tools = tempfile::tempdir().unwrap();
     let install = |program: &str| {
         let found = run_command(Command::new("sh").args(["-c", &format!("command -v {program}")]));
@@ -89,8 +89,8 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
     let mut node = node.with_env_var("PATH", tools.path().to_str().unwrap());
     node.run();
     let doctor = || {
-        let examined = node.doctor();
-        let output = String::from_utf8_lossy(&examined.stdout).into_owned();
+        let report = node.doctor();
+        let output = String::from_utf8_lossy(&report.stdout).into_owned();
         output.lines().find(|line| line.contains("keyring")).expect("doctor reports on the keyring").to_owned()
     };
     assert!(doctor().contains("neither gpgv nor sqv is installed"));
@@ -102,7 +102,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
         publish_file(&origin, IN_RELEASE_PATH, day, key.clear_sign(&text));
         let good = get(&node, &origin, IN_RELEASE_PATH);
         assert_eq!((good.status, &good.body), (200, &published_body(&origin, IN_RELEASE_PATH)), "{program}");
-        for bad in [stranger.clear_sign(&release_file_text(day + 1)), tamper_with_signed_text(key.clear_sign(&text))] {
+        for bad in [unknown_key.clear_sign(&release_file_text(day + 1)), tamper_with_signed_text(key.clear_sign(&text))] {
             publish_file(&origin, IN_RELEASE_PATH, day + 1, bad);
             assert_eq!(
                 get(&node, &origin, IN_RELEASE_PATH).body,
@@ -119,21 +119,21 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
 
 #[test]
 fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
-    let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     // Binary signatures are OpenPGP packets, so they can be concatenated.
     let both = |day: u8| {
-        [stranger.sign_detached_binary(&release_file_text(day)), key.sign_detached_binary(&release_file_text(day))]
+        [unknown_key.sign_detached_binary(&release_file_text(day)), key.sign_detached_binary(&release_file_text(day))]
             .concat()
     };
-    let beside = format!("{RELEASE_PATH}.gpg");
+    let signature_path = format!("{RELEASE_PATH}.gpg");
     publish_file(&origin, RELEASE_PATH, 1, release_file_text(1));
-    publish_file(&origin, &beside, 1, both(1));
+    publish_file(&origin, &signature_path, 1, both(1));
     let node = start_node_with_keyring(&origin, &key.public_key_path());
     assert_eq!(get(&node, &origin, RELEASE_PATH).body, published_body(&origin, RELEASE_PATH));
     // A valid signature does not compensate for an invalid one.
     publish_file(
         &origin,
-        &beside,
+        &signature_path,
         2,
         [key.sign_detached_binary(&release_file_text(1)), key.sign_detached_binary(&release_file_text(2))].concat(),
     );
@@ -143,28 +143,28 @@ fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
 
 #[test]
 fn metadata_is_verified_against_its_detached_signature() {
-    let (key, stranger, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
+    let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     let armoured = key.export_armoured_public_key();
     for (path, suffix) in [(RELEASE_PATH, ".gpg"), (REPOMD_PATH, ".asc")] {
         let body = |day: u8| match path {
             RELEASE_PATH => release_file_text(day),
             _ => format!("<repomd><revision>{day}</revision></repomd>"),
         };
-        let beside = format!("{path}{suffix}");
+        let signature_path = format!("{path}{suffix}");
         let put_both = |day: u8, key: &SigningKey| {
             publish_file(&origin, path, day, body(day));
-            publish_file(&origin, &beside, day, key.sign_detached(&body(day)));
+            publish_file(&origin, &signature_path, day, key.sign_detached(&body(day)));
         };
         put_both(1, &key);
         let mut node = start_node_with_keyring(&origin, &armoured);
-        let first = [path, &beside].map(|path| get(&node, &origin, path).body);
-        assert_eq!(first, [path, &beside].map(|path| published_body(&origin, path)));
-        put_both(2, &stranger);
-        assert_eq!([path, &beside].map(|path| get(&node, &origin, path).body), first);
+        let first = [path, &signature_path].map(|path| get(&node, &origin, path).body);
+        assert_eq!(first, [path, &signature_path].map(|path| published_body(&origin, path)));
+        put_both(2, &unknown_key);
+        assert_eq!([path, &signature_path].map(|path| get(&node, &origin, path).body), first);
         publish_file(&origin, path, 3, body(3));
-        origin.remove(&beside);
+        origin.remove(&signature_path);
         assert_eq!(
-            [path, &beside].map(|path| get(&node, &origin, path).body),
+            [path, &signature_path].map(|path| get(&node, &origin, path).body),
             first,
             "metadata without a signature is rejected"
         );
@@ -172,77 +172,77 @@ fn metadata_is_verified_against_its_detached_signature() {
         node.stop();
         node.run();
         origin.set_down(true);
-        assert_eq!([path, &beside].map(|path| get(&node, &origin, path).body), first);
+        assert_eq!([path, &signature_path].map(|path| get(&node, &origin, path).body), first);
         origin.set_down(false);
         put_both(4, &key);
-        let new = [path, &beside].map(|path| get(&node, &origin, path).body);
-        assert_eq!(new, [path, &beside].map(|path| published_body(&origin, path)));
+        let new = [path, &signature_path].map(|path| get(&node, &origin, path).body);
+        assert_eq!(new, [path, &signature_path].map(|path| published_body(&origin, path)));
     }
 }
 
 #[test]
 fn client_gets_the_signature_that_matches_its_metadata() {
     let (key, origin) = (SigningKey::new(), Origin::start());
-    let list = "<metadata packages=\"0\"></metadata>".to_owned();
-    let root = |day: u8| {
-        let (sha, len) = (sha256_hex(list.as_bytes()), list.len());
+    let index = "<metadata packages=\"0\"></metadata>".to_owned();
+    let repomd = |day: u8| {
+        let (sha, len) = (sha256_hex(index.as_bytes()), index.len());
         format!(
             "<repomd><revision>{day}</revision><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
         )
     };
-    let beside = format!("{REPOMD_PATH}.asc");
+    let signature_path = format!("{REPOMD_PATH}.asc");
     let publish = |day: u8| {
-        publish_file(&origin, "/d/repodata/primary.xml", 1, list.clone());
-        publish_file(&origin, &beside, day, key.sign_detached(&root(day)));
-        publish_file(&origin, REPOMD_PATH, day, root(day));
+        publish_file(&origin, "/d/repodata/primary.xml", 1, index.clone());
+        publish_file(&origin, &signature_path, day, key.sign_detached(&repomd(day)));
+        publish_file(&origin, REPOMD_PATH, day, repomd(day));
     };
     publish(1);
     let node = Node::start(&[origin.address()], "");
-    let ask = |connection: &mut Connection, path: &str| {
+    let get_on = |connection: &mut Connection, path: &str| {
         let host = origin.address();
         connection
             .send(&format!("GET http://{host}{path} HTTP/1.1\r\nHost: {host}\r\nCache-Control: max-age=0\r\n\r\n"));
         connection.read_response(false).unwrap().body
     };
     let mut clients = [Connection::open(&node.address()), Connection::open(&node.address())];
-    assert_eq!(ask(&mut clients[0], REPOMD_PATH), root(1).into_bytes());
-    let signature = ask(&mut clients[0], &beside);
+    assert_eq!(get_on(&mut clients[0], REPOMD_PATH), repomd(1).into_bytes());
+    let signature = get_on(&mut clients[0], &signature_path);
     publish(2);
-    assert_eq!(ask(&mut clients[1], REPOMD_PATH), root(2).into_bytes());
-    assert_eq!(ask(&mut clients[1], &beside), published_body(&origin, &beside));
-    assert_eq!(ask(&mut clients[0], &beside), signature, "this client has the first version");
+    assert_eq!(get_on(&mut clients[1], REPOMD_PATH), repomd(2).into_bytes());
+    assert_eq!(get_on(&mut clients[1], &signature_path), published_body(&origin, &signature_path));
+    assert_eq!(get_on(&mut clients[0], &signature_path), signature, "this client has the first version");
 }
 
 #[test]
 fn signature_published_after_its_metadata_is_fetched() {
     let origin = Origin::start();
-    let beside = format!("{RELEASE_PATH}.gpg");
+    let signature_path = format!("{RELEASE_PATH}.gpg");
     let publish = |day: u8| {
         publish_file(&origin, RELEASE_PATH, day, release_file_text(day));
-        publish_file(&origin, &beside, day, format!("of {day}"));
+        publish_file(&origin, &signature_path, day, format!("of {day}"));
     };
     publish(1);
     let node = Node::start(&[origin.address()], "");
-    let both = || [RELEASE_PATH, &beside].map(|path| get(&node, &origin, path).body);
-    let published = || [RELEASE_PATH, &beside].map(|path| published_body(&origin, path));
+    let both = || [RELEASE_PATH, &signature_path].map(|path| get(&node, &origin, path).body);
+    let published = || [RELEASE_PATH, &signature_path].map(|path| published_body(&origin, path));
     assert_eq!(both(), published());
     publish_file(&origin, RELEASE_PATH, 2, release_file_text(2));
     assert_eq!(both(), published(), "upstream's intermediate state is served");
-    publish_file(&origin, &beside, 3, "of 2");
+    publish_file(&origin, &signature_path, 3, "of 2");
     assert_eq!(both(), published());
-    publish_file(&origin, &beside, 4, "of 2, by another key");
+    publish_file(&origin, &signature_path, 4, "of 2, by another key");
     assert_eq!(both(), published());
 
     publish_file(&origin, RELEASE_PATH, 5, release_file_text(5));
-    origin.put(&beside, Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html"));
+    origin.put(&signature_path, Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html"));
     both();
-    publish_file(&origin, &beside, 5, "of 5");
+    publish_file(&origin, &signature_path, 5, "of 5");
     assert_eq!(both(), published(), "a web page is not a valid signature");
-    let purged = node.command(&["purge", &origin.url(&beside)]).output().unwrap();
+    let purged = node.command(&["purge", &origin.url(&signature_path)]).output().unwrap();
     assert!(purged.status.success());
-    let asked = origin.requests(&beside).len();
+    let before = origin.requests(&signature_path).len();
     assert_eq!(both(), published());
-    assert_eq!(origin.requests(&beside).len(), asked + 1, "the purge removed all keys of the signature");
+    assert_eq!(origin.requests(&signature_path).len(), before + 1, "the purge removed all keys of the signature");
 }
 
 #[test]
@@ -264,24 +264,24 @@ fn missing_keyring_is_reported() {
 #[test]
 fn possibly_truncated_signature_is_not_served_from_the_cache() {
     let origin = Origin::start();
-    let beside = format!("{RELEASE_PATH}.gpg");
+    let signature_path = format!("{RELEASE_PATH}.gpg");
     publish_file(&origin, RELEASE_PATH, 1, release_file_text(1));
-    publish_file(&origin, &beside, 1, "signature of 1");
+    publish_file(&origin, &signature_path, 1, "signature of 1");
     let node = Node::start(&[origin.address()], "");
-    let both = || [RELEASE_PATH, &beside].map(|path| get(&node, &origin, path).body);
+    let both = || [RELEASE_PATH, &signature_path].map(|path| get(&node, &origin, path).body);
     both();
     // The signature is served without a `Content-Length`.
     publish_file(&origin, RELEASE_PATH, 2, release_file_text(2));
-    origin.put(&beside, Page::new(b"signature".to_vec()).with_misbehaviour(Misbehaviour::NoLength));
+    origin.put(&signature_path, Page::new(b"signature".to_vec()).with_misbehaviour(Misbehaviour::NoLength));
     assert_eq!(
         both(),
         [release_file_text(2).into_bytes(), b"signature".to_vec()],
         "the client gets upstream's content"
     );
     origin.set_down(true);
-    let response = get(&node, &origin, &beside);
+    let response = get(&node, &origin, &signature_path);
     assert_ne!((response.status, response.body), (200, b"signature".to_vec()));
     origin.set_down(false);
-    publish_file(&origin, &beside, 2, "signature of 2");
+    publish_file(&origin, &signature_path, 2, "signature of 2");
     assert_eq!(both()[1], b"signature of 2");
 }

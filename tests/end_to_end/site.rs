@@ -20,9 +20,9 @@ pub(crate) fn start_site(nodes: usize, origin: &Origin) -> Vec<Node> {
     start_site_with_config(nodes, origin, "")
 }
 
-/// Starts a site whose nodes have the extra configuration `more`, and waits until they all know each other.
-pub(crate) fn start_site_with_config(nodes: usize, origin: &Origin, more: &str) -> Vec<Node> {
-    wait_until_joined(start_nodes_without_waiting(nodes, &[origin.address()], more))
+/// Starts a site whose nodes have `extra_config` in their configuration, and waits until they all know each other.
+pub(crate) fn start_site_with_config(nodes: usize, origin: &Origin, extra_config: &str) -> Vec<Node> {
+    wait_until_joined(start_nodes_without_waiting(nodes, &[origin.address()], extra_config))
 }
 
 /// Starts a site whose nodes may fetch from all of `origins`, and waits until they all know each other.
@@ -36,35 +36,35 @@ fn wait_until_joined(site: Vec<Node>) -> Vec<Node> {
     site
 }
 
-/// Starts a node at each of `addresses`, and waits until they all know each other. `more` returns the extra
+/// Starts a node at each of `addresses`, and waits until they all know each other. `extra_config` returns the extra
 /// configuration for each node.
 pub(crate) fn start_site_at_addresses(
     addresses: &[SocketAddr],
     origins: &[&str],
-    more: impl Fn(usize) -> String,
+    extra_config: impl Fn(usize) -> String,
 ) -> Vec<Node> {
-    wait_until_joined(start_nodes(addresses, origins, more))
+    wait_until_joined(start_nodes(addresses, origins, extra_config))
 }
 
-fn start_nodes_without_waiting(nodes: usize, origins: &[&str], more: &str) -> Vec<Node> {
+fn start_nodes_without_waiting(nodes: usize, origins: &[&str], extra_config: &str) -> Vec<Node> {
     let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
-    start_nodes(&addresses, origins, |_| more.to_owned())
+    start_nodes(&addresses, origins, |_| extra_config.to_owned())
 }
 
-fn start_nodes(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> String) -> Vec<Node> {
-    let start = |place: usize| {
-        let mut node = configure_site_node(place, addresses, origins, &more(place));
+fn start_nodes(addresses: &[SocketAddr], origins: &[&str], extra_config: impl Fn(usize) -> String) -> Vec<Node> {
+    let start = |index: usize| {
+        let mut node = configure_site_node(index, addresses, origins, &extra_config(index));
         node.run();
         node
     };
     (0..addresses.len()).map(start).collect()
 }
 
-/// Creates, but does not start, node number `place` of a site at `addresses`.
-pub(crate) fn configure_site_node(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
+/// Creates, but does not start, node number `index` of a site at `addresses`.
+pub(crate) fn configure_site_node(index: usize, addresses: &[SocketAddr], origins: &[&str], extra_config: &str) -> Node {
     let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();
-    Node::new(addresses[place], origins, more)
-        .with_env_var("IMIRROR_NAME", NODE_NAMES[place])
+    Node::new(addresses[index], origins, extra_config)
+        .with_env_var("IMIRROR_NAME", NODE_NAMES[index])
         .with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN)
         .with_env_var("IMIRROR_SITE_SEEDS", seeds.join(","))
 }
@@ -110,9 +110,9 @@ fn nodes_with_the_same_token_find_each_other_and_reconnect_after_a_crash() {
     site[2].run();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
     assert_eq!(id(&site[2]), before, "a node keeps its identity");
-    let shown = site[0].command(&["nodes"]).output().unwrap();
-    let shown = String::from_utf8(shown.stdout).unwrap();
-    assert!(NODE_NAMES[..3].iter().all(|name| shown.contains(name)), "{shown}");
+    let output = site[0].command(&["nodes"]).output().unwrap();
+    let output = String::from_utf8(output.stdout).unwrap();
+    assert!(NODE_NAMES[..3].iter().all(|name| output.contains(name)), "{output}");
     // A node that stops cleanly notifies its peers, so they do not have to wait for a timeout.
     site[1].stop();
     site[0].wait_for(|| live_node_count(&site[0]) == 2);
@@ -122,20 +122,20 @@ fn nodes_with_the_same_token_find_each_other_and_reconnect_after_a_crash() {
 fn node_with_a_foreign_token_is_rejected() {
     let origin = Origin::start();
     let site = start_site(2, &origin);
-    let mut stranger = Node::new(reserve_loopback_port(), &[], "")
+    let mut foreign_node = Node::new(reserve_loopback_port(), &[], "")
         .with_env_var("IMIRROR_NAME", "stranger")
         .with_env_var("IMIRROR_SITE_SEEDS", site[0].address());
-    stranger.run();
+    foreign_node.run();
     site[0].wait_for_log("was rejected because");
-    assert_eq!((live_node_count(&site[0]), live_node_count(&stranger)), (2, 1));
+    assert_eq!((live_node_count(&site[0]), live_node_count(&foreign_node)), (2, 1));
     // The node with the wrong token keeps retrying, but the rejection is logged only once.
-    let refused = || {
+    let refused_handshakes = || {
         let metrics = imirror_tests::http::request(&site[0].address(), "GET", "/-/metrics", "lab1", &[]);
         let metrics = String::from_utf8(metrics.body).unwrap();
         let line = metrics.lines().find_map(|line| line.strip_prefix("imirror_handshakes_refused_total "));
         line.unwrap().parse::<u64>().unwrap()
     };
-    site[0].wait_for(|| refused() >= 3);
+    site[0].wait_for(|| refused_handshakes() >= 3);
     assert_eq!(site[0].log().matches("was rejected because").count(), 1);
 }
 
@@ -144,19 +144,19 @@ fn machine_joins_a_site_with_one_command() {
     let origin = Origin::start();
     let mut first = Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_NAME", "lab1");
     first.run();
-    let shown = first.command(&["site", "show", "--json"]).output().unwrap();
-    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).unwrap();
-    let token = shown["token"].as_str().unwrap();
+    let site_info = first.command(&["site", "show", "--json"]).output().unwrap();
+    let site_info: serde_json::Value = serde_json::from_slice(&site_info.stdout).unwrap();
+    let token = site_info["token"].as_str().unwrap();
     assert!(!first.log().contains(token), "a secret is never logged");
     let mut second = Node::new(reserve_loopback_port(), &[origin.address()], "")
         .with_env_var("IMIRROR_NAME", "lab2")
         .with_env_var("IMIRROR_SITE_SEEDS", first.address());
-    let wrong = second.command(&["join", &token.replace(&token[9..10], if &token[9..10] == "a" { "b" } else { "a" })]);
-    assert_eq!(exit_code_of(wrong), 2, "a mistyped token is refused");
+    let mistyped_join = second.command(&["join", &token.replace(&token[9..10], if &token[9..10] == "a" { "b" } else { "a" })]);
+    assert_eq!(exit_code_of(mistyped_join), 2, "a mistyped token is refused");
     assert_eq!(exit_code_of(second.command(&["join", token])), 0);
     second.run();
     second.wait_for(|| live_node_count(&second) == 2);
-    assert_eq!(second.status()["site"]["id"], shown["id"]);
+    assert_eq!(second.status()["site"]["id"], site_info["id"]);
 }
 
 fn exit_code_of(mut command: Command) -> i32 {
@@ -229,9 +229,9 @@ fn another_node_resumes_the_download_when_the_fetching_node_dies() {
     for client in &mut others {
         assert!(client.read(3_000_000) == body[2_000_000..]);
     }
-    let seen = origin.requests(RPM_PATH);
-    assert_eq!(seen.len(), 2, "one node resumed the download for both: {seen:?}");
-    assert!(seen[1].headers.contains_key("range") && seen[1].headers.contains_key("if-range"), "{seen:?}");
+    let requests = origin.requests(RPM_PATH);
+    assert_eq!(requests.len(), 2, "one node resumed the download for both: {requests:?}");
+    assert!(requests[1].headers.contains_key("range") && requests[1].headers.contains_key("if-range"), "{requests:?}");
 }
 
 #[test]
@@ -249,8 +249,8 @@ fn transfer_continues_from_another_source_when_the_sending_peer_dies_or_freezes(
         assert!(client.read_head().is_some() && client.read(1_000_000) == body[..1_000_000]);
     }
     site[0].signal("-STOP");
-    let whole = |client: &mut Connection| client.read(body.len() - 1_000_000) == body[1_000_000..];
-    assert!(whole(&mut clients[0]) && whole(&mut clients[1]));
+    let receives_rest = |client: &mut Connection| client.read(body.len() - 1_000_000) == body[1_000_000..];
+    assert!(receives_rest(&mut clients[0]) && receives_rest(&mut clients[1]));
     let sent = origin.body_bytes_sent(RPM_PATH);
     assert!(sent < body.len() * 205 / 100, "at most 5% was downloaded again: {sent}");
     site[0].kill();
@@ -265,8 +265,8 @@ fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
     assert_eq!(site[0].get(&url).body, b"<repomd>1</repomd>");
     wait_until_all_know_object_count(&site, 0, 1);
     assert_eq!(site[1].get(&url).body, b"<repomd>1</repomd>");
-    let seen = origin.requests(REPOMD_PATH);
-    assert!(seen.len() == 2 && seen[1].headers.contains_key("if-none-match"), "{seen:?}");
+    let requests = origin.requests(REPOMD_PATH);
+    assert!(requests.len() == 2 && requests[1].headers.contains_key("if-none-match"), "{requests:?}");
     origin.put(
         REPOMD_PATH,
         Page::new(b"<repomd>2</repomd>".to_vec()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT"),
@@ -314,7 +314,7 @@ fn corrupt_peer_data_never_reaches_a_client() {
         origin.put(RPM_PATH, Page::new(body.clone()));
         let url = origin.url(RPM_PATH);
         let site = start_site(2, &origin);
-        let _liar = CorruptPeer::start(SITE_TOKEN, reserve_loopback_port(), &site[0].address(), &url, &body, at);
+        let _corrupt_peer = CorruptPeer::start(SITE_TOKEN, reserve_loopback_port(), &site[0].address(), &url, &body, at);
         for node in &site {
             node.wait_for(|| {
                 node.status()["site"]["nodes"]
@@ -340,8 +340,8 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
     let path = |name: &str| format!("/Packages/{name}-1-1.x86_64.rpm");
     let body =
         |name: &str| pseudo_random_bytes(name.bytes().fold(7, |sum, byte| sum * 31 + u64::from(byte)), FILE_BYTES);
-    let (both, first, second, new) = (["b1", "b2", "b3"], ["f1", "f2"], ["s1", "s2"], ["n1", "n2", "n3"]);
-    let all = [&both[..], &first, &second, &new].concat();
+    let (duplicated, first, second, new) = (["b1", "b2", "b3"], ["f1", "f2"], ["s1", "s2"], ["n1", "n2", "n3"]);
+    let all = [&duplicated[..], &first, &second, &new].concat();
     all.iter().for_each(|name| origin.put(&path(name), Page::new(body(name))));
     let seed = reserve_loopback_port();
     let start = |address: SocketAddr, name: &str| {
@@ -356,37 +356,37 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
     };
     let site = wait_until_joined(vec![start(seed, NODE_NAMES[0]), start(reserve_loopback_port(), NODE_NAMES[1])]);
     let get =
-        |place: usize, name: &str| assert!(site[place].get(&origin.url(&path(name))).body == body(name), "{name}");
-    let has = |place: usize, name: &str| {
-        let output = site[place].command(&["lookup", "--json", &origin.url(&path(name))]).output().unwrap();
+        |index: usize, name: &str| assert!(site[index].get(&origin.url(&path(name))).body == body(name), "{name}");
+    let is_cached = |index: usize, name: &str| {
+        let output = site[index].command(&["lookup", "--json", &origin.url(&path(name))]).output().unwrap();
         !serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()["stored"].is_null()
     };
     // Make the duplicated objects more popular than the unique one, so that popularity alone would keep them.
-    for name in both {
+    for name in duplicated {
         get(0, name);
-        wait_until_all_know_object_count(&site, 0, 1 + both.iter().position(|it| *it == name).unwrap() as u64);
+        wait_until_all_know_object_count(&site, 0, 1 + duplicated.iter().position(|it| *it == name).unwrap() as u64);
         (0..8).for_each(|_| get(1, name));
         (0..8).for_each(|_| get(0, name));
     }
     first.iter().for_each(|name| get(0, name));
     second.iter().for_each(|name| get(1, name));
-    (0..2).for_each(|place| wait_until_all_know_object_count(&site, place, 5));
+    (0..2).for_each(|index| wait_until_all_know_object_count(&site, index, 5));
     // Each node has space for five objects.
     for name in new {
         get(0, name);
-        site[0].wait_for(|| has(0, name));
+        site[0].wait_for(|| is_cached(0, name));
     }
-    let held: Vec<&str> = all.iter().copied().filter(|name| has(0, name)).collect();
-    assert_eq!(held, [&first[..], &new].concat(), "objects without another copy are kept");
+    let cached: Vec<&str> = all.iter().copied().filter(|name| is_cached(0, name)).collect();
+    assert_eq!(cached, [&first[..], &new].concat(), "objects without another copy are kept");
     // The first node has evicted the objects that both nodes had. The site therefore still has all ten objects,
     // although each node has space for only five.
     origin.set_down(true);
     first.iter().chain(&new).for_each(|name| get(0, name));
-    both.iter().chain(&second).for_each(|name| get(1, name));
+    duplicated.iter().chain(&second).for_each(|name| get(1, name));
     assert!(all.iter().all(|name| origin.body_bytes_sent(&path(name)) == FILE_BYTES));
     // A second copy is not stored if that would evict the only copy of another object.
     get(1, "f1");
-    assert!(!has(1, "f1"));
+    assert!(!is_cached(1, "f1"));
 }
 
 #[test]
@@ -403,10 +403,10 @@ fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     let head = |path: &str, headers: &[&str]| site[1].request("HEAD", &origin.url(path), origin.address(), headers);
     let response = head(RPM_PATH, &[]);
     assert_eq!((response.status, response.header("content-length")), (200, Some("3000000")), "{response:?}");
-    let tag = response.header("etag").unwrap().to_owned();
+    let etag = response.header("etag").unwrap().to_owned();
     assert!(response.header("cache-status").unwrap().starts_with("lab1; hit, lab2; fwd=uri-miss"), "{response:?}");
-    let known = head(RPM_PATH, &[&format!("If-None-Match: {tag}")]);
-    assert_eq!(known.status, 304, "{known:?}");
+    let not_modified = head(RPM_PATH, &[&format!("If-None-Match: {etag}")]);
+    assert_eq!(not_modified.status, 304, "{not_modified:?}");
     assert_eq!((origin.requests(RPM_PATH).len(), traffic_counter(&site[1], "bytes_from_peers")), (1, 0));
     // Metadata is revalidated upstream. If upstream is down, the cached version is used.
     assert_eq!(head(REPOMD_PATH, &[]).status, 200);
@@ -420,8 +420,8 @@ fn head_request_for_an_object_on_a_peer_transfers_no_content() {
 }
 
 fn purge(node: &Node, arguments: &[&str]) -> serde_json::Value {
-    let words: Vec<_> = ["purge", "--json"].iter().chain(arguments).copied().collect();
-    let purged = node.command(&words).output().unwrap();
+    let full_arguments: Vec<_> = ["purge", "--json"].iter().chain(arguments).copied().collect();
+    let purged = node.command(&full_arguments).output().unwrap();
     assert!(purged.status.success(), "{purged:?}");
     serde_json::from_slice(&purged.stdout).unwrap()
 }
@@ -430,16 +430,16 @@ fn purge(node: &Node, arguments: &[&str]) -> serde_json::Value {
 fn purge_reaches_all_nodes_including_one_that_was_down() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
-    let other = "/Packages/b-1-1.x86_64.rpm";
+    let other_path = "/Packages/b-1-1.x86_64.rpm";
     origin.put(RPM_PATH, Page::new(pseudo_random_bytes(1, 300_000)));
-    origin.put(other, Page::new(pseudo_random_bytes(2, 300_000)));
-    let (url, another) = (origin.url(RPM_PATH), origin.url(other));
+    origin.put(other_path, Page::new(pseudo_random_bytes(2, 300_000)));
+    let (url, other_url) = (origin.url(RPM_PATH), origin.url(other_path));
     for node in &site {
         // Repeat the requests until each node keeps its own copy.
         node.wait_for(|| {
             assert!(
                 node.get(&url).body == pseudo_random_bytes(1, 300_000)
-                    && node.get(&another).body == pseudo_random_bytes(2, 300_000)
+                    && node.get(&other_url).body == pseudo_random_bytes(2, 300_000)
             );
             node.status()["cache"]["objects"] == 2
         });
@@ -466,11 +466,11 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     assert_eq!(origin.body_bytes_sent(RPM_PATH), 600_000, "the package was downloaded again once");
     // Purge everything under a directory, on all nodes.
     let dir = origin.url("/Packages");
-    let nodes = purge(&site[1], &["--repo", &dir]);
-    assert_eq!((&nodes["nodes"], &nodes["unanswered"]), (&3.into(), &serde_json::json!([])));
+    let result = purge(&site[1], &["--repo", &dir]);
+    assert_eq!((&result["nodes"], &result["unanswered"]), (&3.into(), &serde_json::json!([])));
     site.iter().for_each(|node| node.wait_for_objects(0));
-    let wrong = site[0].command(&["purge", "--repo", "http://"]).output().unwrap();
-    assert!(!wrong.status.success(), "{wrong:?}");
+    let invalid_purge = site[0].command(&["purge", "--repo", "http://"]).output().unwrap();
+    assert!(!invalid_purge.status.success(), "{invalid_purge:?}");
 }
 
 #[test]
@@ -517,10 +517,10 @@ fn object_cached_during_a_drain_is_also_copied_to_a_peer() {
     let mut client = send_get_without_reading(&site[0], &origin.url(&path(2)));
     assert!(client.read_head().is_some() && client.read(100_000) == body(2)[..100_000]);
     let drain = site[0].command(&["drain"]).stdout(std::process::Stdio::piped()).spawn().unwrap();
-    let handed = |objects: u64| {
+    let peers_have_objects = |objects: u64| {
         site[1..].iter().map(|node| node.status()["cache"]["objects"].as_u64().unwrap()).sum::<u64>() == objects
     };
-    site[1].wait_for(|| handed(2));
+    site[1].wait_for(|| peers_have_objects(2));
     origin.release_stalled_responses();
     assert!(client.read(300_002) == body(2)[100_000..], "a download in progress is not affected");
     let drained = drain.wait_with_output().unwrap();
@@ -528,7 +528,7 @@ fn object_cached_during_a_drain_is_also_copied_to_a_peer() {
     assert!(drained.status.success() && output.contains("3 handed over"), "each object is counted once: {output}");
     // Objects cached during the drain are handed over before the node stops.
     assert!(site[0].get(&origin.url(&path(3))).body == body(3));
-    site[1].wait_for(|| handed(4));
+    site[1].wait_for(|| peers_have_objects(4));
     site[0].stop();
     origin.set_down(true);
     for n in 0..4 {

@@ -87,9 +87,9 @@ fn list_and_why_commands_find_files_on_all_nodes_by_package_name() {
     assert_eq!(list(&["*.whl"], "name"), json!(["NumPy_Extra-2.1-py3-none-any.whl"]));
     assert!(output_of(&nodes[0], &["list", "--limit", "1"]).contains("Showing 1 of at least 4 files"));
     assert!(output_of(&nodes[0], &["list", "gimp"]).contains("No cached file matches gimp"));
-    for (name, found) in [("numpy-extra", wheel), ("numpy", wheel), ("App:1.2", &layer), ("C-DAT", "vlc-data_3.0")] {
+    for (name, expected) in [("numpy-extra", wheel), ("numpy", wheel), ("App:1.2", &layer), ("C-DAT", "vlc-data_3.0")] {
         let explanation = output_of(&nodes[0], &["why", name]);
-        assert!(explanation.contains(found), "{name}: {explanation}");
+        assert!(explanation.contains(expected), "{name}: {explanation}");
     }
     assert!(!output_of(&nodes[0], &["why", "VLC"]).contains("vlc-data"), "a complete name excludes partial matches");
 
@@ -135,7 +135,7 @@ fn site_statistics_add_up_even_while_a_node_is_down() {
     let saved = nodes[1..].iter().map(|node| node.status()["traffic"]["bytes_saved"].as_u64().unwrap()).sum::<u64>();
     let totals = json!([6, 6_000_000, saved]);
     let mut browser = Browser::start();
-    let mut check_figures = |node: &Node| {
+    let mut check_statistics = |node: &Node| {
         node.wait_for(|| node.status()["site"]["servers"][0]["requests"] == 6);
         let open = |browser: &mut Browser, path: &str| browser.open(&format!("http://{}/-/{path}", node.address()));
         open(&mut browser, "");
@@ -151,16 +151,16 @@ fn site_statistics_add_up_even_while_a_node_is_down() {
         let series: Value = serde_json::from_str(&fetch_page_text(node, "/-/api/history?span=month")).unwrap();
         assert!(series["upstream"].as_array().unwrap().iter().any(|rate| rate.as_u64() > Some(0)), "{series}");
     };
-    check_figures(&nodes[0]);
+    check_statistics(&nodes[0]);
     nodes[1].stop();
     nodes[2].kill();
     nodes[0].stop();
     nodes[0].run();
-    check_figures(&nodes[0]);
+    check_statistics(&nodes[0]);
     // When the stopped node returns, the statistics stay the same and no traffic is counted twice.
     nodes[1].run();
     nodes[0].wait_for(|| live_node_count(&nodes[0]) == 2);
-    check_figures(&nodes[0]);
+    check_statistics(&nodes[0]);
 }
 
 #[test]
@@ -228,9 +228,9 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
     let node = Node::start(&[origin.address()], "");
     origin.put("/pool/vlc_3.0_amd64.deb", Page::new(pseudo_random_bytes(1, 1000)));
     download_repeatedly(&node, &origin.url("/pool/vlc_3.0_amd64.deb"), 2);
-    let public = node.dir().join("state/control.sock.public");
+    let public_socket = node.dir().join("state/control.sock.public");
     // The node starts to serve clients before it creates this socket.
-    node.wait_for(|| std::fs::metadata(&public).is_ok_and(|socket| socket.permissions().mode() & 0o777 == 0o666));
+    node.wait_for(|| std::fs::metadata(&public_socket).is_ok_and(|socket| socket.permissions().mode() & 0o777 == 0o666));
     // Removing the control socket's file simulates another user, who has no permission to use that socket.
     std::fs::remove_file(node.dir().join("state/control.sock")).unwrap();
     for arguments in [&["status"][..], &["nodes"], &["clients"], &["list"], &["why", "vlc"]] {
@@ -240,14 +240,14 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
     assert!(!explanation.contains("for 127.0.0.1") && explanation.contains("as root"), "{explanation}");
     for arguments in [&["purge", "http://example.org/a.deb"][..], &["drain"], &["nodes", "remove", "--self"]] {
         let output =
-            std::process::Command::new(imirror_binary()).args(arguments).arg("--socket").arg(&public).output().unwrap();
+            std::process::Command::new(imirror_binary()).args(arguments).arg("--socket").arg(&public_socket).output().unwrap();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
     }
     // The read-only control socket for other local users shows the same data as the web UI. The node therefore does not
     // create it if `clients.allow` excludes the node's own machine.
-    let closed = Node::start_at(reserve_loopback_port(), &[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
-    assert!(closed.dir().join("state/control.sock").exists());
-    assert!(!closed.dir().join("state/control.sock.public").exists());
+    let restricted_node = Node::start_at(reserve_loopback_port(), &[], "[clients]\nallow = [\"192.0.2.0/24\"]\n");
+    assert!(restricted_node.dir().join("state/control.sock").exists());
+    assert!(!restricted_node.dir().join("state/control.sock.public").exists());
 }
 
 #[test]

@@ -13,10 +13,10 @@ use crate::lan_site::{NODE_NAMES, RPM_PATH, knows_object_count_of_peer, live_nod
 
 const CHUNK_BYTES: usize = 100_000;
 
-/// Sends a request to the node on host `place` and returns the client connection.
-fn send_request_to_node(lan: &Lan, place: usize, url: &str) -> Connection {
-    let node = SocketAddr::new(lan.host(place).address(), 3142);
-    let mut client = Connection::from_stream(lan.host(place).connect(node).unwrap());
+/// Sends a request to the node on host `index` and returns the client connection.
+fn send_request_to_node(lan: &Lan, index: usize, url: &str) -> Connection {
+    let node = SocketAddr::new(lan.host(index).address(), 3142);
+    let mut client = Connection::from_stream(lan.host(index).connect(node).unwrap());
     let authority = url.split('/').nth(2).unwrap();
     client.send(&format!("GET {url} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
     client
@@ -44,23 +44,23 @@ fn control_messages_get_through_a_saturated_link() {
         (0..READER_COUNT).map(|n| cache_file_on_one_node(&site, &origin, &path(n), FILE_BYTES, n as u64 + 1)).collect();
     // The transfer uses one connection and takes about ten seconds. Keep the link's queue short so that data waits in
     // the node; a long queue would delay all messages regardless of priority.
-    let slow = "tc qdisc replace dev p1 root tbf rate 20mbit burst 32kb latency 20ms
+    let limit_bandwidth = "tc qdisc replace dev p1 root tbf rate 20mbit burst 32kb latency 20ms
         tc -n h1 qdisc replace dev eth0 root tbf rate 20mbit burst 32kb latency 20ms";
-    lan.shell(slow, &[]);
-    let got = AtomicUsize::new(0);
+    lan.shell(limit_bandwidth, &[]);
+    let received = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for (url, body) in &big {
-            let (lan, got) = (&lan, &got);
+            let (lan, received) = (&lan, &received);
             scope.spawn(move || {
                 let mut client = send_request_to_node(lan, 1, url);
                 assert!(client.read_head().is_some());
-                for piece in body.chunks(CHUNK_BYTES) {
-                    assert!(client.read(piece.len()) == piece);
-                    got.fetch_add(piece.len(), Ordering::Relaxed);
+                for chunk in body.chunks(CHUNK_BYTES) {
+                    assert!(client.read(chunk.len()) == chunk);
+                    received.fetch_add(chunk.len(), Ordering::Relaxed);
                 }
             });
         }
-        site[1].wait_for(|| got.load(Ordering::Relaxed) > READER_COUNT * 500_000);
+        site[1].wait_for(|| received.load(Ordering::Relaxed) > READER_COUNT * 500_000);
         // Three things must overtake the large transfer: the busy node's announcement of a new small file, the peer's
         // query for that file, and the file itself. Retry, because the peer downloads from upstream if the node that
         // coordinates the file's download responds too late.
@@ -72,7 +72,7 @@ fn control_messages_get_through_a_saturated_link() {
             assert!(site[1].get(&url).body == body);
             origin.requests(&path).len() == 1
         });
-        assert!(got.load(Ordering::Relaxed) < READER_COUNT * FILE_BYTES, "the large transfer must still be running");
+        assert!(received.load(Ordering::Relaxed) < READER_COUNT * FILE_BYTES, "the large transfer must still be running");
     });
     assert!(
         site.iter().all(|node| live_node_count(node) == 3 && !node.log().contains("a node has left")),
@@ -81,9 +81,9 @@ fn control_messages_get_through_a_saturated_link() {
     assert!((0..READER_COUNT).all(|n| origin.requests(&path(n)).len() == 1));
 }
 
-/// Silently drops packets larger than `mtu` bytes on the link to host `place`.
-fn set_mtu(lan: &Lan, place: usize, mtu: &str) {
-    lan.shell("ip link set \"p$1\" mtu \"$2\"", &[&(place + 1).to_string(), mtu]);
+/// Silently drops packets larger than `mtu` bytes on the link to host `index`.
+fn set_mtu(lan: &Lan, index: usize, mtu: &str) {
+    lan.shell("ip link set \"p$1\" mtu \"$2\"", &[&(index + 1).to_string(), mtu]);
 }
 
 #[test]

@@ -34,17 +34,17 @@ impl Client {
         let response = self.get(origin, RELEASE_PATH);
         assert_eq!(response.status, 200);
         let text = String::from_utf8(response.body).unwrap();
-        let list = text.lines().find(|line| line.ends_with("Packages")).unwrap();
+        let index = text.lines().find(|line| line.ends_with("Packages")).unwrap();
         let day = text.split(", ").nth(1).unwrap()[..2].parse().unwrap();
-        (list.split_whitespace().next().unwrap().to_owned(), day)
+        (index.split_whitespace().next().unwrap().to_owned(), day)
     }
 
     /// Fetches the package index and returns the package digest that it lists.
     fn get_packages(&mut self, origin: &Origin, digest: &str) -> String {
-        let list = self.get(origin, PACKAGES_PATH).body;
-        assert_eq!(sha256_hex(&list), digest, "the index does not match the top-level metadata");
-        let list = String::from_utf8(list).unwrap();
-        list.lines().find_map(|line| line.strip_prefix("SHA256: ")).unwrap().to_owned()
+        let index = self.get(origin, PACKAGES_PATH).body;
+        assert_eq!(sha256_hex(&index), digest, "the index does not match the top-level metadata");
+        let index = String::from_utf8(index).unwrap();
+        index.lines().find_map(|line| line.strip_prefix("SHA256: ")).unwrap().to_owned()
     }
 }
 
@@ -82,7 +82,7 @@ fn clients_with_different_metadata_each_get_their_own_build_of_a_hot_package() {
         let (digest, _) = client.get_release(&origin);
         client.get_packages(&origin, &digest);
     }
-    let plain = |client: &mut Client| {
+    let get_package = |client: &mut Client| {
         client.0.send(&format!(
             "GET {} HTTP/1.1\r\nHost: {}\r\n\r\n",
             origin.url(&pool_path("hello")),
@@ -90,16 +90,16 @@ fn clients_with_different_metadata_each_get_their_own_build_of_a_hot_package() {
         ));
         client.0.read_response(false).expect("a response").body
     };
-    assert!(plain(&mut slow) == first);
+    assert!(get_package(&mut slow) == first);
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
     let (digest, _) = quick.get_release(&origin);
     quick.get_packages(&origin, &digest);
     // Repeat the requests, so that the node's shortcut for repeated hits (the fast path) is tested too.
     for _ in 0..3 {
-        assert!(plain(&mut slow) == first && plain(&mut quick) == second);
+        assert!(get_package(&mut slow) == first && get_package(&mut quick) == second);
     }
     for _ in 0..3 {
-        assert!(plain(&mut quick) == second && plain(&mut slow) == first);
+        assert!(get_package(&mut quick) == second && get_package(&mut slow) == first);
     }
 }
 
@@ -114,9 +114,9 @@ fn new_release_file_is_held_back_until_its_package_index_is_available() {
     client.get_packages(&origin, &old);
 
     // Publish new top-level metadata before its package index.
-    let list = node.get(&origin.url(PACKAGES_PATH)).body;
+    let index = node.get(&origin.url(PACKAGES_PATH)).body;
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    origin.put(PACKAGES_PATH, Page::new(list));
+    origin.put(PACKAGES_PATH, Page::new(index));
     for _ in 0..2 {
         assert_eq!(client.get_release(&origin), (old.clone(), 1));
         client.get_packages(&origin, &old);
@@ -145,7 +145,7 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     std::fs::remove_file(&pipe).unwrap();
     run_command(Command::new("mkfifo").arg(&pipe));
     node.get(&other.url(RELEASE_PATH));
-    node.wait_for(|| node.status()["repos"].as_array().is_some_and(|known| known.len() == 2));
+    node.wait_for(|| node.status()["repos"].as_array().is_some_and(|repos| repos.len() == 2));
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
     for _ in 0..2 {
         let (digest, day) = client.get_release(&origin);
@@ -173,16 +173,16 @@ fn client_keeps_its_metadata_version_after_a_304_and_a_later_head_request() {
     let mut slow = Client::connect(&node);
     let (old, _) = slow.get_release(&origin);
     slow.get_packages(&origin, &old);
-    let mut ask = |method: &str, header: &str| {
+    let mut request_release = |method: &str, header: &str| {
         let request = format!("{method} {} HTTP/1.1\r\nHost: {}\r\n", origin.url(RELEASE_PATH), origin.address());
         slow.0.send(&format!("{request}{header}\r\n\r\n"));
         slow.0.read_response(true).expect("a response").status
     };
     // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
-    assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
+    assert_eq!(request_release("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
     assert!(new_client_gets_updated_repository(&node, &origin, &second));
-    assert_eq!(ask("HEAD", "Accept: */*"), 200);
+    assert_eq!(request_release("HEAD", "Accept: */*"), 200);
     assert_eq!(slow.get_packages(&origin, &old), sha256_hex(&first), "the client still has the first generation");
 }
 
@@ -195,16 +195,16 @@ fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
     site.iter().for_each(|node| fetch_metadata(node, &origin));
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
     fetch_metadata(&site[0], &origin);
-    let [root, list] = [RELEASE_PATH, PACKAGES_PATH].map(|path| site[0].get(&origin.url(path)).body);
+    let [release, index] = [RELEASE_PATH, PACKAGES_PATH].map(|path| site[0].get(&origin.url(path)).body);
     // Upstream replaces the package index at the same path.
-    origin.put(PACKAGES_PATH, Page::new(vec![b'x'; list.len()]));
+    origin.put(PACKAGES_PATH, Page::new(vec![b'x'; index.len()]));
     // The first node keeps revalidating upstream, and the second node gets the result from it on demand.
     site[1].wait_for(|| {
         site[0].get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: no-cache"]);
-        site[1].get(&origin.url(RELEASE_PATH)).body == root
+        site[1].get(&origin.url(RELEASE_PATH)).body == release
     });
     site[0].kill();
-    assert!(site[1].get_with_headers(&origin.url(PACKAGES_PATH), &["Cache-Control: max-age=0"]).body == list);
+    assert!(site[1].get_with_headers(&origin.url(PACKAGES_PATH), &["Cache-Control: max-age=0"]).body == index);
 }
 
 #[test]
@@ -213,8 +213,8 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
     let (first, second) = (pseudo_random_bytes(1, 50_000), pseudo_random_bytes(2, 50_000));
     publish_deb_repository(&current, 2, &[("hello", &second)]);
     publish_deb_repository(&lagging, 1, &[("hello", &first)]);
-    let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", current.url("/d"), lagging.url("/d"));
-    let node = Node::start(&[current.address(), lagging.address()], &more);
+    let repo_config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", current.url("/d"), lagging.url("/d"));
+    let node = Node::start(&[current.address(), lagging.address()], &repo_config);
     let mut client = Client::connect(&node);
     let (digest, day) = client.get_release(&current);
     assert_eq!(day, 2);
@@ -237,9 +237,9 @@ fn clients_never_get_a_mix_of_two_repository_versions() {
         publish_deb_repository(origin, 1, &[("hello", &body(1))]);
     }
     let bases: Vec<_> = origins.iter().map(|origin| format!("\"{}\"", origin.url("/d"))).collect();
-    let more = format!("[repos.lab]\nupstreams = [{}]\n", bases.join(", "));
+    let repo_config = format!("[repos.lab]\nupstreams = [{}]\n", bases.join(", "));
     let allow = [origins[0].address(), origins[1].address()];
-    let nodes = [Node::start(&allow, &more), Node::start(&allow, &more)];
+    let nodes = [Node::start(&allow, &repo_config), Node::start(&allow, &repo_config)];
     // Let each node cache consistent metadata first. A node serves the last consistent version while a mirror is being
     // updated, so it must have one.
     for node in &nodes {
@@ -263,14 +263,14 @@ fn clients_never_get_a_mix_of_two_repository_versions() {
         }
         for day in 2..=PUBLICATION_DAY_COUNT {
             for origin in &origins {
-                let list = origin.page(PACKAGES_PATH);
+                let index = origin.page(PACKAGES_PATH);
                 publish_deb_repository(origin, day, &[("hello", &body(day))]);
                 let new = origin.page(PACKAGES_PATH);
-                origin.put(PACKAGES_PATH, list);
+                origin.put(PACKAGES_PATH, index);
                 // Wait until a client has requested the new top-level metadata while its index is still missing.
-                let asked = || origins.iter().map(|origin| origin.requests(RELEASE_PATH).len()).sum::<usize>();
-                let before = asked();
-                nodes[0].wait_for(|| asked() > before);
+                let release_requests = || origins.iter().map(|origin| origin.requests(RELEASE_PATH).len()).sum::<usize>();
+                let before = release_requests();
+                nodes[0].wait_for(|| release_requests() > before);
                 origin.put(PACKAGES_PATH, new);
             }
         }
@@ -290,11 +290,11 @@ fn clients_never_get_a_mix_of_two_repository_versions() {
 fn newer_metadata_from_another_mirror_is_served_when_the_requested_mirror_lags() {
     let (lagging, current) = (Origin::start(), Origin::start());
     let body = |day: u8| pseudo_random_bytes(u64::from(day), 50_000);
-    let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", lagging.url("/d"), current.url("/d"));
+    let repo_config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", lagging.url("/d"), current.url("/d"));
     for origin in [&lagging, &current] {
         publish_deb_repository(origin, 2, &[("hello", &body(2))]);
     }
-    let node = Node::start(&[lagging.address(), current.address()], &more);
+    let node = Node::start(&[lagging.address(), current.address()], &repo_config);
     let mut client = Client::connect(&node);
     let (digest, _) = client.get_release(&lagging);
     client.get_packages(&lagging, &digest);
@@ -305,15 +305,15 @@ fn newer_metadata_from_another_mirror_is_served_when_the_requested_mirror_lags()
 }
 
 /// Publishes a version of the repository with one package index for each of the given components.
-fn publish_indexes(origin: &Origin, day: u8, lists: &[(&str, Misbehaviour)]) {
+fn publish_indexes(origin: &Origin, day: u8, indexes: &[(&str, Misbehaviour)]) {
     let mut release = format!("Suite: stable\nDate: {} UTC\nSHA256:\n", http_date(day));
     let modified = format!("{} GMT", http_date(day));
-    for (component, failure) in lists {
-        let list = format!("Package: p{day}\nFilename: pool/{component}\n");
+    for (component, misbehaviour) in indexes {
+        let index = format!("Package: p{day}\nFilename: pool/{component}\n");
         let path = format!("{component}/binary-amd64/Packages");
-        release += &format!(" {} {} {path}\n", sha256_hex(list.as_bytes()), list.len());
-        let page = Page::new(list.into_bytes()).with_last_modified(&modified);
-        origin.put(&package_index_path(component), page.with_misbehaviour(failure.clone()));
+        release += &format!(" {} {} {path}\n", sha256_hex(index.as_bytes()), index.len());
+        let page = Page::new(index.into_bytes()).with_last_modified(&modified);
+        origin.put(&package_index_path(component), page.with_misbehaviour(misbehaviour.clone()));
     }
     origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
 }
@@ -326,20 +326,20 @@ fn package_index_path(component: &str) -> String {
 fn indexes_of_a_new_release_file_are_requested_concurrently() {
     let origin = Origin::start();
     let components = ["main", "contrib", "extra"];
-    let lists = components.map(package_index_path);
-    let publish = |day: u8, failure: Misbehaviour| {
-        publish_indexes(&origin, day, &components.map(|component| (component, failure.clone())))
+    let indexes = components.map(package_index_path);
+    let publish = |day: u8, misbehaviour: Misbehaviour| {
+        publish_indexes(&origin, day, &components.map(|component| (component, misbehaviour.clone())))
     };
     publish(1, Misbehaviour::None);
     let node = Node::start(&[origin.address()], "");
     let get = |path: &str| node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
     assert_eq!(get(RELEASE_PATH).status, 200);
-    lists.iter().for_each(|path| assert_eq!(get(path).status, 200));
+    indexes.iter().for_each(|path| assert_eq!(get(path).status, 200));
     publish(2, Misbehaviour::NoResponse);
     std::thread::scope(|scope| {
         scope.spawn(|| get(RELEASE_PATH));
         // All indexes are requested before any of the responses has arrived.
-        node.wait_for(|| lists.iter().all(|path| origin.requests(path).len() == 2));
+        node.wait_for(|| indexes.iter().all(|path| origin.requests(path).len() == 2));
         origin.release_stalled_responses();
     });
     node.wait_for(|| get(RELEASE_PATH).body == *origin.page(RELEASE_PATH).body);
@@ -349,13 +349,13 @@ fn indexes_of_a_new_release_file_are_requested_concurrently() {
 fn index_requested_only_once_is_not_prefetched() {
     let origin = Origin::start();
     let contents = "/d/dists/stable/main/Contents-amd64";
-    let publish = |day: u8, failure: Misbehaviour| {
+    let publish = |day: u8, misbehaviour: Misbehaviour| {
         publish_indexes(&origin, day, &[("main", Misbehaviour::None)]);
         let index = format!("bin/p{day} admin/p{day}\n").into_bytes();
         let mut release = String::from_utf8(origin.page(RELEASE_PATH).body.to_vec()).unwrap();
         release += &format!(" {} {} main/Contents-amd64\n", sha256_hex(&index), index.len());
         let modified = format!("{} GMT", http_date(day));
-        origin.put(contents, Page::new(index).with_last_modified(&modified).with_misbehaviour(failure));
+        origin.put(contents, Page::new(index).with_last_modified(&modified).with_misbehaviour(misbehaviour));
         origin.put(RELEASE_PATH, Page::new(release.into_bytes()).with_last_modified(&modified));
     };
     let node = Node::start(&[origin.address()], "");

@@ -43,13 +43,13 @@ fn overlapping_faults_cause_no_wrong_bytes_and_no_unexplained_failures() {
     let rounds = numbers.next().map_or(DEFAULT_ROUNDS, |rounds| rounds as usize);
 
     let mut random = Random(seed);
-    let internet = MirroredRepository::start(&mut random);
-    let mut site = Site::start(&internet);
-    site.wait_for_newest_metadata(&internet);
+    let upstream = MirroredRepository::start(&mut random);
+    let mut site = Site::start(&upstream);
+    site.wait_for_newest_metadata(&upstream);
     let (mut requests, mut excused) = (0, 0);
     for number in 0..rounds {
         let round = FaultRound::plan(number, &mut random);
-        let outcomes = round.play(&mut site, &internet, &mut random);
+        let outcomes = round.play(&mut site, &upstream, &mut random);
         site.wait_for_site_and_purge_downloads();
         let (harmless, violations): (Vec<_>, Vec<_>) = (outcomes.iter())
             .filter(|outcome| outcome.verdict != ResponseVerdict::Correct)
@@ -58,7 +58,7 @@ fn overlapping_faults_cause_no_wrong_bytes_and_no_unexplained_failures() {
         requests += outcomes.len();
         excused += harmless.len();
     }
-    site.wait_for_newest_metadata(&internet);
+    site.wait_for_newest_metadata(&upstream);
     for node in &site.nodes {
         assert!(!node.log().contains("panicked"), "seed {seed}: a task panicked");
     }
@@ -160,33 +160,33 @@ impl FaultRound {
     }
 
     /// Runs the steps in order. A session starts as soon as a client is idle, and continues during the next steps.
-    fn play(&self, site: &mut Site, internet: &MirroredRepository, random: &mut Random) -> Vec<RequestOutcome> {
+    fn play(&self, site: &mut Site, upstream: &MirroredRepository, random: &mut Random) -> Vec<RequestOutcome> {
         let addresses = site.addresses.clone();
         let (sender, receiver) = mpsc::sync_channel::<&ClientSession>(0);
         let receiver = Mutex::new(receiver);
         let next_session = || receiver.lock().unwrap().recv().ok();
         let client = || -> Vec<RequestOutcome> {
-            std::iter::from_fn(next_session).flat_map(|session| session.run(&addresses, internet)).collect()
+            std::iter::from_fn(next_session).flat_map(|session| session.run(&addresses, upstream)).collect()
         };
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..CLIENT_COUNT).map(|_| scope.spawn(client)).collect();
             for step in &self.steps {
                 match *step {
                     Step::Session(ref session) => sender.send(session).unwrap(),
-                    Step::Publish => internet.publish(PACKAGES_PER_GENERATION, random),
+                    Step::Publish => upstream.publish(PACKAGES_PER_GENERATION, random),
                     Step::Begin(Fault::Kill(node)) => site.nodes[node].kill(),
                     Step::Begin(Fault::FlipBits(node)) => site.kill_and_flip_bits(node),
                     Step::End(Fault::Kill(node) | Fault::FlipBits(node)) => site.nodes[node].run(),
                     Step::Begin(Fault::FullDisk(node)) => site.fill_disk(node),
                     Step::End(Fault::FullDisk(node)) => std::fs::remove_file(site.disk_filler_path(node)).unwrap(),
                     Step::Begin(Fault::Purge(node)) | Step::End(Fault::Purge(node)) => {
-                        site.purge(node, internet, random);
+                        site.purge(node, upstream, random);
                     }
                     Step::Begin(fault @ (Fault::Cut(mirror) | Fault::Busy(mirror) | Fault::Damage(mirror))) => {
-                        internet.set_fault(mirror, Some(fault));
+                        upstream.set_fault(mirror, Some(fault));
                     }
                     Step::End(Fault::Cut(mirror) | Fault::Busy(mirror) | Fault::Damage(mirror)) => {
-                        internet.set_fault(mirror, None);
+                        upstream.set_fault(mirror, None);
                     }
                 }
             }
@@ -203,9 +203,9 @@ struct Site {
 
 impl Site {
     /// Starts the nodes, each with its cache on a small file system of its own.
-    fn start(internet: &MirroredRepository) -> Self {
+    fn start(upstream: &MirroredRepository) -> Self {
         let addresses: Vec<_> = (0..NODE_COUNT).map(|_| reserve_loopback_port()).collect();
-        let mirrors: Vec<_> = internet.mirrors.iter().map(Origin::address).collect();
+        let mirrors: Vec<_> = upstream.mirrors.iter().map(Origin::address).collect();
         let start = |index| {
             let node = configure_site_node(index, &addresses, &mirrors, "")
                 .with_env_var("IMIRROR_CACHE_SIZE", CACHE_SIZE)
@@ -235,11 +235,11 @@ impl Site {
     }
 
     /// Waits until every node serves the newest repository version for every mirror, and has parsed its package index.
-    fn wait_for_newest_metadata(&self, internet: &MirroredRepository) {
-        let repository = internet.repository.read().unwrap();
+    fn wait_for_newest_metadata(&self, upstream: &MirroredRepository) {
+        let repository = upstream.repository.read().unwrap();
         let newest = repository.generations.last().unwrap();
         for node in &self.nodes {
-            for mirror in &internet.mirrors {
+            for mirror in &upstream.mirrors {
                 for file in [&newest.release, &newest.index] {
                     let get = || node.get_with_headers(&mirror.url(&file.path), &["Cache-Control: max-age=0"]);
                     node.wait_for(|| get().body == *file.page.body);
@@ -272,11 +272,11 @@ impl Site {
         assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     }
 
-    fn purge(&self, node: usize, internet: &MirroredRepository, random: &mut Random) {
-        let repository = internet.repository.read().unwrap();
+    fn purge(&self, node: usize, upstream: &MirroredRepository, random: &mut Random) {
+        let repository = upstream.repository.read().unwrap();
         let package =
             &repository.packages[ClientSession::choose_package(random.below(1 << 16), repository.packages.len())];
-        let url = internet.mirrors[random.below(MIRROR_COUNT)].url(&package.path);
+        let url = upstream.mirrors[random.below(MIRROR_COUNT)].url(&package.path);
         // The exit status is not checked: the package may not be cached, and a peer may be down.
         self.nodes[node].command(&["purge", &url]).output().unwrap();
     }
@@ -315,9 +315,9 @@ struct MirroredRepository {
 
 impl MirroredRepository {
     fn start(random: &mut Random) -> Self {
-        let internet = Self { repository: RwLock::default(), mirrors: std::array::from_fn(|_| Origin::start()) };
-        internet.publish(INITIAL_PACKAGE_COUNT, random);
-        internet
+        let upstream = Self { repository: RwLock::default(), mirrors: std::array::from_fn(|_| Origin::start()) };
+        upstream.publish(INITIAL_PACKAGE_COUNT, random);
+        upstream
     }
 
     /// Publishes a generation with `count` more packages on all mirrors.
@@ -432,13 +432,13 @@ impl ClientSession {
         if number.is_multiple_of(2) { count - 1 - number / 2 % 3 } else { number / 2 % count }
     }
 
-    fn run(&self, nodes: &[SocketAddr], internet: &MirroredRepository) -> Vec<RequestOutcome> {
-        let mut client = Client { node: nodes[self.node], mirror: &internet.mirrors[self.mirror], connection: None };
+    fn run(&self, nodes: &[SocketAddr], upstream: &MirroredRepository) -> Vec<RequestOutcome> {
+        let mut client = Client { node: nodes[self.node], mirror: &upstream.mirrors[self.mirror], connection: None };
         let response = client.get(RELEASE_PATH, RequestStyle::Revalidate, 0..0);
         // Any metadata generation is acceptable here, because a node serves stale metadata while upstream is slow. The
         // test checks separately that the nodes catch up.
         let generation = {
-            let repository = internet.repository.read().unwrap();
+            let repository = upstream.repository.read().unwrap();
             let body = response.as_ref().map_or(&[][..], |response| &response.body);
             let mut newest_first = repository.generations.iter().rev();
             let served = newest_first.find(|generation| generation.release.page.body.starts_with(body));
@@ -447,7 +447,7 @@ impl ClientSession {
         let mut outcomes = vec![self.judge_response(&generation.release, RequestStyle::Revalidate, response)];
         let packages = self.packages.map(|(number, style)| {
             (
-                internet.repository.read().unwrap().packages[Self::choose_package(number, generation.packages)].clone(),
+                upstream.repository.read().unwrap().packages[Self::choose_package(number, generation.packages)].clone(),
                 style,
             )
         });

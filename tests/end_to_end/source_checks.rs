@@ -12,9 +12,9 @@ use imirror_tests::node::imirror_binary;
 struct Findings(Vec<String>);
 
 impl Findings {
-    fn report_unless(&mut self, right: bool, wrong: impl FnOnce() -> String) {
-        if !right {
-            self.0.push(wrong());
+    fn report_unless(&mut self, is_valid: bool, describe: impl FnOnce() -> String) {
+        if !is_valid {
+            self.0.push(describe());
         }
     }
 
@@ -98,17 +98,17 @@ fn modules_import_only_from_lower_layers() {
     let modules: Vec<&str> =
         library.lines().filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';')).chain(["main"]).collect();
     assert_eq!(layers, modules, "ARCHITECTURE.md and lib.rs name the same modules in the same order");
-    let place = |name: &str| layers.iter().position(|layer| *layer == name);
+    let layer_index = |name: &str| layers.iter().position(|layer| *layer == name);
     let mut findings = Findings::default();
     for (path, text) in rust_sources("node/src") {
         let layer = path.iter().nth(2).unwrap().to_str().unwrap().trim_end_matches(".rs");
-        let Some(own) = place(layer) else { continue };
+        let Some(own_index) = layer_index(layer) else { continue };
         // The layering rule also applies to tests.
         for (i, line) in text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")) {
             for rest in line.split("crate::").skip(1) {
                 let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
-                let right = place(imported).is_some_and(|imported| imported <= own);
-                findings.report_unless(right, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
+                let is_valid = layer_index(imported).is_some_and(|imported| imported <= own_index);
+                findings.report_unless(is_valid, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
             }
         }
     }
@@ -118,7 +118,7 @@ fn modules_import_only_from_lower_layers() {
 #[test]
 fn every_rust_file_is_declared_as_a_module() {
     let mut findings = Findings::default();
-    for (dir, roots) in [
+    for (dir, crate_roots) in [
         ("node/src", &["lib.rs", "main.rs"][..]),
         ("protocol/src", &["lib.rs"]),
         ("protocol/common/src", &["lib.rs"]),
@@ -128,18 +128,18 @@ fn every_rust_file_is_declared_as_a_module() {
     ] {
         let files = rust_sources(dir);
         for path in files.keys() {
-            let inside = path.strip_prefix(dir).unwrap();
-            if roots.iter().any(|root| inside == Path::new(root)) {
+            let relative_path = path.strip_prefix(dir).unwrap();
+            if crate_roots.iter().any(|root| relative_path == Path::new(root)) {
                 continue;
             }
             // `a/b.rs` and `a/b/mod.rs` are declared in `a.rs` or `a/mod.rs`. Top-level modules are declared in a crate
             // root.
-            let module = if inside.ends_with("mod.rs") { inside.parent().unwrap() } else { inside };
-            let (above, name) = (module.parent().unwrap(), module.file_stem().unwrap().to_str().unwrap());
-            let declared_by: Vec<PathBuf> = match above.as_os_str().is_empty() {
-                true => roots.iter().map(|root| Path::new(dir).join(root)).collect(),
+            let module = if relative_path.ends_with("mod.rs") { relative_path.parent().unwrap() } else { relative_path };
+            let (parent_dir, name) = (module.parent().unwrap(), module.file_stem().unwrap().to_str().unwrap());
+            let declared_by: Vec<PathBuf> = match parent_dir.as_os_str().is_empty() {
+                true => crate_roots.iter().map(|root| Path::new(dir).join(root)).collect(),
                 false => {
-                    vec![Path::new(dir).join(above.with_extension("rs")), Path::new(dir).join(above).join("mod.rs")]
+                    vec![Path::new(dir).join(parent_dir.with_extension("rs")), Path::new(dir).join(parent_dir).join("mod.rs")]
                 }
             };
             let declares = |text: &String| text.lines().any(|line| line.trim().ends_with(&format!("mod {name};")));
@@ -161,11 +161,11 @@ fn items_named_in_the_architecture_document_exist() {
         let name = name.trim();
         if name.ends_with(".rs") {
             // A file can be named with or without its directory.
-            let there = files.keys().any(|path| path.ends_with(name));
-            findings.report_unless(there, || format!("there is no file `{name}`"));
+            let exists = files.keys().any(|path| path.ends_with(name));
+            findings.report_unless(exists, || format!("there is no file `{name}`"));
         } else if name.ends_with('/') && is_snake_case_name(name.trim_end_matches('/')) {
-            let there = workspace_root().join(source).join(name).is_dir() || workspace_root().join(name).is_dir();
-            findings.report_unless(there, || format!("there is no folder `{name}`"));
+            let exists = workspace_root().join(source).join(name).is_dir() || workspace_root().join(name).is_dir();
+            findings.report_unless(exists, || format!("there is no folder `{name}`"));
         } else if name.contains("::") {
             // The path consists of modules, optionally followed by an item in the last module.
             let segments: Vec<&str> = name.split("::").collect();
@@ -175,8 +175,8 @@ fn items_named_in_the_architecture_document_exist() {
             let module = candidates.iter().find_map(|path| files.get(path));
             let item = segments.get(modules.iter().count()).copied().unwrap_or_default();
             // A re-exported item counts too, so it is enough that the module mentions the name.
-            let there = module.is_some_and(|text| item.is_empty() || has_word(text, item));
-            findings.report_unless(there, || format!("there is no `{name}`"));
+            let exists = module.is_some_and(|text| item.is_empty() || has_word(text, item));
+            findings.report_unless(exists, || format!("there is no `{name}`"));
         }
     }
     let tests = text.split("## Tests").nth(1).expect("a section on tests");
@@ -295,9 +295,9 @@ fn documented_commands_and_examples_are_valid() {
             findings.report_unless(help.status.success(), || format!("{path}: there is no `imirror {subcommand}`"));
             let mut help = String::from_utf8(help.stdout).unwrap();
             // The flags can belong to a nested subcommand.
-            if let Some(below) = command.split_whitespace().nth(1).filter(|word| is_snake_case_name(word)) {
-                let more = Command::new(imirror_binary()).args([subcommand, below, "--help"]).output().unwrap();
-                help.push_str(&String::from_utf8(more.stdout).unwrap());
+            if let Some(nested) = command.split_whitespace().nth(1).filter(|word| is_snake_case_name(word)) {
+                let nested_help = Command::new(imirror_binary()).args([subcommand, nested, "--help"]).output().unwrap();
+                help.push_str(&String::from_utf8(nested_help.stdout).unwrap());
             }
             let words = command.split(|c: char| c.is_whitespace() || "():|".contains(c));
             for flag in words.filter(|word| word.starts_with("--")) {
@@ -315,22 +315,22 @@ fn documented_commands_and_examples_are_valid() {
                 format!("{path}: its configuration is wrong: {}", String::from_utf8_lossy(&check.stderr))
             });
         }
-        let beside = workspace_root().join(path.to_string()).parent().unwrap().to_owned();
+        let document_dir = workspace_root().join(path.to_string()).parent().unwrap().to_owned();
         for link in text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap()) {
             let (file, section) = link.split_once('#').unwrap_or((link, ""));
-            findings.report_unless(link.contains("://") || beside.join(file).exists(), || {
+            findings.report_unless(link.contains("://") || document_dir.join(file).exists(), || {
                 format!("{path}: it links to {link}")
             });
             if !section.is_empty() {
                 let target =
-                    if file.is_empty() { text.clone() } else { std::fs::read_to_string(beside.join(file)).unwrap() };
-                let kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
+                    if file.is_empty() { text.clone() } else { std::fs::read_to_string(document_dir.join(file)).unwrap() };
+                let is_kept_in_anchor = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
                 let anchor = |line: &str| {
-                    let heading: String = line.trim_start_matches('#').trim().chars().filter(kept).collect();
+                    let heading: String = line.trim_start_matches('#').trim().chars().filter(is_kept_in_anchor).collect();
                     heading.to_lowercase().replace(' ', "-")
                 };
-                let there = target.lines().any(|line| line.starts_with('#') && anchor(line) == section);
-                findings.report_unless(there, || format!("{path}: no section for {link}"));
+                let exists = target.lines().any(|line| line.starts_with('#') && anchor(line) == section);
+                findings.report_unless(exists, || format!("{path}: no section for {link}"));
             }
         }
     }

@@ -24,13 +24,13 @@ use crate::site::start_site_at_addresses;
 /// Squid settings that cache packages in memory.
 const SQUID_MEMORY_CACHE_CONFIG: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
 
-/// Reads a file from `deploy/squid/` and applies the replacements in `instead`.
-pub(crate) fn deploy_file(name: &str, instead: &[(&str, &str)]) -> String {
+/// Reads a file from `deploy/squid/` and applies `replacements` to it.
+pub(crate) fn deploy_file(name: &str, replacements: &[(&str, &str)]) -> String {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid");
     let text = std::fs::read_to_string(dir.join(name)).unwrap();
-    instead.iter().fold(text, |text, (word, other)| {
-        assert!(text.contains(word), "{name} does not contain {word}");
-        text.replace(word, other)
+    replacements.iter().fold(text, |text, (old, new)| {
+        assert!(text.contains(old), "{name} does not contain {old}");
+        text.replace(old, new)
     })
 }
 
@@ -46,9 +46,9 @@ fn start_site(count: u8, origin: &Origin) -> Vec<Node> {
 
 /// Returns the output of `imirror squid-config`.
 pub(crate) fn generated_squid_config(node: &Node, arguments: &[&str]) -> String {
-    let printed = node.command(&[&["squid-config"], arguments].concat()).output().unwrap();
-    assert!(printed.status.success(), "{printed:?}");
-    String::from_utf8(printed.stdout).unwrap()
+    let output = node.command(&[&["squid-config"], arguments].concat()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 pub(crate) fn numbered_package_path(number: u32) -> String {
@@ -74,12 +74,12 @@ pub(crate) fn fetch_through_squid(squid: &Squid, origin: &Origin, number: u32) -
     squid.wait_for_log_entry(&url, 1)[8].clone()
 }
 
-/// Fetches new packages until Squid uses a route that matches `wanted`.
-fn fetch_until_route_matches(squid: &Squid, origin: &Origin, from: u32, wanted: impl Fn(&str) -> bool) {
+/// Fetches new packages until Squid uses a route that matches `is_expected`.
+fn fetch_until_route_matches(squid: &Squid, origin: &Origin, from: u32, is_expected: impl Fn(&str) -> bool) {
     let next = Cell::new(from);
     squid.wait_for("a matching route", || {
         next.set(next.get() + 1);
-        wanted(&fetch_through_squid(squid, origin, next.get()))
+        is_expected(&fetch_through_squid(squid, origin, next.get()))
     });
 }
 
@@ -88,9 +88,9 @@ fn squid_routes_packages_through_the_nodes_and_goes_direct_when_all_are_down() {
     let origin = Origin::start();
     let mut site = start_site(2, &origin);
     let squid = Squid::start_with_config(&generated_squid_config(&site[0], &[]));
-    let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
+    let routes: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(
-        asked,
+        routes,
         BTreeSet::from(["CARP/127.0.0.2", "CARP/127.0.0.3"].map(String::from)),
         "both nodes get requests"
     );
@@ -122,7 +122,7 @@ fn squid_routes_packages_through_the_nodes_and_goes_direct_when_all_are_down() {
     }
     assert_eq!(fetch_through_squid(&squid, &origin, 80), "HIER_DIRECT/127.0.0.1");
     site[0].run();
-    fetch_until_route_matches(&squid, &origin, 100, |asked| asked == "CARP/127.0.0.2");
+    fetch_until_route_matches(&squid, &origin, 100, |route| route == "CARP/127.0.0.2");
 }
 
 #[test]
@@ -138,11 +138,11 @@ fn squid_config_with_a_host_list_routes_only_packages_to_the_node() {
     publish_deb_repository(&one, 1, &[("hello", b"hello")]);
     fetch_metadata(&nodes[0], &one);
     nodes[0].wait_for(|| nodes[0].status()["repos"].as_array().is_some_and(|repos| !repos.is_empty()));
-    let told = nodes[0].command(&["squid-config", "--match", "both", "--json"]).output().unwrap();
-    let told: serde_json::Value = serde_json::from_slice(&told.stdout).unwrap();
-    assert_eq!(told["hosts"], serde_json::json!(["127.0.0.1"]));
-    assert_eq!(told["nodes"][0]["address"], nodes[0].address());
-    let squid = Squid::start_with_config(told["text"].as_str().unwrap());
+    let generated = nodes[0].command(&["squid-config", "--match", "both", "--json"]).output().unwrap();
+    let generated: serde_json::Value = serde_json::from_slice(&generated.stdout).unwrap();
+    assert_eq!(generated["hosts"], serde_json::json!(["127.0.0.1"]));
+    assert_eq!(generated["nodes"][0]["address"], nodes[0].address());
+    let squid = Squid::start_with_config(generated["text"].as_str().unwrap());
     assert_eq!(fetch_through_squid(&squid, &one, 1), "CARP/127.0.0.2");
     one.put("/index.html", Page::new(b"hello".to_vec()));
     assert_body(&squid.get(&one.url("/index.html")), b"hello");
@@ -163,22 +163,22 @@ impl SquidHelperProcess {
     fn responses_to(&mut self, lines: Vec<u8>) -> (String, Duration) {
         let count = lines.iter().filter(|byte| **byte == b'\n').count();
         let (mut input, output) = (self.0.stdin.take().unwrap(), self.0.stdout.as_mut().unwrap());
-        let began = Instant::now();
+        let started = Instant::now();
         let writer = std::thread::spawn(move || {
             input.write_all(&lines).unwrap();
             input
         });
-        let (mut answered, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
+        let (mut responses, mut buffer) = (Vec::new(), vec![0; 1 << 16]);
         let mut left = count;
         while left > 0 {
             let read = output.read(&mut buffer).unwrap();
             assert!(read > 0, "the helper exited with {left} responses missing");
             left -= buffer[..read].iter().filter(|byte| **byte == b'\n').count();
-            answered.extend(&buffer[..read]);
+            responses.extend(&buffer[..read]);
         }
-        let took = began.elapsed();
+        let elapsed = started.elapsed();
         self.0.stdin = Some(writer.join().unwrap());
-        (String::from_utf8(answered).unwrap(), took)
+        (String::from_utf8(responses).unwrap(), elapsed)
     }
 
     fn respond_to(&mut self, line: &str) -> String {
@@ -220,7 +220,7 @@ fn squid_helpers_respond_at_once_and_leave_urls_unchanged_without_a_node() {
         lines.extend(b"5 http://example.org/\xff.rpm\n");
         assert_eq!(helper.responses_to(lines).0, "1 ERR\nERR\n2 ERR\n3 ERR\n4 ERR\n5 ERR\n");
     }
-    let many = |count: u32| -> Vec<u8> {
+    let request_lines = |count: u32| -> Vec<u8> {
         let line = |i: u32| {
             format!(
                 "{i} {} {extras}\n",
@@ -230,21 +230,21 @@ fn squid_helpers_respond_at_once_and_leave_urls_unchanged_without_a_node() {
         (0..count).map(line).collect::<String>().into_bytes()
     };
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
-        let (responses, took) = helper.responses_to(many(100_000));
+        let (responses, elapsed) = helper.responses_to(request_lines(100_000));
         for (i, line) in responses.lines().enumerate() {
             assert!(line.starts_with(&format!("{i} ")), "responses are in request order: {line}");
             assert!(i % 2 == 1 || line.contains(" OK "), "{line}");
         }
-        eprintln!("{name}: {:.0} lines a second", 1e5 / took.as_secs_f64());
+        eprintln!("{name}: {:.0} lines a second", 1e5 / elapsed.as_secs_f64());
     }
 
     node.kill();
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
         helper.0.stdin.as_ref().unwrap();
         wait_until_helper_notices_stopped_node(helper, &url);
-        let (responses, took) = helper.responses_to(many(100_000));
+        let (responses, elapsed) = helper.responses_to(request_lines(100_000));
         assert!(responses.lines().enumerate().all(|(i, line)| line == format!("{i} ERR")));
-        eprintln!("{name} without a node: {:.0} lines a second", 1e5 / took.as_secs_f64());
+        eprintln!("{name} without a node: {:.0} lines a second", 1e5 / elapsed.as_secs_f64());
     }
     node.run();
     for helper in [&mut rewrite, &mut store_id] {
@@ -263,12 +263,12 @@ fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
     let mut node = start_site(1, &origin).pop().unwrap();
     let mut squid = Squid::new();
     let port = node.address().rsplit_once(':').unwrap().1.to_owned();
-    let configured = |squid: &Squid, more: &str| {
+    let squid_config = |squid: &Squid, more: &str| {
         let program = format!("{} squid-rewrite --node {}{more}", squid.imirror_binary_for_squid(), node.address());
-        let instead = [("/usr/bin/imirror squid-rewrite", &*program), ("port 3142", &format!("port {port}"))];
-        format!("{}http_access allow localhost\n", deploy_file("rewrite.conf", &instead))
+        let replacements = [("/usr/bin/imirror squid-rewrite", &*program), ("port 3142", &format!("port {port}"))];
+        format!("{}http_access allow localhost\n", deploy_file("rewrite.conf", &replacements))
     };
-    let (rewriting, redirecting) = (configured(&squid, ""), configured(&squid, " --redirect"));
+    let (rewriting, redirecting) = (squid_config(&squid, ""), squid_config(&squid, " --redirect"));
     squid.configure(&rewriting);
     squid.run();
     let body = pseudo_random_bytes(1, 100_000);
@@ -288,21 +288,21 @@ fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
     node.stop();
     assert_eq!(fetch_through_squid(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
     node.run();
-    fetch_until_route_matches(&squid, &origin, 10, |asked| asked == "HIER_DIRECT/127.0.0.2");
+    fetch_until_route_matches(&squid, &origin, 10, |route| route == "HIER_DIRECT/127.0.0.2");
     node.kill();
-    fetch_until_route_matches(&squid, &origin, 1000, |asked| asked == "HIER_DIRECT/127.0.0.1");
+    fetch_until_route_matches(&squid, &origin, 1000, |route| route == "HIER_DIRECT/127.0.0.1");
 
     node.run();
     squid.stop();
     squid.configure(&redirecting);
     squid.run();
     let response = squid.get(&origin.url(escaped));
-    let to = response.header("location").expect("a redirect").to_owned();
-    assert_eq!((response.status, &*to), (302, &*format!("http://{}/{}{escaped}", node.address(), origin.address())));
-    let path = to.strip_prefix(&format!("http://{}", node.address())).unwrap();
+    let location = response.header("location").expect("a redirect").to_owned();
+    assert_eq!((response.status, &*location), (302, &*format!("http://{}/{}{escaped}", node.address(), origin.address())));
+    let path = location.strip_prefix(&format!("http://{}", node.address())).unwrap();
     assert_body(&request(&node.address(), "GET", path, &node.address(), &[]), &body);
     assert_eq!(squid.get(&origin.url(escaped)).status, 302, "Squid redirects the client");
-    assert_body(&squid.get(&to), &body);
+    assert_body(&squid.get(&location), &body);
     assert_body(&squid.get(&origin.url(escaped)), &body);
     node.stop();
     assert_body(&squid.get(&origin.url(escaped)), &body);
@@ -315,11 +315,11 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
     let html = b"<!DOCTYPE html><html><body>No packages in working hours</body></html>";
     origin.put("/blocked", Page::new(html.to_vec()).with_header("Content-Type: text/html"));
     let node = Node::start(&[origin.address()], &format!("proxy = \"http://{}\"\n", squid.address()));
-    let said = |subcommand: &[&str]| String::from_utf8(node.command(subcommand).output().unwrap().stdout).unwrap();
+    let output_of = |subcommand: &[&str]| String::from_utf8(node.command(subcommand).output().unwrap().stdout).unwrap();
     let remedy = "ask the proxy's administrator to allow this machine to download packages from 127.0.0.1";
     let page = format!("deny_info 302:{} blocked\n", origin.url("/blocked"));
     let block = "acl blocked urlpath_regex \\.deb$\nhttp_access deny blocked\n";
-    for (lines, status, why) in [
+    for (lines, status, reason) in [
         (block.to_owned(), 403, "its access rules deny the request (403)"),
         (format!("{block}{page}"), 200, "received a web page instead of a package (200)"),
         (String::new(), 200, ""),
@@ -327,10 +327,10 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
         squid.configure(&format!("{lines}http_access allow localhost\n"));
         squid.run();
         let response = node.get(&origin.url(&numbered_package_path(1)));
-        assert_eq!((response.status, response.body == body), (status, why.is_empty()));
-        let (status, log) = (said(&["status"]), said(&["why", "p1_1_amd64.deb"]));
-        assert_eq!(status.contains(remedy), !why.is_empty(), "{status}");
-        assert!(log.contains(why) && log.contains(remedy), "{log}");
+        assert_eq!((response.status, response.body == body), (status, reason.is_empty()));
+        let (status, log) = (output_of(&["status"]), output_of(&["why", "p1_1_amd64.deb"]));
+        assert_eq!(status.contains(remedy), !reason.is_empty(), "{status}");
+        assert!(log.contains(reason) && log.contains(remedy), "{log}");
         squid.stop();
     }
 }
@@ -373,12 +373,12 @@ fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
             );
         }
         std::thread::scope(|scope| {
-            let ask = |number| node.get(&origin.url(&numbered_package_path(number)));
-            let asked: Vec<_> = (1..=3).map(|number| scope.spawn(move || ask(number))).collect();
+            let get = |number| node.get(&origin.url(&numbered_package_path(number)));
+            let clients: Vec<_> = (1..=3).map(|number| scope.spawn(move || get(number))).collect();
             squid.wait_for(refusal, || squid.read_file(file).contains(refusal));
             origin.release_stalled_responses();
-            for (asked, body) in asked.into_iter().zip(&bodies) {
-                assert_body(&asked.join().unwrap(), body);
+            for (client, body) in clients.into_iter().zip(&bodies) {
+                assert_body(&client.join().unwrap(), body);
             }
         });
     }
@@ -398,10 +398,10 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     let allow = origins.map(Origin::address);
     let mut node = start_site_at_addresses(&free_loopback_addresses(1), &allow, |_| String::new()).pop().unwrap();
     origins.iter().for_each(|origin| fetch_metadata(&node, origin));
-    let mut asking = SquidHelperProcess::start(&node, &["squid-store-id"]);
+    let mut helper = SquidHelperProcess::start(&node, &["squid-store-id"]);
     for origin in origins {
         node.wait_for(|| node.status()["repos"].as_array().is_some_and(|repos| repos.len() == 3));
-        wait_until(|| asking.respond_to(&origin.url(&pool_path("hello"))) != "ERR\n");
+        wait_until(|| helper.respond_to(&origin.url(&pool_path("hello"))) != "ERR\n");
     }
     let mut squid = Squid::new();
     let program = format!("{} squid-store-id --node {}", squid.imirror_binary_for_squid(), node.address());
@@ -453,13 +453,13 @@ fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
     let file = squid.dir().join("imirror.conf");
     let include = file.display().to_string();
     squid.configure(&format!("include {include}\nhttp_access allow localhost\n"));
-    let told = squid.command(&["-k", "reconfigure"]);
-    let words = [told.get_program()].into_iter().chain(told.get_args()).map(|word| word.to_str().unwrap());
+    let reload = squid.command(&["-k", "reconfigure"]);
+    let words = [reload.get_program()].into_iter().chain(reload.get_args()).map(|word| word.to_str().unwrap());
     let reconfigure = words.collect::<Vec<_>>().join(" ");
     let mut watch =
         site[0].command(&["squid-config", "--watch", &include, "--every", "1s", "--reconfigure", &reconfigure]);
     let log = squid.dir().join("watch.log");
-    let mut watching = ConfigWatcherProcess(watch.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
+    let mut watcher = ConfigWatcherProcess(watch.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
     let peers = || std::fs::read_to_string(&file).unwrap_or_default().matches("\ncache_peer 127.0.0.").count();
     squid.wait_for("two nodes", || peers() == 2);
     assert_eq!(
@@ -471,21 +471,21 @@ fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
     squid.wait_for("an error in the log", || std::fs::read_to_string(&log).unwrap().contains("failed"));
     squid.run();
     wait_for_reloads(&squid, 1);
-    let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
-    assert_eq!(asked.len(), 2);
+    let routes: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
+    assert_eq!(routes.len(), 2);
 
     site[1].stop();
     squid.wait_for("one node", || peers() == 1);
     wait_for_reloads(&squid, 2);
-    let asked: BTreeSet<String> = (20..36).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
-    assert_eq!(asked, BTreeSet::from(["CARP/127.0.0.2".to_owned()]));
+    let routes: BTreeSet<String> = (20..36).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
+    assert_eq!(routes, BTreeSet::from(["CARP/127.0.0.2".to_owned()]));
 
     // When the node that supplies the node list dies, the generated Squid configuration keeps its last content, and
     // Squid still finds a route.
     let before = std::fs::read_to_string(&file).unwrap();
     site[0].kill();
     squid.wait_for("an error in the log", || std::fs::read_to_string(&log).unwrap().contains("was left unchanged"));
-    assert!(watching.0.try_wait().unwrap().is_none());
+    assert!(watcher.0.try_wait().unwrap().is_none());
     assert_eq!(std::fs::read_to_string(&file).unwrap(), before);
     assert_eq!(fetch_through_squid(&squid, &origin, 40), "HIER_DIRECT/127.0.0.1");
     site[0].run();

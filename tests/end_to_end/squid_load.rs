@@ -33,9 +33,9 @@ fn download(squid: &mut Connection, origin: &Origin, number: u64) {
     let (url, host) = (origin.url(&package_path(number)), origin.address());
     squid.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     let mut response = squid.read_response(false).expect("a response");
-    if let Some(to) = response.header("location").map(ToOwned::to_owned) {
-        let node = to.split('/').nth(2).unwrap().to_owned();
-        let path = to.strip_prefix(&format!("http://{node}")).unwrap();
+    if let Some(location) = response.header("location").map(ToOwned::to_owned) {
+        let node = location.split('/').nth(2).unwrap().to_owned();
+        let path = location.strip_prefix(&format!("http://{node}")).unwrap();
         response = imirror_tests::http::request(&node, "GET", path, &node, &[]);
     }
     let Response { status, body, .. } = response;
@@ -45,8 +45,8 @@ fn download(squid: &mut Connection, origin: &Origin, number: u64) {
 fn measure_squid_load(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
     let before = origin.body_bytes_sent(".deb");
     squid.configure(&format!("{lines}http_access allow localhost\n"));
-    let made = squid.command(&["-N", "-z"]).status().unwrap();
-    assert!(made.success());
+    let initialised = squid.command(&["-N", "-z"]).status().unwrap();
+    assert!(initialised.success());
     squid.run();
     let idle = squid.cpu_seconds();
     std::thread::scope(|scope| {
@@ -57,14 +57,14 @@ fn measure_squid_load(lines: &str, origin: &Origin, squid: &mut Squid) -> Measur
             });
         }
     });
-    let wanted = CLIENT_COUNT * usize::try_from(PACKAGE_COUNT).unwrap();
+    let expected_requests = CLIENT_COUNT * usize::try_from(PACKAGE_COUNT).unwrap();
     // Skip the log line of the readiness check.
     let log = || -> Vec<String> {
         squid.read_file("access.log").lines().filter(|line| line.contains(" GET ")).map(ToOwned::to_owned).collect()
     };
-    squid.wait_for("the log", || log().len() >= wanted);
+    squid.wait_for("the log", || log().len() >= expected_requests);
     let log = log();
-    let figures = Measurements {
+    let measurements = Measurements {
         cpu_seconds: squid.cpu_seconds() - idle,
         sent: log.iter().map(|line| line.split_whitespace().nth(4).unwrap().parse::<u64>().unwrap()).sum(),
         requests: log.len(),
@@ -72,7 +72,7 @@ fn measure_squid_load(lines: &str, origin: &Origin, squid: &mut Squid) -> Measur
         stored: stored_bytes(&squid.dir().join("cache")),
     };
     squid.stop();
-    figures
+    measurements
 }
 
 /// Returns the total size of the files in `dir`.
@@ -95,8 +95,8 @@ fn node_reduces_the_load_on_squid() {
     let origin = Origin::start();
     (0..PACKAGE_COUNT)
         .for_each(|number| origin.put(&package_path(number), Page::new(pseudo_random_bytes(number, PACKAGE_BYTES))));
-    let all = PACKAGE_BYTES * usize::try_from(PACKAGE_COUNT).unwrap();
-    let tell = |name: &str, it: &Measurements| {
+    let total_bytes = PACKAGE_BYTES * usize::try_from(PACKAGE_COUNT).unwrap();
+    let print_row = |name: &str, it: &Measurements| {
         eprintln!(
             "{name:28} {:6.2} CPU-s, {:6.1} MB in {} answers by Squid, {:5.1} MB stored by it, {:6.1} MB over the uplink",
             it.cpu_seconds,
@@ -107,19 +107,19 @@ fn node_reduces_the_load_on_squid() {
         );
     };
     let mut squid = Squid::new();
-    let stores = format!(
+    let disk_cache_config = format!(
         "cache_dir ufs {}/cache 1000 16 16\nmaximum_object_size 100 MB\ncache_mem 8 MB\n",
         squid.dir().display()
     );
-    let alone = measure_squid_load(&stores, &origin, &mut squid);
-    tell("Squid alone", &alone);
+    let alone = measure_squid_load(&disk_cache_config, &origin, &mut squid);
+    print_row("Squid alone", &alone);
 
     let site = start_two_nodes(&origin);
     let mut squid = Squid::new();
     let parents = measure_squid_load(&generated_squid_config(&site[0], &[]), &origin, &mut squid);
-    tell("nodes as parents", &parents);
-    assert_eq!((parents.uplink, parents.stored), (all, 0));
-    assert!(parents.sent > (all * CLIENT_COUNT) as u64);
+    print_row("nodes as parents", &parents);
+    assert_eq!((parents.uplink, parents.stored), (total_bytes, 0));
+    assert!(parents.sent > (total_bytes * CLIENT_COUNT) as u64);
     drop(site);
 
     let site = start_two_nodes(&origin);
@@ -128,11 +128,11 @@ fn node_reduces_the_load_on_squid() {
         format!("{} squid-rewrite --node {} --all --redirect", squid.imirror_binary_for_squid(), site[0].address());
     let lines = deploy_file("rewrite.conf", &[("/usr/bin/imirror squid-rewrite", &program)]);
     let redirected = measure_squid_load(&lines, &origin, &mut squid);
-    tell("redirected to the nodes", &redirected);
+    print_row("redirected to the nodes", &redirected);
     assert_eq!(redirected.stored, 0);
     // On a busy machine, the Squid helper can time out and bypass a node. Squid then fetches that package itself.
     let fetched: u64 = site.iter().map(|node| node.status()["traffic"]["bytes_from_upstream"].as_u64().unwrap()).sum();
-    assert!(fetched <= all as u64 && fetched > 0, "the nodes fetched {fetched} bytes");
+    assert!(fetched <= total_bytes as u64 && fetched > 0, "the nodes fetched {fetched} bytes");
     assert!(
         redirected.uplink as u64 <= fetched + redirected.sent,
         "{} in all, {fetched} by the nodes",

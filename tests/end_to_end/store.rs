@@ -136,27 +136,27 @@ fn startup_fails_if_a_directory_is_in_use_or_a_setting_is_invalid() {
         !second.status.success() && text.contains("another imirror process is using the cache directory"),
         "{text}"
     );
-    let other = node.dir().join("other-cache");
+    let other_cache = node.dir().join("other-cache");
     let mut third = node.command(&["run"]);
-    third.env("IMIRROR_LISTEN", "127.0.0.1:0").env("IMIRROR_CACHE_DIR", other);
+    third.env("IMIRROR_LISTEN", "127.0.0.1:0").env("IMIRROR_CACHE_DIR", other_cache);
     let text = String::from_utf8(third.output().unwrap().stderr).unwrap();
     assert!(text.contains("another imirror is using the state directory"), "{text}");
     assert_eq!(node.status()["node"]["name"], "lab1", "the first node still owns the control socket");
-    let taken = node.command(&["run"]).output().unwrap();
-    let text = String::from_utf8(taken.stderr).unwrap();
-    assert!(!taken.status.success() && text.contains("is another imirror"), "{text}");
-    let elsewhere = node.command(&["run"]).env("IMIRROR_LISTEN", "192.0.2.1:3142").output().unwrap();
-    let text = String::from_utf8(elsewhere.stderr).unwrap();
+    let port_in_use = node.command(&["run"]).output().unwrap();
+    let text = String::from_utf8(port_in_use.stderr).unwrap();
+    assert!(!port_in_use.status.success() && text.contains("is another imirror"), "{text}");
+    let foreign_address = node.command(&["run"]).env("IMIRROR_LISTEN", "192.0.2.1:3142").output().unwrap();
+    let text = String::from_utf8(foreign_address.stderr).unwrap();
     assert!(text.contains("this machine does not have that address"), "{text}");
     let config = node.dir().join("wrong.toml");
     std::fs::write(&config, "name = \"a\"\nlisten_on = 1\n").unwrap();
-    let wrong = std::process::Command::new(imirror_tests::node::imirror_binary())
+    let invalid_config = std::process::Command::new(imirror_tests::node::imirror_binary())
         .args(["config", "check", "--config"])
         .arg(&config)
         .output()
         .unwrap();
-    let text = String::from_utf8(wrong.stderr).unwrap();
-    assert_eq!(wrong.status.code(), Some(2), "{text}");
+    let text = String::from_utf8(invalid_config.stderr).unwrap();
+    assert_eq!(invalid_config.status.code(), Some(2), "{text}");
     assert!(text.contains("wrong.toml:2: unknown key `listen_on`"), "{text}");
 }
 

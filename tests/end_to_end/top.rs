@@ -14,8 +14,8 @@ fn top_updates_live_and_restores_the_terminal() {
     let mut top = Terminal::start(&node.command(&["top"]), 80, 24);
     top.wait_for("live");
     assert!(top.is_raw());
-    for words in ["lab1", "Saved today", "Traffic by source, the last hour", "[Nodes 1]", "alive", "q quit"] {
-        top.wait_for(words);
+    for text in ["lab1", "Saved today", "Traffic by source, the last hour", "[Nodes 1]", "alive", "q quit"] {
+        top.wait_for(text);
     }
     // The display updates without a key press.
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));

@@ -39,11 +39,11 @@ fn client_uses_the_second_node_when_the_first_is_down() {
         [APT_DOWNLOAD_SCRIPT, DNF_DOWNLOAD_SCRIPT]
             .map(|download| client.shell(download).lines().last().map(String::from))
     };
-    let got = downloads();
+    let digests = downloads();
     nodes[first].kill();
-    assert_eq!(downloads(), got, "the digests of the packages");
+    assert_eq!(downloads(), digests, "the digests of the packages");
     // Simulate another network, where the origin is reachable and the nodes are not.
     client.shell(&format!("ip route del unreachable {server}; nft 'add table ip away; add chain ip away out {{ type filter hook output priority 0; }}'"));
     client.shell("nft add rule ip away out tcp dport 3142 drop");
-    assert_eq!(downloads(), got, "the client bypasses the nodes");
+    assert_eq!(downloads(), digests, "the client bypasses the nodes");
 }

@@ -12,7 +12,7 @@ use super::site::{configure_site_node, live_node_count, start_site_for_origins};
 /// Starts a site of two nodes. The cache of the second is a small file system of its own.
 fn site_with_small_disk(origin: &Origin) -> (Node, Node) {
     let addresses = [reserve_loopback_port(), reserve_loopback_port()];
-    let [mut peer, small] = [0, 1].map(|place| configure_site_node(place, &addresses, &[origin.address()], ""));
+    let [mut peer, small] = [0, 1].map(|index| configure_site_node(index, &addresses, &[origin.address()], ""));
     let namespace = Namespace::new();
     namespace.mount_tmpfs(&small.dir().join("cache"), "size=32m");
     let mut small = small.in_mount_namespace(namespace);

@@ -52,18 +52,18 @@ fn https_upstream_is_reachable_through_every_url_form() {
     let node = start_node_trusting(file.path(), &[origin.address()], "");
     let body = pseudo_random_bytes(1, 3_000_000);
     origin.put(DEB_PATH, Page::new(body.clone()));
-    let place = format!("{}{DEB_PATH}", origin.address());
+    let host_and_path = format!("{}{DEB_PATH}", origin.address());
     for (target, host) in [
-        (format!("/HTTPS///{place}"), node.address()),
-        (format!("http://HTTPS///{place}"), "HTTPS".into()),
-        (format!("https://{place}"), origin.address().into()),
+        (format!("/HTTPS///{host_and_path}"), node.address()),
+        (format!("http://HTTPS///{host_and_path}"), "HTTPS".into()),
+        (format!("https://{host_and_path}"), origin.address().into()),
     ] {
         let response = request(&node.address(), "GET", &target, &host, &[]);
         assert_eq!(response.status, 200, "{target}: {}", String::from_utf8_lossy(&response.body));
         assert!(response.body == body, "{target}");
     }
     assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len(), "three URL forms, one download");
-    let plain = node.get(&format!("http://{place}"));
+    let plain = node.get(&format!("http://{host_and_path}"));
     assert_ne!(plain.status, 200, "HTTPS content is not served for an HTTP URL");
 }
 
@@ -84,7 +84,7 @@ fn invalid_certificate_is_refused_with_advice_and_nothing_is_cached() {
             "SSL_CERT_FILE",
         ),
     ];
-    for (identity, what, advice) in failures {
+    for (identity, reason, advice) in failures {
         let origin = Origin::start_tls(identity);
         origin.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 10_000)));
         let node = start_node_trusting(file.path(), &[origin.address()], "");
@@ -92,7 +92,7 @@ fn invalid_certificate_is_refused_with_advice_and_nothing_is_cached() {
         // The second request gets the remembered failure, with the same explanation.
         for _ in 0..2 {
             let text = assert_failure(request(&node.address(), "GET", &path, &node.address(), &[]), 502);
-            assert!(text.contains(origin.address()) && text.contains(what) && text.contains(advice), "{text}");
+            assert!(text.contains(origin.address()) && text.contains(reason) && text.contains(advice), "{text}");
         }
         assert!(origin.requests(DEB_PATH).is_empty() && node.cached_object_paths().is_empty());
     }
@@ -153,35 +153,35 @@ fn redirect_target_is_cached_under_the_requested_url() {
         let response = node.get(&first.url(DEB_PATH));
         assert!(response.status == 200 && response.header("location").is_none() && response.body == body);
     }
-    let asked = second.requests("/there/a_1.0_amd64.deb");
-    assert_eq!(asked.len(), 2);
-    assert!(asked[1].headers.contains_key("if-none-match") && asked[1].sent == 0, "{:?}", asked[1]);
-    let stored = |url: &str| {
-        let looked_up = node.command(&["lookup", "--json", url]).output().unwrap();
-        let found: serde_json::Value = serde_json::from_slice(&looked_up.stdout).unwrap();
+    let requests = second.requests("/there/a_1.0_amd64.deb");
+    assert_eq!(requests.len(), 2);
+    assert!(requests[1].headers.contains_key("if-none-match") && requests[1].sent == 0, "{:?}", requests[1]);
+    let is_cached = |url: &str| {
+        let lookup = node.command(&["lookup", "--json", url]).output().unwrap();
+        let found: serde_json::Value = serde_json::from_slice(&lookup.stdout).unwrap();
         !found["stored"].is_null()
     };
-    assert!(stored(&first.url(DEB_PATH)) && !stored(&target));
+    assert!(is_cached(&first.url(DEB_PATH)) && !is_cached(&target));
     assert_eq!(node.get(&target).body, body);
 }
 
 #[test]
 fn redirect_to_a_forbidden_address_is_passed_to_the_client() {
-    let (open, inner) = (Origin::start(), Origin::start());
-    let node = Node::start(&[open.address()], "");
-    inner.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 1000)));
-    open.put(DEB_PATH, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(inner.url(DEB_PATH))));
-    let response = node.get(&open.url(DEB_PATH));
-    assert_eq!((response.status, response.header("location")), (302, Some(inner.url(DEB_PATH).as_str())));
-    assert!(inner.requests(DEB_PATH).is_empty() && node.cached_object_paths().is_empty());
+    let (allowed, forbidden) = (Origin::start(), Origin::start());
+    let node = Node::start(&[allowed.address()], "");
+    forbidden.put(DEB_PATH, Page::new(pseudo_random_bytes(1, 1000)));
+    allowed.put(DEB_PATH, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(forbidden.url(DEB_PATH))));
+    let response = node.get(&allowed.url(DEB_PATH));
+    assert_eq!((response.status, response.header("location")), (302, Some(forbidden.url(DEB_PATH).as_str())));
+    assert!(forbidden.requests(DEB_PATH).is_empty() && node.cached_object_paths().is_empty());
 }
 
-/// Starts a DNS server on loopback that resolves every name to 127.0.0.1, or never responds if `responses` is false.
+/// Starts a DNS server on loopback that resolves every name to 127.0.0.1, or never responds if `responds` is false.
 /// Returns its query counter.
-fn start_name_server(ip: [u8; 4], responses: bool) -> Arc<AtomicUsize> {
+fn start_name_server(ip: [u8; 4], responds: bool) -> Arc<AtomicUsize> {
     let socket = UdpSocket::bind(SocketAddr::from((ip, 53))).unwrap();
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = asked.clone();
+    let queries = Arc::new(AtomicUsize::new(0));
+    let count = queries.clone();
     std::thread::spawn(move || {
         let mut query = [0; 512];
         while let Ok((len, from)) = socket.recv_from(&mut query) {
@@ -195,12 +195,12 @@ fn start_name_server(ip: [u8; 4], responses: bool) -> Arc<AtomicUsize> {
             if is_ipv4 {
                 response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 127, 0, 0, 1]);
             }
-            if responses {
+            if responds {
                 socket.send_to(&response, from).unwrap();
             }
         }
     });
-    asked
+    queries
 }
 
 #[test]
@@ -275,12 +275,12 @@ fn wrong_or_missing_parent_proxy_password_gets_502_with_an_explanation() {
     let file = ca_bundle(&[&authority]);
     let squid = Squid::start("lab", "secret");
     let allow = [plain.address(), secure.address()];
-    for (who, wants) in [("lab:wrong@", "rejected the user name and password"), ("", "USER:PASSWORD")] {
-        let node = start_node_trusting(file.path(), &allow, &format!("proxy = \"http://{who}{}\"\n", squid.address()));
+    for (credentials, advice) in [("lab:wrong@", "rejected the user name and password"), ("", "USER:PASSWORD")] {
+        let node = start_node_trusting(file.path(), &allow, &format!("proxy = \"http://{credentials}{}\"\n", squid.address()));
         for origin in [&plain, &secure] {
             let text = assert_failure(node.get(&origin.url(DEB_PATH)), 502);
             assert!(text.contains(&format!("the parent proxy {}", squid.address())), "{text}");
-            assert!(text.contains(wants) && text.contains("407"), "{text}");
+            assert!(text.contains(advice) && text.contains("407"), "{text}");
         }
         assert!(node.cached_object_paths().is_empty() && !node.log().contains("wrong"));
     }
@@ -304,17 +304,17 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     let mut client = Connection::open(&node.address());
     client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(DEB_PATH), origin.address()));
     let (status, _) = client.read_head().unwrap();
-    let mut got = client.read(900_000);
-    assert_eq!((status, got.len()), (200, 900_000));
+    let mut received = client.read(900_000);
+    assert_eq!((status, received.len()), (200, 900_000));
     squid.stop();
     origin.release_stalled_responses();
     squid.run();
-    got.extend(client.read(body.len() - got.len()));
-    assert!(got == body, "{} bytes", got.len());
-    let asked = origin.requests(DEB_PATH);
-    let range = &asked.last().unwrap().headers["range"];
+    received.extend(client.read(body.len() - received.len()));
+    assert!(received == body, "{} bytes", received.len());
+    let requests = origin.requests(DEB_PATH);
+    let range = &requests.last().unwrap().headers["range"];
     let from: usize = range.trim_start_matches("bytes=").trim_end_matches('-').parse().unwrap();
-    assert!(asked.len() == 2 && from >= 900_000, "the download was resumed: {range}");
+    assert!(requests.len() == 2 && from >= 900_000, "the download was resumed: {range}");
 }
 
 #[test]

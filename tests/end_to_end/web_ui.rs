@@ -70,8 +70,8 @@ fn start_busy_node() -> (Origin, Node, Connection) {
         assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);
     }
     assert_eq!(node.get("http://127.0.0.1:9/pool/lost_1_amd64.deb").status, 403);
-    let waiting = Page::new(pseudo_random_bytes(2, 6_000_000)).with_misbehaviour(Misbehaviour::StallAt(2_000_000));
-    origin.put("/pool/linux-image-6.12_amd64.deb", waiting);
+    let stalled_page = Page::new(pseudo_random_bytes(2, 6_000_000)).with_misbehaviour(Misbehaviour::StallAt(2_000_000));
+    origin.put("/pool/linux-image-6.12_amd64.deb", stalled_page);
     let mut download = Connection::open(&node.address());
     let url = origin.url("/pool/linux-image-6.12_amd64.deb");
     download.send(&format!("GET {url} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address()));
@@ -98,24 +98,24 @@ fn any_node_shows_the_activity_of_its_peers() {
     assert_eq!(download.read(1_500_000).len(), 1_500_000);
 
     // The idle node shows its peer's activity even without JavaScript.
-    let own = |path| site[0].request("GET", path, &site[0].address(), &[]).body;
-    let page = || String::from_utf8(own("/-/")).unwrap();
+    let get_from_first_node = |path| site[0].request("GET", path, &site[0].address(), &[]).body;
+    let page = || String::from_utf8(get_from_first_node("/-/")).unwrap();
     site[0].wait_for(|| page().contains("linux-image-6.12_amd64.deb"));
-    let shown = page();
+    let html = page();
     for part in [">To</th>", "lab2</td>", "lost_1_amd64.deb", "<small>at lab2</small>", "Requests today"] {
-        assert!(shown.contains(part), "{part}: {shown}");
+        assert!(html.contains(part), "{part}: {html}");
     }
-    let told = || {
+    let peer_status = || {
         let status = site[0].status();
         assert_eq!(status["flights"], serde_json::json!([]));
         status["site"]["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "lab2").unwrap().clone()
     };
     // The node adds a response to its statistics when the response ends, which can be after the client has received all
     // of it.
-    let bytes = || told()["report"]["history"]["today"]["bytes_to_clients"].as_u64();
+    let bytes = || peer_status()["report"]["history"]["today"]["bytes_to_clients"].as_u64();
     site[0].wait_for(|| bytes() >= Some(4 * 3_000_000));
-    assert_eq!(told()["report"]["flights"][0]["readers"], 1, "{}", told());
-    let history: serde_json::Value = serde_json::from_slice(&own("/-/api/history?span=month")).unwrap();
+    assert_eq!(peer_status()["report"]["flights"][0]["readers"], 1, "{}", peer_status());
+    let history: serde_json::Value = serde_json::from_slice(&get_from_first_node("/-/api/history?span=month")).unwrap();
     let upstream = |rates: &serde_json::Value| rates.as_array().unwrap().iter().any(|rate| rate.as_u64() > Some(0));
     assert!(upstream(&history["upstream"]), "{history}");
 
@@ -155,9 +155,9 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     browser.open(&format!("{url}activity"));
     browser.wait_for("document.querySelector('#plot canvas')");
     for span in ["days", "month", "hour"] {
-        let drawn = "document.querySelector('#plot canvas')";
-        browser.eval(&format!("window.before = {drawn}; document.querySelector('[data-span={span}]').click()"));
-        browser.wait_for(&format!("{drawn} && {drawn} !== window.before"));
+        let canvas = "document.querySelector('#plot canvas')";
+        browser.eval(&format!("window.before = {canvas}; document.querySelector('[data-span={span}]').click()"));
+        browser.wait_for(&format!("{canvas} && {canvas} !== window.before"));
         assert_eq!(browser.eval(&format!("document.querySelector('[data-span={span}]').ariaPressed")), "true");
     }
     // The first tab stop is a link that skips the navigation.
@@ -167,9 +167,9 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     browser.press_key("Enter");
     assert_eq!(browser.eval("document.activeElement.id"), "main");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
-    let own = format!("http://{}/", node.address());
-    let elsewhere: Vec<String> = browser.requested_urls().into_iter().filter(|url| !url.starts_with(&own)).collect();
-    assert_eq!(elsewhere, Vec::<String>::new());
+    let node_url = format!("http://{}/", node.address());
+    let foreign_urls: Vec<String> = browser.requested_urls().into_iter().filter(|url| !url.starts_with(&node_url)).collect();
+    assert_eq!(foreign_urls, Vec::<String>::new());
     assert!(browser.requested_urls().len() >= 6);
     browser.open(&url);
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
@@ -259,7 +259,7 @@ fn setup_page_shows_the_node_address_that_the_browser_used() {
 #[test]
 fn web_ui_responses_have_strict_security_headers() {
     let node = Node::start(&[], "");
-    let own = node.address();
+    let host = node.address();
     for path in [
         "/-/",
         "/-/clients",
@@ -272,15 +272,15 @@ fn web_ui_responses_have_strict_security_headers() {
         "/-/assets/page.js",
         "/-/metrics",
     ] {
-        let response = node.request("GET", path, &own, &[]);
+        let response = node.request("GET", path, &host, &[]);
         assert_eq!(response.status, 200, "{path}");
         let policy = response.header("content-security-policy").unwrap();
         assert!(policy.starts_with("default-src 'none'; script-src 'self'; style-src 'self';"), "{policy}");
         assert!(!policy.contains("unsafe") && policy.contains("frame-ancestors 'none'"));
         assert_eq!(response.header("x-content-type-options"), Some("nosniff"));
-        assert_eq!(node.request("HEAD", path, &own, &[]).status, 200);
+        assert_eq!(node.request("HEAD", path, &host, &[]).status, 200);
         for method in ["POST", "PUT", "DELETE"] {
-            assert!([404, 405].contains(&node.request(method, path, &own, &[]).status), "{method} {path}");
+            assert!([404, 405].contains(&node.request(method, path, &host, &[]).status), "{method} {path}");
         }
     }
     // A foreign host name can indicate DNS rebinding. The node redirects, and a foreign script cannot read the redirect
@@ -297,13 +297,13 @@ fn web_ui_responses_have_strict_security_headers() {
     ] {
         assert_eq!(node.request("GET", path, "evil.example.org", &[]).status, 307, "{path}");
     }
-    assert_eq!(node.request("POST", "/-/api/events", &own, &[]).status, 405);
-    assert_eq!(node.request("GET", "/-/api/history?span=year", &own, &[]).status, 400);
-    let script = node.request("GET", "/-/assets/page.js", &own, &[]);
-    let tag = format!("If-None-Match: {}", script.header("etag").unwrap());
-    let again = node.request("GET", "/-/assets/page.js", &own, &[&tag]);
+    assert_eq!(node.request("POST", "/-/api/events", &host, &[]).status, 405);
+    assert_eq!(node.request("GET", "/-/api/history?span=year", &host, &[]).status, 400);
+    let script = node.request("GET", "/-/assets/page.js", &host, &[]);
+    let condition = format!("If-None-Match: {}", script.header("etag").unwrap());
+    let again = node.request("GET", "/-/assets/page.js", &host, &[&condition]);
     assert_eq!((again.status, again.body.len()), (304, 0));
-    assert!(node.request("GET", "/-/assets/uplot.LICENSE", &own, &[]).body.starts_with(b"The MIT License"));
+    assert!(node.request("GET", "/-/assets/uplot.LICENSE", &host, &[]).body.starts_with(b"The MIT License"));
 }
 
 #[test]
@@ -314,17 +314,17 @@ fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
         let mut connection = Connection::open(&node.address());
         connection.send(&format!("GET /-/api/events HTTP/1.1\r\nHost: {}\r\n\r\n", node.address()));
         let (status, headers) = connection.read_head().unwrap();
-        let kind = headers.into_iter().find(|(name, _)| name == "content-type").unwrap().1;
-        (connection, status, kind)
+        let content_type = headers.into_iter().find(|(name, _)| name == "content-type").unwrap().1;
+        (connection, status, content_type)
     };
     let mut listeners = Vec::new();
     loop {
-        let (connection, status, kind) = listen();
+        let (connection, status, content_type) = listen();
         if status != 200 {
             assert_eq!(status, 503, "the client is told to retry later");
             break;
         }
-        assert_eq!(kind, "text/event-stream");
+        assert_eq!(content_type, "text/event-stream");
         listeners.push(connection);
         assert!(listeners.len() < 1000);
     }
@@ -385,9 +385,9 @@ fn empty_web_ui_shows_the_setup_command() {
 fn month_of_history_in_the_previous_format() -> Vec<u8> {
     let record = |start: u64, hit: u64, miss: u64| {
         let numbers = [start, 0, hit, 0, miss, hit + miss, 0, 20, 15, 5, 0, 1000];
-        let headers: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
-        let sum = blake3::hash(&[b"imirror history 1", &headers[..]].concat());
-        [headers, sum.as_bytes()[..8].to_vec()].concat()
+        let fields: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
+        let sum = blake3::hash(&[b"imirror history 1", &fields[..]].concat());
+        [fields, sum.as_bytes()[..8].to_vec()].concat()
     };
     let now = unix_seconds();
     let mut file = [record(1, 60 << 30, 20 << 30), record(2, 60 << 30, 20 << 30)].concat();
@@ -399,8 +399,8 @@ fn month_of_history_in_the_previous_format() -> Vec<u8> {
             // Traffic is higher during working hours.
             let hour = start / 3600 % 24;
             let busy = if (8..18).contains(&hour) { 100_000 * (hour - 6) } else { 5000 };
-            let place = ring + (start / step % len) as usize * 104;
-            file[place..place + 104].copy_from_slice(&record(start, busy * step, busy * step / 4));
+            let offset = ring + (start / step % len) as usize * 104;
+            file[offset..offset + 104].copy_from_slice(&record(start, busy * step, busy * step / 4));
         }
     }
     file
@@ -457,10 +457,10 @@ fn bandwidth_savings_of_a_departed_node_are_still_counted() {
     nodes[1].wait_for(|| saved_bytes(&nodes[1]) >= 5_000_000);
     assert_eq!([saved_bytes(&nodes[0]), saved_bytes(&nodes[1])], [5_000_000; 2]);
     // Both nodes report the same object count for each node.
-    let objects = |node: &Node, of: &str| {
+    let objects = |node: &Node, name: &str| {
         let status = node.status();
         let all = status["site"]["nodes"].as_array().unwrap();
-        all.iter().find(|node| node["name"] == of).unwrap()["objects"].clone()
+        all.iter().find(|node| node["name"] == name).unwrap()["objects"].clone()
     };
     nodes[0].wait_for(|| objects(&nodes[0], "lab2") == objects(&nodes[1], "lab2"));
 }
@@ -473,9 +473,9 @@ fn bandwidth_savings_survive_a_restart() {
     node.stop();
     node.run();
     let history = &node.status()["history"];
-    for since in ["today", "total"] {
-        assert!(history[since]["bytes_to_clients"].as_u64() >= Some(12_000_000), "{history}");
-        assert!(history[since]["bytes_from_upstream"].as_u64() < Some(9_000_000), "{history}");
+    for period in ["today", "total"] {
+        assert!(history[period]["bytes_to_clients"].as_u64() >= Some(12_000_000), "{history}");
+        assert!(history[period]["bytes_from_upstream"].as_u64() < Some(9_000_000), "{history}");
     }
     assert_eq!(history["total"]["hits"], 3);
     let response = node.request("GET", "/-/api/history?span=month", &node.address(), &[]);

@@ -33,8 +33,8 @@ tc qdisc replace dev br1 root tbf rate 16mbit burst 16kb latency 50ms";
 
 /// Returns the bytes that have crossed the slow link to the second building (the annex) in both directions.
 fn bytes_on_slow_link(lan: &Lan) -> u64 {
-    let shown: serde_json::Value = serde_json::from_str(&lan.shell("ip -json -stats link show dev br1", &[])).unwrap();
-    ["rx", "tx"].iter().map(|direction| shown[0]["stats64"][direction]["bytes"].as_u64().unwrap()).sum()
+    let statistics: serde_json::Value = serde_json::from_str(&lan.shell("ip -json -stats link show dev br1", &[])).unwrap();
+    ["rx", "tx"].iter().map(|direction| statistics[0]["stats64"][direction]["bytes"].as_u64().unwrap()).sum()
 }
 
 fn imirror_why_output(node: &Node, name: &str) -> String {
@@ -43,7 +43,7 @@ fn imirror_why_output(node: &Node, name: &str) -> String {
 
 fn start_nodes(lan: &Lan, settings: &[&str]) -> Vec<Node> {
     let site: Vec<Node> =
-        settings.iter().enumerate().map(|(place, more)| start_node(lan, place, SITE_TOKEN, more)).collect();
+        settings.iter().enumerate().map(|(index, more)| start_node(lan, index, SITE_TOKEN, more)).collect();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == settings.len()));
     site
 }
@@ -73,9 +73,9 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
     });
 
     let before = bytes_on_slow_link(&lan);
-    let install = |place: usize| {
-        let (proxy, home) = (format!("http://{}", site[place].address()), dir.path().join(format!("client{place}")));
-        assert!(lan.host(place).run_in_network_namespace(|| apt_get(&origin.url(""), &proxy, &home)) == package);
+    let install = |index: usize| {
+        let (proxy, client_dir) = (format!("http://{}", site[index].address()), dir.path().join(format!("client{index}")));
+        assert!(lan.host(index).run_in_network_namespace(|| apt_get(&origin.url(""), &proxy, &client_dir)) == package);
     };
     std::thread::scope(|scope| {
         scope.spawn(|| install(1));
@@ -85,8 +85,8 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
     let copies = (bytes_on_slow_link(&lan) - before) as f64 / package.len() as f64;
     assert!((1.0..1.5).contains(&copies), "{copies} copies crossed the thin link");
     assert_eq!(origin.body_bytes_sent(DEB_PATH), package.len());
-    let explained = imirror_why_output(&site[0], "imirror-hello");
-    assert!(explained.contains("fetched through lab1 in zone lab1"), "{explained}");
+    let explanation = imirror_why_output(&site[0], "imirror-hello");
+    assert!(explanation.contains("fetched through lab1 in zone lab1"), "{explanation}");
 }
 
 #[test]
@@ -101,8 +101,8 @@ fn zone_without_an_uplink_downloads_through_another_zone() {
     let url = origin.url(RPM_PATH);
     assert!(site[1].get(&url).body == body && site[0].get(&url).body == body);
     assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
-    let explained = imirror_why_output(&site[1], &url);
-    assert!(explained.contains("read from lab1 in zone main, because upstream did not respond"), "{explained}");
+    let explanation = imirror_why_output(&site[1], &url);
+    assert!(explanation.contains("read from lab1 in zone main, because upstream did not respond"), "{explanation}");
     assert_eq!(site[1].get(&origin.url("/Packages/missing-1-1.x86_64.rpm")).status, 504);
 }
 
@@ -120,8 +120,8 @@ fn node_without_the_metadata_shares_the_download_of_a_node_that_has_it() {
         // `imirror why` shows the package once the node has parsed the package index. From then on, the node knows the
         // package's digest.
         site[0].wait_for(|| imirror_why_output(&site[0], "imirror-hello").contains("imirror-hello_1.0_all.deb"));
-        let clients = [first, second].map(|place| {
-            let mut client = send_get_without_reading(&site[place], &origin.url(DEB_PATH));
+        let clients = [first, second].map(|index| {
+            let mut client = send_get_without_reading(&site[index], &origin.url(DEB_PATH));
             assert!(client.read_head().is_some() && client.read(100_000) == package[..100_000]);
             client
         });

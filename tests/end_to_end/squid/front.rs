@@ -67,10 +67,10 @@ fn start_central_squid(squid: &mut Squid, central: SocketAddr) {
 #[test]
 fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
     let origin = Origin::start();
-    for by in ["proxy-protocol", "x-forwarded-for"] {
+    for forwarding in ["proxy-protocol", "x-forwarded-for"] {
         let central = reserve_loopback_port();
         let (node, listen) =
-            start_node_in_front_of_proxy(&origin, &central.to_string(), &format!("client_address = \"{by}\"\n"));
+            start_node_in_front_of_proxy(&origin, &central.to_string(), &format!("client_address = \"{forwarding}\"\n"));
         let mut squid = configure_central_squid(&node, central.port());
         start_central_squid(&mut squid, central);
         origin.put("/news", Page::new(b"news".to_vec()));
@@ -101,7 +101,7 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
         }
         drop(client);
         let logged = squid.wait_for_log_entry(&origin.url("/news"), 5);
-        assert_eq!((&*logged[2], &*logged[7]), ("127.0.0.9", "anna"), "{by}");
+        assert_eq!((&*logged[2], &*logged[7]), ("127.0.0.9", "anna"), "{forwarding}");
         assert!(!squid.read_file("access.log").contains(".deb"));
         assert!(origin.requests(&numbered_package_path(1))[0].headers["via"].contains("(imirror)"));
         origin.remove(&numbered_package_path(1));
@@ -145,14 +145,14 @@ impl FakeCentralProxy {
     fn accept(&self, sent: &str) -> (TcpStream, String) {
         let (mut stream, _) = self.0.accept().unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        let mut introduction = Vec::new();
-        while !introduction.ends_with(b"\r\n") {
+        let mut proxy_header = Vec::new();
+        while !proxy_header.ends_with(b"\r\n") {
             let mut byte = [0];
             stream.read_exact(&mut byte).unwrap();
-            introduction.extend(byte);
+            proxy_header.extend(byte);
         }
         assert_next_bytes(&mut stream, sent);
-        (stream, String::from_utf8(introduction).unwrap())
+        (stream, String::from_utf8(proxy_header).unwrap())
     }
 }
 
@@ -167,7 +167,7 @@ fn assert_next_bytes(stream: &mut TcpStream, text: &str) {
 fn relayed_traffic_is_forwarded_byte_for_byte() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
-    for (request, response, more) in [
+    for (request, response, following_bytes) in [
         (
             "GET ftp://example.org/pub/ HTTP/1.1\r\nhOST:example.org\r\n\r\n",
             "HTTP/1.1 200 Gatewaying\r\n\r\n<html>",
@@ -193,14 +193,14 @@ fn relayed_traffic_is_forwarded_byte_for_byte() {
     ] {
         let mut client = connect_from(CLIENT_IP, listen);
         client.write_all(request.as_bytes()).unwrap();
-        let (mut squid, introduction) = central.accept(request);
+        let (mut squid, proxy_header) = central.accept(request);
         let expected =
             format!("PROXY TCP4 127.0.0.9 127.0.0.1 {} {}\r\n", client.local_addr().unwrap().port(), listen.port());
-        assert_eq!(introduction, expected);
+        assert_eq!(proxy_header, expected);
         squid.write_all(response.as_bytes()).unwrap();
         assert_next_bytes(&mut client, response);
-        client.write_all(more.as_bytes()).unwrap();
-        assert_next_bytes(&mut squid, more);
+        client.write_all(following_bytes.as_bytes()).unwrap();
+        assert_next_bytes(&mut squid, following_bytes);
         drop(squid);
         assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "closing one connection closes the other");
     }
@@ -237,12 +237,12 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
     let body = publish_numbered_package(&origin, 1);
-    let ask = |url: &str| get(&mut Connection::from_stream(connect_from(CLIENT_IP, listen)), url, "");
+    let get_on_new_connection = |url: &str| get(&mut Connection::from_stream(connect_from(CLIENT_IP, listen)), url, "");
     std::thread::scope(|scope| {
-        let asked = scope.spawn(|| ask("http://example.org/"));
+        let request_thread = scope.spawn(|| get_on_new_connection("http://example.org/"));
         // Close the connection without a response, as Squid does for an unknown node.
         drop(central.0.accept().unwrap());
-        let response = asked.join().unwrap();
+        let response = request_thread.join().unwrap();
         let text = String::from_utf8_lossy(&response.body);
         assert!(response.status == 502 && text.contains("squid-config --kind front"), "{response:?} {text}");
     });
@@ -255,10 +255,10 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
     assert_eq!(squid.read(&mut [0]).unwrap_or(0), 0);
     let address = central.address();
     drop((central, squid));
-    let response = ask("http://example.org/");
+    let response = get_on_new_connection("http://example.org/");
     let text = String::from_utf8_lossy(&response.body);
     assert!(response.status == 502 && text.contains(&address) && text.contains("refused"), "{response:?} {text}");
-    assert_body(&ask(&origin.url(&numbered_package_path(1))), &body);
+    assert_body(&get_on_new_connection(&origin.url(&numbered_package_path(1))), &body);
     assert!(node.status()["errors"].to_string().contains(&address));
 }
 
@@ -267,19 +267,19 @@ fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (_node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "login_for_packages = true\n");
     let body = publish_numbered_package(&origin, 1);
-    let silent = get(
+    let timed_out = get(
         &mut Connection::from_stream(connect_from(CLIENT_IP, listen)),
         &origin.url(&numbered_package_path(1)),
         PROXY_LOGIN_HEADER,
     );
-    assert!(silent.status == 504 && String::from_utf8_lossy(&silent.body).contains("did not respond"), "{silent:?}");
+    assert!(timed_out.status == 504 && String::from_utf8_lossy(&timed_out.body).contains("did not respond"), "{timed_out:?}");
     let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     std::thread::scope(|scope| {
-        let asked = scope.spawn(|| get(&mut client, &origin.url(&numbered_package_path(1)), PROXY_LOGIN_HEADER));
+        let request_thread = scope.spawn(|| get(&mut client, &origin.url(&numbered_package_path(1)), PROXY_LOGIN_HEADER));
         let _hanging = central.0.accept().unwrap();
         let (mut squid, _) = central.accept(&format!("GET {}", origin.url(&numbered_package_path(1))));
         squid.write_all(b"HTTP/1.1 504 Not cached\r\nContent-Length: 0\r\n\r\n").unwrap();
-        assert_body(&asked.join().unwrap(), &body);
+        assert_body(&request_thread.join().unwrap(), &body);
         let ended = squid.read_to_end(&mut Vec::new());
         assert!(ended.is_ok(), "the connection is closed when it is no longer needed: {ended:?}");
     });
@@ -305,12 +305,12 @@ fn node_survives_a_squid_restart_and_doctor_reports_a_misconfigured_squid() {
     assert!(doctor().contains(&format!("{central} accepts this node")), "{}", doctor());
 
     squid.stop();
-    for (port, why) in [("", "rejected the forwarded client address"), (" require-proxy-header", "without a response")]
+    for (port, reason) in [("", "rejected the forwarded client address"), (" require-proxy-header", "without a response")]
     {
         squid.configure(&format!("http_port {central}{port}\nhttp_access allow all\n"));
         start_central_squid(&mut squid, central);
         let output = doctor();
-        assert!(output.contains(why) && output.contains("squid-config --kind front"), "{output}");
+        assert!(output.contains(reason) && output.contains("squid-config --kind front"), "{output}");
         squid.stop();
     }
 }
@@ -319,10 +319,10 @@ fn node_survives_a_squid_restart_and_doctor_reports_a_misconfigured_squid() {
 fn node_keeps_serving_after_clients_disconnect_mid_request() {
     let (origin, central) = (Origin::start(), FakeCentralProxy::new());
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
-    let half = "POST http://a/ HTTP/1.1\r\nContent-Length: 9\r\n\r\nabc";
+    let partial_request = "POST http://a/ HTTP/1.1\r\nContent-Length: 9\r\n\r\nabc";
     let mut client = connect_from(CLIENT_IP, listen);
-    client.write_all(half.as_bytes()).unwrap();
-    let (mut squid, _) = central.accept(half);
+    client.write_all(partial_request.as_bytes()).unwrap();
+    let (mut squid, _) = central.accept(partial_request);
     drop(client);
     assert_eq!(squid.read(&mut [0]).unwrap_or(0), 0, "the central proxy sees the connection close");
 
@@ -345,14 +345,14 @@ fn node_keeps_serving_after_clients_disconnect_mid_request() {
 #[test]
 fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
     let origin = Origin::start();
-    for by in ["proxy-protocol", "x-forwarded-for"] {
-        let ((one, other), by) =
-            ((reserve_loopback_port(), reserve_loopback_port()), format!("client_address = \"{by}\"\n"));
-        let config = |listen: SocketAddr, central: SocketAddr| {
-            let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{by}");
+    for forwarding in ["proxy-protocol", "x-forwarded-for"] {
+        let ((one, other), forwarding) =
+            ((reserve_loopback_port(), reserve_loopback_port()), format!("client_address = \"{forwarding}\"\n"));
+        let start_node = |listen: SocketAddr, central: SocketAddr| {
+            let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{forwarding}");
             Node::start(&[origin.address()], &section)
         };
-        let _nodes = (config(one, other), config(other, one));
+        let _nodes = (start_node(one, other), start_node(other, one));
         let response = get(&mut Connection::from_stream(connect_from(CLIENT_IP, one)), "http://example.org/", "");
         let text = String::from_utf8_lossy(&response.body);
         assert!(response.status == 508 && text.contains("[central_proxy] address"), "{response:?} {text}");
