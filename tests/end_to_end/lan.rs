@@ -153,7 +153,7 @@ fn node_with_privacy_addresses_reports_its_stable_address() {
     let mut node =
         Node::on_host(lan.host(0), "lab1", "").wrapped_in(&["unshare", "--mount", "sh", "-ec", confined, "sh"]);
     node.run();
-    node.wait_for_log("curl -fsS --connect-timeout 5 http://[fd77::1]:3142/-/setup");
+    node.wait_for_log("curl -fsS --connect-timeout 5 'http://[fd77::1]:3142/-/setup'");
 }
 
 #[test]
