@@ -99,7 +99,10 @@ fn write_package(out: &mut String, i: usize) {
     let version_attributes = format!(" flags=\"EQ\" epoch=\"0\" ver=\"{}.{}~rc1\" rel=\"3.fc41\"", i % 20, i % 7);
     let provides: String = (0..8)
         .map(|n| entry(format!("lib{i}.so.{n}(VERS_{n}.0)(64bit)"), ""))
-        .chain([entry(format!("package-{i}"), &version_attributes), entry(format!("package-{i}(x86-64)"), &version_attributes)])
+        .chain([
+            entry(format!("package-{i}"), &version_attributes),
+            entry(format!("package-{i}(x86-64)"), &version_attributes),
+        ])
         .collect();
     // Each package depends on a few common packages and on several others.
     let requires: String = (1..12)

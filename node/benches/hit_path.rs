@@ -265,7 +265,7 @@ fn select_ranges(bencher: Bencher<'_, '_>, count: u64) {
 #[divan::bench(args = [false, true])]
 fn count_and_log_a_request(bencher: Bencher<'_, '_>, with_access_log: bool) {
     let path = NODE.dir.path().join("access.log");
-    let log = with_access_log.then(|| AccessLog::open(config::AccessLog::Squid, &path).unwrap().unwrap());
+    let log = with_access_log.then(|| AccessLog::open(config::AccessLogFormat::Squid, &path).unwrap().unwrap());
     let telemetry = Telemetry::new(log);
     let record = AccessRecord {
         finished: NODE.clock.now(),

@@ -92,7 +92,8 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
                 _ => receive_object(&connection, size).await,
             }
             let seconds = start.elapsed().as_secs_f64();
-            let (receiver_cpu, sender_cpu) = (cpu_time() - receiver_cpu, server_cpu_time(&connection).await - sender_cpu);
+            let (receiver_cpu, sender_cpu) =
+                (cpu_time() - receiver_cpu, server_cpu_time(&connection).await - sender_cpu);
             let gb = size as f64 / 1e9;
             println!(
                 "{round} {:8} {:.2} GB/s; CPU seconds per GB: {:.2} to send, {:.2} to receive",

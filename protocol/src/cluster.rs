@@ -452,7 +452,9 @@ impl Cluster {
     /// Sends the delayed download lease requests to the nodes that grant the leases. The requests stay queued while
     /// this node is still waiting for its peers after a start or a suspension, unless the queue is full.
     fn send_delayed_lease_requests(&mut self) {
-        if self.delayed_lease_requests.is_empty() || (self.is_awaiting_peer_state() && self.delayed_lease_requests.len() < DELAYED_LEASE_REQUESTS_MAX) {
+        if self.delayed_lease_requests.is_empty()
+            || (self.is_awaiting_peer_state() && self.delayed_lease_requests.len() < DELAYED_LEASE_REQUESTS_MAX)
+        {
             return;
         }
         for (key, broken, details) in core::mem::take(&mut self.delayed_lease_requests) {
@@ -476,7 +478,8 @@ impl Cluster {
         if self.now >= self.delay_leases_until || !self.dialler.has_untried_address() {
             return false;
         }
-        let lacks_peer_state = |member: &NodeId| !self.peers.has_sent_status(*member) || !self.replicas.is_up_to_date(*member);
+        let lacks_peer_state =
+            |member: &NodeId| !self.peers.has_sent_status(*member) || !self.replicas.is_up_to_date(*member);
         !self.has_member_list || self.membership.live_members().keys().any(lacks_peer_state)
     }
 

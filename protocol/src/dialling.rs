@@ -145,7 +145,9 @@ impl Dialler {
 
     /// Schedules a quick retry of all known addresses of a peer whose connection was lost.
     pub(crate) fn schedule_redial(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
-        self.update_dial_state_of(peer, |candidate| candidate.next_dial_at = now + random.jitter(FIRST_REDIAL_DELAY / 4));
+        self.update_dial_state_of(peer, |candidate| {
+            candidate.next_dial_at = now + random.jitter(FIRST_REDIAL_DELAY / 4)
+        });
     }
 
     /// Records a failed dial and schedules a retry. Returns the peer that was expected at `address`.
@@ -193,7 +195,9 @@ impl Dialler {
     /// connected peers. Calling this occasionally is enough.
     pub(crate) fn expire_stale_addresses(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
         let stale = |candidate: &DialCandidate| {
-            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.last_reported_at) >= PEER_ADDRESS_TTL
+            !candidate.seed
+                && !candidate.peer.is_some_and(&connected)
+                && now.since(candidate.last_reported_at) >= PEER_ADDRESS_TTL
         };
         let stale = self.candidates.iter().filter(|(_, candidate)| stale(candidate)).map(|(address, _)| *address);
         stale.collect::<Vec<_>>().into_iter().for_each(|address| self.set_dial_candidate(address, None));
@@ -238,7 +242,12 @@ impl Dialler {
     fn next_dial_time(&self, now: Instant, peer: NodeId) -> Option<Instant> {
         let belongs_to_peer =
             |address: &SocketAddr| self.candidates.get(address).is_some_and(|existing| existing.peer == Some(peer));
-        let remaining = self.in_progress.iter().filter(|(address, _)| belongs_to_peer(address)).map(|(_, until)| until.since(now)).max()?;
+        let remaining = self
+            .in_progress
+            .iter()
+            .filter(|(address, _)| belongs_to_peer(address))
+            .map(|(_, until)| until.since(now))
+            .max()?;
         let wait = (remaining + NEXT_ADDRESS_DIAL_DELAY).saturating_sub(DIAL_TIMEOUT);
         (!wait.is_zero()).then(|| now + wait)
     }
@@ -265,7 +274,8 @@ impl Dialler {
             Some(candidate) => self.candidates.insert(address, candidate),
             None => self.candidates.remove(&address),
         };
-        let (previous, peer) = (previous.and_then(|previous| previous.peer), candidate.and_then(|candidate| candidate.peer));
+        let (previous, peer) =
+            (previous.and_then(|previous| previous.peer), candidate.and_then(|candidate| candidate.peer));
         if previous != peer {
             if let Some(previous) = previous
                 && let Some(addresses) = self.peer_addresses.get_mut(&previous)
@@ -397,9 +407,8 @@ mod tests {
     #[test]
     fn addresses_of_one_peer_are_staggered_until_one_connects() {
         let (mut dialler, peer) = (Dialler::default(), NodeId([9; 16]));
-        (1..=3).for_each(|number| {
-            dialler.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), Some(peer))
-        });
+        (1..=3)
+            .for_each(|number| dialler.add_discovered_address(instant_at(0), OWN_NODE_ID, address(number), Some(peer)));
         assert_eq!(dialler.start_due_dials(instant_at(0), |_| false).len(), 1);
         assert_eq!(dialler.deadline(), Some(instant_at(0) + NEXT_ADDRESS_DIAL_DELAY));
         let second = dialler.start_due_dials(instant_at(250), |_| false);

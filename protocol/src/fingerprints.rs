@@ -180,7 +180,12 @@ impl Page {
     /// Builds a page from the form in which peers send it. `counts` has the number of fingerprints in each bucket, and
     /// `remainders` has the fingerprints as little-endian 16-bit values. Returns `None` if the parts are inconsistent
     /// with each other or with `dimensions`.
-    pub fn from_wire_fields(dimensions: TableDimensions, counts: &[u8], remainders: &[u8], checksum: u64) -> Option<Self> {
+    pub fn from_wire_fields(
+        dimensions: TableDimensions,
+        counts: &[u8],
+        remainders: &[u8],
+        checksum: u64,
+    ) -> Option<Self> {
         let total: usize = counts.iter().map(|count| usize::from(*count)).sum();
         let has_valid_bucket_count = counts.len() == usize::from(dimensions.buckets) || counts.is_empty();
         if !has_valid_bucket_count || total * 2 != remainders.len() {

@@ -164,7 +164,8 @@ impl SharedRevalidations {
     /// Handles the timeouts of this node's queries whether another node has recently revalidated an object. This node
     /// then revalidates each such object with upstream itself.
     pub(crate) fn handle_query_timeouts(&mut self, now: Instant, out: &mut Outbox) {
-        let timed_out: Vec<Key> = self.pending.iter().filter(|(_, (_, until))| *until <= now).map(|(key, _)| *key).collect();
+        let timed_out: Vec<Key> =
+            self.pending.iter().filter(|(_, (_, until))| *until <= now).map(|(key, _)| *key).collect();
         for key in timed_out {
             self.pending.remove(&key);
             out.push(Output::Revalidate(key));
@@ -212,7 +213,8 @@ impl SharedRevalidations {
         if let Some((version, at, by)) = state.last_result.filter(|(_, at, _)| now.since(*at) <= age) {
             return FreshnessResponse::Known { version, age: millis_rounded_up(now.since(at)), by };
         }
-        let is_other_node_revalidating = state.revalidator.is_some_and(|(node, until)| node != requester && now < until);
+        let is_other_node_revalidating =
+            state.revalidator.is_some_and(|(node, until)| node != requester && now < until);
         if is_other_node_revalidating && state.waiting.len() < WAITERS_PER_REVALIDATION_MAX {
             if !state.waiting.contains(&requester) {
                 state.waiting.push(requester);

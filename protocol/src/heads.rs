@@ -72,7 +72,8 @@ impl NodeStatusTable {
             return;
         }
         self.next_round = now + GOSSIP_ROUND_INTERVAL;
-        let mut freshest: Vec<(u8, NodeId)> = self.gossip_rounds_left.iter().map(|(node, rounds)| (*rounds, *node)).collect();
+        let mut freshest: Vec<(u8, NodeId)> =
+            self.gossip_rounds_left.iter().map(|(node, rounds)| (*rounds, *node)).collect();
         freshest.sort_unstable_by_key(|(rounds, node)| (core::cmp::Reverse(*rounds), *node));
         freshest.truncate(NODE_STATUSES_PER_DATAGRAM_MAX);
         let message = Message::Heads(VecWithAppendedFields::truncated(

@@ -192,7 +192,10 @@ impl PeerHealth {
         ranked.truncate(SOURCES_PER_DOWNLOAD_MAX);
         ranked
             .into_iter()
-            .map(|((is_unreliable, ..), peer)| SourcePeer { peer, hedge_after: self.hedge_delay(now, peer, is_unreliable) })
+            .map(|((is_unreliable, ..), peer)| SourcePeer {
+                peer,
+                hedge_after: self.hedge_delay(now, peer, is_unreliable),
+            })
             .collect()
     }
 
@@ -279,7 +282,13 @@ mod tests {
 
     impl PeerRankingSimulation {
         fn new(response_times: [Duration; 4]) -> Self {
-            Self { health: PeerHealth::new(OWN_NODE_ID), response_times, request_counts: [0; 4], open_requests: Vec::new(), hedged: 0 }
+            Self {
+                health: PeerHealth::new(OWN_NODE_ID),
+                response_times,
+                request_counts: [0; 4],
+                open_requests: Vec::new(),
+                hedged: 0,
+            }
         }
 
         /// Simulates the time between `from` and `to`, and requests a new object at intervals of `pause`. The peers
@@ -291,7 +300,8 @@ mod tests {
                 let (finished, open_requests) = self.open_requests.iter().partition(|(at, ..)| *at <= now);
                 self.open_requests = open_requests;
                 let finished: Vec<(Instant, u8, PeerRequestOutcome)> = finished;
-                finished.into_iter()
+                finished
+                    .into_iter()
                     .for_each(|(_, peer, outcome)| self.health.request_finished(now, NodeId([peer; 16]), outcome));
                 number += 1;
                 self.simulate_request(now, Key(NodeId::of_public_key(&number.to_le_bytes()).0));
@@ -330,7 +340,11 @@ mod tests {
             let mut simulation = PeerRankingSimulation::new([millis(8); 4]);
             simulation.run(Duration::ZERO, millis(20_000), pause);
             let mean = simulation.request_counts.iter().sum::<u32>() / 4;
-            assert!(simulation.request_counts.iter().all(|count| count.abs_diff(mean) < mean / 5), "{:?}", simulation.request_counts);
+            assert!(
+                simulation.request_counts.iter().all(|count| count.abs_diff(mean) < mean / 5),
+                "{:?}",
+                simulation.request_counts
+            );
         }
     }
 

@@ -133,8 +133,10 @@ impl Inventory {
     /// Divides the inventory into `2^page_bits` pages and returns their checksums, with which a peer verifies its copy.
     /// Returns `None` if that exceeds the maximum number of pages.
     pub(crate) fn page_checksums(&self, page_bits: u8) -> Option<InventoryChecksums> {
-        let pages_per_checksum = self.sums.len().checked_shr(u32::from(page_bits)).filter(|pages_per_checksum| *pages_per_checksum > 0)?;
-        let sums = self.sums.chunks(pages_per_checksum).map(|chunk| chunk.iter().fold(0, |sum, checksum| sum ^ checksum));
+        let pages_per_checksum =
+            self.sums.len().checked_shr(u32::from(page_bits)).filter(|pages_per_checksum| *pages_per_checksum > 0)?;
+        let sums =
+            self.sums.chunks(pages_per_checksum).map(|chunk| chunk.iter().fold(0, |sum, checksum| sum ^ checksum));
         Some(InventoryChecksums { epoch: self.epoch, sequence: self.sequence, sums: BoundedVec::truncated(sums) })
     }
 }

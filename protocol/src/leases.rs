@@ -300,7 +300,9 @@ impl DownloadLeases {
     }
 
     pub(crate) fn run_due_timers(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
-        for request in self.pending.values_mut().filter(|request| context.now.since(request.until) > SUSPEND_TIMER_LAG_MIN) {
+        for request in
+            self.pending.values_mut().filter(|request| context.now.since(request.until) > SUSPEND_TIMER_LAG_MIN)
+        {
             request.until = context.now + LEASE_REQUEST_TIMEOUT;
         }
         let timed_out: Vec<Key> =

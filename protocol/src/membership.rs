@@ -359,7 +359,11 @@ impl Membership {
     /// Updates the list of live members from the `foca` library's notifications, and returns the resulting events.
     fn take_events(&mut self) -> Vec<MembershipEvent> {
         let own = self.own_swim_identity().node;
-        if self.runtime.library_events.iter().any(|library_event| matches!(library_event, SwimLibraryEvent::Event(MembershipEvent::Rejoined(_))))
+        if self
+            .runtime
+            .library_events
+            .iter()
+            .any(|library_event| matches!(library_event, SwimLibraryEvent::Event(MembershipEvent::Rejoined(_))))
         {
             // After this node rejoins with a new incarnation, the `foca` library sends no probes until it receives a
             // packet. Reactivate the library with an empty update, or a network partition at that moment would never be

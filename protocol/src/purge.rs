@@ -145,8 +145,12 @@ impl PurgeTracker {
 
     /// Stops waiting for purge results from a peer that has disconnected or left the site.
     pub(crate) fn peer_disconnected(&mut self, peer: NodeId, out: &mut Outbox) {
-        let affected: Vec<u64> =
-            self.pending.iter().filter(|(_, pending_purge)| pending_purge.waiting.contains(&peer)).map(|(id, _)| *id).collect();
+        let affected: Vec<u64> = self
+            .pending
+            .iter()
+            .filter(|(_, pending_purge)| pending_purge.waiting.contains(&peer))
+            .map(|(id, _)| *id)
+            .collect();
         for id in affected {
             if let Some(pending_purge) = self.pending.get_mut(&id) {
                 pending_purge.waiting.retain(|waiting| *waiting != peer);
@@ -163,7 +167,8 @@ impl PurgeTracker {
     /// Reports the results of this node's purges for which some peers have not responded in time, and stops waiting for
     /// those peers.
     pub(crate) fn finish_timed_out_purges(&mut self, now: Instant, out: &mut Outbox) {
-        let timed_out: Vec<u64> = self.pending.iter().filter(|(_, pending_purge)| pending_purge.until <= now).map(|(id, _)| *id).collect();
+        let timed_out: Vec<u64> =
+            self.pending.iter().filter(|(_, pending_purge)| pending_purge.until <= now).map(|(id, _)| *id).collect();
         for id in timed_out {
             if let Some(pending_purge) = self.pending.get_mut(&id) {
                 pending_purge.silent.append(&mut pending_purge.waiting);
@@ -258,7 +263,12 @@ mod tests {
     #[test]
     fn received_purge_is_applied_once_and_forwarded_with_its_age() {
         let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
-        tracker.handle_received_purge(instant_at(10_000), node(2), purge_message(7, 4000, single_key_target()), &mut out);
+        tracker.handle_received_purge(
+            instant_at(10_000),
+            node(2),
+            purge_message(7, 4000, single_key_target()),
+            &mut out,
+        );
         let (target, age) = (single_key_target(), Duration::from_secs(4));
         assert_eq!(out.pop(), Some(Output::Purge { id: 7, target, cause: PurgeCause::Purged, age }));
         tracker.report_purge_applied(7, 1, &mut out);
@@ -317,7 +327,10 @@ mod tests {
                 &mut out,
             );
         }
-        assert_eq!((tracker.history.len(), tracker.applying.len()), (REMEMBERED_PURGES_MAX, CONCURRENT_LOCAL_PURGES_MAX));
+        assert_eq!(
+            (tracker.history.len(), tracker.applying.len()),
+            (REMEMBERED_PURGES_MAX, CONCURRENT_LOCAL_PURGES_MAX)
+        );
         tracker.applying.clear();
         for id in 10_000..10_100u64 {
             let prefix = alloc::format!("http://example.org/{id}/");

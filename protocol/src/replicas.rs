@@ -99,7 +99,8 @@ impl InventoryReplicas {
         random: &mut Random,
     ) {
         let verify_at = now + random.jitter(INVENTORY_VERIFICATION_INTERVAL);
-        self.replicas.entry(peer).or_insert_with(|| PeerInventoryCopy::new(now, verify_at)).reported_state = reported_state;
+        self.replicas.entry(peer).or_insert_with(|| PeerInventoryCopy::new(now, verify_at)).reported_state =
+            reported_state;
         self.reschedule_next_request(peer);
     }
 
@@ -141,7 +142,9 @@ impl InventoryReplicas {
     pub(crate) fn size_bytes(&self) -> usize {
         self.replicas
             .values()
-            .map(|replica| replica.table.size_bytes() + replica.new_copy.as_ref().map_or(0, |new_copy| new_copy.table.size_bytes()))
+            .map(|replica| {
+                replica.table.size_bytes() + replica.new_copy.as_ref().map_or(0, |new_copy| new_copy.table.size_bytes())
+            })
             .sum()
     }
 
@@ -187,7 +190,8 @@ impl InventoryReplicas {
 
     /// Returns when the next request for a peer's list of cached keys is due, or an unanswered request times out.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let waiting = self.waiting.next_due_time().filter(|_| self.open_requests.len() < CONCURRENT_INVENTORY_REQUESTS_MAX);
+        let waiting =
+            self.waiting.next_due_time().filter(|_| self.open_requests.len() < CONCURRENT_INVENTORY_REQUESTS_MAX);
         self.open_requests.values().map(|(_, until)| *until).chain(waiting).min()
     }
 
@@ -332,7 +336,8 @@ impl PeerInventoryCopy {
         match request {
             InventoryRequest::Pull => Message::Pull(self.epoch, self.sequence),
             InventoryRequest::Page(index) => {
-                let dimensions = self.new_copy.as_ref().map_or(self.table.dimensions(), |new_copy| new_copy.table.dimensions());
+                let dimensions =
+                    self.new_copy.as_ref().map_or(self.table.dimensions(), |new_copy| new_copy.table.dimensions());
                 Message::PageRequest(dimensions.into(), index)
             }
             InventoryRequest::Audit => Message::AuditRequest(self.table.dimensions().page_bits),

@@ -144,7 +144,8 @@ impl Replication {
         for (key, increment) in core::mem::take(&mut self.unreported) {
             let Some(coordinator) = coordinator(key) else { continue };
             let before = self.reported_to.insert(key, coordinator);
-            let amount = if before == Some(coordinator) { increment } else { self.local.amount(now, &key).max(increment) };
+            let amount =
+                if before == Some(coordinator) { increment } else { self.local.amount(now, &key).max(increment) };
             reports.entry(coordinator).or_default().push(ObjectRequestCount { key, amount });
         }
         if self.reported_to.len() > OBJECT_REQUEST_COUNTERS_MAX {
@@ -183,7 +184,8 @@ impl Replication {
             }
             let mut candidates = candidates(key);
             for candidate in &mut candidates {
-                candidate.accepts_copy &= self.refusals.get(&(key, candidate.node)).is_none_or(|refusal| refusal.until <= now);
+                candidate.accepts_copy &=
+                    self.refusals.get(&(key, candidate.node)).is_none_or(|refusal| refusal.until <= now);
             }
             if let Some((to, from)) = choose_copy_receiver_and_source(&candidates, self.desired_copy_count(demand)) {
                 self.pending_copies.insert(key, (to, now + COPY_TIMEOUT));
@@ -247,8 +249,10 @@ pub(crate) fn choose_copy_receiver_and_source(
     }
     let from = holders.min_by_key(|candidate| (candidate.load, candidate.node))?;
     // Compare free space in coarse steps, so that load decides between nodes with a similar amount.
-    let receivers = candidates.iter().filter(|candidate| !candidate.has_copy && candidate.accepts_copy && candidate.free_space > 8);
-    let to = receivers.min_by_key(|candidate| (255 - candidate.free_space / 32 * 32, candidate.load, candidate.node))?;
+    let receivers =
+        candidates.iter().filter(|candidate| !candidate.has_copy && candidate.accepts_copy && candidate.free_space > 8);
+    let to =
+        receivers.min_by_key(|candidate| (255 - candidate.free_space / 32 * 32, candidate.load, candidate.node))?;
     Some((to.node, from.node))
 }
 
@@ -337,7 +341,8 @@ mod tests {
                 now,
                 &[ObjectRequestCount { key: KEY, amount: REQUESTS_FOR_SECOND_COPY_MIN * 2 }],
             );
-            for (to, key, _) in replication.plan_popular_object_copies(now, node(1), |_| true, |_| candidates.to_vec()) {
+            for (to, key, _) in replication.plan_popular_object_copies(now, node(1), |_| true, |_| candidates.to_vec())
+            {
                 requested_at.push(second);
                 replication.handle_copy_finished(now, to, key, false);
             }

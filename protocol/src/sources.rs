@@ -137,7 +137,9 @@ impl RangeScheduler {
         // the older request is no longer slow.
         let (remaining, is_slow) = (delivering.remaining_range.clone(), delivering.is_slow());
         self.end_requests_matching(|other| {
-            other.id != request && ranges_overlap(&other.remaining_range, &remaining) && (other.id < request || !is_slow)
+            other.id != request
+                && ranges_overlap(&other.remaining_range, &remaining)
+                && (other.id < request || !is_slow)
         });
     }
 
@@ -193,7 +195,8 @@ impl RangeScheduler {
     fn end_finished_requests(&mut self) {
         let missing = core::mem::take(&mut self.missing);
         let is_next = |range: &Range<u64>, remaining: &Range<u64>| {
-            ranges_overlap(range, remaining) && range.start.saturating_sub(remaining.start) <= UNNEEDED_BYTES_BEFORE_RESTART_MAX
+            ranges_overlap(range, remaining)
+                && range.start.saturating_sub(remaining.start) <= UNNEEDED_BYTES_BEFORE_RESTART_MAX
         };
         self.end_requests_matching(|request| !missing.iter().any(|range| is_next(range, &request.remaining_range)));
         self.missing = missing;
@@ -227,16 +230,22 @@ impl RangeScheduler {
             while let Some(remaining) = sending().find(|remaining| remaining.contains(&start)) {
                 start = remaining.end;
             }
-            let end =
-                sending().map(|remaining| remaining.start).filter(|next| *next > start).min().unwrap_or(gap.end).min(gap.end);
+            let end = sending()
+                .map(|remaining| remaining.start)
+                .filter(|next| *next > start)
+                .min()
+                .unwrap_or(gap.end)
+                .min(gap.end);
             (start < end).then_some(start..end)
         })
     }
 
     /// Returns the index of the slow request with the most time remaining, among those that can be split.
     fn slowest_request(&self, now: Instant) -> Option<usize> {
-        let needs_help = |request: &&RangeRequest| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
-        let slowest = self.requests.iter().filter(needs_help).max_by_key(|request| request.estimated_remaining_time())?.id;
+        let needs_help =
+            |request: &&RangeRequest| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
+        let slowest =
+            self.requests.iter().filter(needs_help).max_by_key(|request| request.estimated_remaining_time())?.id;
         self.requests.iter().position(|request| request.id == slowest)
     }
 }

@@ -20,7 +20,12 @@ pub(crate) struct UplinkUsers {
 
 impl UplinkUsers {
     /// Records whether this node is downloading from upstream, and notifies `peers` of a change.
-    pub(crate) fn set_own_downloading(&mut self, is_downloading: bool, peers: impl Iterator<Item = NodeId>, out: &mut Outbox) {
+    pub(crate) fn set_own_downloading(
+        &mut self,
+        is_downloading: bool,
+        peers: impl Iterator<Item = NodeId>,
+        out: &mut Outbox,
+    ) {
         if is_downloading != self.is_downloading {
             self.is_downloading = is_downloading;
             peers.for_each(|peer| out.send(peer, Message::UsesUplink(is_downloading)));
@@ -73,7 +78,10 @@ mod tests {
         uplink.set_own_downloading(true, peers(), &mut out);
         uplink.announce_to_new_peer(node(4), &mut out);
         let announcement = |node, is_downloading| (node, Message::UsesUplink(is_downloading));
-        assert_eq!(out.take_messages(), [announcement(node(2), true), announcement(node(3), true), announcement(node(4), true)]);
+        assert_eq!(
+            out.take_messages(),
+            [announcement(node(2), true), announcement(node(3), true), announcement(node(4), true)]
+        );
         uplink.set_own_downloading(false, peers(), &mut out);
         assert_eq!(out.take_messages(), [announcement(node(2), false), announcement(node(3), false)]);
     }

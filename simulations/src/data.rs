@@ -218,7 +218,13 @@ impl World {
 
     /// Sends a client request for `key` to `node`.
     pub fn start_client_request(&mut self, node: usize, key: Key) {
-        self.data.client_requests.push(ClientRequest { node, key, received: 0, started_at: self.now, progress_at: self.now });
+        self.data.client_requests.push(ClientRequest {
+            node,
+            key,
+            received: 0,
+            started_at: self.now,
+            progress_at: self.now,
+        });
         self.handle_client_request(node, key);
         self.schedule_download_step(MILLISECOND);
     }
@@ -402,8 +408,9 @@ impl World {
         };
         let is_usable =
             |other: usize| self.can_reach(node, other) && self.is_responsive(other) && !self.nodes[other].is_dishonest;
-        (0..self.nodes.len())
-            .any(|other| other != node && is_usable(other) && (self.data.has_cached(other, key) || is_downloading(other)))
+        (0..self.nodes.len()).any(|other| {
+            other != node && is_usable(other) && (self.data.has_cached(other, key) || is_downloading(other))
+        })
     }
 
     /// Advances all transfers by one time step.
@@ -454,7 +461,10 @@ impl World {
                 let request = &self.data.client_requests[*index];
                 self.is_responsive(request.node)
                     && self.is_disk_responsive(request.node)
-                    && self.data.readable_bytes(request.node, request.key).is_some_and(|available| available > request.received)
+                    && self
+                        .data
+                        .readable_bytes(request.node, request.key)
+                        .is_some_and(|available| available > request.received)
             })
             .collect();
         let mut users: BTreeMap<usize, u64> = BTreeMap::new();
@@ -479,8 +489,10 @@ impl World {
                 _ => (u64::MAX, u64::MAX),
             };
             let bottlenecks = self.shared_links_crossed(source.peer(), node);
-            let share =
-                bottlenecks.iter().map(|it| self.bandwidth_of(*it) * step / SECOND / link_users[it]).fold(share, u64::min);
+            let share = bottlenecks
+                .iter()
+                .map(|it| self.bandwidth_of(*it) * step / SECOND / link_users[it])
+                .fold(share, u64::min);
             let Some(download) = self.data.downloads.get_mut(&(node, key)) else { continue };
             let bytes = share.max(1).min(download.size.min(available).saturating_sub(download.present));
             download.present += bytes;
@@ -499,7 +511,8 @@ impl World {
             let (node, key) = (self.data.client_requests[index].node, self.data.client_requests[index].key);
             let available = self.data.readable_bytes(node, key).unwrap_or(0);
             let request = &mut self.data.client_requests[index];
-            let bytes = (link_bytes_per_step / users[&node].max(1)).max(1).min(available.saturating_sub(request.received));
+            let bytes =
+                (link_bytes_per_step / users[&node].max(1)).max(1).min(available.saturating_sub(request.received));
             request.received += bytes;
             request.progress_at = now;
             *self.data.served.entry(node).or_default() += bytes;
@@ -538,8 +551,9 @@ impl World {
                 if silent_for > LEASE_RESPONSE_TIME_MAX
                     && self.has_been_responsive_for(node, LEASE_RESPONSE_TIME_MAX + LEASE_STARTUP_GRACE_PERIOD) =>
             {
-                self.violations
-                    .push(format!("node {node} waited {silent_for} µs for a download lease (simulation time: {now} µs)"));
+                self.violations.push(format!(
+                    "node {node} waited {silent_for} µs for a download lease (simulation time: {now} µs)"
+                ));
                 self.switch_to_next_source(node, key, None);
             }
             DownloadSource::Peer(peer) if download.ready_at <= now => {
@@ -559,7 +573,9 @@ impl World {
             }
             None if alive => Some(PeerRequestOutcome::NotHere),
             _ if !alive && silent_for > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Broken),
-            _ if self.data.has_cached(peer, key) && silent_for > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
+            _ if self.data.has_cached(peer, key) && silent_for > PEER_STALL_TIMEOUT => {
+                Some(PeerRequestOutcome::Stalled)
+            }
             _ if silent_for > RELAYING_PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
             _ => None,
         };
@@ -584,7 +600,9 @@ impl World {
             self.put_in_cache(node, key);
         } else {
             // The object was streamed to the node's clients without being cached.
-            for request in self.data.client_requests.iter_mut().filter(|request| request.node == node && request.key == key) {
+            for request in
+                self.data.client_requests.iter_mut().filter(|request| request.node == node && request.key == key)
+            {
                 request.received = download.size;
             }
         }

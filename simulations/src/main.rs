@@ -64,7 +64,8 @@ fn main() -> ExitCode {
 }
 
 fn parse_options(mut arguments: impl Iterator<Item = String>) -> Result<Options, String> {
-    let mut options = Options { nodes: vec![10, 100], seeds: 0..1, scenarios: None, earlier_results: Vec::new(), out: None };
+    let mut options =
+        Options { nodes: vec![10, 100], seeds: 0..1, scenarios: None, earlier_results: Vec::new(), out: None };
     while let Some(flag) = arguments.next() {
         let value = arguments.next().ok_or_else(|| format!("The option {flag} needs a value"))?;
         let number = |text: &str| text.parse::<u64>().map_err(|_| format!("Invalid number for {flag}: {text}"));
@@ -118,7 +119,8 @@ fn build_charts(outcomes: &[ScenarioOutcome]) -> Vec<Chart> {
         let shown = |outcome: &&ScenarioOutcome| outcome.scenario == scenario && Some(outcome.seed) == first_seed;
         outcomes.iter().filter(shown).flat_map(|outcome| outcome.series.clone()).collect()
     };
-    let cold_start_series = |names: &[&str]| names.iter().map(|name| series_by_site_size(outcomes, "cold start", name)).collect();
+    let cold_start_series =
+        |names: &[&str]| names.iter().map(|name| series_by_site_size(outcomes, "cold start", name)).collect();
     vec![
         (
             "cold-start.svg",

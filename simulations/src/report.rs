@@ -107,7 +107,11 @@ fn format_table_cell(outcomes: &[ScenarioOutcome], scenario: &str, name: &str, s
     let Some(mean) = mean(&values) else { return String::new() };
     let max = values.iter().copied().fold(f64::MIN, f64::max);
     let format_value = |value: f64| if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") };
-    if max > mean * 1.005 { format!("{} (at most {})", format_value(mean), format_value(max)) } else { format_value(mean) }
+    if max > mean * 1.005 {
+        format!("{} (at most {})", format_value(mean), format_value(max))
+    } else {
+        format_value(mean)
+    }
 }
 
 /// Returns a scenario's measurement as a function of the number of nodes, averaged over all seeds.

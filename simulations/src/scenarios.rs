@@ -390,9 +390,11 @@ pub fn release_day_with_load(nodes: usize, clients: usize, size: u64, seed: u64)
     let mut clients_of = vec![0; nodes];
     data.request_durations.iter().for_each(|(node, _)| clients_of[*node] += 1);
     let uplink_seconds = size as f64 / run.world.network.uplink as f64;
-    let minimum_seconds = |clients: u64| (((clients + 1) * size) as f64 / run.world.network.link_rate as f64).max(uplink_seconds);
+    let minimum_seconds =
+        |clients: u64| (((clients + 1) * size) as f64 / run.world.network.link_rate as f64).max(uplink_seconds);
     let minimum = minimum_seconds(clients_of.iter().copied().max().unwrap_or(0));
-    let slowdown = data.request_durations.iter().map(|(node, took)| *took as f64 / 1e6 / minimum_seconds(clients_of[*node]));
+    let slowdown =
+        data.request_durations.iter().map(|(node, took)| *took as f64 / 1e6 / minimum_seconds(clients_of[*node]));
     let slowdown = slowdown.fold(0.0, f64::max);
     let mut sorted: Vec<u64> = served.clone();
     sorted.sort_unstable();
@@ -404,10 +406,7 @@ pub fn release_day_with_load(nodes: usize, clients: usize, size: u64, seed: u64)
     run.record_measurement("longest download time (s)", last);
     run.record_measurement("longest download time / theoretical minimum", last / minimum);
     run.record_measurement("median download time / theoretical minimum", median / minimum);
-    run.record_measurement(
-        "highest ratio of download time to the theoretical minimum for the client's node",
-        slowdown,
-    );
+    run.record_measurement("highest ratio of download time to the theoretical minimum for the client's node", slowdown);
     if bytes > size * 105 / 100 {
         run.outcome.wrongs.push(format!(
             "the object was downloaded from upstream {:.2} times instead of once",
@@ -470,7 +469,8 @@ pub fn dishonest_nodes(nodes: usize, seed: u64) -> ScenarioOutcome {
             let node = dishonest_count + run.rng.next_below((nodes - dishonest_count) as u64) as usize;
             run.world.start_client_request(node, *key);
         }
-        let (sender, victim) = (run.rng.next_below(dishonest_count as u64) as usize, run.rng.next_below(nodes as u64) as usize);
+        let (sender, victim) =
+            (run.rng.next_below(dishonest_count as u64) as usize, run.rng.next_below(nodes as u64) as usize);
         let noise: Vec<u8> = (0..run.rng.next_below(40)).map(|_| run.rng.next() as u8).collect();
         run.world.inject_protocol_bytes(sender, victim, noise);
         run.world.run(Duration::from_millis(500));

@@ -52,7 +52,13 @@ pub struct NetworkModel {
 
 impl Default for NetworkModel {
     fn default() -> Self {
-        Self { latency: (100, 500), loss: 0, link_rate: 125_000_000, uplink: 12_500_000, upstream_latency: 30 * MILLISECOND }
+        Self {
+            latency: (100, 500),
+            loss: 0,
+            link_rate: 125_000_000,
+            uplink: 12_500_000,
+            upstream_latency: 30 * MILLISECOND,
+        }
     }
 }
 
@@ -389,7 +395,10 @@ impl World {
     fn schedule_revalidation_response(&mut self, number: usize, key: Key) {
         self.data.revalidations += 1;
         let incarnation = self.nodes[number].wall_clock;
-        self.schedule(self.now + self.network.upstream_latency, Event::UpstreamResponse { at: number, key, incarnation });
+        self.schedule(
+            self.now + self.network.upstream_latency,
+            Event::UpstreamResponse { at: number, key, incarnation },
+        );
     }
 
     fn execute_output(&mut self, number: usize, output: Output) {
@@ -568,10 +577,14 @@ impl World {
             self.random_latency() + self.inter_zone_delay(from, to),
         );
         let last = [dialler_ready_at, dialler_ready_at + return_delay];
-        let connection = Connection { ends: [from, to], open: [true; 2], last_arrival: last, cut: None, held: Vec::new() };
+        let connection =
+            Connection { ends: [from, to], open: [true; 2], last_arrival: last, cut: None, held: Vec::new() };
         self.connections.insert(id, connection);
         self.schedule(dialler_ready_at, Event::Connected { at: from, peer: to, connection: id, dialled: true });
-        self.schedule(dialler_ready_at + return_delay, Event::Connected { at: to, peer: from, connection: id, dialled: false });
+        self.schedule(
+            dialler_ready_at + return_delay,
+            Event::Connected { at: to, peer: from, connection: id, dialled: false },
+        );
     }
 
     fn handle_connection_established(&mut self, at: usize, peer: usize, connection: u64, dialled: bool) {

@@ -127,7 +127,8 @@ fn branch_with_a_fast_uplink_avoids_the_slow_vpn() {
     }
     request_and_wait(&mut world, 5, &[0, 1, 2, 3]);
     assert_eq!([3, 4, 5].map(|object| upstream_and_link_transfer_counts(&world, object)), [(2.0, 0.0); 3]);
-    let fallback_node = state_machine_of(&world, 2).node_for_upstream_fallback(key(6)).map(|peer| world.index_of_node(peer));
+    let fallback_node =
+        state_machine_of(&world, 2).node_for_upstream_fallback(key(6)).map(|peer| world.index_of_node(peer));
     assert!(matches!(fallback_node, Some(0 | 1)), "{fallback_node:?}");
 }
 
@@ -235,7 +236,10 @@ fn node_failure_reported_by_another_zone_is_verified_locally() {
         };
         world.inject_protocol_bytes(2, 0, Message::Members(VecWithAppendedFields::truncated([dead])).encode());
         world.run(seconds(3));
-        assert_eq!((state_machine_of(&world, 0).members().any(|peer| peer == node), world.false_deaths), (!has_crashed, 0));
+        assert_eq!(
+            (state_machine_of(&world, 0).members().any(|peer| peer == node), world.false_deaths),
+            (!has_crashed, 0)
+        );
     }
 }
 
@@ -253,7 +257,10 @@ fn nodes_with_and_without_the_digest_share_one_download() {
                 world.start_client_request(node, if digest_mask >> node & 1 == 1 { digest } else { url });
                 world.run(Duration::from_micros(pause));
             }
-            assert!(world.run_until(seconds(3), |world| world.data.is_idle()).is_some(), "{digest_mask:04b}, {pause} µs");
+            assert!(
+                world.run_until(seconds(3), |world| world.data.is_idle()).is_some(),
+                "{digest_mask:04b}, {pause} µs"
+            );
             let fetched = world.data.upstream_fetches.values().sum::<u64>() - fetched_before;
             assert_eq!(fetched, 1, "{digest_mask:04b}, {pause} µs");
         }

@@ -191,7 +191,10 @@ fn apk_is_redirected_to_upstream_when_upstream_refuses_the_node() {
         let response = Apk::new(&node, &origin, false).get(&path, ApkLocalCopy::Nothing);
         assert_eq!((response.status, response.header("location")), (302, Some(&*origin.url(&path))));
         let proxy_status = response.header("proxy-status").unwrap();
-        assert!(proxy_status.starts_with("imirror; details=") && proxy_status.contains(&status.to_string()), "{proxy_status}");
+        assert!(
+            proxy_status.starts_with("imirror; details=") && proxy_status.contains(&status.to_string()),
+            "{proxy_status}"
+        );
         assert_eq!(
             Apk::new(&node, &origin, true).get(&path, ApkLocalCopy::Nothing).status,
             status,

@@ -38,7 +38,14 @@ pub(super) struct CorruptPeer {
 
 impl CorruptPeer {
     /// Starts a peer that holds `content` under `url` and corrupts the byte at `corrupt_offset` of its response.
-    pub(super) fn start(token: &str, listen: SocketAddr, seed: &str, url: &str, content: &[u8], corrupt_offset: usize) -> Self {
+    pub(super) fn start(
+        token: &str,
+        listen: SocketAddr,
+        seed: &str,
+        url: &str,
+        content: &[u8],
+        corrupt_offset: usize,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         runtime.block_on(async {

@@ -231,7 +231,11 @@ fn head_conditional_and_range_requests_for_a_package_get_standard_responses() {
     let text = String::from_utf8_lossy(&many.body);
     assert_eq!((many.status, many.complete, text.matches("Content-Range: bytes ").count()), (206, true, 256));
     let almost_whole = node.get_with_headers(&url, &["Range: bytes=0-249999,250001-499999"]);
-    assert_eq!((almost_whole.status, almost_whole.body == body), (200, true), "a multipart body would be longer than the file");
+    assert_eq!(
+        (almost_whole.status, almost_whole.body == body),
+        (200, true),
+        "a multipart body would be longer than the file"
+    );
     assert_eq!(origin.body_bytes_sent(DEB_PATH), body.len());
 }
 

@@ -52,7 +52,9 @@ impl DiscoveryHarness {
         while !seen.iter().any(&is_match) {
             let next =
                 self.runtime.block_on(async { tokio::time::timeout(Duration::from_secs(30), self.found.recv()).await });
-            seen.push(next.unwrap_or_else(|_| panic!("{description} was not discovered; found only {seen:?}")).unwrap());
+            seen.push(
+                next.unwrap_or_else(|_| panic!("{description} was not discovered; found only {seen:?}")).unwrap(),
+            );
         }
     }
 
@@ -145,7 +147,8 @@ fn announce_only_ipv6_address(lan: &Lan) {
     let (kind, host) = (name(&["_imirror", "_udp", "local"]), name(&[&id, "local"]));
     let instance = name(&[&id, "_imirror", "_udp", "local"]);
     let txt_entries = [format!("id={id}"), "v=1".into(), format!("site={site}")];
-    let txt_entries: Vec<u8> = txt_entries.iter().flat_map(|entry| [&[entry.len() as u8], entry.as_bytes()].concat()).collect();
+    let txt_entries: Vec<u8> =
+        txt_entries.iter().flat_map(|entry| [&[entry.len() as u8], entry.as_bytes()].concat()).collect();
     let announced = message(&[
         record(&kind, 12, &instance),
         record(&instance, 33, &[&[0, 0, 0, 0, 0x0c, 0x46], &*host].concat()),
@@ -301,7 +304,10 @@ fn discovery_ignores_container_and_tunnel_interfaces() {
     assert_eq!(own, ["10.77.0.2:3142", "10.99.1.1:3142", "[fd77::2]:3142"]);
     second.leave();
     let discovered: Vec<String> = first.seen.iter().map(|candidate| candidate.address.to_string()).collect();
-    assert!(!discovered.iter().any(|address| address.starts_with("10.88.") || address.starts_with("10.99.")), "{discovered:?}");
+    assert!(
+        !discovered.iter().any(|address| address.starts_with("10.88.") || address.starts_with("10.99.")),
+        "{discovered:?}"
+    );
 }
 
 #[test]

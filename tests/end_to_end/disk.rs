@@ -364,9 +364,9 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
     let package_path = |size: usize| format!("/p{size}_1.deb");
     sizes.iter().for_each(|size| origin.put(&package_path(*size), Page::new(pseudo_random_bytes(1, *size))));
     for round in 0..4 {
-        sizes
-            .iter()
-            .for_each(|size| assert_complete_download(&origin, &node, &package_path(*size), &pseudo_random_bytes(1, *size)));
+        sizes.iter().for_each(|size| {
+            assert_complete_download(&origin, &node, &package_path(*size), &pseudo_random_bytes(1, *size))
+        });
         let part = node.get_with_headers(&origin.url(&package_path(3_000_000)), &["Range: bytes=70000-200000"]);
         assert!(part.status == 206 && part.body == pseudo_random_bytes(1, 3_000_000)[70_000..=200_000]);
         if round == 1 {
@@ -374,7 +374,9 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
             node.run();
         }
     }
-    sizes.iter().for_each(|size| assert_eq!(origin.body_bytes_sent(&package_path(*size)), *size, "once: {}", node.log()));
+    sizes
+        .iter()
+        .for_each(|size| assert_eq!(origin.body_bytes_sent(&package_path(*size)), *size, "once: {}", node.log()));
     let doctor = node.doctor();
     assert!(String::from_utf8_lossy(&doctor.stdout).contains("does not support memory-mapped files"), "{doctor:?}");
     node.stop();

@@ -86,7 +86,10 @@ fn interrupted_download_resumes_with_a_range_of_the_same_version() {
     assert!(response.complete && response.body == body);
     let requests = origin.requests(RPM_PATH);
     assert_eq!(requests.len(), 2);
-    assert!(requests[1].headers["range"].starts_with("bytes=") && requests[1].headers.contains_key("if-range"), "{requests:?}");
+    assert!(
+        requests[1].headers["range"].starts_with("bytes=") && requests[1].headers.contains_key("if-range"),
+        "{requests:?}"
+    );
     assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
 }
 
@@ -155,7 +158,10 @@ fn client_never_gets_a_range_that_it_did_not_request() {
             let request_count = origin.requests(path).len();
             let response = node.get(&url);
             let requests = &origin.requests(path)[request_count..];
-            assert!(requests[0].headers.contains_key("range") && !requests[1].headers.contains_key("range"), "{requests:?}");
+            assert!(
+                requests[0].headers.contains_key("range") && !requests[1].headers.contains_key("range"),
+                "{requests:?}"
+            );
             match page.misbehaviour {
                 Misbehaviour::None => {
                     assert!(response.status == 200 && response.body == *short.body, "{path}: {}", response.status)

@@ -150,10 +150,18 @@ fn loop_between_a_node_and_squid_is_detected() {
             let body = pseudo_random_bytes(number, 10_000);
             origin.put(&path, Page::new(body.clone()));
             let response = squid.get(&origin.url(&path));
-            assert_eq!((response.status, response.body == body), (200, true), "{has_loop_prevention}: {}", body_text(&response));
+            assert_eq!(
+                (response.status, response.body == body),
+                (200, true),
+                "{has_loop_prevention}: {}",
+                body_text(&response)
+            );
             assert_eq!(origin.requests(&path).len(), 1);
             let through_node = origin.requests(&path)[0].headers["via"].contains("(imirror)");
-            assert_eq!(through_node, has_loop_prevention, "Squid goes direct for the node if configured, otherwise for the client");
+            assert_eq!(
+                through_node, has_loop_prevention,
+                "Squid goes direct for the node if configured, otherwise for the client"
+            );
         }
         nodes.iter_mut().for_each(Node::stop);
         for number in 0..8 {
@@ -161,7 +169,10 @@ fn loop_between_a_node_and_squid_is_detected() {
                 nodes.iter().map(|node| logged_request_count(node, &format!("/p{number}_1_amd64.deb"))).sum();
             // Without the settings that prevent the loop, Squid tries both nodes. Each node contacts Squid, which
             // forwards to the node responsible for the package.
-            assert!(logged_requests == 1 || !has_loop_prevention && logged_requests <= 4, "{has_loop_prevention}: {logged_requests} requests");
+            assert!(
+                logged_requests == 1 || !has_loop_prevention && logged_requests <= 4,
+                "{has_loop_prevention}: {logged_requests} requests"
+            );
         }
     }
 }

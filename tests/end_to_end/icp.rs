@@ -112,7 +112,9 @@ fn invalid_icp_query_is_counted_and_ignored() {
     };
     let invalid_queries = [vec![], query[..10].to_vec(), changed(0, 2), changed(1, 3), changed(3, 0), vec![1; 20_000]];
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    invalid_queries.iter().for_each(|datagram| assert_eq!(socket.send_to(datagram, icp_addresses[0]).unwrap(), datagram.len()));
+    invalid_queries
+        .iter()
+        .for_each(|datagram| assert_eq!(socket.send_to(datagram, icp_addresses[0]).unwrap(), datagram.len()));
     // The node ignores the invalid queries, so the next ICP response must belong to this valid query.
     assert_eq!(icp_response(icp_addresses[0], &query, Duration::from_secs(30)), Some(ICP_OP_MISS));
     let metrics = String::from_utf8(site[0].request("GET", "/-/metrics", &site[0].address(), &[]).body).unwrap();
@@ -157,7 +159,8 @@ fn squid_queries_the_nodes_over_icp() {
     // By default, Squid waits only a few milliseconds longer than the usual response time, which is too short on a busy
     // machine.
     let long_icp_timeout = "\nminimum_icp_query_timeout 2000\n";
-    let lines = |kind: &str| generated_squid_config(&site[0], &[&["--kind", kind], &ports[..]].concat()) + long_icp_timeout;
+    let lines =
+        |kind: &str| generated_squid_config(&site[0], &[&["--kind", kind], &ports[..]].concat()) + long_icp_timeout;
 
     let squid = Squid::start_with_config(&lines("sibling"));
     assert_body(&squid.get(&url), &body);

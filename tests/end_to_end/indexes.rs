@@ -34,7 +34,8 @@ pub(super) fn build_wheel(name: &str) -> (Vec<u8>, String) {
     let dir = TempDir::new().unwrap();
     let (data, target) = (dir.path().join("data"), dir.path().join("wheel"));
     std::fs::write(&data, pseudo_random_bytes(1, 400_000)).unwrap();
-    let output = Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
+    let output =
+        Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     (std::fs::read(target).unwrap(), String::from_utf8(output.stdout).unwrap())
 }
@@ -231,7 +232,11 @@ fn damaged_cached_index_page_is_downloaded_again_in_the_same_request() {
         node.run();
         for _ in 0..2 {
             let response = get_index_page(&node, &index, &[ACCEPT_JSON]);
-            assert!(response.status == 200 && response.complete && response.body == text, "{length}: {}", response.status);
+            assert!(
+                response.status == 200 && response.complete && response.body == text,
+                "{length}: {}",
+                response.status
+            );
         }
         assert_eq!(index.body_bytes_sent(INDEX_PAGE_PATH), 2 * length);
     }

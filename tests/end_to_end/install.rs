@@ -89,7 +89,7 @@ fn one_command_turns_an_empty_machine_into_a_node() {
     };
     assert_upgraded();
     machine.shell("imirror uninstall --keep");
-    assert!(!machine.path("/usr/bin/imirror").exists() && !machine.succeeds("systemctl is-active imirror"));
+    assert!(!machine.path("/usr/bin/imirror").exists() && !machine.shell_succeeds("systemctl is-active imirror"));
     machine.shell(&line);
     assert_upgraded();
 }
@@ -139,8 +139,11 @@ fn installed_service_keeps_the_cache_and_site_of_a_manually_started_node() {
         machine.shell(&format!(
             "{prefix} ./imirror run > /dev/null 2>&1 & until {prefix} ./imirror status; do :; done 2> /dev/null"
         ));
-        let fetch =
-            format!("curl -fsSo /dev/null --proxy http://{} {}", fixture.node_address(), fixture.origin.url("/a_1.deb"));
+        let fetch = format!(
+            "curl -fsSo /dev/null --proxy http://{} {}",
+            fixture.node_address(),
+            fixture.origin.url("/a_1.deb")
+        );
         machine.shell(&fetch);
         let status = || {
             let output = machine.shell(&format!("{prefix} ./imirror status --json"));
@@ -174,18 +177,21 @@ fn installed_service_keeps_the_cache_and_site_of_a_manually_started_node() {
     // Without a terminal, the installer cannot prompt, so it prints the command to run.
     let result = machine.command("SUDO_USER=ann setsid --wait ./imirror install").output().unwrap();
     let output = String::from_utf8_lossy(&result.stderr).into_owned();
-    assert!(!result.status.success() && output.trim_end().ends_with("sudo ./imirror install --take-over ann"), "{output}");
+    assert!(
+        !result.status.success() && output.trim_end().ends_with("sudo ./imirror install --take-over ann"),
+        "{output}"
+    );
     // A failed installation restores the previous state.
     let broken = "/etc/systemd/system/imirror.service.d";
     machine.shell(&format!("mkdir -p {broken}; printf '[Service]\\nExecStartPre=/bin/false\\n' > {broken}/no.conf"));
-    assert!(!machine.succeeds("./imirror install --take-over ann"));
+    assert!(!machine.shell_succeeds("./imirror install --take-over ann"));
     machine.shell(&format!("rm -r {broken}; test ! -e /var/lib/imirror"));
     assert_eq!(machine.shell("find /srv/ann/.local/state/imirror /srv/ann/.cache/imirror ! -user ann"), "");
 
     let mut terminal = Terminal::start(&machine.command("SUDO_USER=ann ./imirror install"), 120, 40);
     terminal.wait_for("Should the service take over its cache and site? [Y/n]");
     terminal.press_keys("\r");
-    assert_eq!(terminal.wait_for_exit(), Some(0), "{}", terminal.text());
+    assert_eq!(terminal.wait_for_exit(), Some(0), "{}", terminal.screen_text());
     assert_same_node(&manual_status);
     machine.shell("test ! -e /srv/ann/.cache/imirror -a ! -e /srv/ann/.local/state/imirror");
 }

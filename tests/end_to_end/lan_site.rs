@@ -276,7 +276,8 @@ fn rolling_restart_under_load_causes_no_client_error() {
     let (stop, request_count) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         for client in 0..4 {
-            let (lan, origin, paths, addresses, stop, request_count) = (&lan, &origin, &paths, &addresses, &stop, &request_count);
+            let (lan, origin, paths, addresses, stop, request_count) =
+                (&lan, &origin, &paths, &addresses, &stop, &request_count);
             scope.spawn(move || {
                 let mut n = client * 10;
                 while !stop.load(Ordering::Relaxed) {

@@ -126,8 +126,10 @@ fn token_in_a_url_is_redacted_everywhere() {
 fn deployment_files_use_only_existing_metrics() {
     let node = Node::start(&[], "");
     let exported = String::from_utf8(fetch_metrics(&node)).unwrap();
-    let exported: BTreeSet<_> = exported.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
-    for (file, count_min) in [("grafana/imirror.json", 12), ("prometheus/alerts.yml", 9), ("prometheus/alerts_test.yml", 4)]
+    let exported: BTreeSet<_> =
+        exported.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+    for (file, count_min) in
+        [("grafana/imirror.json", 12), ("prometheus/alerts.yml", 9), ("prometheus/alerts_test.yml", 4)]
     {
         let used = metric_names_in(&std::fs::read_to_string(deploy_file(file)).unwrap());
         assert!(used.len() >= count_min, "{file}: {used:?}");

@@ -14,7 +14,12 @@ use imirror_tests::pseudo_random_bytes;
 use super::site::start_site;
 
 /// Starts a download and reads its first `initial_bytes` bytes.
-fn begin_stalled_download(node: &Node, origin: &Origin, path: &str, initial_bytes: usize) -> (Connection, Vec<u8>, usize) {
+fn begin_stalled_download(
+    node: &Node,
+    origin: &Origin,
+    path: &str,
+    initial_bytes: usize,
+) -> (Connection, Vec<u8>, usize) {
     let mut connection = Connection::open(&node.address());
     connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(path), origin.address()));
     let (status, headers) = connection.read_head().unwrap();
@@ -111,7 +116,8 @@ fn second_signal_stops_the_node_at_once_and_loses_nothing() {
     origin.put("/p_1.deb", Page::new(body.clone()));
     node.run();
     assert_eq!(node.get(&origin.url("/p_1.deb")).body, body);
-    let ranges: Vec<_> = origin.requests("/p_1.deb").iter().map(|request| request.headers.get("range").cloned()).collect();
+    let ranges: Vec<_> =
+        origin.requests("/p_1.deb").iter().map(|request| request.headers.get("range").cloned()).collect();
     assert_eq!(ranges, [None, Some("bytes=2000000-".into())], "{}", node.log());
 }
 
@@ -169,7 +175,10 @@ fn startup_failure_reports_cause_and_remedy() {
     let new_node = || Node::new(reserve_loopback_port(), &[], "");
     let expect = |node: &Node, expected: &[&str], code| {
         let (text, exit_code) = startup_error_and_exit_code(node);
-        assert!(exit_code == Some(code) && expected.iter().all(|word| text.contains(word)), "{expected:?} {exit_code:?}: {text}");
+        assert!(
+            exit_code == Some(code) && expected.iter().all(|word| text.contains(word)),
+            "{expected:?} {exit_code:?}: {text}"
+        );
     };
 
     let node = new_node();

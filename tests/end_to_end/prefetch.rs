@@ -366,7 +366,8 @@ fn prefetcher_resumes_after_a_restart() {
 
 #[test]
 fn disabled_prefetcher_runs_only_on_request() {
-    let metadata_request_counts = |origin: &Origin| [RELEASE_PATH, PACKAGES_PATH].map(|path| origin.requests(path).len());
+    let metadata_request_counts =
+        |origin: &Origin| [RELEASE_PATH, PACKAGES_PATH].map(|path| origin.requests(path).len());
     let [(origin, node, by_clients), (_other_origin, enabled_node, _)] = [false, true].map(|enabled| {
         let origin = Origin::start();
         publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);

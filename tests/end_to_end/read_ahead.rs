@@ -249,8 +249,9 @@ fn long_pipelines_do_not_starve_another_client() {
     let (origin, node) = start_origin_and_node();
     publish_packages(&origin, 0..500, &Misbehaviour::NoResponse);
     publish_packages(&origin, 500..501, &Misbehaviour::None);
-    let _stuck: Vec<_> =
-        (0..5).map(|client| send(&node.address(), &pipelined_get_requests(&origin, client * 100..client * 100 + 100))).collect();
+    let _stuck: Vec<_> = (0..5)
+        .map(|client| send(&node.address(), &pipelined_get_requests(&origin, client * 100..client * 100 + 100)))
+        .collect();
     node.wait_for(|| origin_request_count(&origin, 0..500) >= 20);
     assert_package_responses(&mut send(&node.address(), &pipelined_get_requests(&origin, 500..501)), 500..501);
     assert!(origin_request_count(&origin, 0..500) <= 5 + 18, "five current requests and the node's read-ahead slots");

@@ -77,7 +77,10 @@ fn same_digest_is_cached_once_for_all_registries() {
     let [.., registry_request, redirected_request] = &one.requests("GET", &digest)[..] else {
         panic!("expected a blob request and its redirect")
     };
-    assert!(registry_request.headers.contains_key("authorization") && !redirected_request.headers.contains_key("authorization"));
+    assert!(
+        registry_request.headers.contains_key("authorization")
+            && !redirected_request.headers.contains_key("authorization")
+    );
 
     for tag in ["1", &manifest] {
         let response = get(&node, &one, &format!("lab/a/manifests/{tag}"));
@@ -158,7 +161,11 @@ fn content_that_does_not_match_its_digest_is_never_served() {
         }
         registry.inject_fault("?signature=", Misbehaviour::Instead(wrong_content.clone()), 1);
         let response = get(&node, &registry, &blob);
-        assert!(response.status != 200 || response.body.is_empty() && !response.complete, "{} bytes", response.body.len());
+        assert!(
+            response.status != 200 || response.body.is_empty() && !response.complete,
+            "{} bytes",
+            response.body.len()
+        );
     }
     // Each image repository needs its own bearer token.
     for (name, misbehaviour, path) in [

@@ -580,7 +580,10 @@ fn packages_outside_the_repository_directory_are_matched_to_its_index() {
     assert!(lookup(two.url("/x/yum/pool/ab/a-1-1.x86_64.rpm")) <= stored_at);
     assert!(node.get(&two.url("/x/yum/pool/ab/a-1-1.x86_64.rpm")).body == body);
     let explanation = String::from_utf8(node.command(&["why", "a"]).output().unwrap().stdout).unwrap();
-    assert!(explanation.contains(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")) && !explanation.contains("/../"), "{explanation}");
+    assert!(
+        explanation.contains(&one.url("/yum/pool/ab/a-1-1.x86_64.rpm")) && !explanation.contains("/../"),
+        "{explanation}"
+    );
     // Clients normalise `/lab/../../pool/ab/a-1-1.x86_64.rpm` to this path.
     assert!(request(&node.address(), "GET", "/pool/ab/a-1-1.x86_64.rpm", &node.address(), &[]).body == body);
     assert_eq!(

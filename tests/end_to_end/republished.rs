@@ -297,8 +297,8 @@ fn run_clients_while_republishing(
     let (is_over, progress) = (AtomicBool::new(false), [(); 4].map(|()| ReceivedGenerations::default()));
     let received: Vec<Vec<u64>> = std::thread::scope(|scope| {
         let (key, origins, is_over, progress) = (&key, &origins, &is_over, &progress);
-        let publisher =
-            scope.spawn(move || publish_generations_continuously(origins, build_version, key, extension, is_over, progress));
+        let publisher = scope
+            .spawn(move || publish_generations_continuously(origins, build_version, key, extension, is_over, progress));
         let assignments = [(0, 0), (1, 0), (0, 1), (1, 1)].into_iter().zip(progress);
         let clients: Vec<_> = assignments
             .map(|((node, mirror), progress)| {
@@ -313,7 +313,8 @@ fn run_clients_while_republishing(
         let has_enough_generations =
             || progress.iter().all(|client| client.distinct_count.load(Ordering::SeqCst) >= GENERATIONS_PER_CLIENT_MIN);
         // The loop also ends if a client fails.
-        while (Instant::now() < end || !has_enough_generations()) && clients.iter().all(|client| !client.is_finished()) {
+        while (Instant::now() < end || !has_enough_generations()) && clients.iter().all(|client| !client.is_finished())
+        {
             std::thread::sleep(Duration::from_millis(100));
         }
         is_over.store(true, Ordering::SeqCst);

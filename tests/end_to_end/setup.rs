@@ -393,7 +393,11 @@ fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
     node.run();
     let key = tree.path().join("key.gpg");
     let source = |directory: &str, more: &str| {
-        format!("deb [arch=amd64 signed-by={}{more}] {} stable main\n", key.display(), origin.url(&format!("/{directory}")))
+        format!(
+            "deb [arch=amd64 signed-by={}{more}] {} stable main\n",
+            key.display(),
+            origin.url(&format!("/{directory}"))
+        )
     };
     let sources = source(SECRET_URL_TOKEN, "")
         + &source("unsigned", " trusted=true")

@@ -193,7 +193,8 @@ fn private_url_is_never_sent_to_a_node() {
     let lab = DnfFixture::new(ClientDistribution::Stable);
     let table = include_str!("../fixtures/private_urls.txt");
     let private_urls = table.lines().filter_map(|line| line.strip_prefix("private ").or(line.strip_prefix("query ")));
-    let private: Vec<String> = private_urls.flat_map(|url| [format!("baseurl = {url}"), format!("metalink = {url}")]).collect();
+    let private: Vec<String> =
+        private_urls.flat_map(|url| [format!("baseurl = {url}"), format!("metalink = {url}")]).collect();
     let sections = private.iter().enumerate().map(|(n, line)| format!("[n{n}]\n{line}\ngpgcheck = 1\n"));
     let output = lab.client.sh(&format!(
         "IMIRROR_CHECK=yes /usr/local/lib/imirror/dnf-repositories 2>&1 <<'END'\n{}END\n",

@@ -143,7 +143,7 @@ impl PackageServicesFixture {
              [ $(systemctl show --value -p SubState imirror-dnf.path) = waiting ]",
             self.node.address()
         );
-        self.client.wait_for("the copy has followed", || self.client.succeeds(&done));
+        self.client.wait_for("the copy has followed", || self.client.shell_succeeds(&done));
     }
 }
 
@@ -243,10 +243,7 @@ fn packagekit_changes_are_written_to_the_real_repo_file_without_node_urls() {
     }
     assert!(!lab.refresh_bypasses_node("two", "two"));
     // Disable a repository while systemd's path unit is not watching the repository files.
-    lab.run_in_service_namespace(
-        "packagekit",
-        "systemctl stop imirror-dnf.path; python3 /libdnf.py set two enabled 0",
-    );
+    lab.run_in_service_namespace("packagekit", "systemctl stop imirror-dnf.path; python3 /libdnf.py set two enabled 0");
     lab.client.shell("systemctl stop packagekit");
     assert_eq!(lab.read(LAB_REPO_PATH), expected.replace("enabled=1", "enabled=0"));
     assert_eq!(lab.client.shell(&format!("stat -c %a {LAB_REPO_PATH}")), "640\n");

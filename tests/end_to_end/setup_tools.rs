@@ -111,14 +111,14 @@ fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
 
     // systemd keeps holding the port when the local proxy crashes, so another user can never take it.
     client.shell("systemctl kill --signal=KILL imirror-proxy.service");
-    client.wait_for("the proxy has gone", || !client.succeeds("systemctl is-active imirror-proxy.service"));
+    client.wait_for("the proxy has gone", || !client.shell_succeeds("systemctl is-active imirror-proxy.service"));
     let bind = "python3 -c 'import socket; socket.create_server((\"127.0.0.1\", 3143))' 2>&1 || true";
     assert!(client.shell(&format!("setpriv --reuid=nobody {bind}")).contains("Address already in use"));
     client.shell("curl -fsS http://127.0.0.1:3143/-/health");
 
     // When the URL of the OSTree remote changes, the generated mirror list is updated automatically.
     client.shell("sed -i 's|/one$|/two|' /etc/ostree/remotes.d/os.conf");
-    client.wait_for("the list follows", || !client.succeeds("grep /one /etc/ostree/imirror/ostree-os"));
+    client.wait_for("the list follows", || !client.shell_succeeds("grep /one /etc/ostree/imirror/ostree-os"));
     client
         .shell(&format!("{OSTREE_PULL_SCRIPT}; sed -i 's|^\\(url=.*\\)/two$|\\1/one|' /etc/ostree/remotes.d/os.conf"));
 

@@ -613,7 +613,10 @@ fn interrupted_download_resumes_with_the_original_request_headers() {
     assert!(response.complete && response.body == body);
     let requests = origin.requests("/cut.iso");
     assert_eq!((requests.len(), origin.body_bytes_sent("/cut.iso")), (2, body.len()));
-    assert!(requests[1].headers.contains_key("if-range") && requests[1].headers["accept-language"] == "de", "{requests:?}");
+    assert!(
+        requests[1].headers.contains_key("if-range") && requests[1].headers["accept-language"] == "de",
+        "{requests:?}"
+    );
     // After a restart, the next request resumes the download if the version is unchanged.
     for (path, is_unchanged) in [("/stopped.iso", true), ("/changed.iso", false)] {
         origin.put(path, page.clone().with_misbehaviour(Misbehaviour::StallAt(20_000_000)));
@@ -625,8 +628,10 @@ fn interrupted_download_resumes_with_the_original_request_headers() {
         drop(client);
         node.stop();
         let current_body = if is_unchanged { body.clone() } else { pseudo_random_bytes(2, 30_000_000) };
-        origin
-            .put(path, Page::new(current_body.clone()).with_header(FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"));
+        origin.put(
+            path,
+            Page::new(current_body.clone()).with_header(FRESH_RESPONSE_HEADER).with_header("Vary: Accept-Language"),
+        );
         node.run();
         let before = origin.body_bytes_sent(path);
         assert!(node.get_with_headers(&url, &german).body == current_body);

@@ -61,8 +61,12 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
     assert_eq!((good.status, &good.body), (200, &published_body(&origin, IN_RELEASE_PATH)));
 
     let with_unsigned_prefix = [b"Origin: somebody else\n".to_vec(), signed(3, &key)].concat();
-    for bad in [signed(3, &unknown_key), with_unsigned_prefix, tamper_with_signed_text(signed(3, &key)), release_file_text(3).into_bytes()]
-    {
+    for bad in [
+        signed(3, &unknown_key),
+        with_unsigned_prefix,
+        tamper_with_signed_text(signed(3, &key)),
+        release_file_text(3).into_bytes(),
+    ] {
         publish_file(&origin, IN_RELEASE_PATH, 3, bad);
         let response = get(&node, &origin, IN_RELEASE_PATH);
         assert_eq!((response.status, &response.body), (200, &good.body), "the last valid version is served");
@@ -102,7 +106,8 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
         publish_file(&origin, IN_RELEASE_PATH, day, key.clear_sign(&text));
         let good = get(&node, &origin, IN_RELEASE_PATH);
         assert_eq!((good.status, &good.body), (200, &published_body(&origin, IN_RELEASE_PATH)), "{program}");
-        for bad in [unknown_key.clear_sign(&release_file_text(day + 1)), tamper_with_signed_text(key.clear_sign(&text))] {
+        for bad in [unknown_key.clear_sign(&release_file_text(day + 1)), tamper_with_signed_text(key.clear_sign(&text))]
+        {
             publish_file(&origin, IN_RELEASE_PATH, day + 1, bad);
             assert_eq!(
                 get(&node, &origin, IN_RELEASE_PATH).body,

@@ -61,7 +61,12 @@ fn start_nodes(addresses: &[SocketAddr], origins: &[&str], extra_config: impl Fn
 }
 
 /// Creates, but does not start, node number `index` of a site at `addresses`.
-pub(crate) fn configure_site_node(index: usize, addresses: &[SocketAddr], origins: &[&str], extra_config: &str) -> Node {
+pub(crate) fn configure_site_node(
+    index: usize,
+    addresses: &[SocketAddr],
+    origins: &[&str],
+    extra_config: &str,
+) -> Node {
     let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     Node::new(addresses[index], origins, extra_config)
         .with_env_var("IMIRROR_NAME", NODE_NAMES[index])
@@ -151,7 +156,8 @@ fn machine_joins_a_site_with_one_command() {
     let mut second = Node::new(reserve_loopback_port(), &[origin.address()], "")
         .with_env_var("IMIRROR_NAME", "lab2")
         .with_env_var("IMIRROR_SITE_SEEDS", first.address());
-    let mistyped_join = second.command(&["join", &token.replace(&token[9..10], if &token[9..10] == "a" { "b" } else { "a" })]);
+    let mistyped_join =
+        second.command(&["join", &token.replace(&token[9..10], if &token[9..10] == "a" { "b" } else { "a" })]);
     assert_eq!(exit_code_of(mistyped_join), 2, "a mistyped token is refused");
     assert_eq!(exit_code_of(second.command(&["join", token])), 0);
     second.run();
@@ -314,7 +320,8 @@ fn corrupt_peer_data_never_reaches_a_client() {
         origin.put(RPM_PATH, Page::new(body.clone()));
         let url = origin.url(RPM_PATH);
         let site = start_site(2, &origin);
-        let _corrupt_peer = CorruptPeer::start(SITE_TOKEN, reserve_loopback_port(), &site[0].address(), &url, &body, at);
+        let _corrupt_peer =
+            CorruptPeer::start(SITE_TOKEN, reserve_loopback_port(), &site[0].address(), &url, &body, at);
         for node in &site {
             node.wait_for(|| {
                 node.status()["site"]["nodes"]

@@ -230,7 +230,9 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
     download_repeatedly(&node, &origin.url("/pool/vlc_3.0_amd64.deb"), 2);
     let public_socket = node.dir().join("state/control.sock.public");
     // The node starts to serve clients before it creates this socket.
-    node.wait_for(|| std::fs::metadata(&public_socket).is_ok_and(|socket| socket.permissions().mode() & 0o777 == 0o666));
+    node.wait_for(|| {
+        std::fs::metadata(&public_socket).is_ok_and(|socket| socket.permissions().mode() & 0o777 == 0o666)
+    });
     // Removing the control socket's file simulates another user, who has no permission to use that socket.
     std::fs::remove_file(node.dir().join("state/control.sock")).unwrap();
     for arguments in [&["status"][..], &["nodes"], &["clients"], &["list"], &["why", "vlc"]] {
@@ -239,8 +241,12 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
     let explanation = output_of(&node, &["why", "vlc"]);
     assert!(!explanation.contains("for 127.0.0.1") && explanation.contains("as root"), "{explanation}");
     for arguments in [&["purge", "http://example.org/a.deb"][..], &["drain"], &["nodes", "remove", "--self"]] {
-        let output =
-            std::process::Command::new(imirror_binary()).args(arguments).arg("--socket").arg(&public_socket).output().unwrap();
+        let output = std::process::Command::new(imirror_binary())
+            .args(arguments)
+            .arg("--socket")
+            .arg(&public_socket)
+            .output()
+            .unwrap();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
     }
     // The read-only control socket for other local users shows the same data as the web UI. The node therefore does not

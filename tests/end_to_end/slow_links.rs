@@ -72,7 +72,10 @@ fn control_messages_get_through_a_saturated_link() {
             assert!(site[1].get(&url).body == body);
             origin.requests(&path).len() == 1
         });
-        assert!(received.load(Ordering::Relaxed) < READER_COUNT * FILE_BYTES, "the large transfer must still be running");
+        assert!(
+            received.load(Ordering::Relaxed) < READER_COUNT * FILE_BYTES,
+            "the large transfer must still be running"
+        );
     });
     assert!(
         site.iter().all(|node| live_node_count(node) == 3 && !node.log().contains("a node has left")),

@@ -268,7 +268,8 @@ fn clients_never_get_a_mix_of_two_repository_versions() {
                 let new = origin.page(PACKAGES_PATH);
                 origin.put(PACKAGES_PATH, index);
                 // Wait until a client has requested the new top-level metadata while its index is still missing.
-                let release_requests = || origins.iter().map(|origin| origin.requests(RELEASE_PATH).len()).sum::<usize>();
+                let release_requests =
+                    || origins.iter().map(|origin| origin.requests(RELEASE_PATH).len()).sum::<usize>();
                 let before = release_requests();
                 nodes[0].wait_for(|| release_requests() > before);
                 origin.put(PACKAGES_PATH, new);

@@ -108,7 +108,8 @@ fn modules_import_only_from_lower_layers() {
             for rest in line.split("crate::").skip(1) {
                 let imported = rest.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
                 let is_valid = layer_index(imported).is_some_and(|imported| imported <= own_index);
-                findings.report_unless(is_valid, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
+                findings
+                    .report_unless(is_valid, || format!("{}:{}: {layer} imports `{imported}`", path.display(), i + 1));
             }
         }
     }
@@ -134,12 +135,16 @@ fn every_rust_file_is_declared_as_a_module() {
             }
             // `a/b.rs` and `a/b/mod.rs` are declared in `a.rs` or `a/mod.rs`. Top-level modules are declared in a crate
             // root.
-            let module = if relative_path.ends_with("mod.rs") { relative_path.parent().unwrap() } else { relative_path };
+            let module =
+                if relative_path.ends_with("mod.rs") { relative_path.parent().unwrap() } else { relative_path };
             let (parent_dir, name) = (module.parent().unwrap(), module.file_stem().unwrap().to_str().unwrap());
             let declared_by: Vec<PathBuf> = match parent_dir.as_os_str().is_empty() {
                 true => crate_roots.iter().map(|root| Path::new(dir).join(root)).collect(),
                 false => {
-                    vec![Path::new(dir).join(parent_dir.with_extension("rs")), Path::new(dir).join(parent_dir).join("mod.rs")]
+                    vec![
+                        Path::new(dir).join(parent_dir.with_extension("rs")),
+                        Path::new(dir).join(parent_dir).join("mod.rs"),
+                    ]
                 }
             };
             let declares = |text: &String| text.lines().any(|line| line.trim().ends_with(&format!("mod {name};")));
@@ -322,11 +327,15 @@ fn documented_commands_and_examples_are_valid() {
                 format!("{path}: it links to {link}")
             });
             if !section.is_empty() {
-                let target =
-                    if file.is_empty() { text.clone() } else { std::fs::read_to_string(document_dir.join(file)).unwrap() };
+                let target = if file.is_empty() {
+                    text.clone()
+                } else {
+                    std::fs::read_to_string(document_dir.join(file)).unwrap()
+                };
                 let is_kept_in_anchor = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
                 let anchor = |line: &str| {
-                    let heading: String = line.trim_start_matches('#').trim().chars().filter(is_kept_in_anchor).collect();
+                    let heading: String =
+                        line.trim_start_matches('#').trim().chars().filter(is_kept_in_anchor).collect();
                     heading.to_lowercase().replace(' ', "-")
                 };
                 let exists = target.lines().any(|line| line.starts_with('#') && anchor(line) == section);

@@ -298,7 +298,10 @@ fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
     squid.run();
     let response = squid.get(&origin.url(escaped));
     let location = response.header("location").expect("a redirect").to_owned();
-    assert_eq!((response.status, &*location), (302, &*format!("http://{}/{}{escaped}", node.address(), origin.address())));
+    assert_eq!(
+        (response.status, &*location),
+        (302, &*format!("http://{}/{}{escaped}", node.address(), origin.address()))
+    );
     let path = location.strip_prefix(&format!("http://{}", node.address())).unwrap();
     assert_body(&request(&node.address(), "GET", path, &node.address(), &[]), &body);
     assert_eq!(squid.get(&origin.url(escaped)).status, 302, "Squid redirects the client");

@@ -276,7 +276,8 @@ fn wrong_or_missing_parent_proxy_password_gets_502_with_an_explanation() {
     let squid = Squid::start("lab", "secret");
     let allow = [plain.address(), secure.address()];
     for (credentials, advice) in [("lab:wrong@", "rejected the user name and password"), ("", "USER:PASSWORD")] {
-        let node = start_node_trusting(file.path(), &allow, &format!("proxy = \"http://{credentials}{}\"\n", squid.address()));
+        let node =
+            start_node_trusting(file.path(), &allow, &format!("proxy = \"http://{credentials}{}\"\n", squid.address()));
         for origin in [&plain, &secure] {
             let text = assert_failure(node.get(&origin.url(DEB_PATH)), 502);
             assert!(text.contains(&format!("the parent proxy {}", squid.address())), "{text}");

@@ -63,8 +63,10 @@ pub(crate) fn start_node_at_local_noon(origin: &Origin, more: &str) -> Node {
 /// Starts a node that has cached content, a stalled download and an error.
 fn start_busy_node() -> (Origin, Node, Connection) {
     let origin = Origin::start();
-    let node =
-        start_node_at_local_noon(&origin, &format!("[repos.fedora]\nupstreams = [\"{}\"]\n", origin.url("/pub/fedora")));
+    let node = start_node_at_local_noon(
+        &origin,
+        &format!("[repos.fedora]\nupstreams = [\"{}\"]\n", origin.url("/pub/fedora")),
+    );
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
     for _ in 0..4 {
         assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);
@@ -168,7 +170,8 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     assert_eq!(browser.eval("document.activeElement.id"), "main");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
     let node_url = format!("http://{}/", node.address());
-    let foreign_urls: Vec<String> = browser.requested_urls().into_iter().filter(|url| !url.starts_with(&node_url)).collect();
+    let foreign_urls: Vec<String> =
+        browser.requested_urls().into_iter().filter(|url| !url.starts_with(&node_url)).collect();
     assert_eq!(foreign_urls, Vec::<String>::new());
     assert!(browser.requested_urls().len() >= 6);
     browser.open(&url);

@@ -33,7 +33,8 @@ tc qdisc replace dev br1 root tbf rate 16mbit burst 16kb latency 50ms";
 
 /// Returns the bytes that have crossed the slow link to the second building (the annex) in both directions.
 fn bytes_on_slow_link(lan: &Lan) -> u64 {
-    let statistics: serde_json::Value = serde_json::from_str(&lan.shell("ip -json -stats link show dev br1", &[])).unwrap();
+    let statistics: serde_json::Value =
+        serde_json::from_str(&lan.shell("ip -json -stats link show dev br1", &[])).unwrap();
     ["rx", "tx"].iter().map(|direction| statistics[0]["stats64"][direction]["bytes"].as_u64().unwrap()).sum()
 }
 
@@ -74,7 +75,8 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
 
     let before = bytes_on_slow_link(&lan);
     let install = |index: usize| {
-        let (proxy, client_dir) = (format!("http://{}", site[index].address()), dir.path().join(format!("client{index}")));
+        let (proxy, client_dir) =
+            (format!("http://{}", site[index].address()), dir.path().join(format!("client{index}")));
         assert!(lan.host(index).run_in_network_namespace(|| apt_get(&origin.url(""), &proxy, &client_dir)) == package);
     };
     std::thread::scope(|scope| {

@@ -168,9 +168,13 @@ impl Browser {
         let height = self.eval("document.documentElement.scrollHeight").as_u64().unwrap();
         let width = self.eval("innerWidth").as_u64().unwrap();
         let clip = json!({"x": 0, "y": 0, "width": width, "height": height, "scale": 1});
-        let screenshot = self.call_devtools("Page.captureScreenshot", json!({"captureBeyondViewport": true, "clip": clip}));
-        std::fs::write(Path::new(&dir).join(format!("{name}.png")), decode_base64(screenshot["data"].as_str().unwrap()))
-            .unwrap();
+        let screenshot =
+            self.call_devtools("Page.captureScreenshot", json!({"captureBeyondViewport": true, "clip": clip}));
+        std::fs::write(
+            Path::new(&dir).join(format!("{name}.png")),
+            decode_base64(screenshot["data"].as_str().unwrap()),
+        )
+        .unwrap();
     }
 
     /// Returns the console errors, console warnings and exceptions so far.
@@ -208,8 +212,8 @@ fn decode_base64(text: &str) -> Vec<u8> {
     const BASE64_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let (mut bits, mut bit_count, mut out) = (0u32, 0, Vec::new());
     for character in text.bytes().filter(|character| *character != b'=') {
-        bits =
-            bits << 6 | BASE64_ALPHABET.iter().position(|known| *known == character).expect("a base64 character") as u32;
+        bits = bits << 6
+            | BASE64_ALPHABET.iter().position(|known| *known == character).expect("a base64 character") as u32;
         bit_count += 6;
         if bit_count >= 8 {
             bit_count -= 8;

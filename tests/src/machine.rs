@@ -124,7 +124,7 @@ impl Machine {
         BufReader::new(holder.stdout.take().unwrap()).read_line(&mut init_pid).unwrap();
         let machine = Self { holder, init_pid: init_pid.trim().to_owned(), dir, host: host.clone() };
         assert!(!machine.init_pid.is_empty(), "the test machine did not start");
-        machine.wait_for("it is up", || machine.succeeds("systemctl --quiet is-active box.target"));
+        machine.wait_for("it is up", || machine.shell_succeeds("systemctl --quiet is-active box.target"));
         machine
     }
 
@@ -157,8 +157,7 @@ impl Machine {
         command
     }
 
-    #[deprecated = "RENAME shell_succeeds"]
-    pub fn succeeds(&self, line: &str) -> bool {
+    pub fn shell_succeeds(&self, line: &str) -> bool {
         self.command(line).output().unwrap().status.success()
     }
 

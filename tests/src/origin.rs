@@ -243,7 +243,14 @@ impl Origin {
 
     /// Returns the number of body bytes sent for paths that end with `suffix`.
     pub fn body_bytes_sent(&self, suffix: &str) -> usize {
-        self.0.requests.lock().unwrap().iter().filter(|request| request.path.ends_with(suffix)).map(|request| request.sent).sum()
+        self.0
+            .requests
+            .lock()
+            .unwrap()
+            .iter()
+            .filter(|request| request.path.ends_with(suffix))
+            .map(|request| request.sent)
+            .sum()
     }
 
     /// Limits the server to `max` concurrent connections. Each further connection gets a 503 response and is closed.
@@ -274,7 +281,8 @@ impl Origin {
             if self.0.down.load(Ordering::SeqCst) {
                 return;
             }
-            request.path = request.path.strip_prefix(&format!("http://{}", self.0.address)).unwrap_or(&request.path).to_owned();
+            request.path =
+                request.path.strip_prefix(&format!("http://{}", self.0.address)).unwrap_or(&request.path).to_owned();
             let (index, page) = {
                 let mut requests = self.0.requests.lock().unwrap();
                 requests.push(request.clone());
@@ -324,13 +332,18 @@ impl Origin {
             let values = request.headers.get(name).zip(validator.as_ref());
             // Compare the whole header value before splitting it into a list of ETags, because a date also contains a
             // comma.
-            values.is_some_and(|(header, validator)| header == validator || header.split(", ").any(|tag| tag == validator))
+            values.is_some_and(|(header, validator)| {
+                header == validator || header.split(", ").any(|tag| tag == validator)
+            })
         };
         let has_if_none_match = request.headers.contains_key("if-none-match");
         let is_not_modified = match page.misbehaviour {
             Misbehaviour::NotModified => has_if_none_match || request.headers.contains_key("if-modified-since"),
             Misbehaviour::AlwaysNotModified => true,
-            _ => matches("if-none-match", &page.etag) || !has_if_none_match && matches("if-modified-since", &page.modified),
+            _ => {
+                matches("if-none-match", &page.etag)
+                    || !has_if_none_match && matches("if-modified-since", &page.modified)
+            }
         };
         if is_not_modified {
             return stream.write_all(format!("HTTP/1.1 304 Not Modified\r\n{head}\r\n").as_bytes()).is_ok();
@@ -340,7 +353,8 @@ impl Origin {
             .headers
             .get("if-range")
             .is_none_or(|v| Some(v) == page.etag.as_ref() || Some(v) == page.modified.as_ref());
-        let range = request.headers.get("range").filter(|_| if_range_matches && page.misbehaviour != Misbehaviour::NoRanges);
+        let range =
+            request.headers.get("range").filter(|_| if_range_matches && page.misbehaviour != Misbehaviour::NoRanges);
         let (start, end) = match range.and_then(|range| range.strip_prefix("bytes=")?.split_once('-')) {
             Some((first, last)) => {
                 let end = last.parse::<usize>().map_or(total, |last| (last + 1).min(total));

@@ -99,7 +99,10 @@ impl Registry {
     pub fn push_image(&self, tag: &str, layer: Vec<u8>) -> [String; 2] {
         let descriptor = |media_type: &str, bytes: Vec<u8>| {
             let size = bytes.len();
-            format!("{{\"mediaType\": \"{media_type}\", \"digest\": \"{}\", \"size\": {size}}}", self.store_content(bytes))
+            format!(
+                "{{\"mediaType\": \"{media_type}\", \"digest\": \"{}\", \"size\": {size}}}",
+                self.store_content(bytes)
+            )
         };
         let digest = digest(&layer);
         let config = format!(
@@ -141,7 +144,11 @@ impl Registry {
     /// Returns the requests with this method whose path contains `path_part`.
     pub fn requests(&self, method: &str, path_part: &str) -> Vec<RecordedRequest> {
         let requests = self.0.requests.lock().unwrap();
-        requests.iter().filter(|request| request.method == method && request.path.contains(path_part)).cloned().collect()
+        requests
+            .iter()
+            .filter(|request| request.method == method && request.path.contains(path_part))
+            .cloned()
+            .collect()
     }
 
     /// Returns the number of content bytes sent for a blob or manifest.
@@ -230,8 +237,9 @@ impl Registry {
 
     fn next_misbehaviour(&self, request: &RecordedRequest) -> Option<Misbehaviour> {
         let mut faults = self.0.misbehaviour.lock().unwrap();
-        let is_selected =
-            |(path_part, _, times): &&mut (String, Misbehaviour, usize)| *times > 0 && request.path.contains(&**path_part);
+        let is_selected = |(path_part, _, times): &&mut (String, Misbehaviour, usize)| {
+            *times > 0 && request.path.contains(&**path_part)
+        };
         let (_, fault, times) = faults.iter_mut().find(is_selected).filter(|_| request.method == "GET")?;
         *times -= 1;
         Some(fault.clone())

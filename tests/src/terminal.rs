@@ -78,8 +78,7 @@ impl Terminal {
     }
 
     /// Returns the visible text.
-    #[deprecated = "RENAME screen_text"]
-    pub fn text(&self) -> String {
+    pub fn screen_text(&self) -> String {
         self.screen_state.lock().unwrap().parser.screen().contents()
     }
 
@@ -90,11 +89,11 @@ impl Terminal {
 
     /// Waits until `text` appears on the screen.
     pub fn wait_for(&self, text: &str) {
-        self.wait_for_condition(&format!("{text:?}"), || self.text().contains(text));
+        self.wait_for_condition(&format!("{text:?}"), || self.screen_text().contains(text));
     }
 
     fn wait_for_condition(&self, description: &str, condition: impl Fn() -> bool) {
-        assert!(poll_until(DEFAULT_TIMEOUT, condition), "timed out waiting for {description}:\n{}", self.text());
+        assert!(poll_until(DEFAULT_TIMEOUT, condition), "timed out waiting for {description}:\n{}", self.screen_text());
     }
 
     /// Sends `keys` to the program as keyboard input.
@@ -104,7 +103,12 @@ impl Terminal {
 
     /// Resizes the terminal, which sends SIGWINCH to the program.
     pub fn resize(&mut self, columns: u16, rows: u16) {
-        self.screen_state.lock().unwrap().parser.screen_mut().set_size(nonzero_dimension(rows), nonzero_dimension(columns));
+        self.screen_state
+            .lock()
+            .unwrap()
+            .parser
+            .screen_mut()
+            .set_size(nonzero_dimension(rows), nonzero_dimension(columns));
         tcsetwinsize(&self.master, window_size(columns, rows)).unwrap();
     }
 
@@ -122,7 +126,7 @@ impl Terminal {
     /// Waits for the program to exit, asserts that it restored the terminal, and returns its exit code.
     pub fn wait_for_exit(&mut self) -> Option<i32> {
         let status = poll_for(DEFAULT_TIMEOUT, || self.program.try_wait().unwrap());
-        let status = status.unwrap_or_else(|| panic!("the program did not exit:\n{}", self.text()));
+        let status = status.unwrap_or_else(|| panic!("the program did not exit:\n{}", self.screen_text()));
         assert_eq!(terminal_modes(&self.slave), self.modes_before, "the terminal modes are restored");
         let is_restored = || {
             let screen_state = self.screen_state.lock().unwrap();

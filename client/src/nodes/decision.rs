@@ -179,10 +179,13 @@ impl<'a> NodeSearchSnapshot<'a> {
             zones.filter_map(|zone| zone.into_iter().find(has_not_failed)).map(|node| node.address).collect();
         self.probe_new_addresses(addresses.iter().copied()).or_else(|| {
             let can_be_nearer = |probe: &&AddressProbe<NodeListResponse>| {
-                self.round_trip_to_probed_node(probe).is_none_or(|it| self.proximity_sort_key(probe.address, it) < best_sort_key)
+                self.round_trip_to_probed_node(probe)
+                    .is_none_or(|it| self.proximity_sort_key(probe.address, it) < best_sort_key)
             };
             let probes = addresses.iter().filter_map(|address| self.probes.get(*address));
-            probes.filter(can_be_nearer).find_map(|probe| self.wait_if_probe_can_still_win(probe, near_limit, Duration::ZERO))
+            probes
+                .filter(can_be_nearer)
+                .find_map(|probe| self.wait_if_probe_can_still_win(probe, near_limit, Duration::ZERO))
         })
     }
 

@@ -90,7 +90,9 @@ fn try_choose_node(source: &NodeSettingsSource, query: &NodeQuery) -> anyhow::Re
         NodeSettings::Fixed(nodes) => {
             Ok(fixed::choose_first_responding_node(&mut SocketTransport::new(), &nodes, &query.except))
         }
-        NodeSettings::Site(pinned_site, state_directories) => choose_node_of_pinned_site(&pinned_site, &state_directories, query),
+        NodeSettings::Site(pinned_site, state_directories) => {
+            choose_node_of_pinned_site(&pinned_site, &state_directories, query)
+        }
     }
 }
 
@@ -101,7 +103,8 @@ fn choose_node_of_pinned_site(
 ) -> anyhow::Result<NodeChoice> {
     let saved_state = state_directories.load(pinned_site.key);
     let mut state = saved_state.clone();
-    let choice = search::find_best_node(&mut SocketTransport::new(), pinned_site, &mut state, query, new_nonce()?, unix_time());
+    let choice =
+        search::find_best_node(&mut SocketTransport::new(), pinned_site, &mut state, query, new_nonce()?, unix_time());
     if state != saved_state {
         state_directories.save(&state, state.key != saved_state.key);
     }

@@ -84,7 +84,9 @@ pub(super) fn find_best_node(
                 mdns_deadline = Some(start_fallback_discovery(transport, &mut probes, pinned_site, state));
                 continue;
             }
-            (NodeSearchStep::NoUsableNode, Some(_)) if !snapshot.has_timed_out && probes.has_pending_probes() => deadline,
+            (NodeSearchStep::NoUsableNode, Some(_)) if !snapshot.has_timed_out && probes.has_pending_probes() => {
+                deadline
+            }
             (NodeSearchStep::NoUsableNode, Some(end)) if !snapshot.has_timed_out && now < end => end,
             (step, _) => {
                 let chosen = if let NodeSearchStep::Use(candidate) = step { Some(candidate) } else { None };
@@ -131,7 +133,9 @@ fn start_fallback_discovery(
     }
     // Send no mDNS query if the only nodes that this client has ever known run on this machine.
     let is_local = |seed: &HostPort| seed.host == "localhost" || seed.address().is_some_and(|it| it.ip().is_loopback());
-    if pinned_site.seeds.first().is_some_and(is_local) && probes.all.iter().all(|probe| probe.address.ip().is_loopback()) {
+    if pinned_site.seeds.first().is_some_and(is_local)
+        && probes.all.iter().all(|probe| probe.address.ip().is_loopback())
+    {
         return Duration::ZERO;
     }
     transport.multicast();

@@ -67,8 +67,14 @@ fn cloned_machines_with_the_same_address_behind_nat_choose_different_nodes() {
         client.network.boot_id = boot.wrapping_mul(0xb504_f333_f9de_6484);
         client
     };
-    assert!(matches!(clients_per_node(&site_on_lan(2), (100..140).map(|nat_address| cloned_machine(nat_address, 0)))[..], [17..=23, 17..=23]));
-    assert!(matches!(clients_per_node(&site_on_lan(2), (0..40).map(|boot| cloned_machine(100, boot)))[..], [17..=23, 17..=23]));
+    assert!(matches!(
+        clients_per_node(&site_on_lan(2), (100..140).map(|nat_address| cloned_machine(nat_address, 0)))[..],
+        [17..=23, 17..=23]
+    ));
+    assert!(matches!(
+        clients_per_node(&site_on_lan(2), (0..40).map(|boot| cloned_machine(100, boot)))[..],
+        [17..=23, 17..=23]
+    ));
 }
 
 #[test]
@@ -108,8 +114,11 @@ fn node_that_was_missing_from_the_last_list_is_still_found() {
 #[test]
 fn node_at_a_new_address_is_found_by_mdns_among_foreign_servers() {
     let foreign_node = |ip| SimulatedServer { key: 9, ..SimulatedServer::node(ip) };
-    let simulation =
-        SimulatedNetwork::new(vec![foreign_node("10.0.1.1"), foreign_node("10.0.1.2"), SimulatedServer::node("10.0.1.77")]);
+    let simulation = SimulatedNetwork::new(vec![
+        foreign_node("10.0.1.1"),
+        foreign_node("10.0.1.2"),
+        SimulatedServer::node("10.0.1.77"),
+    ]);
     let run = SimulatedClient::with_ip("10.0.1.100").search_for_node(&simulation);
     assert_eq!((run.choice.route, run.has_sent_mdns_query), (route_through_node("10.0.1.77"), true));
 }
@@ -126,7 +135,11 @@ fn foreign_server_that_relays_a_valid_node_list_is_not_used() {
     ]);
     assert_eq!(client.clone().search_for_node(&simulation).choice.route, route_through_node("10.0.2.1"));
     simulation.servers[0].behaviour = ServerBehaviour::Unreachable;
-    assert_eq!(client.search_for_node(&simulation).choice.route, DownloadRoute::NoNode, "the list has no reachable node");
+    assert_eq!(
+        client.search_for_node(&simulation).choice.route,
+        DownloadRoute::NoNode,
+        "the list has no reachable node"
+    );
 }
 
 #[test]
@@ -180,7 +193,10 @@ fn laptop_uses_the_node_of_its_building_among_many_zones() {
     let mut laptop = SimulatedClient::with_ip("10.0.7.100");
     for current_zone in [0, 33, 5, 0] {
         laptop.network = SimulatedClient::with_ip(&format!("10.{current_zone}.7.100")).network;
-        assert_eq!(laptop.search_for_node(&site(current_zone)).choice.route, route_through_node(&format!("10.{current_zone}.1.1")));
+        assert_eq!(
+            laptop.search_for_node(&site(current_zone)).choice.route,
+            route_through_node(&format!("10.{current_zone}.1.1"))
+        );
     }
 }
 
@@ -333,11 +349,16 @@ fn first_responding_node_of_a_fixed_node_list_is_chosen() {
     simulation.servers[0].round_trip = Duration::from_millis(300);
     let nodes = ["nowhere.example.org", "10.0.1.1", "10.0.1.2", "10.0.1.3"].map(|node| node.parse().unwrap());
     let chosen = |simulation: &SimulatedNetwork| {
-        fixed::choose_first_responding_node(&mut simulation.connect(&SimulatedClient::with_ip("10.0.1.100")), &nodes, &[])
-            .route
+        fixed::choose_first_responding_node(
+            &mut simulation.connect(&SimulatedClient::with_ip("10.0.1.100")),
+            &nodes,
+            &[],
+        )
+        .route
     };
     assert_eq!(chosen(&simulation), route_through_node("10.0.1.1"));
-    (simulation.servers[0].behaviour, simulation.servers[1].behaviour) = (ServerBehaviour::Hangs, ServerBehaviour::Status(200));
+    (simulation.servers[0].behaviour, simulation.servers[1].behaviour) =
+        (ServerBehaviour::Hangs, ServerBehaviour::Status(200));
     assert_eq!(chosen(&simulation), route_through_node("10.0.1.3"));
 }
 

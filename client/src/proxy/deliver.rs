@@ -91,8 +91,10 @@ pub(super) async fn deliver_verified(
         download.receive_chunk_or_fall_back().await?;
     }
     let (length, source) = (download.buffer.begin_response(), download.source.source_header_value());
-    let mut response =
-        Response::new(streaming_body(futures_util::stream::try_unfold(download, VerifyingDownload::next_chunk_for_client)));
+    let mut response = Response::new(streaming_body(futures_util::stream::try_unfold(
+        download,
+        VerifyingDownload::next_chunk_for_client,
+    )));
     let headers = response.headers_mut();
     headers.extend([
         (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")),
@@ -229,7 +231,18 @@ impl VerifyingDownload {
         let mut buffer = UnverifiedBodyBuffer::default();
         buffer.accept_announced_length(body.length());
         let (verifier, memory) = (DigestVerifier::new(&content.digest), proxy.memory.empty_reservation());
-        Ok(Self { proxy, content, headers, source, body, bytes_to_skip: 0, verifier, buffer, memory, is_over_budget: false })
+        Ok(Self {
+            proxy,
+            content,
+            headers,
+            source,
+            body,
+            bytes_to_skip: 0,
+            verifier,
+            buffer,
+            memory,
+            is_over_budget: false,
+        })
     }
 
     /// Returns the next chunk of the body to send to the client, after the response headers have been sent.

@@ -197,7 +197,10 @@ mod tests {
     fn origin_is_retried_only_a_few_times_and_only_if_interrupted() {
         let mut buffer = buffer_after_receiving(Some(3), &["a"], Instant::now());
         for _ in 0..ORIGIN_RETRIES_MAX {
-            assert_eq!(buffer.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::Resume { offset: 1 });
+            assert_eq!(
+                buffer.decide_recovery(false, &FailureKind::Interrupted),
+                DownloadRecovery::Resume { offset: 1 }
+            );
         }
         assert_eq!(buffer.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::GiveUp);
         assert_eq!(

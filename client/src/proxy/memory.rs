@@ -36,7 +36,8 @@ impl MemoryBudget {
 
 impl MemoryReservation {
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
-        let additional = u32::try_from(bytes).ok().and_then(|bytes| self.budget.clone().try_acquire_many_owned(bytes).ok());
+        let additional =
+            u32::try_from(bytes).ok().and_then(|bytes| self.budget.clone().try_acquire_many_owned(bytes).ok());
         let additional = additional.ok_or_else(Failure::overloaded)?;
         match &mut self.permit {
             Some(permit) => permit.merge(additional),

@@ -74,7 +74,9 @@ impl NodeSelector {
                 spawn(self.clone().run_node_search(query));
             }
             match decision {
-                RoutingDecision::Use(address) => return Ok(SelectedNode { selector: self.clone(), address, selected_at: now }),
+                RoutingDecision::Use(address) => {
+                    return Ok(SelectedNode { selector: self.clone(), address, selected_at: now });
+                }
                 RoutingDecision::Bypass(reason) => return Err(reason),
                 RoutingDecision::Wait(time) => {
                     timeout_at(*deadline.get_or_insert(now + time), search_ended).await.map_err(|_| NO_NODE_MESSAGE)?;

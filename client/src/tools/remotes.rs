@@ -34,8 +34,11 @@ pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
     watched: &["/var/lib/flatpak/repo/config"],
 };
 
-pub(super) const OSTREE: OstreeBasedTool =
-    OstreeBasedTool { name: "ostree", config_glob: "/etc/ostree/remotes.d/*.conf", watched: &["/etc/ostree/remotes.d"] };
+pub(super) const OSTREE: OstreeBasedTool = OstreeBasedTool {
+    name: "ostree",
+    config_glob: "/etc/ostree/remotes.d/*.conf",
+    watched: &["/etc/ostree/remotes.d"],
+};
 
 /// Whether to download the mirror list of a Flatpak or OSTree remote again, or to reuse the servers that were saved
 /// from it earlier. The setup reuses them, because upstream may return other mirrors each time, and a second setup must

@@ -134,8 +134,11 @@ impl SetupRun<'_> {
             let change_set = FileChangeSet::new(self.machine, self.inventory, &targets)?;
             let mut test_report = SetupReport::default();
             let is_applied = !self.is_dry_run && !targets.is_empty();
-            let failures =
-                if is_applied { self.apply_changes_and_test_tools(&targets, &change_set, &mut test_report)? } else { Vec::new() };
+            let failures = if is_applied {
+                self.apply_changes_and_test_tools(&targets, &change_set, &mut test_report)?
+            } else {
+                Vec::new()
+            };
             if failures.is_empty() {
                 if is_applied && change_set.files.is_empty() {
                     units::remove_runtime_files(self.machine);
@@ -159,7 +162,9 @@ impl SetupRun<'_> {
         test_report: &mut SetupReport,
     ) -> Result<ToolFailures> {
         let machine = self.machine;
-        let fail_affected_tools = |is_affected: &dyn Fn(&ToolWithPlan) -> bool, error: anyhow::Error| -> Result<ToolFailures> {
+        let fail_affected_tools = |is_affected: &dyn Fn(&ToolWithPlan) -> bool,
+                                   error: anyhow::Error|
+         -> Result<ToolFailures> {
             let affected = targets.iter().filter(|target| is_affected(target));
             let failures: ToolFailures = affected.map(|target| (target.tool.name(), format!("{error:#}"))).collect();
             if failures.is_empty() { Err(error) } else { Ok(failures) }
@@ -170,7 +175,10 @@ impl SetupRun<'_> {
         }
         for change in &change_set.changes {
             if let Err(error) = machine.replace_or_delete(&change.path, change.after.as_ref()) {
-                return fail_affected_tools(&|target| change_set.is_change_for_tool(change, target, self.inventory), error);
+                return fail_affected_tools(
+                    &|target| change_set.is_change_for_tool(change, target, self.inventory),
+                    error,
+                );
             }
         }
         let has_systemd = units::is_systemd_running(machine);
@@ -210,8 +218,11 @@ impl SetupRun<'_> {
         }
         for target in targets {
             let name = target.tool.name();
-            let changes: Vec<_> =
-                change_set.changes.iter().filter(|change| change_set.is_change_for_tool(change, target, self.inventory)).collect();
+            let changes: Vec<_> = change_set
+                .changes
+                .iter()
+                .filter(|change| change_set.is_change_for_tool(change, target, self.inventory))
+                .collect();
             for change in &changes {
                 report.add(name, ReportLineKind::Changed, &change.path);
                 if let Some(unit) = units::unit_name(&change.path).filter(|_| change.before.is_none()) {

@@ -38,9 +38,11 @@ impl FakeNodeServingBinary {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let architecture = String::from_utf8(Command::new("uname").arg("-m").output().unwrap().stdout).unwrap();
-        let checksums = format!("\nIMIRROR_BINARIES='00 vax\n{:x} {}'\n", Sha256::digest(expected), architecture.trim());
+        let checksums =
+            format!("\nIMIRROR_BINARIES='00 vax\n{:x} {}'\n", Sha256::digest(expected), architecture.trim());
         let base_script = script().replacen('\n', &checksums, 1);
-        let script = format!("IMIRROR_SITE='{address}'\nIMIRROR_SITE_KEY=right\nIMIRROR_SOURCE='{address}'\n{base_script}");
+        let script =
+            format!("IMIRROR_SITE='{address}'\nIMIRROR_SITE_KEY=right\nIMIRROR_SOURCE='{address}'\n{base_script}");
         let (served, downloads) = (served.to_vec(), Arc::new(AtomicUsize::new(0)));
         let counter = downloads.clone();
         std::thread::spawn(move || {
@@ -134,7 +136,8 @@ fn setup_with_unusable_binary_uses_a_fixed_node_list_and_explains_why() {
                 || path.ends_with(".imirror.download")
         };
         assert!(
-            machine.path("etc/apt/apt.conf.d/imirror.conf").exists() && !machine.snapshot_files().keys().any(is_leftover)
+            machine.path("etc/apt/apt.conf.d/imirror.conf").exists()
+                && !machine.snapshot_files().keys().any(is_leftover)
         );
     };
     for (expected, served, reason) in cases {
@@ -142,7 +145,11 @@ fn setup_with_unusable_binary_uses_a_fixed_node_list_and_explains_why() {
         assert_setup_without_binary(&node, &node.script, reason);
     }
     let node = FakeNodeServingBinary::start_with_valid_binary();
-    assert_setup_without_binary(&node, &node.script.replace("machine=$(uname -m)", "machine=riscv64"), "no binary for riscv64");
+    assert_setup_without_binary(
+        &node,
+        &node.script.replace("machine=$(uname -m)", "machine=riscv64"),
+        "no binary for riscv64",
+    );
 }
 
 #[test]
@@ -183,7 +190,8 @@ fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     let newer = format!("{FAKE_BINARY}# newer\n");
     let node = FakeNodeServingBinary::start(newer.as_bytes(), newer.as_bytes());
     let interrupting_code = "\ntest_family() { family=$1; give_up - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
-    let (code, output) = machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupting_code), &["sh"], "");
+    let (code, output) =
+        machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupting_code), &["sh"], "");
     assert!(code == 1 && output.contains("nothing was changed: the setup was interrupted"), "{output}");
     assert_eq!(machine.snapshot_files(), before);
 }

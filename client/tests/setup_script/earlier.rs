@@ -47,7 +47,10 @@ fn sources_rewritten_by_apt_get_their_original_urls_back() {
     let stanza = |uri: &str| format!("Types: deb\nURIs: {uri}\nSuites: stable\nComponents: main\n\n");
     let modernized_sources = |one: &str, pinned: &str| stanza(one) + &stanza(pinned);
     let list = "mirror+file:/etc/apt/imirror/one.example.org_debian.list/";
-    machine.write("etc/apt/sources.list.d/main.sources", modernized_sources(list, "http://pinned.example.org/apt/").as_bytes());
+    machine.write(
+        "etc/apt/sources.list.d/main.sources",
+        modernized_sources(list, "http://pinned.example.org/apt/").as_bytes(),
+    );
     for flags in [format!("--node {node}"), "--undo".into()] {
         assert_eq!(machine.run_setup(&flags).0, 0);
         assert_eq!(

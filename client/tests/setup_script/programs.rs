@@ -60,7 +60,8 @@ fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
           my ($kind, $url) = /(\S+) (.*)/;
           print "$kind: $url\n" if is_private($url) xor $kind ne 'public';
         }"#;
-    let open_fixture = || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
+    let open_fixture =
+        || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
     for shell in SHELLS {
         assert_eq!(
             run_with_interpreter(shell, &[installable_script_text("client.sh"), shell_code].concat(), open_fixture()),
@@ -89,8 +90,10 @@ fn start_captive_portal() -> String {
 fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
     const DOWNLOAD_URL: &str = "https://me:secret@example.org:8443/debian/x?y";
     let settings_directory = directory.display().to_string();
-    let shell_code =
-        format!("{}HERE={settings_directory}; find_node '{DOWNLOAD_URL}'; echo \"$node\"", installable_script_text("client.sh"));
+    let shell_code = format!(
+        "{}HERE={settings_directory}; find_node '{DOWNLOAD_URL}'; echo \"$node\"",
+        installable_script_text("client.sh")
+    );
     for shell in SHELLS {
         assert_eq!(run_with_interpreter(shell, &shell_code, Stdio::null()).trim_end(), expected, "{shell:?}: {case}");
     }
@@ -109,8 +112,11 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
 fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() {
     let (listed_node, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
     let (binary, calls) = (directory.path().join("imirror"), directory.path().join("calls"));
-    fs::write(directory.path().join("nodes"), format!("{}\n{listed_node}\n{}\n", start_captive_portal(), start_fake_node()))
-        .unwrap();
+    fs::write(
+        directory.path().join("nodes"),
+        format!("{}\n{listed_node}\n{}\n", start_captive_portal(), start_fake_node()),
+    )
+    .unwrap();
     let install = |code: &str| {
         fs::write(&binary, format!("#!/bin/sh\necho \"$*\" >>{}\n{code}\n", calls.display())).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();

@@ -20,13 +20,14 @@ pub(super) fn measure_store(dir: &Path, objects: u64) {
         std::hint::black_box(store.usage());
     }
     println!("usage(): {:?}", start.elapsed() / 1000);
-    let mut elapsed: Vec<_> = (pseudo_random_numbers(objects).map(|number| object_metadata(number).key).take(LOOKUP_COUNT))
-        .map(|key| {
-            let start = Instant::now();
-            runtime.block_on(store.lookup(key)).unwrap();
-            start.elapsed()
-        })
-        .collect();
+    let mut elapsed: Vec<_> =
+        (pseudo_random_numbers(objects).map(|number| object_metadata(number).key).take(LOOKUP_COUNT))
+            .map(|key| {
+                let start = Instant::now();
+                runtime.block_on(store.lookup(key)).unwrap();
+                start.elapsed()
+            })
+            .collect();
     let [p50, p99] = [50, 99].map(|percent| percentile(&mut elapsed, percent));
     println!("lookup of {LOOKUP_COUNT} random entries: p50 {p50:?}, p99 {p99:?}");
     let bytes = store.usage().bytes;

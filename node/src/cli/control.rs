@@ -109,7 +109,11 @@ mod tests {
     #[test]
     fn connection_error_advice_depends_on_permissions_and_service_state() {
         let text = |socket: &str, kind: ErrorKind, is_service_running, has_service| {
-            NodeConnectionError { socket: socket.into(), error: kind.into() }.message(is_service_running, has_service, None)
+            NodeConnectionError { socket: socket.into(), error: kind.into() }.message(
+                is_service_running,
+                has_service,
+                None,
+            )
         };
         let denied = text(SERVICE_CONTROL_SOCKET, ErrorKind::PermissionDenied, true, true);
         assert!(denied.contains("as root") && !denied.contains("no node is running"), "{denied}");

@@ -87,7 +87,10 @@ mod tests {
             let output = add_subcommand_hint(Arguments::try_parse_from(["imirror", word]).unwrap_err()).to_string();
             assert!(output.contains(&format!("tip: {hint}")) && !output.contains("similar"), "{output}");
             for mentioned in hint.split("`imirror ").skip(1).map(|rest| rest.split([' ', '`']).next().unwrap()) {
-                assert!(subcommands.iter().any(|subcommand| subcommand == mentioned), "{word}: there is no {mentioned}");
+                assert!(
+                    subcommands.iter().any(|subcommand| subcommand == mentioned),
+                    "{word}: there is no {mentioned}"
+                );
             }
         }
         let output = add_subcommand_hint(Arguments::try_parse_from(["imirror", "stauts"]).unwrap_err()).to_string();
@@ -97,7 +100,9 @@ mod tests {
     #[test]
     fn curly_quotes_are_pointed_out() {
         let hint_for = |line: &str| curly_quote_hint(line.split(' ').map(ToOwned::to_owned));
-        assert!(hint_for("purge “http://example.org/a”").unwrap().starts_with("“http://example.org/a” has curly quotes"));
+        assert!(
+            hint_for("purge “http://example.org/a”").unwrap().starts_with("“http://example.org/a” has curly quotes")
+        );
         assert_eq!(hint_for("purge \"http://example.org/a\""), None);
     }
 }

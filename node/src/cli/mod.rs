@@ -136,8 +136,10 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::Status(output) => {
             let socket = socket_for_read_only_command()?;
-            let (status, health): (Status, Health) =
-                (request_node_api(&socket, "GET", "/-/api/status")?, request_node_api(&socket, "GET", "/-/api/health")?);
+            let (status, health): (Status, Health) = (
+                request_node_api(&socket, "GET", "/-/api/status")?,
+                request_node_api(&socket, "GET", "/-/api/health")?,
+            );
             print_text_or_json(&status, output, |status| {
                 status::format_status(status, &health, Clock::system().now(), terminal_width())
             })?;

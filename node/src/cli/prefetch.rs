@@ -115,7 +115,8 @@ fn run_prefetch(socket: &Path, output: OutputFormat) -> anyhow::Result<Prefetche
 fn run_import(socket: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result<ImportProgress> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     let dir = dir.to_str().with_context(|| format!("the path {} is not valid UTF-8", dir.display()))?;
-    let mut report: ImportProgress = request_node_api(socket, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
+    let mut report: ImportProgress =
+        request_node_api(socket, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
     let mut progress = ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(50));
@@ -211,7 +212,10 @@ fn format_prefetch_list(prefetches: &[PrefetchPackageStatus]) -> String {
     let line = |it: &PrefetchPackageStatus| {
         let error = it.error.as_ref().map_or_else(String::new, |error| format!("  {error}"));
         let size = format_bytes(it.bytes);
-        format!("{:<8}  {:<7}  {:<name_width$}  {:<version_width$}  {size:>10}{error}\n", it.state, it.why, it.name, it.version)
+        format!(
+            "{:<8}  {:<7}  {:<name_width$}  {:<version_width$}  {size:>10}{error}\n",
+            it.state, it.why, it.name, it.version
+        )
     };
     prefetches.iter().map(line).collect()
 }

@@ -129,7 +129,10 @@ pub(super) fn format_purge_result(purged: &PurgeSummary, repo: bool) -> String {
     let unanswered = match &purged.unanswered[..] {
         [] => String::new(),
         unanswered => {
-            format!(". No response from {}; each of these nodes gets the purge when it reconnects.", unanswered.join(", "))
+            format!(
+                ". No response from {}; each of these nodes gets the purge when it reconnects.",
+                unanswered.join(", ")
+            )
         }
     };
     let files = if purged.forgotten == 1 { "file" } else { "files" };

@@ -127,7 +127,8 @@ mod tests {
     #[test]
     fn only_complete_200_responses_are_accepted() {
         let get = |response| {
-            NodeConnection::open(&start_test_server(response), TEST_TIMEOUT).and_then(|mut connection| connection.get("/x"))
+            NodeConnection::open(&start_test_server(response), TEST_TIMEOUT)
+                .and_then(|mut connection| connection.get("/x"))
         };
         assert_eq!(get("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n[1]").unwrap(), serde_json::json!([1]));
         for invalid in [

@@ -73,7 +73,8 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
         ("To set up a client and verify the script first, run this instead", &lines.client_checked),
         ("To install or upgrade a node on another machine without an imirror package, run this on it", &lines.install),
     ];
-    let instructions = instructions.iter().filter_map(|(label, line)| Some(format!("\n{label}:\n\n{}\n", line.as_ref()?)));
+    let instructions =
+        instructions.iter().filter_map(|(label, line)| Some(format!("\n{label}:\n\n{}\n", line.as_ref()?)));
     format!(
         "site    {id}\nkey     {key}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n\
          To add another machine, run this on it: {join}\n{}",
@@ -254,7 +255,8 @@ fn is_systemd_service_config(loaded: &LoadedConfig) -> bool {
 /// # Errors
 /// Fails with a message that explains which user should run the command.
 pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()> {
-    let has_default_state_dir = loaded.settings.iter().any(|setting| setting.key == "state_dir" && setting.origin == "default");
+    let has_default_state_dir =
+        loaded.settings.iter().any(|setting| setting.key == "state_dir" && setting.origin == "default");
     if !has_default_state_dir || loaded.config.state_dir.join("node.key").exists() {
         return Ok(());
     }

@@ -154,9 +154,8 @@ fn parse_client_address_flag(text: &str) -> Result<ClientAddressForwarding, &'st
 /// # Errors
 /// Fails if `--every` is invalid or the file cannot be written.
 pub(super) fn keep_squid_config_updated(file: &Path, args: &SquidConfigArgs, config: &Config) -> anyhow::Result<()> {
-    let interval = units::parse_duration(&args.every).ok_or_else(|| {
-        UsageError(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", args.every))
-    })?;
+    let interval = units::parse_duration(&args.every)
+        .ok_or_else(|| UsageError(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", args.every)))?;
     let clock = Clock::system();
     let mut scheduler = SquidReloadScheduler::new(interval, fs::read_to_string(file).ok());
     let mut last_logged = String::new();
@@ -299,10 +298,12 @@ impl NodeMonitor {
                 Ok(status)
             });
             if let Ok(status) = status {
-                running_nodes.extend(select_rewrite_targets(&status, node, self.all).map(|node| (node.id.clone(), node)));
+                running_nodes
+                    .extend(select_rewrite_targets(&status, node, self.all).map(|node| (node.id.clone(), node)));
             }
         }
-        let probes = self.nodes.iter().filter_map(|(_, connection)| connection.as_ref()?.liveness_probe().ok()).collect();
+        let probes =
+            self.nodes.iter().filter_map(|(_, connection)| connection.as_ref()?.liveness_probe().ok()).collect();
         live.replace_nodes(running_nodes.into_values().collect(), probes);
     }
 
@@ -328,13 +329,18 @@ impl NodeMonitor {
 
 /// Returns the nodes to which URLs can be rewritten. `status` is the response of the node at `queried_address`. If
 /// `all` is set, the result has every running node of that node's site, and otherwise only that node itself.
-fn select_rewrite_targets<'s>(status: &'s Status, queried_address: &'s str, all: bool) -> impl Iterator<Item = RewriteTarget> + 's {
+fn select_rewrite_targets<'s>(
+    status: &'s Status,
+    queried_address: &'s str,
+    all: bool,
+) -> impl Iterator<Item = RewriteTarget> + 's {
     let running_nodes = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
     let is_own = |id: &str| id == status.node.id;
     let selected = running_nodes.filter(move |node| all || is_own(&node.id));
     // If the node was queried at a loopback address, which clients cannot reach, rewrite URLs to the address
     // that the node reports in its status instead.
-    let is_loopback = queried_address.starts_with("localhost:") || queried_address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
+    let is_loopback = queried_address.starts_with("localhost:")
+        || queried_address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
     selected.map(move |node| {
         let address = if is_own(&node.id) && !is_loopback { queried_address } else { &node.address };
         RewriteTarget { id: node.id.clone(), address: address.to_owned() }

@@ -302,7 +302,8 @@ fn configuration_output_shows_origins_and_hides_secrets() {
     };
     let flag = |key: &str, value: &str| ("--set".to_owned(), key.to_owned(), value.to_owned());
     let settings = vec![flag("cache_size", "1GiB"), flag("upstream.proxy", "http://u:geheim@squid:3128")];
-    let loaded = config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment).unwrap();
+    let loaded =
+        config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment).unwrap();
     insta::assert_snapshot!(screen::format_configuration(&loaded.settings, &loaded), @r##"
 # control socket: /nonexistent/run/imirror/control.sock
 name = "lab1"                           # default: the host name
@@ -405,8 +406,9 @@ fn site_show_prints_the_token_or_explains_its_absence() {
         root: "/nonexistent".into(),
     };
     let token = ("--set".to_owned(), "site.token".to_owned(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72".to_owned());
-    let loaded =
-        |settings| config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment).unwrap();
+    let loaded = |settings| {
+        config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment).unwrap()
+    };
     insta::assert_snapshot!(site::format_site_info(&site::show_site(loaded(vec![token])).unwrap()));
     let binary = BinaryInfo::new("x86_64", "00ff");
     let line = site::node_install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &binary);
@@ -479,7 +481,8 @@ fn usage_and_configuration_errors_are_explained() {
         root: "/nonexistent".into(),
     };
     let load_error = |flags: &str| {
-        let error = load_config(&parse(&format!("imirror config {flags}")).unwrap().settings, &environment).unwrap_err();
+        let error =
+            load_config(&parse(&format!("imirror config {flags}")).unwrap().settings, &environment).unwrap_err();
         assert_eq!(exit_code(&error), 2, "{flags}");
         format!("{error:#}")
     };

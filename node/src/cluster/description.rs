@@ -133,7 +133,8 @@ mod tests {
     fn invalid_metadata_is_refused_but_unknown_class_or_algorithm_is_tolerated() {
         let encoded =
             encode_object_metadata(&example_url(), &example_response_head(&[]), ContentClass::Package, None).unwrap();
-        let digest_with = |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: BoundedBytes::truncated(bytes) };
+        let digest_with =
+            |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: BoundedBytes::truncated(bytes) };
         let wrong = [
             ObjectDescription { status: 99, ..encoded.clone() },
             ObjectDescription { name: BoundedBytes::truncated(b"http://example.org/b.rpm"), ..encoded.clone() },

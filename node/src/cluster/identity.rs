@@ -350,7 +350,9 @@ mod tests {
         assert!(handshake_with(&|_| {}).is_ok());
         assert!(handshake_with(&|params| params.not_after = rcgen::date_time_ymd(2021, 1, 1)).is_err());
         assert!(handshake_with(&|params| params.not_before = rcgen::date_time_ymd(2119, 1, 1)).is_err());
-        assert!(handshake_with(&|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]).is_err());
+        assert!(
+            handshake_with(&|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth]).is_err()
+        );
     }
 
     #[test]

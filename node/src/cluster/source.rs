@@ -124,13 +124,8 @@ impl Site {
         } else {
             vec![RequestedByteRange { start: range.start, end: range.end }]
         };
-        let request = ObjectRequest {
-            key: Key(key.0),
-            known_content,
-            want: RequestedPart::Content,
-            spans,
-            delegation: None,
-        };
+        let request =
+            ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation: None };
         self.start_peer_download(peer, request, range, first_byte_timeout).await
     }
 
@@ -143,8 +138,7 @@ impl Site {
         first_byte_timeout: Duration,
     ) -> Option<(PeerDownload, PeerObjectInfo)> {
         let (known_content, spans, delegation) = (KnownContentHashes::Nothing, Vec::new(), Some(delegation));
-        let request =
-            ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation };
+        let request = ObjectRequest { key: Key(key.0), known_content, want: RequestedPart::Content, spans, delegation };
         self.start_peer_download(peer, request, 0..u64::MAX, first_byte_timeout).await
     }
 
@@ -282,7 +276,10 @@ impl PeerDownload {
                 }
             };
             let stalled = |_| {
-                Err(TransferError { peer: self.tracked_request.peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) })
+                Err(TransferError {
+                    peer: self.tracked_request.peer,
+                    kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX),
+                })
             };
             let next = timeout(DOWNLOADING_PEER_WAIT_MAX, next).await.unwrap_or_else(stalled);
             match next {

@@ -50,7 +50,7 @@ pub enum KnownContentHashes {
     Object(ObjectId),
     /// Only the content with these hashes of its 64 KiB blocks is acceptable, and the peer need not send the hashes
     /// again.
-    GroupList(Arc<BlockHashes>),
+    BlockHashes(Arc<BlockHashes>),
 }
 
 /// The timeouts for a transfer from a peer.
@@ -135,7 +135,7 @@ where
     let (known_object, block_hashes) = match &request.known_content {
         KnownContentHashes::Nothing => (None, None),
         KnownContentHashes::Object(object) => (Some(*object), None),
-        KnownContentHashes::GroupList(block_hashes) => (Some(block_hashes.object_hash()), Some(block_hashes.clone())),
+        KnownContentHashes::BlockHashes(block_hashes) => (Some(block_hashes.object_hash()), Some(block_hashes.clone())),
     };
     let get = GetRequest {
         key: request.key,

@@ -66,7 +66,8 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     let files = match &overrides.file {
         Some(path) => vec![path.clone()],
         None => {
-            raw.warnings.extend(process_env.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_in_warnings(dir)));
+            raw.warnings
+                .extend(process_env.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_in_warnings(dir)));
             process_env.config_files()
         }
     };
@@ -115,7 +116,8 @@ fn set_machine_dependent_defaults(raw: &mut RawSettings, process_env: &ProcessEn
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let host_label: String =
         process_env.host.split('.').next().unwrap_or_default().chars().filter(|c| is_allowed(*c)).take(63).collect();
-    let name = if host_label.trim_start_matches('-').is_empty() { "imirror" } else { host_label.trim_start_matches('-') };
+    let name =
+        if host_label.trim_start_matches('-').is_empty() { "imirror" } else { host_label.trim_start_matches('-') };
     raw.set("name", RawValue::Text(name.into()), SettingOrigin::Derived("the host name".into()));
     for (key, dir) in [("state_dir", &dirs.state), ("cache_dir", &dirs.cache)] {
         raw.set(key, RawValue::Text(dir.display().to_string()), SettingOrigin::Default);
@@ -158,16 +160,15 @@ fn read_token(raw: &mut RawSettings) -> Result<Option<Token>, ConfigProblem> {
         (None, Some((state, origin))) => (Path::new(&state).join("token"), origin),
         (None, None) => return Ok(None),
     };
-    let problem = |reason: String| ConfigProblem { origin, message: format!("site token file {}: {reason}", path.display()) };
+    let problem =
+        |reason: String| ConfigProblem { origin, message: format!("site token file {}: {reason}", path.display()) };
     match read_token_file(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && token_file.is_none() => Ok(None),
         Err(error) => Err(problem(format!("cannot be read: {error}"))),
         Ok((token, _)) if token.is_empty() => Err(problem("the file is empty".into())),
         Ok((token, is_private)) => {
             if !is_private {
-                raw
-                    .warnings
-                    .push(format!("other users can read the site token. Run: chmod 600 {}", path.display()));
+                raw.warnings.push(format!("other users can read the site token. Run: chmod 600 {}", path.display()));
             }
             Token::parse(&token).map(Some).map_err(|bad| problem(bad.to_string()))
         }

@@ -238,7 +238,7 @@ section! {
     /// Settings for the access log.
     pub struct Log in "log." {
         /// The format of access.log in the state directory: "squid", "combined", "json" or "off".
-        access: AccessLog = "squid",
+        access: AccessLogFormat = "squid",
             |key| key.parse_string(units::parse_access_log_format, "\"squid\", \"combined\", \"json\" or \"off\"");
     }
 }
@@ -267,7 +267,8 @@ section! {
 
 impl Repo {
     fn read_all_repositories(raw: &mut RawSettings) -> Result<BTreeMap<String, Self>, InvalidValue> {
-        let names_from_keys = raw.settings.keys().filter_map(|key| Some(key.strip_prefix("repos.")?.rsplit_once('.')?.0));
+        let names_from_keys =
+            raw.settings.keys().filter_map(|key| Some(key.strip_prefix("repos.")?.rsplit_once('.')?.0));
         let names_from_sections = raw.repos.keys().filter_map(|section| section.strip_prefix("repos."));
         let names: BTreeSet<String> = names_from_keys.chain(names_from_sections).map(str::to_owned).collect();
         names.into_iter().map(|name| Ok((name.clone(), Self::read_repository(raw, &name)?))).collect()
@@ -326,7 +327,9 @@ impl ClientNetwork {
         let is_lan = |net: &IpNet| net.prefix_len() >= if net.addr().is_ipv4() { 8 } else { 32 };
         match self {
             Self::Net(net) => net.contains(&address),
-            Self::DirectlyConnected => net::interface_networks().iter().any(|net| is_lan(net) && net.contains(&address)),
+            Self::DirectlyConnected => {
+                net::interface_networks().iter().any(|net| is_lan(net) && net.contains(&address))
+            }
         }
     }
 }
@@ -425,8 +428,7 @@ pub enum NonRepositoryContentPolicy {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[deprecated = "RENAME AccessLogFormat"]
-pub enum AccessLog {
+pub enum AccessLogFormat {
     Squid,
     Combined,
     Json,

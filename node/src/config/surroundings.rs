@@ -56,8 +56,10 @@ impl ProcessEnvironment {
     /// then `/etc/imirror` unless the user's directory contains configuration files.
     pub(super) fn config_dirs(&self) -> Vec<PathBuf> {
         let user_dir = (!self.is_root).then(|| self.xdg_dir("XDG_CONFIG_HOME", ".config"));
-        let system_dir =
-            user_dir.as_ref().is_none_or(|user_dir| config_files_in(user_dir).is_empty()).then(|| self.root.join("etc/imirror"));
+        let system_dir = user_dir
+            .as_ref()
+            .is_none_or(|user_dir| config_files_in(user_dir).is_empty())
+            .then(|| self.root.join("etc/imirror"));
         user_dir.into_iter().chain(system_dir).collect()
     }
 
@@ -78,8 +80,9 @@ impl ProcessEnvironment {
             || if self.variable("XDG_RUNTIME_DIR").is_some() { self.xdg_dir("XDG_RUNTIME_DIR", "") } else { state() };
         DefaultDirs {
             state: systemd("STATE_DIRECTORY").unwrap_or_else(|| system_or_user_dir("var/lib/imirror", &state)),
-            cache: systemd("CACHE_DIRECTORY")
-                .unwrap_or_else(|| system_or_user_dir("var/cache/imirror", &|| self.xdg_dir("XDG_CACHE_HOME", ".cache"))),
+            cache: systemd("CACHE_DIRECTORY").unwrap_or_else(|| {
+                system_or_user_dir("var/cache/imirror", &|| self.xdg_dir("XDG_CACHE_HOME", ".cache"))
+            }),
             run: systemd("RUNTIME_DIRECTORY").unwrap_or_else(|| system_or_user_dir("run/imirror", &run)),
         }
     }

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    AccessLog, AllowedDestination, CacheSize, ClientAddressForwarding, ClientNetwork, FreshnessWindow, HostPort,
+    AccessLogFormat, AllowedDestination, CacheSize, ClientAddressForwarding, ClientNetwork, FreshnessWindow, HostPort,
     NonRepositoryContentPolicy, ParentProxy, Secret,
 };
 
@@ -145,12 +145,12 @@ pub fn parse_non_repository_policy(text: &str) -> Option<NonRepositoryContentPol
     }
 }
 
-pub fn parse_access_log_format(text: &str) -> Option<AccessLog> {
+pub fn parse_access_log_format(text: &str) -> Option<AccessLogFormat> {
     match text {
-        "squid" => Some(AccessLog::Squid),
-        "combined" => Some(AccessLog::Combined),
-        "json" => Some(AccessLog::Json),
-        "off" => Some(AccessLog::Off),
+        "squid" => Some(AccessLogFormat::Squid),
+        "combined" => Some(AccessLogFormat::Combined),
+        "json" => Some(AccessLogFormat::Json),
+        "off" => Some(AccessLogFormat::Off),
         _ => None,
     }
 }

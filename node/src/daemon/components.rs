@@ -119,9 +119,10 @@ impl Components {
             clock.clone(),
         );
         let countme_args = (upstreams.clone(), config.state_dir.join("countme"), clock.clone());
-        let countme =
-            tasks::run_blocking("open the census", move || CountmeReporter::open(countme_args.0, countme_args.1, countme_args.2))
-                .await?;
+        let countme = tasks::run_blocking("open the census", move || {
+            CountmeReporter::open(countme_args.0, countme_args.1, countme_args.2)
+        })
+        .await?;
         let copy_rate = config.replication.rate_limit;
         let dir = config.cache_dir.join("catalogue");
         let opened = tasks::run_blocking("open the catalogues", move || MetadataGenerations::open(&dir)).await?;

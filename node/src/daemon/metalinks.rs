@@ -120,10 +120,9 @@ impl MirrorListRefresher {
             let (refresher, task_repo) = (self.clone(), repo.clone());
             (
                 repo,
-                tasks::spawn(
-                    "list of mirrors",
-                    async move { refresher.refresh_mirror_list(&task_repo, Duration::ZERO).await },
-                ),
+                tasks::spawn("list of mirrors", async move {
+                    refresher.refresh_mirror_list(&task_repo, Duration::ZERO).await
+                }),
             )
         };
         wanted.map(start_refresh).collect()
@@ -217,7 +216,8 @@ impl MirrorListRefresher {
     /// Loads the mirror lists that an earlier run saved.
     async fn load_saved_lists(&self) {
         let dir = self.dir.clone();
-        let Ok(saved_lists) = tasks::run_blocking("load lists of mirrors", move || read_saved_mirror_lists(&dir)).await else {
+        let Ok(saved_lists) = tasks::run_blocking("load lists of mirrors", move || read_saved_mirror_lists(&dir)).await
+        else {
             return;
         };
         let configured = self.repos.repositories_with_mirror_lists();
@@ -288,8 +288,10 @@ struct SavedMirrorList {
 
 fn read_saved_mirror_lists(dir: &Path) -> Vec<SavedMirrorList> {
     let read = |file: DirEntry| {
-        let metadata =
-            file.metadata().ok().filter(|metadata| metadata.is_file() && metadata.len() <= MIRROR_LIST_BYTES_MAX as u64)?;
+        let metadata = file
+            .metadata()
+            .ok()
+            .filter(|metadata| metadata.is_file() && metadata.len() <= MIRROR_LIST_BYTES_MAX as u64)?;
         let (name, text) = (file.file_name().into_string().ok()?, std::fs::read_to_string(file.path()).ok()?);
         Some(SavedMirrorList { name, text, at: Timestamp::from_system_time(metadata.modified().ok()?) })
     };
@@ -338,7 +340,10 @@ mod tests {
         let repomd = Some(metalink::RepomdVersions { current: version.clone(), older: vec![version] });
         for repomd in [repomd, None] {
             let mirror_list = MirrorList { mirrors: mirrors.clone(), repomd };
-            assert_eq!(parse_saved_mirror_list(&serialise_mirror_list(&list, &mirror_list)), (Some(list.clone()), mirror_list));
+            assert_eq!(
+                parse_saved_mirror_list(&serialise_mirror_list(&list, &mirror_list)),
+                (Some(list.clone()), mirror_list)
+            );
         }
         // Parsing must handle a file saved by an older imirror version, and a corrupt file.
         let old_format = "https://one.example.org/lab\nhttp://two.example.org/\n";

@@ -312,15 +312,18 @@ impl WebApiBackend for Components {
                 ..CacheVerificationProgress::default()
             };
             let publish_update = publish.clone();
-            let final_progress = match store.verify_all_objects(move |report| publish_update(progress_from_report(report))).await {
-                Ok(report) => {
-                    CacheVerificationProgress { objects_total: report.checked, finished: true, ..progress_from_report(&report) }
-                }
-                Err(fault) => {
-                    tracing::error!(%fault, "`imirror verify` failed before it had checked the whole cache");
-                    CacheVerificationProgress { finished: true, failed: true, ..initial_progress }
-                }
-            };
+            let final_progress =
+                match store.verify_all_objects(move |report| publish_update(progress_from_report(report))).await {
+                    Ok(report) => CacheVerificationProgress {
+                        objects_total: report.checked,
+                        finished: true,
+                        ..progress_from_report(&report)
+                    },
+                    Err(fault) => {
+                        tracing::error!(%fault, "`imirror verify` failed before it had checked the whole cache");
+                        CacheVerificationProgress { finished: true, failed: true, ..initial_progress }
+                    }
+                };
             publish(final_progress);
         });
         initial_progress

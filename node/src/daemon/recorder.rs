@@ -65,7 +65,11 @@ impl TrafficRecorder {
         let saved = std::fs::read(&files.site).ok().and_then(|text| serde_json::from_slice(&text).ok());
         let saved: SiteTrafficTotals = saved.unwrap_or_default();
         let recorder = Self {
-            site_totals: Mutex::new(saved.resume_after_restart(site, own_id, &today_and_all_time_totals(&history, now))),
+            site_totals: Mutex::new(saved.resume_after_restart(
+                site,
+                own_id,
+                &today_and_all_time_totals(&history, now),
+            )),
             history: Mutex::new(history),
             last_saved: Mutex::default(),
             files: Arc::new(Mutex::new(files)),
@@ -123,7 +127,8 @@ impl TrafficRecorder {
     }
 
     pub(super) async fn save(&self) {
-        let (changes, site) = (self.with_history(TrafficHistory::take_unsaved_changes), self.site_totals.lock().clone());
+        let (changes, site) =
+            (self.with_history(TrafficHistory::take_unsaved_changes), self.site_totals.lock().clone());
         *self.last_saved.lock() = (self.with_history(|history| history.all_time_totals()), site.clone());
         let files = self.files.clone();
         let write = move || files.lock().write(changes, &site);

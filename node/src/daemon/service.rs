@@ -78,7 +78,11 @@ pub(super) fn status_line(usage: &StoreUsage, downloads: usize) -> String {
 /// Formats the node's `HOST:PORT` for display. If `own_address` is the unspecified IP address, the machine has no
 /// network yet, so the host is `localhost`.
 pub(super) fn display_address(own_address: IpAddr, port: u16) -> String {
-    if own_address.is_unspecified() { format!("localhost:{port}") } else { SocketAddr::new(own_address, port).to_string() }
+    if own_address.is_unspecified() {
+        format!("localhost:{port}")
+    } else {
+        SocketAddr::new(own_address, port).to_string()
+    }
 }
 
 /// Returns the startup instructions: the address for clients, the client setup command and the URL of the web UI.
@@ -94,7 +98,11 @@ pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own_address: 
             format!("To set up a client, run this on it: {}", setup::setup_command(&node)),
         ),
     };
-    [format!("imirror {name} is listening on {listen}. {reachability}"), setup_hint, format!("Web UI: http://{node}/-/")]
+    [
+        format!("imirror {name} is listening on {listen}. {reachability}"),
+        setup_hint,
+        format!("Web UI: http://{node}/-/"),
+    ]
 }
 
 #[cfg(test)]
@@ -122,8 +130,9 @@ mod tests {
 
     #[test]
     fn startup_instructions_use_the_address_that_clients_reach() {
-        let instructions =
-            |own_address: &str| startup_instructions("lab1", "[::]:3142".parse().unwrap(), own_address.parse().unwrap()).join("\n");
+        let instructions = |own_address: &str| {
+            startup_instructions("lab1", "[::]:3142".parse().unwrap(), own_address.parse().unwrap()).join("\n")
+        };
         insta::assert_snapshot!(instructions("192.0.2.1"), @r##"
 imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142
 To set up a client, run this on it: curl -fsS --connect-timeout 5 http://192.0.2.1:3142/-/setup | sudo sh

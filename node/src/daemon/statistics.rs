@@ -41,7 +41,11 @@ impl Components {
             let read = |name: &str| read_state_file(&dir.join(name)).unwrap_or_default();
             let request_counts = postcard::from_bytes(&read(PACKAGE_POPULARITY_FILE)).unwrap_or_default();
             let clients = serde_json::from_slice(&read(CLIENT_STATISTICS_FILE)).unwrap_or_default();
-            (request_counts, clients, serde_json::from_slice::<SavedServerStatistics>(&read(SERVER_STATISTICS_FILE)).ok())
+            (
+                request_counts,
+                clients,
+                serde_json::from_slice::<SavedServerStatistics>(&read(SERVER_STATISTICS_FILE)).ok(),
+            )
         });
         let Ok((request_counts, clients, server_statistics)) = read_task.await else { return };
         self.site.restore_package_request_counts(request_counts);

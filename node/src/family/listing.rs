@@ -59,7 +59,12 @@ impl MetadataListing {
     ///
     /// # Errors
     /// Fails if the listing already has `LISTED_FILES_MAX` files.
-    pub(super) fn add_file(&mut self, path: String, checksum: ExpectedChecksum, is_package_index: bool) -> io::Result<()> {
+    pub(super) fn add_file(
+        &mut self,
+        path: String,
+        checksum: ExpectedChecksum,
+        is_package_index: bool,
+    ) -> io::Result<()> {
         if self.files.len() >= LISTED_FILES_MAX {
             return Err(invalid_data_error(format!(
                 "the repository metadata lists more than {LISTED_FILES_MAX} files"
@@ -109,7 +114,8 @@ pub(crate) fn strip_inline_signature(bytes: &[u8]) -> io::Result<&[u8]> {
     let find = |needle: &[u8], from: usize| {
         bytes[from..].windows(needle.len()).position(|window| window == needle).map(|at| at + from)
     };
-    let header_end = [&b"\n\n"[..], b"\n\r\n"].iter().filter_map(|blank| find(blank, 0).map(|at| at + blank.len())).min();
+    let header_end =
+        [&b"\n\n"[..], b"\n\r\n"].iter().filter_map(|blank| find(blank, 0).map(|at| at + blank.len())).min();
     let (Some(start), Some(end)) = (header_end, find(b"\n-----BEGIN PGP SIGNATURE-----", 0)) else {
         return Err(invalid_data_error("the file's inline PGP signature is incomplete"));
     };

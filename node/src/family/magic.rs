@@ -31,8 +31,10 @@ pub fn first_bytes_match_file_type(url: &Url, first_bytes: &[u8]) -> bool {
     let url_path = UrlPath::from_url(url);
     // Only the last file extension determines the expected magic bytes, so a signature such as `a.pkg.tar.zst.sig` is
     // not expected to be zstd data.
-    let known_types = Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&GENERIC_MAGIC_NUMBERS);
-    let magic_numbers = known_types.into_iter().find(|(suffixes, _)| suffixes.iter().any(|suffix| url_path.name.ends_with(suffix)));
+    let known_types =
+        Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&GENERIC_MAGIC_NUMBERS);
+    let magic_numbers =
+        known_types.into_iter().find(|(suffixes, _)| suffixes.iter().any(|suffix| url_path.name.ends_with(suffix)));
     let is_at_start = |magic: &&[u8]| first_bytes.iter().zip(magic.iter()).all(|(actual, expected)| actual == expected);
     magic_numbers.is_none_or(|(_, magic_numbers)| magic_numbers.iter().any(is_at_start)) && !is_html(first_bytes)
 }

@@ -62,7 +62,10 @@ pub(crate) fn invalid_data_error(message: impl Into<String>) -> io::Error {
 /// Normalises a path, so that `./a//b` becomes `a/b`. Fails if it is empty or contains `..` or control characters.
 pub(super) fn normalise_safe_path(path: &str) -> io::Result<String> {
     let normalised = normalise_path(path);
-    if normalised.is_empty() || normalised.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
+    if normalised.is_empty()
+        || normalised.split('/').any(|part| part == "..")
+        || path.bytes().any(|b| b < b' ' || b == 0x7f)
+    {
         return Err(invalid_data_error(format!("the path {path:?} points outside the repository")));
     }
     Ok(normalised)

@@ -123,7 +123,9 @@ pub fn parse_dependencies<'t>(metadata_format: &dyn MetadataFormat, text: &'t st
     let mut merged: Vec<Dependency<'_>> = Vec::new();
     for dependency in metadata_format.parse_dependencies(text) {
         if let ([relation], false) = (&dependency.any_of[..], dependency.is_optional) {
-            if let Some(Dependency { any_of, .. }) = index_by_name.get(relation.name).and_then(|index| merged.get_mut(*index)) {
+            if let Some(Dependency { any_of, .. }) =
+                index_by_name.get(relation.name).and_then(|index| merged.get_mut(*index))
+            {
                 any_of[0].bounds.extend(&relation.bounds);
                 continue;
             }
@@ -143,7 +145,8 @@ pub fn parse_provides<'t>(metadata_format: &dyn MetadataFormat, text: &'t str) -
             .find(|(comparison, _)| *comparison == VersionOperator::Equal)
             .map(|(_, version)| *version)
     };
-    metadata_format.parse_provides(text)
+    metadata_format
+        .parse_provides(text)
         .iter()
         .map(|relation| ProvidedName { name: relation.name, version: exact_version(relation) })
         .collect()
@@ -157,7 +160,8 @@ pub(super) fn parse_unspaced_relation(text: &str) -> Option<Requirement<'_>> {
     let (name, bound) = text.split_at(at);
     let name = name.split('@').next()?;
     let (operator, version) = bound.split_at(bound.find(|c| !is_operator_char(c)).unwrap_or(bound.len()));
-    let bounds = VersionOperator::parse(operator).filter(|_| !version.is_empty()).map(|comparison| (comparison, version));
+    let bounds =
+        VersionOperator::parse(operator).filter(|_| !version.is_empty()).map(|comparison| (comparison, version));
     (!name.is_empty()).then(|| Requirement { name, bounds: bounds.into_iter().collect() })
 }
 
@@ -174,7 +178,8 @@ mod tests {
 
     /// Parses dependencies and formats them as text, with a question mark after optional ones.
     fn format_dependencies(metadata_format: &dyn MetadataFormat, text: &str) -> Vec<String> {
-        let show = |dependency: &Dependency<'_>| format!("{dependency}{}", if dependency.is_optional { "?" } else { "" });
+        let show =
+            |dependency: &Dependency<'_>| format!("{dependency}{}", if dependency.is_optional { "?" } else { "" });
         parse_dependencies(metadata_format, text).iter().map(show).collect()
     }
 
@@ -246,7 +251,11 @@ mod tests {
             let metadata_format = metadata_format_of(family);
             let provided = parse_provides(metadata_format, provided_text);
             let relation = &parse_dependencies(metadata_format, dependency)[0].any_of[0];
-            assert_eq!(relation.is_satisfied_by(metadata_format, provided.iter().cloned()), expected, "{provided_text} for {dependency}");
+            assert_eq!(
+                relation.is_satisfied_by(metadata_format, provided.iter().cloned()),
+                expected,
+                "{provided_text} for {dependency}"
+            );
         }
     }
 

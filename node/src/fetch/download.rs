@@ -172,7 +172,8 @@ impl Download {
         fetcher: &Fetcher,
         parameters: DownloadParameters,
     ) -> Result<(Arc<Self>, DownloadSource), StartFailure> {
-        let (store, metadata, mut source, mut options) = (&fetcher.components().store, parameters.metadata, parameters.source, parameters.options);
+        let (store, metadata, mut source, mut options) =
+            (&fetcher.components().store, parameters.metadata, parameters.source, parameters.options);
         let is_from_peer = matches!(source, DownloadSource::Peer(_));
         // Do not cache a package that a peer already has if making space for it would evict a file that no other node
         // has.
@@ -207,9 +208,11 @@ impl Download {
         if let DownloadSource::Upstream(response) = &mut source {
             response.body.set_stall_timeout(Timeouts::PACKAGE_MANAGER_DEFAULTS.stall);
         }
-        let needs_backpressure = fetcher.components().downloads.lock_running_downloads().len() >= BACKPRESSURE_DOWNLOAD_COUNT;
+        let needs_backpressure =
+            fetcher.components().downloads.lock_running_downloads().len() >= BACKPRESSURE_DOWNLOAD_COUNT;
         options.withhold_tail |= partial.metadata().digest.is_some() || needs_backpressure;
-        let cluster = DownloadClusterState::for_new_download(&source, parameters.lease, parameters.object, parameters.peer_key);
+        let cluster =
+            DownloadClusterState::for_new_download(&source, parameters.lease, parameters.object, parameters.peer_key);
         let download = Self::new(fetcher, partial, options, cluster, &source);
         fetcher.components().downloads.lock_running_downloads().insert(download.cache_key(), download.clone());
         Ok((download, source))
@@ -265,8 +268,7 @@ impl Download {
         self.partial.metadata().key
     }
 
-    #[deprecated = "RENAME object_metadata"]
-    pub fn object_plan(&self) -> &NewObjectMetadata {
+    pub fn object_metadata(&self) -> &NewObjectMetadata {
         self.partial.metadata()
     }
 
@@ -321,7 +323,7 @@ impl Download {
     pub(super) fn status(&self, now: Timestamp) -> status::DownloadProgress {
         let (bytes, seconds) = (self.partial.received_byte_count(), now.since(self.started).as_secs_f64().max(0.001));
         status::DownloadProgress {
-            url: self.object_plan().url.to_string(),
+            url: self.object_metadata().url.to_string(),
             bytes,
             total: self.total_len(),
             readers: self.readers.load(Ordering::Relaxed) as u64,
@@ -368,7 +370,7 @@ impl Download {
             _ if self.has_all_bytes() => true,
             _ if !self.options.keep || self.is_too_slow.load(Ordering::Relaxed) => false,
             None => false,
-            Some(total) => self.object_plan().class != ContentClass::Other || received >= total / 2,
+            Some(total) => self.object_metadata().class != ContentClass::Other || received >= total / 2,
         }
     }
 

@@ -79,9 +79,9 @@ impl ActiveDownloads {
             .find(|it| it.fetch.alternative_cache_key_by_url() == Some(*url_key))
             .map(|it| it.fetch.key);
         let is_match = |it: &&Arc<Download>| {
-            it.object_plan().class == ContentClass::Package
+            it.object_metadata().class == ContentClass::Package
                 && it.cache_key() != *url_key
-                && it.object_plan().url.key_hash() == *url_key
+                && it.object_metadata().url.key_hash() == *url_key
         };
         pending.or_else(|| self.lock_running_downloads().values().find(is_match).map(|download| download.cache_key()))
     }
@@ -95,7 +95,7 @@ impl ActiveDownloads {
     pub fn find_by_digest(&self, digest: &Digest) -> Option<Arc<Download>> {
         self.lock_running_downloads()
             .values()
-            .find(|download| download.object_plan().digest.as_ref() == Some(digest))
+            .find(|download| download.object_metadata().digest.as_ref() == Some(digest))
             .cloned()
     }
 
@@ -111,10 +111,13 @@ impl ActiveDownloads {
     /// Calls [`Self::stop_caching_download`] for all downloads whose URL starts with `prefix`, so that their content is
     /// not cached.
     pub fn stop_caching_url_prefix(&self, prefix: &str) {
-        let has_prefix = |download: &Download| download.object_plan().url.as_str().starts_with(prefix);
+        let has_prefix = |download: &Download| download.object_metadata().url.as_str().starts_with(prefix);
         let running =
             self.lock_running_downloads().iter().map(|(key, download)| (*key, download.clone())).collect::<Vec<_>>();
-        running.iter().filter(|(_, download)| has_prefix(download)).for_each(|(key, _)| self.stop_caching_download(key));
+        running
+            .iter()
+            .filter(|(_, download)| has_prefix(download))
+            .for_each(|(key, _)| self.stop_caching_download(key));
     }
 
     /// Returns whether any download from upstream has a reader.
@@ -207,7 +210,7 @@ impl Fetcher {
             ContentForPeer::Nothing => return Ok(content),
             ContentForPeer::Stored(entry, _) => (&entry.url, &entry.digest),
             ContentForPeer::Partial(reader) => {
-                (&reader.download.object_plan().url, &reader.download.object_plan().digest)
+                (&reader.download.object_metadata().url, &reader.download.object_metadata().digest)
             }
         };
         // The peer requested the package by URL, so it needs the build that the current repository metadata lists. This

@@ -61,7 +61,14 @@ impl Download {
         while let Some(requested) = range_requests.in_progress.iter().find(|r| r.contains(&start)) {
             start = requested.end;
         }
-        let end = range_requests.in_progress.iter().map(|r| r.start).filter(|s| *s > start).min().unwrap_or(gap.end).min(gap.end);
+        let end = range_requests
+            .in_progress
+            .iter()
+            .map(|r| r.start)
+            .filter(|s| *s > start)
+            .min()
+            .unwrap_or(gap.end)
+            .min(gap.end);
         (start < end).then_some(start..end)
     }
 
@@ -118,7 +125,8 @@ impl Download {
             return;
         }
         let mut range_requests = self.range_requests.lock();
-        let is_known = range_requests.in_progress.iter().chain(&range_requests.queued).any(|known| known.contains(&range.start));
+        let is_known =
+            range_requests.in_progress.iter().chain(&range_requests.queued).any(|known| known.contains(&range.start));
         // If the queue of range requests is full, the client waits until the sequential download reaches its range.
         if !range_requests.has_failed && !is_known && range_requests.queued.len() < QUEUED_RANGE_REQUESTS_MAX {
             range_requests.queued.push_back(range.start..range.end.min(total));

@@ -94,7 +94,10 @@ mod tests {
             let is_delayed = |confirmed_at, now| {
                 delayed_updates.should_delay_update(key, delay_reason, Timestamp(confirmed_at), Timestamp(now))
             };
-            assert!(is_delayed(1, 1000) && is_delayed(1, 999 + limit) && !is_delayed(1, 1000 + limit), "{delay_reason:?}");
+            assert!(
+                is_delayed(1, 1000) && is_delayed(1, 999 + limit) && !is_delayed(1, 1000 + limit),
+                "{delay_reason:?}"
+            );
             assert!(!is_delayed(1, 1001 + limit), "{delay_reason:?}: the limit stays expired until a revalidation");
             let confirmed_at = 2000 + limit;
             assert!(

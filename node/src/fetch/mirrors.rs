@@ -155,7 +155,9 @@ impl Fetcher {
             let result = send(resume_request.headers).await;
             if is_resume_response_usable(&partial_object, &result) {
                 let is_partial_content = |response: &UpstreamResponse| response.status == StatusCode::PARTIAL_CONTENT;
-                return result.map(|response| to_mirror_response(is_partial_content(&response).then_some(partial_object), response));
+                return result.map(|response| {
+                    to_mirror_response(is_partial_content(&response).then_some(partial_object), response)
+                });
             }
             discard_partial_download(partial_object).await;
         }
@@ -246,7 +248,8 @@ pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest)
         CachingPolicy::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
         CachingPolicy::Repository { .. } => digest.is_some() || resume::strong_validator(headers).is_some(),
     };
-    (partial.total_length().is_some() && is_version_identified && partial.metadata().digest.as_ref() == digest).then_some(partial)
+    (partial.total_length().is_some() && is_version_identified && partial.metadata().digest.as_ref() == digest)
+        .then_some(partial)
 }
 
 /// Returns up to `MIRRORS_TRIED_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes

@@ -100,7 +100,8 @@ impl FetchOptions {
     ) -> (Url, ExpectedContent) {
         let ResolvedUrl { key, .. } = self.repos.resolve(url);
         let expected_from_url = classify_url(&key).expected_content();
-        let expected = if let Some(checksum) = checksum { expected_from_url.with_checksum(checksum) } else { expected_from_url };
+        let expected =
+            if let Some(checksum) = checksum { expected_from_url.with_checksum(checksum) } else { expected_from_url };
         (key, expected)
     }
 
@@ -117,7 +118,9 @@ impl FetchOptions {
     /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
     pub(crate) fn keyring_for(&self, top_level: &Url) -> Option<&Path> {
         let keyring = self.repos.keyring_for_url(top_level)?;
-        root::locate_top_level_metadata(top_level).is_some_and(|location| location.kind.lists_packages()).then_some(keyring)
+        root::locate_top_level_metadata(top_level)
+            .is_some_and(|location| location.kind.lists_packages())
+            .then_some(keyring)
     }
 }
 
@@ -154,7 +157,18 @@ impl SharedComponents {
         let hops = NodeHeaderIdentity::new(&options.name, &site.site_id().to_string())?;
         let (downloads, delayed_updates) = (ActiveDownloads::default(), DelayedUpdates::new());
         let checksum_mismatches = Cache::new(REMEMBERED_CHECKSUM_MISMATCHES_MAX);
-        Ok(Self { options, store, upstreams, site, telemetry, clock, downloads, hops, delayed_updates, checksum_mismatches })
+        Ok(Self {
+            options,
+            store,
+            upstreams,
+            site,
+            telemetry,
+            clock,
+            downloads,
+            hops,
+            delayed_updates,
+            checksum_mismatches,
+        })
     }
 }
 

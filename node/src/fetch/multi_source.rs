@@ -150,19 +150,21 @@ impl<'a> MultiPeerDownload<'a> {
             self.download.set_source_name(SquidHierarchy::Sibling(&site.node_display_name(peer)).to_string());
         }
         let at = bytes.start;
-        let initial_response = self.initial_response.take().filter(|first| first.peer() == peer && first.will_send_range_next(&bytes));
+        let initial_response =
+            self.initial_response.take().filter(|first| first.peer() == peer && first.will_send_range_next(&bytes));
         let chunks = match initial_response {
             Some(source) => peer_chunk_stream(source).boxed(),
             None => {
-                tracing::debug!(url = %self.download.object_plan().url, %peer, ?bytes, "requesting a range from a peer");
+                tracing::debug!(url = %self.download.object_metadata().url, %peer, ?bytes, "requesting a range from a peer");
                 let (site, key, known_hashes) =
                     (site.clone(), self.download.cache_key_at_peer(peer), self.download.begin_request_to_peer(peer));
                 let expected = self.download.expected_object_id();
                 let open = move |slice| {
                     let (site, known_hashes) = (site.clone(), known_hashes.clone());
                     let opened = async move {
-                        let response =
-                            site.request_object_from_peer(peer, &key, known_hashes, slice, PEER_FIRST_BYTE_TIMEOUT).await;
+                        let response = site
+                            .request_object_from_peer(peer, &key, known_hashes, slice, PEER_FIRST_BYTE_TIMEOUT)
+                            .await;
                         // Accept only an object that the peer has completely, because a partial object cannot be
                         // verified as it arrives.
                         let complete = response.filter(|(_, info)| info.object.is_some() && info.object == expected);
@@ -170,7 +172,8 @@ impl<'a> MultiPeerDownload<'a> {
                     };
                     opened.map_ok(peer_chunk_stream)
                 };
-                let limiter = self.download.options.is_replica.then(|| self.download.fetcher.0.replication_limiter.clone());
+                let limiter =
+                    self.download.options.is_replica.then(|| self.download.fetcher.0.replication_limiter.clone());
                 rate_limited_ranges(bytes, limiter).then(open).try_flatten().boxed()
             }
         };
@@ -198,7 +201,7 @@ impl<'a> MultiPeerDownload<'a> {
                 // The stream has ended. Reporting that to `RangeScheduler` as a failure is harmless after a normal end,
                 // because the scheduler ignores requests that have delivered all their bytes.
                 if let Some(Err(fault)) = ended {
-                    tracing::info!(url = %self.download.object_plan().url, %fault, "a peer failed during a download");
+                    tracing::info!(url = %self.download.object_metadata().url, %fault, "a peer failed during a download");
                     self.download.cluster.lock().peers.insert(peer);
                     self.last_error = fault;
                 }

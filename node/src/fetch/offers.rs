@@ -74,7 +74,10 @@ impl Fetcher {
             let Ok(Ok((response, source))) = request.await else { return PeerCopyRevalidation::Unconfirmed };
             let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
             let is_same = || match has_validators(copy.headers) {
-                true => copy.compare(their_version, response.url == source && fetch.sources.len() == 1) == VersionOrder::Same,
+                true => {
+                    copy.compare(their_version, response.url == source && fetch.sources.len() == 1)
+                        == VersionOrder::Same
+                }
                 // Without validators, a package with the same name and length counts as unchanged.
                 false => !fetch.expected.may_change() && their_version.total == copy.total,
             };

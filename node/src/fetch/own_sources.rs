@@ -72,8 +72,10 @@ impl Fetcher {
         let (fetcher, mut request, has_joined) = (self.clone(), fetch.clone(), owner.is_none());
         let work = owner.map(|owner| {
             async move {
-                request.sources =
-                    fetcher.components().options.append_known_mirrors(&request.url, std::mem::take(&mut request.sources));
+                request.sources = fetcher
+                    .components()
+                    .options
+                    .append_known_mirrors(&request.url, std::mem::take(&mut request.sources));
                 owner.finish(fetcher.fetch_from_mirrors(&request, &mut MirrorResults::default()).await);
             }
             .boxed()

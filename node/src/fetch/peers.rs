@@ -69,7 +69,7 @@ impl UpstreamAccessLeases {
                 version_id_from_validators(&entry.head.headers)
             }
             (FetchOutcome::Downloading(download), _) => {
-                version_id_from_validators(&download.object_plan().head.headers)
+                version_id_from_validators(&download.object_metadata().head.headers)
             }
             _ => None,
         };
@@ -301,10 +301,12 @@ impl Fetcher {
     ) -> Option<Arc<Download>> {
         // The peer's copy may be an earlier build with the same name and length. Unless it is certainly the right
         // build, verify the whole file before serving any bytes.
-        let can_serve_immediately = peer_copy_certainly_matches(fetch, &candidate.key, &offer) || offer.object.is_none();
+        let can_serve_immediately =
+            peer_copy_certainly_matches(fetch, &candidate.key, &offer) || offer.object.is_none();
         let mut download = self.peer_download_parameters(fetch, candidate.key, source, offer);
         // Always cache metadata, because it is small and every client requests it.
-        download.options.keep = candidate.keep || !can_serve_immediately || fetch.expected.class != ContentClass::Package;
+        download.options.keep =
+            candidate.keep || !can_serve_immediately || fetch.expected.class != ContentClass::Package;
         download.lease = candidate.lease.take();
         let download = self.start_download(download).ok()?;
         if !can_serve_immediately && download.wait_until_stored().await.is_none() {
@@ -437,7 +439,7 @@ impl DownloadClusterState {
     /// else the hash of the whole file.
     fn expected_hashes(&self) -> KnownContentHashes {
         match (&self.block_hashes, self.object) {
-            (Some(block_hashes), _) => KnownContentHashes::GroupList(block_hashes.clone()),
+            (Some(block_hashes), _) => KnownContentHashes::BlockHashes(block_hashes.clone()),
             (None, Some(object)) => KnownContentHashes::Object(object),
             (None, None) => KnownContentHashes::Nothing,
         }
@@ -470,7 +472,7 @@ impl Download {
     /// bytes must come from upstream, in which case the download keeps any permission to download from upstream
     /// (download lease) that it was granted meanwhile.
     pub(super) async fn request_gap_from_peers(&self, gap: &Range<u64>) -> Option<PeerDownload> {
-        if !self.object_plan().class.is_repository_content() {
+        if !self.object_metadata().class.is_repository_content() {
             return None;
         }
         let site = &self.fetcher.components().site;
@@ -584,7 +586,7 @@ impl Download {
         range: Range<u64>,
         tried: &mut BTreeSet<NodeId>,
     ) -> Option<PeerDownload> {
-        if !self.object_plan().class.is_repository_content() {
+        if !self.object_metadata().class.is_repository_content() {
             return None;
         }
         // Try the peer that supplies the download first. Gossip may not have reported yet that this peer has the
@@ -592,7 +594,7 @@ impl Download {
         let current_peer = self.source_peer().map(|peer| PeerCandidate::for_peer(peer, self.cache_key_at_peer(peer)));
         for candidate in current_peer.into_iter().chain(candidates_in_all_zones(
             &self.fetcher.components().site,
-            [self.cache_key(), self.object_plan().url.key_hash()],
+            [self.cache_key(), self.object_metadata().url.key_hash()],
         )) {
             if tried.len() < PEERS_PER_DOWNLOAD_MAX
                 && tried.insert(candidate.peer)

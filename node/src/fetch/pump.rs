@@ -70,7 +70,8 @@ impl Fetcher {
                     if download.partial.received_byte_count() > 0 {
                         tokio::time::sleep(PAUSE_AFTER_FIRST_CHUNK).await;
                     }
-                    let range_request_task = tasks::spawn("extra range requests", run_parallel_range_requests(download.clone()));
+                    let range_request_task =
+                        tasks::spawn("extra range requests", run_parallel_range_requests(download.clone()));
                     let outcome = match download.has_all_bytes() {
                         // The whole body has arrived and only the disk write remains, so use the bounded pool of commit
                         // threads.
@@ -84,7 +85,7 @@ impl Fetcher {
                 }
             };
             if let Err(fault) = &outcome {
-                let url = &download.object_plan().url;
+                let url = &download.object_metadata().url;
                 match download.options.keep {
                     true => tracing::warn!(%url, %fault, "a download ended early"),
                     false => tracing::debug!(%url, %fault, "an uncached response ended early"),
@@ -121,7 +122,7 @@ async fn fetch_and_commit(download: &Arc<Download>, source: DownloadSource) -> R
         };
         let url = download.options.sources.get(retry_state.source);
         if let Some(url) = url.filter(|_| download.source_peer().is_none()) {
-            tracing::warn!(url = %download.object_plan().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
+            tracing::warn!(url = %download.object_metadata().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
             download.fetcher.components().upstreams.record_wrong_content_from_host(url, &fault);
         }
         // Download the file again from the next mirror, but only if no client has received any of the wrong bytes. Such
@@ -238,7 +239,7 @@ impl DownloadRetryState {
     /// Chooses the next source after a failure and waits for the backoff. Returns `fault` if the download should give
     /// up.
     async fn wait_before_retry(&mut self, download: &Download, fault: Fault) -> Result<(), Fault> {
-        tracing::info!(url = %download.object_plan().url, %fault, "a server or peer failed during a download");
+        tracing::info!(url = %download.object_metadata().url, %fault, "a server or peer failed during a download");
         let delay = self.retry_delay(&fault, download.options.sources.len()).ok_or(fault)?;
         tokio::time::sleep(delay).await;
         self.waited += delay;

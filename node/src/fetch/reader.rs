@@ -53,7 +53,7 @@ impl DownloadReader {
     /// servers have the same content.
     pub fn with_fallback_urls(mut self, urls: &[Url]) -> Self {
         let download = &self.download;
-        let timeout = match urls.first().filter(|_| download.object_plan().has_byte_exact_digest()) {
+        let timeout = match urls.first().filter(|_| download.object_metadata().has_byte_exact_digest()) {
             Some(url) if !download.options.sources.contains(url) => OTHER_CLIENTS_MIRROR_TIMEOUT,
             Some(url) if download.source_peer().is_some() && download.expected_object_id().is_none() => {
                 silent_peer_timeout(url)
@@ -224,7 +224,8 @@ async fn stream_directly_after_stall(
             }
         }
         let stalled = Fault::internal("the download that this request shares with other clients has stalled");
-        if let Ok(stream) = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, from, stalled)).await {
+        if let Ok(stream) = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, from, stalled)).await
+        {
             return stream;
         }
     }

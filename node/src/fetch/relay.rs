@@ -66,7 +66,7 @@ impl UncachedStream {
     pub(super) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
         let upstreams = download.options.sources.clone();
         let connection = UncachedStreamSource { source, url: upstreams.first().cloned(), offset: 0 };
-        let hasher = download.object_plan().digest.as_ref().map(|digest| DigestHasher::new(digest.algorithm()));
+        let hasher = download.object_metadata().digest.as_ref().map(|digest| DigestHasher::new(digest.algorithm()));
         Self { connection: Some(connection), hasher, counts_bytes: false, ..Self::new(download, upstreams, 0) }
     }
 
@@ -182,7 +182,7 @@ impl UncachedStream {
                 // Limit the wait for a peer. A peer whose own download has stalled keeps reporting that it is waiting,
                 // so the connection would not time out for a long time.
                 DownloadSource::Peer(_) => {
-                    let timeout = silent_peer_timeout(&self.download.object_plan().url);
+                    let timeout = silent_peer_timeout(&self.download.object_metadata().url);
                     tokio::time::timeout(timeout, source.next_chunk(telemetry))
                         .await
                         .map_err(|_| ended_early.clone())??
@@ -242,7 +242,7 @@ impl UncachedStream {
 
     fn hash_chunk(&mut self, chunk: &[u8]) {
         match &mut self.hasher {
-            Some(hasher) if self.download.object_plan().has_byte_exact_digest() => hasher.update(chunk),
+            Some(hasher) if self.download.object_metadata().has_byte_exact_digest() => hasher.update(chunk),
             // This digest covers the decompressed content, which can be a thousand times larger than the chunk, so
             // hashing may block the thread.
             Some(hasher) => tasks::block_in_place(|| hasher.update(chunk)),
@@ -253,14 +253,15 @@ impl UncachedStream {
     /// Compares the digest of the whole content with the expected digest. After a mismatch, the upstream server is
     /// tried last for later requests, as after a mismatch in a download.
     fn verify_digest(&mut self) -> Result<(), Fault> {
-        let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.object_plan().digest) else {
+        let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.object_metadata().digest) else {
             return Ok(());
         };
         let actual = hasher.finish();
         if *actual == *expected.bytes() {
             return Ok(());
         }
-        let actual = Digest::new(expected.algorithm(), &actual).map(|actual| actual.to_string()).unwrap_or_default().into();
+        let actual =
+            Digest::new(expected.algorithm(), &actual).map(|actual| actual.to_string()).unwrap_or_default().into();
         let fault = Fault::new(Cause::WrongDigest {
             host: self.host_or_peer_name().into(),
             expected: expected.to_string().into(),

@@ -233,7 +233,7 @@ impl Fetcher {
     /// Starts a download. If the cache cannot accept the content, the upstream response is passed through.
     pub(super) fn start_or_join_download(&self, download: DownloadParameters) -> FetchOutcome {
         // Another source may have started to deliver the same digest while the node was waiting for this response.
-        let is_same = |other: &Arc<Download>| other.object_plan().digest == download.metadata.digest;
+        let is_same = |other: &Arc<Download>| other.object_metadata().digest == download.metadata.digest;
         if download.metadata.has_byte_exact_digest()
             && let Some(other) = self.components().downloads.find_joinable(&download.metadata.key).filter(is_same)
         {
@@ -293,7 +293,9 @@ impl Fetcher {
         if let Some((older, source)) = results.older_response.take() {
             let all_mirrors_are_older = results.reason_to_serve_stale().is_none() && results.error_response.is_none();
             return match &fetch.cached {
-                Some(entry) if !all_mirrors_are_older || self.should_ignore_older_version(fetch, entry) => FetchOutcome::UpstreamOlder,
+                Some(entry) if !all_mirrors_are_older || self.should_ignore_older_version(fetch, entry) => {
+                    FetchOutcome::UpstreamOlder
+                }
                 _ => self.download_or_pass_through(fetch, &source, *older, &mut results.lease).await,
             };
         }
@@ -304,10 +306,12 @@ impl Fetcher {
         // metadata lists it.
         let is_still_listed =
             fetch.cached.is_some() && self.components().options.generations.is_listed_in_retained_metadata(&fetch.url);
-        let is_deleted_upstream = results.not_found_count == results.sources_tried && results.not_found_count > 0 && !is_still_listed;
+        let is_deleted_upstream =
+            results.not_found_count == results.sources_tried && results.not_found_count > 0 && !is_still_listed;
         if fetch.cached.is_some() && !is_deleted_upstream {
             let not_found_error = || {
-                (results.not_found_count > 0).then(|| Fault::internal("a mirror responded with 404 or 410 for the cached file"))
+                (results.not_found_count > 0)
+                    .then(|| Fault::internal("a mirror responded with 404 or 410 for the cached file"))
             };
             if let Some(fault) = results.reason_to_serve_stale().or_else(not_found_error) {
                 return FetchOutcome::Stale(fault);
@@ -320,9 +324,15 @@ impl Fetcher {
             )))
             .await;
         }
-        match (results.error_response.take(), results.web_page.take(), results.unreachable_error.take().or(results.other_error.take())) {
+        match (
+            results.error_response.take(),
+            results.web_page.take(),
+            results.unreachable_error.take().or(results.other_error.take()),
+        ) {
             (Some(response), _, None) => FetchOutcome::SmallResponse(Arc::new(response)),
-            (Some(response), ..) if results.is_error_from_requested_mirror => FetchOutcome::SmallResponse(Arc::new(response)),
+            (Some(response), ..) if results.is_error_from_requested_mirror => {
+                FetchOutcome::SmallResponse(Arc::new(response))
+            }
             (_, Some(page), _) => FetchOutcome::for_single_client(page),
             // Upstream has failed, but clients can do without this file (for example `InRelease`) and the file that
             // they use instead (`Release`) is cached. Respond with 404, so that they fall back to that file instead of

@@ -100,10 +100,7 @@ pub(super) fn candidates_in_other_zones(
 
 /// Returns the peers of all zones that probably have the content under any of these cache keys. Used for requests that
 /// cannot go upstream.
-pub(super) fn candidates_in_all_zones(
-    site: &Site,
-    keys: impl IntoIterator<Item = KeyHash>,
-) -> VecDeque<PeerCandidate> {
+pub(super) fn candidates_in_all_zones(site: &Site, keys: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
     peer_candidates(site, keys, |plan| plan.into_all_sources().collect())
 }
 

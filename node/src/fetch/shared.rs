@@ -71,7 +71,10 @@ impl Fetcher {
         let outcome = tokio::time::timeout(COLLAPSED_REQUEST_TIMEOUT, waiter.wait_without_timeout()).await;
         // If the other request's response does not arrive in time, record the URL as unshareable. Later requests for
         // the URL then go upstream without waiting for each other, until a response turns out to be cacheable.
-        (outcome.inspect_err(|_| self.0.unshareable_keys.insert(fetch.key, ())).unwrap_or_else(|_| not_shareable()), true)
+        (
+            outcome.inspect_err(|_| self.0.unshareable_keys.insert(fetch.key, ())).unwrap_or_else(|_| not_shareable()),
+            true,
+        )
     }
 
     async fn request_non_repository_content(&self, fetch: &FetchRequest, state: &Rfc9111FetchState) -> FetchOutcome {
@@ -122,7 +125,9 @@ impl Fetcher {
         };
         match &outcome {
             FetchOutcome::Unshared(..) if !fetch.has_credentials() => self.0.unshareable_keys.insert(fetch.key, ()),
-            FetchOutcome::Downloading(_) | FetchOutcome::Revalidated => drop(self.0.unshareable_keys.remove(&fetch.key)),
+            FetchOutcome::Downloading(_) | FetchOutcome::Revalidated => {
+                drop(self.0.unshareable_keys.remove(&fetch.key))
+            }
             _ => {}
         }
         outcome
@@ -193,7 +198,8 @@ impl Fetcher {
             return unshared(response);
         }
         let storable = rules::check_storable(&fetch.headers, status, &response.headers);
-        let framing_check = if response.body.has_body_framing() { Ok(()) } else { Err(rules::NotCachedReason::WithoutEnd) };
+        let framing_check =
+            if response.body.has_body_framing() { Ok(()) } else { Err(rules::NotCachedReason::WithoutEnd) };
         if let Err(reason) = storable.and(framing_check) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             let replaced = status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
@@ -224,7 +230,8 @@ impl Fetcher {
             return unshared(response);
         }
         let head = CachedResponseHead { status, headers: rules::headers_for_caching(&response.headers, exchange) };
-        let metadata = NewObjectMetadata::new(fetch.url.clone(), key, ContentClass::Other, head, response.body.length());
+        let metadata =
+            NewObjectMetadata::new(fetch.url.clone(), key, ContentClass::Other, head, response.body.length());
         *state.client_headers.lock() = rules::client_specific_headers(&response.headers);
         let (source, headers) =
             (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.components().hops));

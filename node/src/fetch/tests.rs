@@ -81,8 +81,12 @@ fn bytes_received_with_headers_are_readable_immediately() {
             digest: None,
             confirmed_at: None,
         };
-        let new_download =
-            DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+        let new_download = DownloadParameters::new(
+            metadata,
+            DownloadSource::Upstream(Box::new(response)),
+            vec![url],
+            HeaderMap::new(),
+        );
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
         let first = download.reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
         assert!(
@@ -121,8 +125,7 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
-    let request =
-        Request { method: Method::GET, url: url.clone(), headers: HeaderMap::new(), body: None, timeouts };
+    let request = Request { method: Method::GET, url: url.clone(), headers: HeaderMap::new(), body: None, timeouts };
     let upstreams = fetcher.components().upstreams.clone();
     let request_task = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
@@ -224,8 +227,12 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
             digest: None,
             confirmed_at: None,
         };
-        let new_download =
-            DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+        let new_download = DownloadParameters::new(
+            metadata,
+            DownloadSource::Upstream(Box::new(response)),
+            vec![url],
+            HeaderMap::new(),
+        );
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
         wait_until(&download, || download.has_all_bytes()).await;
         downloads.push(download);

@@ -100,7 +100,7 @@ impl ResponseBodyReceiver {
             }
         }
         let (end, has_body_end) =
-            (writes.buffer.end, self.source.has_body_framing() || download.object_plan().digest.is_some());
+            (writes.buffer.end, self.source.has_body_framing() || download.object_metadata().digest.is_some());
         match (total, self.position.total) {
             (None, _) if self.position.total.map_or(has_body_end, |total| end >= total) => Ok(Some(end)),
             (None, None) => {
@@ -219,7 +219,7 @@ pub(super) async fn request_missing_range(
         return Err(Fault::internal("copying a file from another node failed, because that node stopped sending"));
     }
     let from_peer = |peer: PeerDownload| {
-        tracing::info!(url = %download.object_plan().url, from = gap.start, peer = %peer.peer(), "resuming a download from a peer");
+        tracing::info!(url = %download.object_metadata().url, from = gap.start, peer = %peer.peer(), "resuming a download from a peer");
         let position = BodyPositionInFile { at: gap.start, total: None };
         ResponseBodyReceiver { source: DownloadSource::Peer(Box::new(peer)), position, compare_until: gap.start }
     };
@@ -232,14 +232,19 @@ pub(super) async fn request_missing_range(
     };
     let request = build_range_request_for_gap(download, &gap, source);
     let same_source = download.is_first_upstream_url(source);
-    let (response, position) = match download.request_range(url, download.content_version(), &request, same_source).await {
-        Err(fault) if fault.is_upstream_unreachable() => {
-            return download.request_gap_from_other_zones(&gap).await.map(from_peer).ok_or(fault);
-        }
-        response => response?,
-    };
-    tracing::info!(url = %download.object_plan().url, from = position.at, source = %url, "resuming a download");
-    Ok(ResponseBodyReceiver { source: DownloadSource::Upstream(Box::new(response)), position, compare_until: gap.start })
+    let (response, position) =
+        match download.request_range(url, download.content_version(), &request, same_source).await {
+            Err(fault) if fault.is_upstream_unreachable() => {
+                return download.request_gap_from_other_zones(&gap).await.map(from_peer).ok_or(fault);
+            }
+            response => response?,
+        };
+    tracing::info!(url = %download.object_metadata().url, from = position.at, source = %url, "resuming a download");
+    Ok(ResponseBodyReceiver {
+        source: DownloadSource::Upstream(Box::new(response)),
+        position,
+        compare_until: gap.start,
+    })
 }
 
 /// Builds the range request for `gap` to the upstream URL with index `source`.

@@ -128,7 +128,8 @@ impl Fetcher {
         results: &'a mut MirrorResults,
     ) -> BoxFuture<'a, FetchOutcome> {
         let components = self.components();
-        let has_alternative = fetch.cached.is_none() && fetch.prefetch.is_none() && components.site.has_multiple_zones();
+        let has_alternative =
+            fetch.cached.is_none() && fetch.prefetch.is_none() && components.site.has_multiple_zones();
         if !has_alternative || components.options.keyring_for(&fetch.url).is_some() {
             return self.fetch_from_mirrors(fetch, results);
         }

@@ -61,7 +61,8 @@ fn accepted_media_types(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 }
 
 fn upstream_accept_header(headers: &HeaderMap) -> Option<&'static str> {
-    let versioned = || accepted_media_types(headers).filter(|media_type| media_type.starts_with("application/vnd.pypi.simple."));
+    let versioned =
+        || accepted_media_types(headers).filter(|media_type| media_type.starts_with("application/vnd.pypi.simple."));
     if versioned().any(|media_type| media_type.ends_with("+json")) {
         return Some(ACCEPT_HEADER_PREFERRING_JSON);
     }
@@ -83,7 +84,8 @@ pub async fn serve_python_index_page(proxy: &Proxy, request: &ClientRequest) -> 
 /// Changes the `Content-Type` of an HTML page to the PEP 691 media type, if the client does not accept `text/html`.
 fn set_html_content_type(request: &HeaderMap, response: &mut HeaderMap) {
     let accepts = |media_type| accepted_media_types(request).any(|accepted| accepted == media_type);
-    let parameters = response.get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok()?.strip_prefix(HTML_MEDIA_TYPE));
+    let parameters =
+        response.get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok()?.strip_prefix(HTML_MEDIA_TYPE));
     if let Some(parameters) = parameters.filter(|_| accepts(PEP_691_HTML_MEDIA_TYPE) && !accepts(HTML_MEDIA_TYPE))
         && let Ok(media_type) = HeaderValue::try_from(format!("{PEP_691_HTML_MEDIA_TYPE}{parameters}"))
     {

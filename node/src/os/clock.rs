@@ -101,7 +101,8 @@ impl MonotonicClockState {
     fn now(&self, uptime: u64, wall: impl FnOnce() -> Timestamp) -> Timestamp {
         let checked_at = self.checked_at.load(Ordering::Relaxed);
         let is_due = uptime >= checked_at.saturating_add(WALL_CLOCK_CHECK_INTERVAL_MILLIS);
-        if is_due && self.checked_at.compare_exchange(checked_at, uptime, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+        if is_due && self.checked_at.compare_exchange(checked_at, uptime, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        {
             let started_at = wall().0.saturating_sub(uptime);
             let jump = started_at.saturating_sub(self.started_at.load(Ordering::Relaxed));
             if jump >= CLOCK_JUMP_MIN_MILLIS {
@@ -179,8 +180,7 @@ impl CachedDateHeader {
     }
 
     /// Returns the current wall-clock time minus `age`, formatted as an HTTP date.
-    #[deprecated = "RENAME format_now_minus"]
-    pub fn earlier_by(age: Duration) -> String {
+    pub fn format_now_minus(age: Duration) -> String {
         httpdate::fmt_http_date(wall_clock().earlier_by(age).to_system_time())
     }
 }
@@ -237,7 +237,7 @@ mod tests {
     fn earlier_http_date_subtracts_the_age() {
         let parse_date = |age| {
             Timestamp::from_system_time(
-                httpdate::parse_http_date(&CachedDateHeader::earlier_by(Duration::from_secs(age))).unwrap(),
+                httpdate::parse_http_date(&CachedDateHeader::format_now_minus(Duration::from_secs(age))).unwrap(),
             )
         };
         let (earlier, now) = (parse_date(1000), parse_date(0));

@@ -95,7 +95,8 @@ pub fn default_route_source_address() -> Option<IpAddr> {
         Some(socket.local_addr().ok()?.ip())
     };
     // The two remote addresses are reserved for documentation (RFC 5737, RFC 3849), so they match the default route.
-    let address = source_address_for("0.0.0.0:0", "192.0.2.1:9").or_else(|| source_address_for("[::]:0", "[2001:db8::1]:9"));
+    let address =
+        source_address_for("0.0.0.0:0", "192.0.2.1:9").or_else(|| source_address_for("[::]:0", "[2001:db8::1]:9"));
     // The default route can exist before the interface has a routable address. Ignore an IPv6 link-local source
     // address, which the kernel selects in that case.
     let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());

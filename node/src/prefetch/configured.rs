@@ -48,7 +48,8 @@ impl Prefetcher {
             let Ok(base) = fetcher.components().options.repos.resolve_path(name, "/") else { continue };
             let (now, views) = (self.0.clock.now(), fetcher.components().options.generations.repository_views());
             let is_under_base = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
-            let in_use: Vec<_> = views.iter().filter(is_under_base).filter(|view| is_repository_in_use(view, now)).collect();
+            let in_use: Vec<_> =
+                views.iter().filter(is_under_base).filter(|view| is_repository_in_use(view, now)).collect();
             for view in &in_use {
                 self.mark_in_use_and_load_indexes(&view.url).await;
             }
@@ -82,7 +83,12 @@ impl Prefetcher {
 
     /// Loads the first of the top-level metadata paths in `candidate_paths` that exists. Returns whether any of them
     /// exists.
-    async fn load_first_existing_metadata(&self, name: &str, family: &dyn MetadataFormat, candidate_paths: &[&str]) -> bool {
+    async fn load_first_existing_metadata(
+        &self,
+        name: &str,
+        family: &dyn MetadataFormat,
+        candidate_paths: &[&str],
+    ) -> bool {
         for path_pattern in candidate_paths {
             let path_pattern = path_pattern.replace("ARCH", family.distribution_arch_name(ARCH));
             let paths = match path_pattern.split_once('*') {
@@ -182,7 +188,8 @@ fn parse_dir_listing(page: &str) -> Vec<String> {
 /// Selects the package indexes that a machine with the CPU architecture `arch` would use, each in its smallest
 /// compression format.
 fn select_initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arch: &'static str) -> Vec<ListedFile> {
-    let Some(metadata) = root::locate_top_level_metadata(top_level).and_then(|location| location.kind.metadata_format())
+    let Some(metadata) =
+        root::locate_top_level_metadata(top_level).and_then(|location| location.kind.metadata_format())
     else {
         return Vec::new();
     };

@@ -175,10 +175,12 @@ fn match_files_to_packages(
             for index in 0..catalogue.len() {
                 let Some(summary) = catalogue.package_summary(index) else { continue };
                 let base_name = summary.path.rsplit('/').next().unwrap_or_default();
-                let client_cache_name = || catalogue.metadata_format().file_name_in_client_cache(&catalogue.package_at_index(index)?);
+                let client_cache_name =
+                    || catalogue.metadata_format().file_name_in_client_cache(&catalogue.package_at_index(index)?);
                 let candidates = files.get(base_name).or_else(|| files.get(&client_cache_name()?));
                 let Some((candidates, (planned, checksum))) = candidates.and_then(|candidates| {
-                    let (_, planned) = plan::planned_file_for_package(view, catalogue, index, plan::PrefetchReason::Listed)?;
+                    let (_, planned) =
+                        plan::planned_file_for_package(view, catalogue, index, plan::PrefetchReason::Listed)?;
                     let checksum = planned.checksum.clone()?;
                     Some((candidates, (planned, checksum)))
                 }) else {

@@ -138,7 +138,8 @@ impl Prefetcher {
             if self.lock_state().is_triggered {
                 continue;
             }
-            let until_check = schedule::time_until_metadata_check(self.0.config.interval, self.0.clock.now().0, stagger);
+            let until_check =
+                schedule::time_until_metadata_check(self.0.config.interval, self.0.clock.now().0, stagger);
             changes.mark_unchanged();
             tokio::select! {
                 () = tokio::time::sleep(until_check), if self.0.config.enabled => check_metadata = true,

@@ -112,7 +112,9 @@ fn plan_popular_packages(views: &[&RepositoryView], popular: &[(String, f64)]) -
             let summaries = (0..catalogue.len()).filter_map(|index| Some((index, catalogue.package_summary(index)?)));
             for (index, summary) in summaries {
                 let package_name = package_name_from_path(&format!("{}{}", view.base, summary.path));
-                let Some((name, _)) = package_name.and_then(|package_name| demands.get_key_value(package_name.as_str())) else {
+                let Some((name, _)) =
+                    package_name.and_then(|package_name| demands.get_key_value(package_name.as_str()))
+                else {
                     continue;
                 };
                 let is_newer = |than: &str| catalogue.metadata_format().compare_versions(summary.version, than).is_gt();
@@ -426,11 +428,17 @@ mod tests {
             )
         };
         assert_eq!(
-            (planned_file_names(&plan_with_limit(2 * ASSUMED_INSTALLER_IMAGE_BYTES)), plan_with_limit(2 * ASSUMED_INSTALLER_IMAGE_BYTES).missing),
+            (
+                planned_file_names(&plan_with_limit(2 * ASSUMED_INSTALLER_IMAGE_BYTES)),
+                plan_with_limit(2 * ASSUMED_INSTALLER_IMAGE_BYTES).missing
+            ),
             (vec!["install.img", "vmlinuz"], vec!["vlc".to_owned()])
         );
         assert_eq!(
-            (planned_file_names(&plan_with_limit(ASSUMED_INSTALLER_IMAGE_BYTES)), plan_with_limit(ASSUMED_INSTALLER_IMAGE_BYTES).is_truncated),
+            (
+                planned_file_names(&plan_with_limit(ASSUMED_INSTALLER_IMAGE_BYTES)),
+                plan_with_limit(ASSUMED_INSTALLER_IMAGE_BYTES).is_truncated
+            ),
             (vec!["install.img"], true)
         );
     }

@@ -32,7 +32,8 @@ pub(super) async fn fail_fast_for_ostree(
         Err(_) if is_down() => None,
         Err(_) => Some(handling.await),
     };
-    let is_usable = |response: &ProxyResponse| response.status.is_success() || response.status == StatusCode::NOT_MODIFIED;
+    let is_usable =
+        |response: &ProxyResponse| response.status.is_success() || response.status == StatusCode::NOT_MODIFIED;
     response.filter(is_usable).unwrap_or_else(|| ProxyResponse {
         headers: HeaderMap::new(),
         content: ResponseContent::Empty,

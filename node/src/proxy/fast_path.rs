@@ -231,13 +231,15 @@ impl Proxy {
         epoch: u64,
     ) {
         let (ResponseContent::Stored(_, segments), Some(line)) = (&response.content, &request.line) else { return };
-        let is_whole_file = *segments == RemainingBodySegments::whole(Some(hot.entry.size)) && response.status == StatusCode::OK;
+        let is_whole_file =
+            *segments == RemainingBodySegments::whole(Some(hot.entry.size)) && response.status == StatusCode::OK;
         // Exclude mutable metadata, whose version depends on the client. Also exclude installer files such as kernels,
         // because their checksum file is checked for changes on each request.
         let is_same_for_all_clients = matches!(expected.class, ContentClass::Package | ContentClass::ImmutableMetadata)
             && !classify_url(&request.key).is_installer
             && !expected.may_change();
-        if !is_whole_file || !is_same_for_all_clients || !matches!(response.outcome, Outcome::Hit | Outcome::MemoryHit) {
+        if !is_whole_file || !is_same_for_all_clients || !matches!(response.outcome, Outcome::Hit | Outcome::MemoryHit)
+        {
             return;
         }
         let now = self.components().clock.now();

@@ -83,12 +83,7 @@ impl ClientRequest {
         headers.extend(package_manager_user_agent(&self.headers));
         let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| self.headers.contains_key(name));
         let trusts_dates = is_conditional || self.method == Method::HEAD;
-        FetchRequest {
-            headers,
-            trusts_dates,
-            is_for_client: true,
-            ..FetchRequest::new(resolved, expected.clone())
-        }
+        FetchRequest { headers, trusts_dates, is_for_client: true, ..FetchRequest::new(resolved, expected.clone()) }
     }
 
     /// Returns this request without `Range`, unless it has `If-Range`. Used for content that upstream has not
@@ -156,7 +151,9 @@ impl Proxy {
         let has_credentials = request.headers.keys().any(carries_credentials);
         let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
         match classification.class.is_repository_content() {
-            true if is_get_or_head && !has_credentials => self.serve_repository_content(&request, &classification).await,
+            true if is_get_or_head && !has_credentials => {
+                self.serve_repository_content(&request, &classification).await
+            }
             false if self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 => {
                 self.serve_non_repository_content(request, body).await
             }
@@ -360,7 +357,7 @@ impl Proxy {
         }
         // A download of the same URL may be for another version of the file, so compare the digests.
         let download = self.components().downloads.join_or_wait_for_commit(&url_key).await;
-        download.filter(|download| download.object_plan().digest.as_ref() == expected.digest())
+        download.filter(|download| download.object_metadata().digest.as_ref() == expected.digest())
     }
 
     /// Looks up and opens the cached object. A cache error counts as a miss.
@@ -446,11 +443,12 @@ impl Proxy {
             FetchOutcome::Downloading(download) if download.expected_object_id().is_some() => Some(download),
             _ => return false,
         };
-        let Some(listed_digest) = self.snapshots.advisory_package_digest(&request.key, expected, request.client).await else {
+        let Some(listed_digest) = self.snapshots.advisory_package_digest(&request.key, expected, request.client).await
+        else {
             return false;
         };
         let actual = match (peer_copy, self.components().find_cached_entry(&request.key, expected).await) {
-            (Some(download), _) => download.object_plan().digest.clone(),
+            (Some(download), _) => download.object_metadata().digest.clone(),
             (None, Some(entry)) => self
                 .components()
                 .store

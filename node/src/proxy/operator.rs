@@ -33,12 +33,15 @@ impl Proxy {
             false => {
                 expected = self.snapshots.content_expected_by_client(key, &classification, None).await;
                 let entry = self.components().find_cached_entry(key, &expected).await;
-                let decision = self.components().cache_decision(&expected, entry.as_ref(), RequestDirectives::default());
+                let decision =
+                    self.components().cache_decision(&expected, entry.as_ref(), RequestDirectives::default());
                 (entry, decision)
             }
         };
         let description = match decision {
-            _ if !uses_rfc9111 && !expected.class.is_repository_content() => "forward it to upstream without caching it",
+            _ if !uses_rfc9111 && !expected.class.is_repository_content() => {
+                "forward it to upstream without caching it"
+            }
             CacheDecision::Serve => "serve it from the cache without contacting upstream",
             CacheDecision::ServeAndValidate => "serve it from the cache and then revalidate it with upstream",
             CacheDecision::Validate => "revalidate it with upstream, then serve it from the cache",
@@ -83,7 +86,8 @@ impl Proxy {
         };
         let removed_locally = self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
         let peer_results = self.components().site.purge_on_peers(target, message::PurgeCause::Purged).await;
-        let unanswered = peer_results.silent.iter().map(|node| self.components().site.node_display_name(*node)).collect();
+        let unanswered =
+            peer_results.silent.iter().map(|node| self.components().site.node_display_name(*node)).collect();
         let nodes = u64::from(removed_locally > 0) + u64::from(peer_results.nodes);
         Ok(PurgeSummary { forgotten: removed_locally + peer_results.objects, here: removed_locally, nodes, unanswered })
     }
@@ -118,7 +122,9 @@ fn purge_target_for_prefix(repos: &KnownRepositories, url: &str) -> Result<Purge
     let prefix = if is_configured || dir.path() == "/" { resolved.key.to_string() } else { url.to_owned() };
     let target = PurgeTarget::Below(BoundedBytes::truncated(prefix.as_bytes()));
     if prefix.len() > PURGE_PREFIX_BYTES_MAX || !target.is_valid() {
-        return Err(bad_request("specify a host and a directory, such as http://example.org/fedora, in at most 2048 bytes"));
+        return Err(bad_request(
+            "specify a host and a directory, such as http://example.org/fedora, in at most 2048 bytes",
+        ));
     }
     Ok(target)
 }

@@ -83,7 +83,10 @@ pub fn multipart_body(
     for (i, range) in ranges.iter().enumerate() {
         let separator = if i == 0 { "" } else { "\r\n" };
         let last = range.end.saturating_sub(1);
-        let head = format!("{separator}--{boundary}\r\n{content_type_line}Content-Range: bytes {}-{last}/{total}\r\n\r\n", range.start);
+        let head = format!(
+            "{separator}--{boundary}\r\n{content_type_line}Content-Range: bytes {}-{last}/{total}\r\n\r\n",
+            range.start
+        );
         segments.push(BodySegment::Text(head.into()));
         segments.push(BodySegment::Data(range.clone()));
     }

@@ -30,8 +30,8 @@ impl Proxy {
         };
         let download = &reader.download;
         let new_version = FileVersion { total: download.total_len(), ..download.content_version() };
-        let is_same =
-            entry.version_identifiers().compare(new_version, true) == VersionOrder::Same && new_version.total == Some(entry.size);
+        let is_same = entry.version_identifiers().compare(new_version, true) == VersionOrder::Same
+            && new_version.total == Some(entry.size);
         let changed = || Fault::new(Cause::Changed { host: entry.url.host().into() });
         if is_same { Ok(reader) } else { Err(changed()) }
     }

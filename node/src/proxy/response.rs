@@ -101,8 +101,13 @@ impl ProxyResponse {
         let location = (is_error && !is_final).then(|| HeaderValue::try_from(url.as_str()).ok()).flatten();
         let Some(location) = location else { return self };
         let proxy_status = self.headers.get(PROXY_STATUS).cloned();
-        let proxy_status = proxy_status.or_else(|| proxy_status_header_value(&format!("{} responded with {}", url.host(), self.status)));
-        let headers = proxy_status.map(|proxy_status| (PROXY_STATUS, proxy_status)).into_iter().chain([(LOCATION, location)]).collect();
+        let proxy_status = proxy_status
+            .or_else(|| proxy_status_header_value(&format!("{} responded with {}", url.host(), self.status)));
+        let headers = proxy_status
+            .map(|proxy_status| (PROXY_STATUS, proxy_status))
+            .into_iter()
+            .chain([(LOCATION, location)])
+            .collect();
         Self { status: StatusCode::FOUND, headers, content: ResponseContent::Text(Bytes::new()), ..self }
     }
 }
@@ -137,7 +142,7 @@ pub(super) fn response_headers_from_cached(
         // Backdate `Date` by the age. A downstream cache computes the lifetime as `Expires` minus `Date` and then
         // subtracts `Age` (RFC 9111, section 4.2.1), so with the current date it would subtract the age twice.
         if headers.contains_key(EXPIRES)
-            && let Ok(date) = HeaderValue::try_from(CachedDateHeader::earlier_by(Duration::from_secs(age)))
+            && let Ok(date) = HeaderValue::try_from(CachedDateHeader::format_now_minus(Duration::from_secs(age)))
         {
             headers.insert(DATE, date);
         }

@@ -73,7 +73,7 @@ impl Proxy {
         download: &Arc<Download>,
         outcome: Outcome,
     ) -> ProxyResponse {
-        let head = &download.object_plan().head;
+        let head = &download.object_metadata().head;
         // Add the time since the download started to upstream's `Age`.
         let age = || rules::current_age(&head.headers, download.started, self.components().clock.now()).as_secs();
         let age = head.headers.contains_key(AGE).then(age);
@@ -92,7 +92,7 @@ impl Proxy {
         let headers = response_headers_from_cached(head, &self.components().hops.via, age, cache_status);
         let selected = apply_conditions_and_ranges(request, head, download.total_len(), headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
-        if selected.segments.is_none() && download.object_plan().class != ContentClass::Package {
+        if selected.segments.is_none() && download.object_metadata().class != ContentClass::Package {
             // This client gets no body, for example after a 304, and some downloads pause while no client reads them.
             // Hold a reader until the download ends. Otherwise a later client could resume the paused download and get
             // a version that is outdated by then.
@@ -206,7 +206,8 @@ fn apply_conditions_and_ranges(
         }
         range::RequestedRanges::Several(ranges) => {
             let content_type = headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
-            match range::multipart_body(&ranges, known_total, content_type.as_deref(), request.key.as_str().as_bytes()) {
+            match range::multipart_body(&ranges, known_total, content_type.as_deref(), request.key.as_str().as_bytes())
+            {
                 Some((content_type, parts)) => {
                     // The object's own content type moves into the headers of each part.
                     if let Ok(value) = HeaderValue::try_from(content_type) {
@@ -249,7 +250,11 @@ mod tests {
         let head = CachedResponseHead { status: StatusCode::OK, headers: headers.clone() };
         let selected = apply_conditions_and_ranges(&request, &head, Some(1000), headers);
         assert_eq!(selected.status, StatusCode::PARTIAL_CONTENT);
-        let content_types: Vec<_> = selected.headers.get_all(CONTENT_TYPE).iter().map(|content_type| content_type.to_str().unwrap()).collect();
-        assert!(matches!(content_types[..], [content_type] if content_type.starts_with("multipart/byteranges")), "{content_types:?}");
+        let content_types: Vec<_> =
+            selected.headers.get_all(CONTENT_TYPE).iter().map(|content_type| content_type.to_str().unwrap()).collect();
+        assert!(
+            matches!(content_types[..], [content_type] if content_type.starts_with("multipart/byteranges")),
+            "{content_types:?}"
+        );
     }
 }

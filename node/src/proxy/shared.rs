@@ -41,7 +41,7 @@ impl Proxy {
                 rules::decide_cached_response_use(&request.headers, stored, self.components().clock.now())
             };
             let is_fresh = |download: &Arc<Download>| {
-                let head = &download.object_plan().head;
+                let head = &download.object_metadata().head;
                 let running = StoredResponse { head, confirmed_at: download.started };
                 may_share_response_with(&request, &head.headers) && decide(Some(running)) == CacheDecision::Serve
             };
@@ -80,8 +80,9 @@ impl Proxy {
             // Pass the request through if its response cannot be shared. Do the same while a download that this request
             // cannot use is running, because a second download could not be cached.
             let is_worth_caching = cached.is_some() || !rules::is_conditional_or_partial(&request.headers);
-            let may_fetch =
-                !fetch.sources.is_empty() && is_worth_caching && !Directives::from_headers(&request.headers).has("no-store");
+            let may_fetch = !fetch.sources.is_empty()
+                && is_worth_caching
+                && !Directives::from_headers(&request.headers).has("no-store");
             if !may_fetch || download.is_some() {
                 break;
             }
@@ -175,7 +176,7 @@ impl Proxy {
                 // The `Vary` header is known now, so check that the download is this client's variant.
                 self.look_up_non_repository_content(fetch).await;
                 if fetch.key != download.cache_key()
-                    || !may_share_response_with(request, &download.object_plan().head.headers)
+                    || !may_share_response_with(request, &download.object_metadata().head.headers)
                 {
                     return Ok(None);
                 }
@@ -183,7 +184,8 @@ impl Proxy {
             FetchOutcome::Unshared(response, _) => {
                 // The uncacheable response was requested without the client's `If-Match` or `If-Unmodified-Since`. If
                 // the client sent either, repeat the request so that upstream can respond with 412.
-                let has_preconditions = [IF_MATCH, IF_UNMODIFIED_SINCE].iter().any(|name| request.headers.contains_key(name));
+                let has_preconditions =
+                    [IF_MATCH, IF_UNMODIFIED_SINCE].iter().any(|name| request.headers.contains_key(name));
                 let response = if has_joined || has_preconditions { None } else { response.lock().take() };
                 return Ok(Some(match response {
                     Some(response) => self.pass_through_response(*response),
@@ -206,7 +208,8 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         let (method, url, key) = (request.method.clone(), request.url.clone(), request.key.clone());
         let response = self.pass_through(request, body).await?;
-        let mut invalidated = rules::invalidated_urls(&method, &url, response.status, &response.headers, resolve_reference);
+        let mut invalidated =
+            rules::invalidated_urls(&method, &url, response.status, &response.headers, resolve_reference);
         if !invalidated.is_empty() {
             invalidated.push(key);
         }

@@ -174,10 +174,8 @@ fn parse_mirror_list_path(target: &str) -> Option<Result<ParsedTarget, Fault>> {
         )
     };
     // Split at the last `-` segment, because the mirror list's own path may contain one too.
-    let parts = list_path
-        .iter()
-        .rposition(|segment| *segment == "-")
-        .map(|at| (&list_path[..at], &list_path[at + 1..]));
+    let parts =
+        list_path.iter().rposition(|segment| *segment == "-").map(|at| (&list_path[..at], &list_path[at + 1..]));
     let Some((["http" | "https", host, list @ ..], rest)) = parts else { return Some(Err(malformed())) };
     let is_not_countme = |part: &&str| !part.starts_with("countme=");
     let query = query.map(|query| query.split('&').filter(is_not_countme).collect::<Vec<_>>().join("&"));

@@ -73,7 +73,11 @@ pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest
 
 /// Sends a HEAD request for an image tag. If the manifest that the tag last resolved to is cached
 /// (`has_cached_manifest`), fails fast when the registry is slow or down, so that this manifest can be served.
-async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_cached_manifest: bool) -> Result<UpstreamResponse, Fault> {
+async fn resolve_tag(
+    proxy: &Proxy,
+    client_request: &ClientRequest,
+    has_cached_manifest: bool,
+) -> Result<UpstreamResponse, Fault> {
     let mut headers = default_request_headers();
     headers.extend(proxy.components().hops.loop_detection_headers(&client_request.headers));
     // The digest of a tag may depend on the manifest formats that the client accepts.
@@ -106,7 +110,9 @@ fn is_temporary_failure(status: StatusCode) -> bool {
 
 /// Returns whether the client accepts the media type of this manifest.
 fn accepts_manifest_type(headers: &HeaderMap, manifest: &CachedResponseHead) -> bool {
-    let Some(media_type) = manifest.headers.get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok()) else { return true };
+    let Some(media_type) = manifest.headers.get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok()) else {
+        return true;
+    };
     let mut accepted = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
     accepted.peek().is_none() || accepted.any(|accepted| accepted.contains(media_type) || accepted.contains("*/*"))
 }
@@ -139,7 +145,7 @@ impl LastKnownTagManifest {
         let fetch = FetchRequest::new(ResolvedUrl { key: self.0.clone(), sources: Vec::new() }, expected);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
         proxy.buffered_response(request, &download, Outcome::Stale, RegistryPath::MANIFEST_BYTES_MAX).await.ok()?;
-        Some((download.object_plan().head.clone(), download.object_plan().digest.clone()))
+        Some((download.object_metadata().head.clone(), download.object_metadata().digest.clone()))
     }
 
     async fn save(&self, proxy: &Proxy, digest: &Digest) {

@@ -116,7 +116,8 @@ impl PackageCatalogue {
         // The temporary file name must be unique, because two mirrors can deliver the same package index at the same
         // time.
         static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
-        let temporary_path = path.with_extension(format!("{}.new", NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed)));
+        let temporary_path =
+            path.with_extension(format!("{}.new", NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed)));
         match write_catalogue_file(family, package_index, &temporary_path) {
             Ok(count) => Ok((temporary_path, count)),
             Err(error) => {
@@ -153,8 +154,10 @@ impl PackageCatalogue {
         let (Ok(count), Ok(index), true) = (number(0), number(8), hasher.finalize().as_bytes() == hash) else {
             return Err(corrupt_error());
         };
-        let arches = count.checked_mul(PATH_INDEX_ENTRY_LEN).and_then(|len| index.checked_add(len)).ok_or_else(corrupt_error)?;
-        let (arches, parent_dirs) = postcard::take_from_bytes(mapping.read(arches..trailer)?).map_err(|_| corrupt_error())?;
+        let arches =
+            count.checked_mul(PATH_INDEX_ENTRY_LEN).and_then(|len| index.checked_add(len)).ok_or_else(corrupt_error)?;
+        let (arches, parent_dirs) =
+            postcard::take_from_bytes(mapping.read(arches..trailer)?).map_err(|_| corrupt_error())?;
         let parent_dirs = postcard::from_bytes(parent_dirs).unwrap_or_default();
         let block_checksums = mapping.read(0..index)?.chunks(CHECKSUM_BLOCK_BYTES).map(block_checksum).collect();
         Ok(Self {
@@ -219,7 +222,8 @@ impl PackageCatalogue {
     /// Looks up a package by its path relative to the repository's base URL.
     pub fn find_package_by_path(&self, path: &str) -> Option<Package> {
         let target_hash = path_hash(path);
-        let mut at = partition_point(self.count, |i| self.path_index_entry(i).is_some_and(|(hash, _)| hash < target_hash));
+        let mut at =
+            partition_point(self.count, |i| self.path_index_entry(i).is_some_and(|(hash, _)| hash < target_hash));
         while at < self.count {
             let (hash, offset) = self.path_index_entry(at)?;
             if hash != target_hash {
@@ -249,7 +253,10 @@ impl PackageCatalogue {
             version: record.version,
             arch: record.arch,
             provides: relation::parse_provides(self.metadata_format, record.provides),
-            needs: relation::parse_dependencies(self.metadata_format, record.needs).into_iter().chain(recommended).collect(),
+            needs: relation::parse_dependencies(self.metadata_format, record.needs)
+                .into_iter()
+                .chain(recommended)
+                .collect(),
         })
     }
 
@@ -278,8 +285,9 @@ impl PackageCatalogue {
     /// catalogue as damaged. A flipped bit in a digest would make the node reject the correct package.
     fn is_record_intact(&self, offset: usize) -> bool {
         let matches = |block: usize| {
-            let bytes = self
-                .read_or_mark_damaged(block * CHECKSUM_BLOCK_BYTES..self.index_offset.min((block + 1) * CHECKSUM_BLOCK_BYTES));
+            let bytes = self.read_or_mark_damaged(
+                block * CHECKSUM_BLOCK_BYTES..self.index_offset.min((block + 1) * CHECKSUM_BLOCK_BYTES),
+            );
             bytes.is_some_and(|bytes| self.block_checksums.get(block) == Some(&block_checksum(bytes)))
         };
         let range = self.record_range(offset).filter(|range| range.end <= self.index_offset);

@@ -168,7 +168,8 @@ impl KnownRepository {
         let path_under = |base: &Url| {
             url.as_str().strip_prefix(base.as_str().trim_end_matches('/')).filter(|rest| rest.starts_with('/'))
         };
-        path_under(&self.base_url).or_else(|| self.read_mirror_state(|mirrors| mirrors.bases.iter().find_map(path_under)))
+        path_under(&self.base_url)
+            .or_else(|| self.read_mirror_state(|mirrors| mirrors.bases.iter().find_map(path_under)))
     }
 }
 
@@ -215,7 +216,8 @@ impl KnownRepositories {
                 let eviction_rank = |repo: &KnownRepository| {
                     (repo.read_mirror_state(|mirrors| !mirrors.bases.is_empty()), repo.last_used_at())
                 };
-                let victim = client_supplied.iter().min_by_key(|(_, repo)| eviction_rank(repo)).map(|(name, _)| name.clone());
+                let victim =
+                    client_supplied.iter().min_by_key(|(_, repo)| eviction_rank(repo)).map(|(name, _)| name.clone());
                 victim.and_then(|name| client_supplied.remove(&name));
             }
             let new = || Arc::new(KnownRepository::new(base_url, Some(list.clone()), MirrorListState::default()));

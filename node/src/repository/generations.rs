@@ -153,7 +153,8 @@ impl MetadataGenerations {
                 top_level.generations.iter().flat_map(|generation| generation.checksums_for_path(top_level, path));
             Some(checksums.collect()).filter(|checksums: &Vec<_>| !checksums.is_empty())
         };
-        self.find_all_in_repositories(url, collect_checksums).is_some_and(|checksums| !checksums_agree(&checksums.concat()))
+        self.find_all_in_repositories(url, collect_checksums)
+            .is_some_and(|checksums| !checksums_agree(&checksums.concat()))
     }
 
     /// Returns the disk space used by parsed package indexes and saved top-level metadata, in bytes.
@@ -167,8 +168,7 @@ impl MetadataGenerations {
     }
 
     /// Returns the URL of the top-level metadata whose current version provides a checksum for `url`.
-    #[deprecated = "RENAME top_level_url_for_file"]
-    pub fn url_of_metadata_listing_file(&self, url: &Url) -> Option<Url> {
+    pub fn top_level_url_for_file(&self, url: &Url) -> Option<Url> {
         self.find_in_repositories(url, |top_level_url, top_level, path| {
             let is_listed = !top_level.generations.first()?.checksums_for_path(top_level, path).is_empty();
             is_listed.then(|| top_level_url.clone())
@@ -202,7 +202,10 @@ impl MetadataGenerations {
                 |listed: &&ExpectedChecksum| old.object == current.object || package_indexes.contains(&listed.digest);
             let parts = old.listing.files.iter().filter_map(|(path, checksum)| {
                 let replacement_path = next.path_of_replacement_file(&old.listing, path)?;
-                Some((listed(path, checksum)?, listed(replacement_path, changed(replacement_path).filter(is_relevant)?)?))
+                Some((
+                    listed(path, checksum)?,
+                    listed(replacement_path, changed(replacement_path).filter(is_relevant)?)?,
+                ))
             });
             parts.collect::<Vec<_>>()
         });
@@ -337,8 +340,9 @@ impl MetadataGenerations {
                 std::cmp::Reverse(top_level.generations.first().and_then(|g| g.listing.published))
             });
             let results = top_levels.into_iter().filter_map(|(url, top_level)| {
-                visit(url, top_level, &path)
-                    .or_else(|| top_level.alternative_package_paths(&path).find_map(|path| visit(url, top_level, &path)))
+                visit(url, top_level, &path).or_else(|| {
+                    top_level.alternative_package_paths(&path).find_map(|path| visit(url, top_level, &path))
+                })
             });
             Some(results.collect()).filter(|results: &Vec<T>| !results.is_empty())
         })

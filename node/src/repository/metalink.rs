@@ -109,7 +109,8 @@ fn parse_repomd_versions(text: &str) -> Option<RepomdVersions> {
                 repomd.older.push(RepomdVersion::default());
             }
             Event::Start(tag) if is_in_repomd => {
-                open_element = Some((tag.local_name().as_ref().to_owned(), attribute_value(tag, "type").ok()?, String::new()));
+                open_element =
+                    Some((tag.local_name().as_ref().to_owned(), attribute_value(tag, "type").ok()?, String::new()));
             }
             Event::Text(part) => {
                 if let Some((.., text)) = &mut open_element {

@@ -217,7 +217,9 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
         dependency.any_of.iter().any(|relation| {
             index.packages_providing(relation.name).any(|index| {
                 self.selected.contains(&index)
-                    && self.load_package(index).is_some_and(|package| package.satisfies_requirement(metadata_format, relation))
+                    && self
+                        .load_package(index)
+                        .is_some_and(|package| package.satisfies_requirement(metadata_format, relation))
             })
         })
     }
@@ -226,8 +228,9 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
     fn best_package_for(&mut self, relation: &Requirement<'_>, arch: &str) -> Option<usize> {
         let mut best: Option<(usize, Package<'r>)> = None;
         for index in self.index.packages_providing(relation.name) {
-            let Some(package) =
-                self.load_package(index).filter(|package| package.satisfies_requirement(self.metadata_format, relation))
+            let Some(package) = self
+                .load_package(index)
+                .filter(|package| package.satisfies_requirement(self.metadata_format, relation))
             else {
                 continue;
             };
@@ -249,10 +252,13 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
         };
         let key = |package: &Package<'_>| (arch_rank(package), package.name != name, package.name.len());
         let newer = || self.metadata_format.compare_versions(current_best.version, package.version);
-        let order = key(package).cmp(&key(current_best)).then_with(|| package.name.cmp(current_best.name)).then_with(newer);
+        let order =
+            key(package).cmp(&key(current_best)).then_with(|| package.name.cmp(current_best.name)).then_with(newer);
         order
             .then_with(|| {
-                self.metadata_format.is_arch_independent(package.arch).cmp(&self.metadata_format.is_arch_independent(current_best.arch))
+                self.metadata_format
+                    .is_arch_independent(package.arch)
+                    .cmp(&self.metadata_format.is_arch_independent(current_best.arch))
             })
             .is_lt()
     }

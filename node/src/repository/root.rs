@@ -73,7 +73,9 @@ pub fn locate_top_level_metadata(url: &Url) -> Option<TopLevelMetadataLocation> 
         ))
     };
     let (kind, dirs) = Family::ALL.iter().find_map(match_family).or_else(|| match name {
-        ".treeinfo" | "treeinfo" => Some((TopLevelMetadataKind::InstallationTree, RepositoryDirs::from_single_dir(dir))),
+        ".treeinfo" | "treeinfo" => {
+            Some((TopLevelMetadataKind::InstallationTree, RepositoryDirs::from_single_dir(dir)))
+        }
         _ => is_checksum_file(url).then(|| (TopLevelMetadataKind::ChecksumFile, RepositoryDirs::from_single_dir(dir))),
     })?;
     Some(TopLevelMetadataLocation { kind, dir: format!("{}/", dirs.files), base: format!("{}/", dirs.packages) })
@@ -82,7 +84,9 @@ pub fn locate_top_level_metadata(url: &Url) -> Option<TopLevelMetadataLocation> 
 /// Returns whether `url` is top-level metadata that refers to separate package indexes, rather than being the index
 /// itself.
 pub fn has_separate_package_indexes(url: &Url) -> bool {
-    locate_top_level_metadata(url).and_then(|location| location.kind.metadata_format()?.top_level_metadata_parser()).is_some()
+    locate_top_level_metadata(url)
+        .and_then(|location| location.kind.metadata_format()?.top_level_metadata_parser())
+        .is_some()
 }
 
 /// For an optional file such as `InRelease` or `Release.gpg`, returns the top-level metadata that clients use when the
@@ -152,10 +156,14 @@ mod tests {
     #[test]
     fn metadata_url_determines_the_repository_location() {
         let locate = |url: &str| {
-            locate_top_level_metadata(&Url::parse(url).unwrap()).map(|location| (location.kind, location.dir, location.base))
+            locate_top_level_metadata(&Url::parse(url).unwrap())
+                .map(|location| (location.kind, location.dir, location.base))
         };
         let rpm = "http://example.org/f/x86_64/".to_owned();
-        assert_eq!(locate("http://example.org/f/x86_64/repodata/repomd.xml"), Some((RPM_METADATA_KIND, rpm.clone(), rpm)));
+        assert_eq!(
+            locate("http://example.org/f/x86_64/repodata/repomd.xml"),
+            Some((RPM_METADATA_KIND, rpm.clone(), rpm))
+        );
         assert_eq!(
             locate("http://example.org/debian/dists/bookworm/updates/InRelease"),
             Some((
@@ -170,10 +178,14 @@ mod tests {
         let database_location = locate("http://example.org/core/os/x86_64/core.db");
         assert_eq!(database_location, Some((TopLevelMetadataKind::Packages(Family::Arch), dir.clone(), dir.clone())));
         let is_self_contained = |url: &str| !has_separate_package_indexes(&Url::parse(url).unwrap());
-        assert!(is_self_contained("http://example.org/core.db") && !is_self_contained("http://example.org/flat/Release"));
+        assert!(
+            is_self_contained("http://example.org/core.db") && !is_self_contained("http://example.org/flat/Release")
+        );
         let index_location = locate("http://example.org/core/os/x86_64/APKINDEX.tar.gz");
         assert_eq!(index_location, Some((TopLevelMetadataKind::Packages(Family::Alpine), dir.clone(), dir)));
-        for (name, kind) in [(".treeinfo", TopLevelMetadataKind::InstallationTree), ("SHA256SUMS", TopLevelMetadataKind::ChecksumFile)] {
+        for (name, kind) in
+            [(".treeinfo", TopLevelMetadataKind::InstallationTree), ("SHA256SUMS", TopLevelMetadataKind::ChecksumFile)]
+        {
             let url = format!("http://example.org/core/os/x86_64/{name}");
             assert!(is_self_contained(&url) && locate(&url).is_some_and(|(found, ..)| found == kind), "{name}");
         }

@@ -141,7 +141,9 @@ fn split_cleartext_message(top_level: &[u8]) -> Result<(Vec<u8>, &[u8]), String>
     let is_complete =
         top_level.starts_with(BEGIN_MESSAGE_LINE) && top_level.trim_ascii_end().ends_with(END_SIGNATURE_LINE);
     let is_single_message = offsets_of(BEGIN_MESSAGE_LINE).count() == 1 && offsets_of(END_SIGNATURE_LINE).count() == 1;
-    let at = offsets_of(BEGIN_SIGNATURE_LINE).next().filter(|at| is_complete && is_single_message && *at >= BEGIN_MESSAGE_LINE.len());
+    let at = offsets_of(BEGIN_SIGNATURE_LINE)
+        .next()
+        .filter(|at| is_complete && is_single_message && *at >= BEGIN_MESSAGE_LINE.len());
     let at = at.ok_or("the metadata file must contain exactly one PGP-signed message and nothing else")?;
     // The OpenPGP armour headers before the first empty line are not signed, so `Hash` is the only permitted header.
     let mut lines = top_level[BEGIN_MESSAGE_LINE.len()..at].split(|byte| *byte == b'\n');

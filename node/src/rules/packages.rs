@@ -13,8 +13,8 @@ use super::age::age_header;
 use super::cache_control::Directives;
 use super::reuse::CacheDecision;
 use super::storing::{
-    CachedResponseHead, NotCachedReason, ensure_date_header, filter_headers, is_end_to_end_header, merge_updated_headers,
-    refuse_caching_if,
+    CachedResponseHead, NotCachedReason, ensure_date_header, filter_headers, is_end_to_end_header,
+    merge_updated_headers, refuse_caching_if,
 };
 use super::version::add_etags;
 use crate::config::{Freshness, FreshnessWindow};
@@ -203,7 +203,8 @@ mod tests {
         let immutable = freshness_at_age(1_000_000).map(|k| FreshnessState { immutable: true, ..k });
         let for_a_year = freshness_at_age(3600)
             .map(|k| FreshnessState { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
-        let within_lifetime = freshness_at_age(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
+        let within_lifetime =
+            freshness_at_age(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
         for (class, freshness, directives, policy, decision) in [
             (
                 ContentClass::Package,

@@ -96,7 +96,8 @@ pub fn locate_response_body_in_file(
         other => return Err(Fault::from_http_status(host, other, headers)),
     };
     let has_different_size = version.total.zip(total).is_some_and(|(ours, theirs)| ours != theirs);
-    let is_different_version = || version.definitely_differs_from(FileVersion { headers, total, digest: None }, same_source);
+    let is_different_version =
+        || version.definitely_differs_from(FileVersion { headers, total, digest: None }, same_source);
     if has_different_size || version.digest.is_none() && is_different_version() {
         Err(changed())
     } else {
@@ -224,7 +225,10 @@ mod tests {
             (request.from, text("range"), text("if-range"))
         };
         let some = |s: &str| Some(s.to_owned());
-        assert_eq!(resume_request(&tagged, false, 500_000, None, true), (500_000, some("bytes=500000-"), some("\"a\"")));
+        assert_eq!(
+            resume_request(&tagged, false, 500_000, None, true),
+            (500_000, some("bytes=500000-"), some("\"a\""))
+        );
         assert_eq!(resume_request(&tagged, false, 500, Some(600), true), (500, some("bytes=500-599"), some("\"a\"")));
         assert_eq!(
             resume_request(&weak, false, 500_000, None, true),
@@ -295,7 +299,10 @@ mod tests {
         assert_eq!(locate(true, true, 206, &[("content-range", "bytes 500-999/1000")]), Err("changed"));
         assert_eq!(locate(false, true, 206, &[("content-range", "bytes 499-999999/1000000")]), Err("malformed"));
         assert_eq!(locate(false, true, 206, &[("content-range", "bytes 500-1000000/1000000")]), Err("malformed"));
-        assert_eq!(locate(false, true, 206, &[("content-range", "bytes 500-18446744073709551616/1")]), Err("malformed"));
+        assert_eq!(
+            locate(false, true, 206, &[("content-range", "bytes 500-18446744073709551616/1")]),
+            Err("malformed")
+        );
         assert_eq!(locate(false, true, 206, &[]), Err("malformed"));
         assert_eq!(locate(false, true, 200, &[("content-length", "1000000")]), Ok(0));
         assert_eq!(locate(false, true, 200, &[("content-length", "1000001")]), Err("changed"));

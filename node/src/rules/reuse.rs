@@ -101,7 +101,8 @@ fn revalidation_reason(
         return Some(RevalidationReason::Required);
     }
     // `max-age=0` forces revalidation even if the response is less than a second old.
-    if request_directives.directive_duration("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !is_immutable {
+    if request_directives.directive_duration("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !is_immutable
+    {
         return Some(RevalidationReason::Required);
     }
     let min_fresh = request_directives.directive_duration("min-fresh").unwrap_or_default();
@@ -116,15 +117,19 @@ fn revalidation_reason(
 fn allows_stale_while_revalidate(request_directives: &Directives, stored: &StoredResponse<'_>, age: Duration) -> bool {
     let response_directives = Directives::from_response(&stored.head.headers);
     let stale_by = age.saturating_sub(freshness_lifetime(stored.head.status, &stored.head.headers));
-    let has_no_freshness_limit = !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| request_directives.has(name));
+    let has_no_freshness_limit =
+        !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| request_directives.has(name));
     let max_staleness = response_directives.directive_duration("stale-while-revalidate");
-    allows_serving_stale(&response_directives) && has_no_freshness_limit && max_staleness.is_some_and(|max_staleness| stale_by < max_staleness)
+    allows_serving_stale(&response_directives)
+        && has_no_freshness_limit
+        && max_staleness.is_some_and(|max_staleness| stale_by < max_staleness)
 }
 
 /// Returns false if a directive forbids serving the response stale (RFC 9111 4.2.4). `s-maxage` implies
 /// `proxy-revalidate` (RFC 9111 5.2.2.10).
 fn allows_serving_stale(response_directives: &Directives) -> bool {
-    let is_forbidden = ["must-revalidate", "proxy-revalidate", "s-maxage"].iter().any(|name| response_directives.has(name));
+    let is_forbidden =
+        ["must-revalidate", "proxy-revalidate", "s-maxage"].iter().any(|name| response_directives.has(name));
     !is_forbidden && !response_directives.has_without_argument("no-cache")
 }
 
@@ -154,7 +159,9 @@ pub fn age_if_servable_after_error(
     if !allows_serving_stale(&response_directives) || request_directives.has("no-cache") {
         return None;
     }
-    let stale_if_error = response_directives.directive_duration("stale-if-error").max(request_directives.directive_duration("stale-if-error"));
+    let stale_if_error = response_directives
+        .directive_duration("stale-if-error")
+        .max(request_directives.directive_duration("stale-if-error"));
     let max_staleness = match failure {
         RevalidationFailure::Unreachable => stale_if_error.unwrap_or(OFFLINE_STALENESS_MAX),
         RevalidationFailure::Status(status) if matches!(status.as_u16(), 500 | 502 | 503 | 504) => stale_if_error?,

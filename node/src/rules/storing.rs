@@ -101,8 +101,10 @@ pub fn is_response_shareable_with_request(request: &HeaderMap, headers: &HeaderM
 pub fn headers_for_caching(headers: &HeaderMap, times: RequestResponseTimes) -> HeaderMap {
     let directives = Directives::from_response(headers);
     // Drop the headers that `no-cache="…"` (RFC 9111 5.2.2.4) or `private="…"` (RFC 9111 5.2.2.7) lists.
-    let qualified: Vec<_> =
-        directives.headers_named_by_directive("no-cache").chain(directives.headers_named_by_directive("private")).collect();
+    let qualified: Vec<_> = directives
+        .headers_named_by_directive("no-cache")
+        .chain(directives.headers_named_by_directive("private"))
+        .collect();
     let mut kept = filter_headers(headers, |name| is_end_to_end_header(name) && !qualified.contains(name));
     ensure_date_header(&mut kept, times.responded_at);
     kept.insert(AGE, initial_age(headers, times).as_secs().into());
@@ -119,11 +121,7 @@ pub fn ensure_date_header(headers: &mut HeaderMap, received_at: Timestamp) {
 
 /// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached body are not
 /// changed.
-pub fn headers_after_revalidation(
-    stored: &HeaderMap,
-    headers: &HeaderMap,
-    times: RequestResponseTimes,
-) -> HeaderMap {
+pub fn headers_after_revalidation(stored: &HeaderMap, headers: &HeaderMap, times: RequestResponseTimes) -> HeaderMap {
     let mut updated = stored.clone();
     merge_updated_headers(&mut updated, &headers_for_caching(headers, times));
     updated
@@ -157,8 +155,10 @@ pub fn freshness_headers(headers: &HeaderMap) -> HeaderMap {
 /// cache (RFC 9111 5.2.2.4, 5.2.2.7).
 pub fn client_specific_headers(headers: &HeaderMap) -> HeaderMap {
     let directives = Directives::from_response(headers);
-    let qualified: Vec<_> =
-        directives.headers_named_by_directive("no-cache").chain(directives.headers_named_by_directive("private")).collect();
+    let qualified: Vec<_> = directives
+        .headers_named_by_directive("no-cache")
+        .chain(directives.headers_named_by_directive("private"))
+        .collect();
     filter_headers(headers, |name| *name == SET_COOKIE || is_end_to_end_header(name) && qualified.contains(name))
 }
 

@@ -99,7 +99,8 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
         return Ok(text_response(StatusCode::OK, "application/octet-stream", content));
     }
     let running_binary = describe_served_binaries().await?;
-    let paths: Vec<&str> = std::iter::once(&running_binary).chain(&running_binary.others).map(|binary| &*binary.path).collect();
+    let paths: Vec<&str> =
+        std::iter::once(&running_binary).chain(&running_binary.others).map(|binary| &*binary.path).collect();
     let message = format!(
         "This node serves only these binaries: {}. To add another architecture, copy its binary from the release to \
          {OTHER_ARCHITECTURES_DIR}/ on the node.\n",

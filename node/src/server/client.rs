@@ -168,7 +168,9 @@ impl ClientService {
         if client.permitted {
             let mut fast_path = FastPathConnection::new(&client, &mut stream, limiter.clone());
             let exit = future::poll_fn(|cx| match fast_path.poll_connection(cx) {
-                Poll::Pending if poll_should_stop(cx) && fast_path.is_between_responses() => Poll::Ready(fast_path.pass_to_hyper()),
+                Poll::Pending if poll_should_stop(cx) && fast_path.is_between_responses() => {
+                    Poll::Ready(fast_path.pass_to_hyper())
+                }
                 exit => exit,
             });
             if exit.await == FastPathExit::Closed {

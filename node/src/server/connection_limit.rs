@@ -36,8 +36,7 @@ pub(super) struct ConnectionLimiter {
 
 impl ConnectionLimiter {
     pub(super) fn new(slots_max: usize) -> Self {
-        let (slots, waiting) =
-            (Arc::new(Semaphore::new(slots_max)), Arc::new(Semaphore::new(WAITING_CONNECTIONS_MAX)));
+        let (slots, waiting) = (Arc::new(Semaphore::new(slots_max)), Arc::new(Semaphore::new(WAITING_CONNECTIONS_MAX)));
         Self { slots, slots_max, waiting }
     }
 
@@ -53,7 +52,10 @@ impl ConnectionLimiter {
     }
 
     /// Waits for a connection slot. Returns `None` if none becomes free within `CONNECTION_SLOT_TIMEOUT`.
-    pub(super) async fn acquire_connection_slot(&self, queue_permit: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn acquire_connection_slot(
+        &self,
+        queue_permit: OwnedSemaphorePermit,
+    ) -> Option<OwnedSemaphorePermit> {
         let slot = timeout(CONNECTION_SLOT_TIMEOUT, self.slots.clone().acquire_owned()).await;
         drop(queue_permit);
         slot.ok()?.ok()

@@ -200,7 +200,8 @@ impl<'a> FastPathConnection<'a> {
             VerifiedBytesLocation::File(mapping) => self.stream.poll_write_mapped(cx, &head, mapping, 0, len as usize),
             VerifiedBytesLocation::Memory(bytes) => {
                 let [constant_headers, per_request_headers] = head;
-                Pin::new(&mut *self.stream).poll_write_vectored(cx, &[constant_headers, per_request_headers, IoSlice::new(bytes)])
+                Pin::new(&mut *self.stream)
+                    .poll_write_vectored(cx, &[constant_headers, per_request_headers, IoSlice::new(bytes)])
             }
         };
         let sent = match sent {

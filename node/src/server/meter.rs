@@ -110,10 +110,7 @@ impl ResponseRecorder {
 
     /// Records the URL and the outcome of a cache hit that is served from a response that the node kept ready.
     pub(super) fn record_fast_path_hit(&mut self, hit: &FastPathHit) {
-        self.set_request_target(
-            RequestTarget::FastPath(hit.fast_path_entry.clone()),
-            hit.fast_path_entry.class.into(),
-        );
+        self.set_request_target(RequestTarget::FastPath(hit.fast_path_entry.clone()), hit.fast_path_entry.class.into());
         self.outcome = hit.fast_path_entry.outcome;
         if let Some(log_details) = &mut self.log_details {
             log_details.content_type = hit.hot.entry.head.headers.get(CONTENT_TYPE).cloned();

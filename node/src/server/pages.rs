@@ -147,8 +147,7 @@ pub async fn serve_page_or_api(
                 RequestSender::Operator | RequestSender::LocalUser => &status.node.address,
                 RequestSender::Client(address) => address,
             };
-            let (binaries, site_key) =
-                (binary::describe_served_binaries().await.ok(), backend.site_key().to_string());
+            let (binaries, site_key) = (binary::describe_served_binaries().await.ok(), backend.site_key().to_string());
             let checked_command =
                 |address: &str| setup::command_with_checksum_check(address, binaries.as_ref(), &site_key);
             html_response(page::setup_page(&status, address, checked_command, backend.now()))
@@ -165,8 +164,7 @@ pub async fn serve_page_or_api(
             html_response(page::render_why_page(&backend.status(), &name, &explanation, backend.now()))
         }
         "/-/files" if is_read => {
-            let (listing, query) =
-                (list_files(backend, query).await, parse_file_list_query(query).unwrap_or_default());
+            let (listing, query) = (list_files(backend, query).await, parse_file_list_query(query).unwrap_or_default());
             html_response(page::files_page(&backend.status(), &query, &listing, backend.now()))
         }
         "/-/api/list" if is_read => json_or_error_response(list_files(backend, query).await),

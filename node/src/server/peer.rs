@@ -224,7 +224,7 @@ impl PeerTransferService {
         request: &GetRequest,
         mut reader: Box<DownloadReader>,
     ) -> io::Result<TransferOutcome> {
-        let metadata = reader.download.object_plan();
+        let metadata = reader.download.object_metadata();
         let total = reader.download.total_len();
         let response = encode_object_metadata(&metadata.url, &metadata.head, metadata.class, metadata.digest.as_ref())
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total }));

@@ -155,7 +155,8 @@ impl RequestPipeline {
             let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
             queue.considered += 1;
             if let Some(request) = parse_request(&queued.head).filter(|request| self.should_start_early(request)) {
-                let ((due_sender, due_receiver), (response_sender, response)) = (oneshot::channel(), oneshot::channel());
+                let ((due_sender, due_receiver), (response_sender, response)) =
+                    (oneshot::channel(), oneshot::channel());
                 let work = handle_request_early(
                     self.client.clone(),
                     request.clone(),
@@ -277,7 +278,8 @@ async fn handle_request_early(
         () = response_sender.closed() => return ReadAheadOutcome::None,
         prepared = build_unrecorded_response(&client, request) => prepared,
     };
-    let (may_be_overloaded, download, download_start) = (proxy_response.may_indicate_server_overload(), proxy_response.download(), Instant::now());
+    let (may_be_overloaded, download, download_start) =
+        (proxy_response.may_indicate_server_overload(), proxy_response.download(), Instant::now());
     if slot.is_some()
         && proxy_response.blocks_upstream_until_read()
         && timeout(UNREAD_EARLY_RESPONSE_TIMEOUT, due_receiver).await.is_err()

@@ -88,7 +88,9 @@ impl ClientService {
                 let resolved = self.repos.resolve_path(&name, &rest)?;
                 Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await)
             }
-            ParsedTarget::AboveRepo(path) => self.forward_path_outside_repository(request, client, &path, recorder).await,
+            ParsedTarget::AboveRepo(path) => {
+                self.forward_path_outside_repository(request, client, &path, recorder).await
+            }
             ParsedTarget::Registry(path) => match registries::RegistryRequest::parse(&path) {
                 Some(registries::RegistryRequest::VersionCheck) => Ok(registries::api_version_check_response()),
                 Some(registries::RegistryRequest::Content(url)) => {
@@ -97,7 +99,8 @@ impl ClientService {
                     // Setting `line` to `None` keeps container registry content off the fast path, which serves
                     // repeated cache hits with pre-rendered headers. Those headers lack `Docker-Content-Digest`, which
                     // some clients require.
-                    Ok(registries::handle_registry_request(&self.proxy, ClientRequest { line: None, ..client_request }).await)
+                    Ok(registries::handle_registry_request(&self.proxy, ClientRequest { line: None, ..client_request })
+                        .await)
                 }
                 None => self.forward_path_outside_repository(request, client, &path, recorder).await,
             },
@@ -314,7 +317,8 @@ fn into_proxy_response(page: Response<Bytes>) -> ProxyResponse {
 /// Redirects to the same page at the node's IP address. This defeats DNS rebinding, because the browser treats the IP
 /// address as a different origin.
 fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<ProxyResponse, Fault> {
-    let wrong_host_fault = || Fault::bad_request("this page is available only at the node's address or its configured `name`");
+    let wrong_host_fault =
+        || Fault::bad_request("this page is available only at the node's address or its configured `name`");
     let local = local.ok_or_else(wrong_host_fault)?;
     let location = format!("http://{}{path}", SocketAddr::new(local.ip().to_canonical(), local.port()));
     let header = HeaderValue::try_from(&location).map_err(|_| wrong_host_fault())?;

@@ -61,7 +61,8 @@ impl RepositorySnapshots {
         let (generations, is_package) =
             (&self.components().options.generations, expected.class == ContentClass::Package);
         let client_version = |top_level: &Url| self.state.client_generations.get(client?, top_level);
-        let connection_version = |top_level: &Url| self.state.client_generations.version_for_connection(client?, top_level);
+        let connection_version =
+            |top_level: &Url| self.state.client_generations.version_for_connection(client?, top_level);
         // The checksum that prefixes a file name in `repodata` may be wrong. Only `repomd.xml` is authoritative.
         if expected.class.is_repository_content()
             && (classification.digest.is_none() || classification.may_have_wrong_digest_in_name())
@@ -69,8 +70,9 @@ impl RepositorySnapshots {
             // For a package, prefer the metadata version that was served on this connection. The version that was last
             // served to the client's IP address may have gone to another client at that address, so it is used only if
             // the repository's current metadata does not list the package.
-            let mut checksum = if is_package { generations.expected_checksum(url, connection_version).await } else { None };
-            if checksum.is_none() && (!is_package || generations.url_of_metadata_listing_file(url).is_none()) {
+            let mut checksum =
+                if is_package { generations.expected_checksum(url, connection_version).await } else { None };
+            if checksum.is_none() && (!is_package || generations.top_level_url_for_file(url).is_none()) {
                 checksum = generations.expected_checksum(url, client_version).await;
             }
             if let Some(checksum) = checksum
@@ -84,7 +86,11 @@ impl RepositorySnapshots {
             && (generations.has_conflicting_checksums(url)
                 || !file_name_has_version(url)
                 || self.is_cached_package_outdated(url, client).await);
-        if needs_current_version { ExpectedContent { selector: VersionSelector::Current, ..expected } } else { expected }
+        if needs_current_version {
+            ExpectedContent { selector: VersionSelector::Current, ..expected }
+        } else {
+            expected
+        }
     }
 
     /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.
@@ -98,7 +104,9 @@ impl RepositorySnapshots {
         let checksums = client.map(|client| self.checksums_by_path(url, client)).unwrap_or_default();
         let Some(first) = checksums.first() else { return false };
         let hashed_entry = self.components().store.entry_with_digest(&entry, first.digest.algorithm()).await;
-        hashed_entry.is_ok_and(|hashed_entry| checksums.iter().any(|checksum| hashed_entry.digest.as_ref() != Some(&checksum.digest)))
+        hashed_entry.is_ok_and(|hashed_entry| {
+            checksums.iter().any(|checksum| hashed_entry.digest.as_ref() != Some(&checksum.digest))
+        })
     }
 
     /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
@@ -113,7 +121,7 @@ impl RepositorySnapshots {
     async fn must_upstream_resolve_checksum_conflict(&self, url: &Url, checksum: &ExpectedChecksum) -> bool {
         let generations = &self.components().options.generations;
         generations.current_checksum(url).is_none()
-            && generations.url_of_metadata_listing_file(url).is_some()
+            && generations.top_level_url_for_file(url).is_some()
             && !self.fetcher.is_cached_on_any_node(url, Some(checksum)).await
     }
 
@@ -141,7 +149,7 @@ impl RepositorySnapshots {
         let generations = &self.components().options.generations;
         let mut current = self.content_expected_by_client(url, classification, None).await;
         if self.has_upstream_checksum_mismatch(url, &current).await {
-            if let Some(top_level) = generations.url_of_metadata_listing_file(url) {
+            if let Some(top_level) = generations.top_level_url_for_file(url) {
                 self.revalidate_top_level_metadata(
                     &top_level,
                     RequestDirectives { revalidate: true, ..RequestDirectives::default() },
@@ -168,7 +176,7 @@ impl RepositorySnapshots {
         // The metadata version that this node last served to the client lists a different checksum than the newest
         // metadata. Discard the record of that version, because the client may have fetched newer metadata elsewhere.
         if current.digest() != original.digest()
-            && let Some((client, top_level)) = client.zip(generations.url_of_metadata_listing_file(url))
+            && let Some((client, top_level)) = client.zip(generations.top_level_url_for_file(url))
         {
             self.state.client_generations.record(client, &top_level, None, self.components().clock.now());
         }
@@ -188,7 +196,12 @@ impl RepositorySnapshots {
             return None;
         }
         let client_version = |top_level: &Url| self.state.client_generations.get(client?, top_level);
-        self.components().options.generations.expected_checksum(url, client_version).await.map(|checksum| checksum.digest)
+        self.components()
+            .options
+            .generations
+            .expected_checksum(url, client_version)
+            .await
+            .map(|checksum| checksum.digest)
     }
 
     /// Revalidates the metadata that lists the requested file. A client that requests a package without having fetched
@@ -207,12 +220,13 @@ impl RepositorySnapshots {
         }
         let is_package = classification.class == ContentClass::Package;
         let Some(client) = client.filter(|_| is_package) else { return };
-        let Some(top_level) = self.components().options.generations.url_of_metadata_listing_file(url) else { return };
+        let Some(top_level) = self.components().options.generations.top_level_url_for_file(url) else { return };
         let now = self.components().clock.now();
         if self.state.client_generations.version_for_connection(client, &top_level).is_some() {
             return;
         }
-        let Some(_revalidation_guard) = self.state.refreshes.begin_revalidation_if_due(client, &top_level, now).await else {
+        let Some(_revalidation_guard) = self.state.refreshes.begin_revalidation_if_due(client, &top_level, now).await
+        else {
             return;
         };
         let is_unresponsive = self.state.refreshes.is_upstream_unresponsive(&top_level, now);
@@ -241,7 +255,7 @@ impl RepositorySnapshots {
     /// the requested file is not cached yet, the usual location of the checksum file is tried.
     async fn refresh_installer_checksums(&self, url: &Url, classification: &UrlClassification) {
         let (fetcher, generations) = (&self.fetcher, &self.components().options.generations);
-        let mut checksum_file = generations.url_of_metadata_listing_file(url);
+        let mut checksum_file = generations.top_level_url_for_file(url);
         if checksum_file.is_none()
             && fetcher.components().find_cached_entry(url, &classification.expected_content()).await.is_none()
         {

@@ -148,7 +148,9 @@ impl MetadataRevalidationLimiter {
     /// not wait for the next revalidation. This matters because each new connection triggers one, and debootstrap opens
     /// a connection for each package.
     pub(super) fn is_upstream_unresponsive(&self, top_level: &Url, now: Timestamp) -> bool {
-        self.failed_at.get(&top_level.key_hash()).is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN)
+        self.failed_at
+            .get(&top_level.key_hash())
+            .is_some_and(|last| now.since(last) < METADATA_REVALIDATION_INTERVAL_MIN)
     }
 }
 

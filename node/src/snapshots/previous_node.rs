@@ -144,7 +144,7 @@ impl RepositorySnapshots {
             .await;
         match response.and_then(|response| serde_json::from_slice(&response).ok()) {
             Some(report) => {
-                let is_listed_locally = self.components().options.generations.url_of_metadata_listing_file(url).is_some();
+                let is_listed_locally = self.components().options.generations.top_level_url_for_file(url).is_some();
                 choose_applicable_checksum(report, is_listed_locally, updated_at.map(|at| now.since(at)))
             }
             None => {
@@ -181,7 +181,7 @@ impl RepositorySnapshots {
     fn metadata_last_served_at(&self, url: &Url, client: IpAddr) -> Option<Timestamp> {
         self.state
             .client_generations
-            .last_served_at(client, &self.components().options.generations.url_of_metadata_listing_file(url)?)
+            .last_served_at(client, &self.components().options.generations.top_level_url_for_file(url)?)
     }
 }
 
@@ -199,7 +199,8 @@ fn choose_applicable_checksum(
     is_listed_locally: bool,
     updated_ago: Option<Duration>,
 ) -> PreviousNodeChecksum {
-    let is_more_recent = report.updated_ago.is_some_and(|previous_age| updated_ago.is_none_or(|local_age| previous_age < local_age));
+    let is_more_recent =
+        report.updated_ago.is_some_and(|previous_age| updated_ago.is_none_or(|local_age| previous_age < local_age));
     match report.checksum {
         Some(checksum) if is_more_recent || !is_listed_locally => {
             PreviousNodeChecksum::Checksum(checksum, report.updated_ago)
@@ -217,8 +218,10 @@ mod tests {
     fn checksum_comes_from_node_where_client_last_updated_metadata() {
         let checksum = Digest::new(Algorithm::Sha256, &[1; 32]).map(|digest| ExpectedChecksum { digest, size: None });
         let is_inherited = |previous_age: Option<u64>, is_listed_locally, local_age: Option<u64>| {
-            let report =
-                ChecksumQueryResponse { checksum: checksum.clone(), updated_ago: previous_age.map(Duration::from_secs) };
+            let report = ChecksumQueryResponse {
+                checksum: checksum.clone(),
+                updated_ago: previous_age.map(Duration::from_secs),
+            };
             choose_applicable_checksum(report, is_listed_locally, local_age.map(Duration::from_secs))
                 != PreviousNodeChecksum::Nothing
         };

@@ -44,7 +44,9 @@ impl RepositorySnapshots {
                 return Ok(());
             }
             // Keep the previous signature for clients that still have the previous metadata.
-            if let (Some(cached_signature), Some(old)) = (cached_signature, self.components().options.generations.current_metadata_hash(url)) {
+            if let (Some(cached_signature), Some(old)) =
+                (cached_signature, self.components().options.generations.current_metadata_hash(url))
+            {
                 let key = signature_cache_key(&old);
                 if self.components().store.lookup(key).await.unwrap_or_default().is_none() {
                     self.components().store.add_key_for_object(&cached_signature, key, signature_url.clone()).await;
@@ -66,7 +68,10 @@ impl RepositorySnapshots {
                     if self.fetcher.replicate_from_peer(key, *peer).await
                         && let Ok(Some(entry)) = self.components().store.lookup(key).await
                     {
-                        self.components().store.add_key_for_object(&entry, signature_url.key_hash(), signature_url.clone()).await;
+                        self.components()
+                            .store
+                            .add_key_for_object(&entry, signature_url.key_hash(), signature_url.clone())
+                            .await;
                     }
                     None
                 }
@@ -93,12 +98,14 @@ impl RepositorySnapshots {
         top_level: &Arc<CacheEntry>,
     ) -> Result<Option<Vec<u8>>, Fault> {
         let signatures = (MetadataSignature::for_metadata_url(source), MetadataSignature::for_metadata_url(&fetch.url));
-        let (Some(MetadataSignature::Detached(url)), Some(MetadataSignature::Detached(signature_url))) = signatures else {
+        let (Some(MetadataSignature::Detached(url)), Some(MetadataSignature::Detached(signature_url))) = signatures
+        else {
             return Ok(None);
         };
         let request = Request::new(Method::GET, url, fetch.request_headers(&self.components().hops));
         let response = self.components().upstreams.fetch(request).await?;
-        let has_body_end = response.body.has_body_framing() || self.components().options.keyring_for(&fetch.url).is_some();
+        let has_body_end =
+            response.body.has_body_framing() || self.components().options.keyring_for(&fetch.url).is_some();
         let response = read_small_response(response).await?;
         if response.status != StatusCode::OK || !has_body_end || is_html(&response.body) {
             return Ok(None);

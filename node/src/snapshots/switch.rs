@@ -223,9 +223,14 @@ impl RepositorySnapshots {
         }
         // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.parse_metadata_if_new(url, entry).await;
-        let removed_error = || Fault::internal("the new top-level metadata was removed from the cache during the update");
-        let linked =
-            self.components().store.add_key_for_object(entry, url.key_hash(), url.clone()).await.ok_or_else(removed_error)?;
+        let removed_error =
+            || Fault::internal("the new top-level metadata was removed from the cache during the update");
+        let linked = self
+            .components()
+            .store
+            .add_key_for_object(entry, url.key_hash(), url.clone())
+            .await
+            .ok_or_else(removed_error)?;
         Ok(FetchOutcome::Replaced(linked))
     }
 
@@ -248,8 +253,8 @@ impl RepositorySnapshots {
         }
         let downloads = in_use.into_iter().map(|new| async move {
             let is_package_index = next.package_index_digests().any(|digest| *digest == new.checksum.digest);
-            let limit =
-                if is_package_index { UpdateDelayReason::Unfinished } else { UpdateDelayReason::Optional }.longest_delay();
+            let limit = if is_package_index { UpdateDelayReason::Unfinished } else { UpdateDelayReason::Optional }
+                .longest_delay();
             let result = tokio::time::timeout(limit, self.fetch_listed_index(&new, next.by_hash, from)).await;
             (new, is_package_index, result)
         });

@@ -108,7 +108,8 @@ fn cache_peer(member: &crate::telemetry::status::SiteMemberStatus) -> Option<Cac
 fn repository_hosts(status: &Status) -> Vec<String> {
     let urls_of_repo = |repo: &crate::telemetry::status::RepositoryStatus| {
         let metadata_urls = repo.roots.iter().map(|it| it.url.clone());
-        let all: Vec<String> = repo.upstreams.iter().cloned().chain(metadata_urls).chain(repo.metalink.clone()).collect();
+        let all: Vec<String> =
+            repo.upstreams.iter().cloned().chain(metadata_urls).chain(repo.metalink.clone()).collect();
         all
     };
     let urls = status.repos.iter().flat_map(urls_of_repo);
@@ -262,7 +263,8 @@ mod tests {
 
     #[test]
     fn patterns_match_all_repository_urls() {
-        let patterns: Vec<_> = repository_url_patterns().map(|pattern| regex_lite::Regex::new(pattern).unwrap()).collect();
+        let patterns: Vec<_> =
+            repository_url_patterns().map(|pattern| regex_lite::Regex::new(pattern).unwrap()).collect();
         for (url, class) in sample_urls_with_classes() {
             // Squid matches its patterns against the percent-decoded path.
             let path = percent_decode(url.path_and_query());
@@ -277,10 +279,12 @@ mod tests {
     /// known URLs of that kind.
     #[test]
     fn patterns_match_no_uncacheable_url_except_known_cases() {
-        let patterns: Vec<_> = repository_url_patterns().map(|pattern| regex_lite::Regex::new(pattern).unwrap()).collect();
+        let patterns: Vec<_> =
+            repository_url_patterns().map(|pattern| regex_lite::Regex::new(pattern).unwrap()).collect();
         let others = sample_urls_with_classes().into_iter().filter(|(_, class)| !class.is_repository_content());
         let false_positives = others.map(|(url, _)| percent_decode(url.path_and_query()));
-        let false_positives: Vec<String> = false_positives.filter(|path| patterns.iter().any(|pattern| pattern.is_match(path))).collect();
+        let false_positives: Vec<String> =
+            false_positives.filter(|path| patterns.iter().any(|pattern| pattern.is_match(path))).collect();
         assert_eq!(
             false_positives,
             [
@@ -342,7 +346,8 @@ mod tests {
             front_port: 8081,
             ..DEFAULT_OPTIONS
         };
-        let text = generate_snippet(&status, SnippetOptions { kind: NodeRoleInSquid::Front, ..forwarded_for }).unwrap().text;
+        let text =
+            generate_snippet(&status, SnippetOptions { kind: NodeRoleInSquid::Front, ..forwarded_for }).unwrap().text;
         let lines = "http_port 8081\nacl imirror_nodes src 192.0.2.11 192.0.2.12\n\
                      follow_x_forwarded_for allow imirror_nodes\n";
         assert!(text.ends_with(lines), "{text}");
@@ -350,7 +355,8 @@ mod tests {
 
     #[test]
     fn draining_and_addressless_nodes_are_omitted() {
-        let options = SnippetOptions { kind: NodeRoleInSquid::Parent, match_mode: RequestMatchMode::Both, ..DEFAULT_OPTIONS };
+        let options =
+            SnippetOptions { kind: NodeRoleInSquid::Parent, match_mode: RequestMatchMode::Both, ..DEFAULT_OPTIONS };
         let Snippet { nodes, text, .. } = generate_snippet(&example_site_status(), options).unwrap();
         assert_eq!(
             nodes.iter().map(|node| &*node.name).collect::<Vec<_>>(),

@@ -41,7 +41,12 @@ impl Store {
     /// # Errors
     /// Fails with `TooLarge` if the download was requested by digest, has become very large, and could continue only by
     /// evicting other objects.
-    pub(super) fn check_download_may_grow(&self, metadata: &NewObjectMetadata, size: u64, more: u64) -> Result<(), Fault> {
+    pub(super) fn check_download_may_grow(
+        &self,
+        metadata: &NewObjectMetadata,
+        size: u64,
+        more: u64,
+    ) -> Result<(), Fault> {
         if !is_requested_by_digest(metadata.url.as_str()) {
             return Ok(());
         }
@@ -66,7 +71,9 @@ impl Store {
     /// # Errors
     /// Fails with `TooLarge`, and evicts nothing, if the objects that may be evicted are too small in total.
     pub(super) fn make_space_for_large_file(&self, metadata: &NewObjectMetadata) -> Result<(), Fault> {
-        let Some(size) = metadata.total.filter(|_| is_requested_by_digest(metadata.url.as_str())) else { return Ok(()) };
+        let Some(size) = metadata.total.filter(|_| is_requested_by_digest(metadata.url.as_str())) else {
+            return Ok(());
+        };
         let capacity = self.usage_and_limits()?;
         let by_digest_bytes = self.digest_addressed_bytes() + self.bytes_reserved_for_downloads();
         let needed =

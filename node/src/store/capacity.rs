@@ -90,7 +90,8 @@ impl Store {
     /// Frees disk space for a new object that a peer also holds, without evicting anything that only this node holds.
     /// Returns false if that cannot free enough space. Blocks on the disk.
     pub fn make_space_for_replica(&self, key: &KeyHash, bytes: u64) -> bool {
-        let is_duplicate = self.0.observer.get().is_some_and(|observer| observer.copies(key) != ReplicationStatus::Sole);
+        let is_duplicate =
+            self.0.observer.get().is_some_and(|observer| observer.copies(key) != ReplicationStatus::Sole);
         let _guard = self.lock_eviction();
         !is_duplicate || self.evict_to_fit(bytes, EvictionTier::Kept(ReplicationStatus::Duplicate)).is_ok()
     }
@@ -397,7 +398,10 @@ impl Store {
     /// Draws a random sample of index entries. Entries are evicted in tiers (outdated versions, then objects that peers
     /// also hold, then the rest). Returns the earliest tier in the sample, up to `last_tier`, and the less valuable
     /// half of the sampled entries in that tier.
-    fn sample_eviction_candidates(&self, last_tier: EvictionTier) -> Result<(EvictionTier, Vec<Arc<CacheEntry>>), Fault> {
+    fn sample_eviction_candidates(
+        &self,
+        last_tier: EvictionTier,
+    ) -> Result<(EvictionTier, Vec<Arc<CacheEntry>>), Fault> {
         let (now, observer) = (self.0.clock.now(), self.0.observer.get());
         let is_evictable = |entry: &Arc<CacheEntry>| self.is_evictable(entry);
         let from = KeyHash(entropy::random_bytes());

@@ -266,7 +266,8 @@ mod tests {
             let now = Timestamp(minute * 60_000);
             let is_image = minute % 50 == 0;
             let popularity_bound = random(12_000) + 1;
-            let (name, size) = if is_image { (100_000 + minute, 1_000_000_000) } else { (random(popularity_bound), 2_000_000) };
+            let (name, size) =
+                if is_image { (100_000 + minute, 1_000_000_000) } else { (random(popularity_bound), 2_000_000) };
             let key = name.wrapping_mul(0x9E37_79B9_7F4A_7C15);
             requests += u64::from(!is_image);
             if let Some(known) = stored.get_mut(&key) {

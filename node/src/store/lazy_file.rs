@@ -135,12 +135,13 @@ mod tests {
         assert!(lazy_file.try_read_bytes(1..6).is_none(), "the range has not arrived yet");
         assert!(lazy_file.get_or_create(|_| Err(io::ErrorKind::StorageFull.into())).is_err());
         assert_eq!(lazy_file.try_read_bytes(1..3).unwrap(), "12", "the buffer survives a failed creation");
-        lazy_file.get_or_create(|first| {
-            assert_eq!(lazy_file.try_read_bytes(1..3).unwrap(), "12", "readers do not wait for the disk");
-            assert!(!lazy_file.buffer_first_chunk(&chunk), "nothing is buffered while the file is being created");
-            create_file(first)
-        })
-        .unwrap();
+        lazy_file
+            .get_or_create(|first| {
+                assert_eq!(lazy_file.try_read_bytes(1..3).unwrap(), "12", "readers do not wait for the disk");
+                assert!(!lazy_file.buffer_first_chunk(&chunk), "nothing is buffered while the file is being created");
+                create_file(first)
+            })
+            .unwrap();
         assert!(!lazy_file.buffer_first_chunk(&chunk));
         lazy_file.get_or_create(|_| panic!("the file is created only once")).unwrap();
         assert_eq!(lazy_file.try_read_bytes(1..3).unwrap(), "12");

@@ -168,7 +168,8 @@ impl Store {
     fn is_cached_under_other_url(&self, object: &ObjectId, known_keys: &[KeyHash]) -> bool {
         let is_other_url = |key: &KeyHash| {
             let entry = self.0.index.look_up(key).ok().flatten();
-            !known_keys.contains(key) && entry.is_some_and(|entry| entry.object == *object && !entry.is_content_addressed())
+            !known_keys.contains(key)
+                && entry.is_some_and(|entry| entry.object == *object && !entry.is_content_addressed())
         };
         self.0.index.count_keys_of_object(object).is_ok_and(|count| count > known_keys.len() as u64)
             && self.0.files.keys_of_object(object).is_ok_and(|keys| keys.iter().any(is_other_url))

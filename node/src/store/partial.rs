@@ -93,7 +93,10 @@ impl PartialObject {
     fn ensure_file(&self) -> Result<&OpenDownloadFile, Fault> {
         let result =
             self.store.write_evicting_if_full(|| self.file.get_or_create(|first| self.create_mapped_file(first)));
-        result.map_err(|e| Fault::from_disk_error(self.store.files().partial_download_path(&self.metadata.key).display(), &e))
+        result
+            .map_err(|e| {
+                Fault::from_disk_error(self.store.files().partial_download_path(&self.metadata.key).display(), &e)
+            })
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))
     }
 
@@ -301,7 +304,11 @@ impl PartialObject {
     /// Returns the end of the contiguous received data at `offset`, or `offset` itself if that byte is missing.
     pub fn end_of_received_data_at(&self, offset: u64) -> u64 {
         let contiguous_len = self.contiguous_len.load(Ordering::Acquire);
-        if offset < contiguous_len { contiguous_len } else { self.lock_received_ranges().end_of_range_containing(offset) }
+        if offset < contiguous_len {
+            contiguous_len
+        } else {
+            self.lock_received_ranges().end_of_range_containing(offset)
+        }
     }
 
     pub fn received_byte_count(&self) -> u64 {

@@ -93,7 +93,8 @@ impl Store {
             removed += u64::from(self.remove_entry(&entry));
             // Delete the `.entry` files (on-disk copies of the index entry) now. After a crash, the index is rebuilt
             // from those files, which would otherwise restore the removed entry.
-            entry_files.extend(entry_keys.into_iter().flatten().map(|key| self.0.files.entry_file_path(&entry.object, &key)));
+            entry_files
+                .extend(entry_keys.into_iter().flatten().map(|key| self.0.files.entry_file_path(&entry.object, &key)));
         }
         files::remove_files_in_parallel(&entry_files);
         Ok(removed)

@@ -105,7 +105,11 @@ impl Store {
 
     /// Verifies the next cached object if its scheduled time has come, and returns how long to wait before the next
     /// call. The callback `throttle` sleeps to limit the read rate, and returns true if scrubbing should stop.
-    fn verify_next_object_if_due(&self, progress: &mut ScrubProgress, mut throttle: impl FnMut(Duration) -> bool) -> Duration {
+    fn verify_next_object_if_due(
+        &self,
+        progress: &mut ScrubProgress,
+        mut throttle: impl FnMut(Duration) -> bool,
+    ) -> Duration {
         let now = self.0.clock.now();
         if *progress != progress.start_new_pass_if_due(now) {
             *progress = progress.start_new_pass_if_due(now);

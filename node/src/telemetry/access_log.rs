@@ -34,7 +34,7 @@ const WRITE_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// A handle to the access log. Dropping it writes the queued lines.
 #[derive(Debug)]
 pub struct AccessLog {
-    log_format: config::AccessLog,
+    log_format: config::AccessLogFormat,
     path: PathBuf,
     shared: Arc<SharedWriterState>,
     writer: Option<JoinHandle<()>>,
@@ -64,8 +64,8 @@ struct LineQueue {
 impl AccessLog {
     /// Opens the access log for appending (mode 0640) and starts the thread that writes it. Returns `None` if the log
     /// is disabled.
-    pub fn open(log_format: config::AccessLog, path: &Path) -> Result<Option<Self>, Fault> {
-        if log_format == config::AccessLog::Off {
+    pub fn open(log_format: config::AccessLogFormat, path: &Path) -> Result<Option<Self>, Fault> {
+        if log_format == config::AccessLogFormat::Off {
             return Ok(None);
         }
         let operation = || format!("open the access log {}", path.display());
@@ -273,7 +273,7 @@ mod tests {
     fn lines_from_concurrent_threads_are_not_interleaved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("access.log");
-        let log = AccessLog::open(config::AccessLog::Squid, &path).unwrap().unwrap();
+        let log = AccessLog::open(config::AccessLogFormat::Squid, &path).unwrap().unwrap();
         std::thread::scope(|scope| {
             for t in 0..4 {
                 let log = &log;
@@ -292,7 +292,7 @@ mod tests {
     fn reopen_starts_a_new_file_and_drop_flushes() {
         let dir = tempfile::tempdir().unwrap();
         let (path, moved) = (dir.path().join("access.log"), dir.path().join("moved"));
-        let log = AccessLog::open(config::AccessLog::Json, &path).unwrap().unwrap();
+        let log = AccessLog::open(config::AccessLogFormat::Json, &path).unwrap().unwrap();
         log.write(&example_record("http://example.org/1"));
         log.flush();
         std::fs::rename(&path, &moved).unwrap();
@@ -306,8 +306,12 @@ mod tests {
 
     #[test]
     fn full_queue_drops_and_counts_lines() {
-        let log =
-            AccessLog { log_format: config::AccessLog::Squid, path: PathBuf::new(), shared: Arc::default(), writer: None };
+        let log = AccessLog {
+            log_format: config::AccessLogFormat::Squid,
+            path: PathBuf::new(),
+            shared: Arc::default(),
+            writer: None,
+        };
         let url = format!("http://example.org/{}", "x".repeat(3000));
         (0..500).for_each(|_| log.write(&example_record(&url)));
         assert!(log.shared.lock_queue().pending.len() <= QUEUED_LOG_BYTES_MAX);
@@ -316,7 +320,7 @@ mod tests {
 
     #[test]
     fn failed_writes_count_as_dropped_lines() {
-        let log = AccessLog::open(config::AccessLog::Squid, Path::new("/dev/full")).unwrap().unwrap();
+        let log = AccessLog::open(config::AccessLogFormat::Squid, Path::new("/dev/full")).unwrap().unwrap();
         (0..3).for_each(|_| log.write(&example_record("http://example.org/")));
         log.flush();
         assert_eq!(log.dropped_line_count(), 3);
@@ -337,8 +341,8 @@ mod tests {
     #[test]
     fn disabled_log_opens_no_file() {
         let missing_path = Path::new("/nonexistent/access.log");
-        assert!(AccessLog::open(config::AccessLog::Off, missing_path).unwrap().is_none());
-        let fault = AccessLog::open(config::AccessLog::Squid, missing_path).unwrap_err();
+        assert!(AccessLog::open(config::AccessLogFormat::Off, missing_path).unwrap().is_none());
+        let fault = AccessLog::open(config::AccessLogFormat::Squid, missing_path).unwrap_err();
         assert!(fault.to_string().contains("/nonexistent/access.log"));
     }
 }

@@ -97,7 +97,12 @@ pub(super) struct SingleLabelCounter {
 }
 
 impl SingleLabelCounter {
-    pub(super) fn new(name: &'static str, help: &'static str, label: &'static str, label_values: &[&'static str]) -> Self {
+    pub(super) fn new(
+        name: &'static str,
+        help: &'static str,
+        label: &'static str,
+        label_values: &[&'static str],
+    ) -> Self {
         let counts = label_values.iter().map(|value| (*value, 0)).collect();
         Self { name, help, label, counts: Mutex::new(counts) }
     }

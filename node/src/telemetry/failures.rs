@@ -55,7 +55,8 @@ mod tests {
     #[test]
     fn repeated_failures_are_merged_and_the_list_is_bounded() {
         let failures = RecentFailures::default();
-        let record = |at: u64, subject: &str, message: &str| failures.record(Timestamp(at), subject, &Fault::internal(message));
+        let record =
+            |at: u64, subject: &str, message: &str| failures.record(Timestamp(at), subject, &Fault::internal(message));
         record(1, "http://example.org/a?key=secret", "x");
         record(2, "http://example.org/b", "x");
         record(3, "http://example.org/a", "x");

@@ -17,13 +17,13 @@ const LOGGED_URL_BYTES_MAX: usize = 4096;
 const LOG_FIELD_BYTES_MAX: usize = 256;
 
 /// Appends the log line for a record to `out`, including the newline. Appends nothing if the log is disabled.
-pub(super) fn write_log_line(log_format: config::AccessLog, record: &AccessRecord<'_>, out: &mut String) {
+pub(super) fn write_log_line(log_format: config::AccessLogFormat, record: &AccessRecord<'_>, out: &mut String) {
     // Writing to a `String` cannot fail.
     let _ = match log_format {
-        config::AccessLog::Squid => write_squid_line(record, out),
-        config::AccessLog::Combined => write_combined_line(record, out),
-        config::AccessLog::Json => write_json_line(record, out),
-        config::AccessLog::Off => Ok(()),
+        config::AccessLogFormat::Squid => write_squid_line(record, out),
+        config::AccessLogFormat::Combined => write_combined_line(record, out),
+        config::AccessLogFormat::Json => write_json_line(record, out),
+        config::AccessLogFormat::Off => Ok(()),
     };
 }
 
@@ -220,7 +220,7 @@ mod tests {
         }
     }
 
-    fn format_log_line(log_format: config::AccessLog, record: &AccessRecord<'_>) -> String {
+    fn format_log_line(log_format: config::AccessLogFormat, record: &AccessRecord<'_>) -> String {
         let mut out = String::new();
         write_log_line(log_format, record, &mut out);
         out
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn each_log_format_matches_its_snapshot() {
-        use config::AccessLog::*;
+        use config::AccessLogFormat::*;
         insta::assert_snapshot!(format_log_line(Squid, &example_record()), @r##"1793526185.007     42 192.0.2.7 TCP_MISS/200 1234567 GET http://example.org/debian/pool/vim_9.1_amd64.deb - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
         insta::assert_snapshot!(format_log_line(Combined, &example_record()), @r##"192.0.2.7 - - [01/Nov/2026:09:43:05 +0000] "GET http://example.org/debian/pool/vim_9.1_amd64.deb HTTP/1.1" 200 1234567 "-" "Debian APT-HTTP/1.3 (3.0.3)""##);
         insta::assert_snapshot!(format_log_line(Json, &example_record()), @r##"{"time":"2026-11-01T09:43:05.007Z","ms":42,"client":"192.0.2.7","method":"GET","url":"http://example.org/debian/pool/vim_9.1_amd64.deb","outcome":"miss","class":"package","from":"HIER_DIRECT/198.51.100.1","type":"application/vnd.debian.binary-package","user_agent":"Debian APT-HTTP/1.3 (3.0.3)","status":200,"bytes":1234567,"aborted":false}"##);
@@ -240,7 +240,7 @@ mod tests {
         let squid_line_with = |change: &dyn Fn(&mut AccessRecord<'static>)| {
             let mut r = example_record();
             change(&mut r);
-            format_log_line(config::AccessLog::Squid, &r)
+            format_log_line(config::AccessLogFormat::Squid, &r)
         };
         insta::assert_snapshot!(squid_line_with(&|r| {
             (r.outcome, r.from, r.content_type) = (Outcome::MemoryHit, None, Some("text/html; charset=utf-8"));
@@ -259,16 +259,18 @@ mod tests {
         r.user_agent = Some("a\"b\\c\r\nGET");
         r.referer = Some("http://u:secret@example.org/");
         r.fault = Some("refused");
-        insta::assert_snapshot!(format_log_line(config::AccessLog::Squid, &r), @r##"1793526185.007     42 192.0.2.7 TCP_MISS/200 1234567 GET http://example.org/a%20b%0A%22x%C3%A9 - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
-        insta::assert_snapshot!(format_log_line(config::AccessLog::Combined, &r), @r##"192.0.2.7 - - [01/Nov/2026:09:43:05 +0000] "GET http://example.org/a%20b%0A%22x%C3%A9 HTTP/1.1" 200 1234567 "http://example.org/" "a\x22b\x5Cc\x0D\x0AGET""##);
-        insta::assert_snapshot!(format_log_line(config::AccessLog::Json, &r), @r##"{"time":"2026-11-01T09:43:05.007Z","ms":42,"client":"192.0.2.7","method":"GET","url":"http://example.org/a b\u000a\"x\u00e9","outcome":"miss","class":"package","from":"HIER_DIRECT/198.51.100.1","type":"application/vnd.debian.binary-package","user_agent":"a\"b\\c\u000d\u000aGET","referer":"http://example.org/","fault":"refused","status":200,"bytes":1234567,"aborted":false}"##);
+        insta::assert_snapshot!(format_log_line(config::AccessLogFormat::Squid, &r), @r##"1793526185.007     42 192.0.2.7 TCP_MISS/200 1234567 GET http://example.org/a%20b%0A%22x%C3%A9 - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
+        insta::assert_snapshot!(format_log_line(config::AccessLogFormat::Combined, &r), @r##"192.0.2.7 - - [01/Nov/2026:09:43:05 +0000] "GET http://example.org/a%20b%0A%22x%C3%A9 HTTP/1.1" 200 1234567 "http://example.org/" "a\x22b\x5Cc\x0D\x0AGET""##);
+        insta::assert_snapshot!(format_log_line(config::AccessLogFormat::Json, &r), @r##"{"time":"2026-11-01T09:43:05.007Z","ms":42,"client":"192.0.2.7","method":"GET","url":"http://example.org/a b\u000a\"x\u00e9","outcome":"miss","class":"package","from":"HIER_DIRECT/198.51.100.1","type":"application/vnd.debian.binary-package","user_agent":"a\"b\\c\u000d\u000aGET","referer":"http://example.org/","fault":"refused","status":200,"bytes":1234567,"aborted":false}"##);
     }
 
     #[test]
     fn query_strings_are_redacted_in_every_format() {
         let mut r = example_record();
         (r.url, r.referer) = ("http://example.org/a?key=secret&e=a@b", Some("http://example.org/?secret"));
-        for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+        for log_format in
+            [config::AccessLogFormat::Squid, config::AccessLogFormat::Combined, config::AccessLogFormat::Json]
+        {
             let line = format_log_line(log_format, &r);
             assert!(
                 line.contains("http://example.org/a?") && !line.contains("secret") && !line.contains("a@b"),
@@ -282,7 +284,9 @@ mod tests {
         let mut r = example_record();
         r.url = "https://dl.example.org/hV7sQ2pLx9KdTz4R/deb/pool/a_1_all.deb";
         r.referer = Some(r.url);
-        for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+        for log_format in
+            [config::AccessLogFormat::Squid, config::AccessLogFormat::Combined, config::AccessLogFormat::Json]
+        {
             let line = format_log_line(log_format, &r);
             assert!(
                 line.contains("https://dl.example.org/***/deb/pool/a_1_all.deb") && !line.contains("hV7s"),
@@ -296,7 +300,9 @@ mod tests {
         let url = format!("http://example.org/{}", "\u{e9}".repeat(9000));
         let mut r = example_record();
         r.url = &url;
-        for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+        for log_format in
+            [config::AccessLogFormat::Squid, config::AccessLogFormat::Combined, config::AccessLogFormat::Json]
+        {
             let line = format_log_line(log_format, &r);
             assert!(line.len() < 3 * LOGGED_URL_BYTES_MAX + 1000, "{}", line.len());
             assert!(line.contains("..."));
@@ -309,14 +315,14 @@ mod tests {
             let mut r = example_record();
             (r.url, r.method) = (&url, &method);
             (r.user_agent, r.referer, r.content_type) = (Some(agent.as_str()), Some(url.as_str()), Some(content_type.as_str()));
-            for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+            for log_format in [config::AccessLogFormat::Squid, config::AccessLogFormat::Combined, config::AccessLogFormat::Json] {
                 let line = format_log_line(log_format, &r);
                 let text = line.strip_suffix('\n').unwrap();
                 prop_assert!(text.bytes().all(|b| b.is_ascii_graphic() || b == b' '), "{text}");
             }
-            let squid = format_log_line(config::AccessLog::Squid, &r);
+            let squid = format_log_line(config::AccessLogFormat::Squid, &r);
             prop_assert_eq!(squid.split_whitespace().count(), 10);
-            let json: serde_json::Value = serde_json::from_str(&format_log_line(config::AccessLog::Json, &r)).unwrap();
+            let json: serde_json::Value = serde_json::from_str(&format_log_line(config::AccessLogFormat::Json, &r)).unwrap();
             prop_assert_eq!(&json["status"], 200);
         }
     }

@@ -156,13 +156,19 @@ mod tests {
     fn lines_of_every_format_can_be_parsed_back() {
         let outcomes =
             [Outcome::MemoryHit, Outcome::Hit, Outcome::Miss, Outcome::Collapsed, Outcome::Stale, Outcome::Error];
-        for log_format in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
+        for log_format in
+            [config::AccessLogFormat::Squid, config::AccessLogFormat::Combined, config::AccessLogFormat::Json]
+        {
             for outcome in outcomes.into_iter().chain([Outcome::PeerHit, Outcome::RefreshModified, Outcome::Denied]) {
                 let from = (outcome == Outcome::PeerHit).then_some("SIBLING_HIT/lab2");
                 let mut line = String::new();
-                format::write_log_line(log_format, &example_record("http://example.org/a_1.deb", outcome, from), &mut line);
+                format::write_log_line(
+                    log_format,
+                    &example_record("http://example.org/a_1.deb", outcome, from),
+                    &mut line,
+                );
                 let request = parse_line(&line).unwrap_or_else(|| panic!("{line}"));
-                let is_combined = log_format == config::AccessLog::Combined;
+                let is_combined = log_format == config::AccessLogFormat::Combined;
                 assert_eq!(request.outcome, (!is_combined).then_some(outcome), "{line}");
                 assert_eq!(request.from.as_deref(), from.filter(|_| !is_combined).map(|_| "lab2"));
                 assert_eq!(
@@ -184,7 +190,11 @@ mod tests {
         let line = |i: usize| {
             let mut line = String::new();
             let url = format!("http://example.org/{}_{i}.deb", if i.is_multiple_of(2) { "a" } else { "b" });
-            format::write_log_line(config::AccessLog::Squid, &example_record(&url, Outcome::Hit, None), &mut line);
+            format::write_log_line(
+                config::AccessLogFormat::Squid,
+                &example_record(&url, Outcome::Hit, None),
+                &mut line,
+            );
             line
         };
         std::fs::write(&older, (0..300).map(line).collect::<String>()).unwrap();

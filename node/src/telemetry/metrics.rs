@@ -19,7 +19,12 @@ pub struct PeerTrafficCounters {
 }
 
 /// Renders the response body for `/-/metrics`.
-pub fn render_metrics(telemetry: &Telemetry, status: &Status, health: &Health, peer_counters: PeerTrafficCounters) -> String {
+pub fn render_metrics(
+    telemetry: &Telemetry,
+    status: &Status,
+    health: &Health,
+    peer_counters: PeerTrafficCounters,
+) -> String {
     let mut page = MetricsPage::default();
     write_node_status_metrics(&mut page, status, health);
     write_repository_metrics(&mut page, status);
@@ -130,7 +135,8 @@ fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
         "gauge",
         "Time at which the node started serving the repository's current metadata.",
     );
-    top_level_files().for_each(|top_level| page.write_sample(&[("root", &top_level.url)], top_level.since.unix_seconds()));
+    top_level_files()
+        .for_each(|top_level| page.write_sample(&[("root", &top_level.url)], top_level.since.unix_seconds()));
     let prefetcher = &status.helper;
     for (name, help, value) in [
         ("imirror_helper_wanted_packages", "Packages selected for prefetching.", prefetcher.wanted),

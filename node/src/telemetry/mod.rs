@@ -321,7 +321,12 @@ impl Telemetry {
 
     /// Counts response body bytes that were written to a client connection. `source` is where the bytes were read from.
     /// Pass `None` for the bytes of a running download, because their source was already counted when they arrived.
-    pub fn count_bytes_sent_to_client(&self, content_kind: RequestedContentKind, source: Option<ByteSource>, bytes: u64) {
+    pub fn count_bytes_sent_to_client(
+        &self,
+        content_kind: RequestedContentKind,
+        source: Option<ByteSource>,
+        bytes: u64,
+    ) {
         self.bytes_to_clients.add_to_series(content_kind as usize, bytes);
         if let Some(source) = source {
             self.bytes_from.add_to_series(source as usize, bytes);

@@ -85,7 +85,10 @@ mod tests {
 
     /// Replaces every string in `example` with a URL that contains a secret, except in the fields listed in
     /// `exceptions`.
-    fn fill_strings_with_secret_url<T: serde::Serialize + serde::de::DeserializeOwned>(example: T, exceptions: &[&str]) -> T {
+    fn fill_strings_with_secret_url<T: serde::Serialize + serde::de::DeserializeOwned>(
+        example: T,
+        exceptions: &[&str],
+    ) -> T {
         fn replace_json_strings(value: &mut Value, exceptions: &[&str]) {
             match value {
                 Value::String(text) => *text = "https://dl.example.org/hV7sQ2pLx9KdTz4R/deb".into(),

@@ -94,7 +94,8 @@ mod tests {
         let proxy = ParentProxy { host: "squid.example.org".into(), port: 3128, credentials: None, is_tls: false };
         let url = Url::parse("http://example.org/a.rpm").unwrap();
         let html = (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
-        let squid_error = (HeaderName::from_static(SQUID_ERROR_HEADER), HeaderValue::from_static("ERR_ACCESS_DENIED 0"));
+        let squid_error =
+            (HeaderName::from_static(SQUID_ERROR_HEADER), HeaderValue::from_static("ERR_ACCESS_DENIED 0"));
         for (parent, status, headers, is_page, expected) in [
             (
                 Some(&proxy),

@@ -60,7 +60,15 @@ impl Connector {
         tls: TlsClient,
         records: Arc<HealthRecords>,
     ) -> Self {
-        Self { config, listen_address, resolver, tls, records, parent_connections: Arc::default(), last_accepted_host: Mutex::default() }
+        Self {
+            config,
+            listen_address,
+            resolver,
+            tls,
+            records,
+            parent_connections: Arc::default(),
+            last_accepted_host: Mutex::default(),
+        }
     }
 
     /// Returns the parent proxy that requests for this host use, if any.

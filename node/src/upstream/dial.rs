@@ -85,7 +85,8 @@ fn most_relevant_connect_fault(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
         _ => 0,
     };
     let most_relevant = failures.into_iter().min_by_key(|(kind, _)| rank(*kind));
-    most_relevant.map_or_else(|| Fault::internal("the upstream host has no IP address to connect to"), |(_, fault)| fault)
+    most_relevant
+        .map_or_else(|| Fault::internal("the upstream host has no IP address to connect to"), |(_, fault)| fault)
 }
 
 fn fault_from_connect_error(address: SocketAddr, error: &io::Error) -> Fault {

@@ -78,15 +78,16 @@ pub(super) async fn send_request_on_connection(
     let mut pending_response = pin!(connection.sender.send_request(request.map(|()| body)));
     loop {
         let frames_before = frames_sent.load(Ordering::Relaxed);
-        let fault = match tokio::time::timeout(timeout, connection.await_while_driving_io(pending_response.as_mut())).await {
-            Ok(Ok(response)) => return Ok((response, connection)),
-            Ok(Err(error)) => fault_from_hyper_error(host, &error),
-            Err(_) if frames_sent.load(Ordering::Relaxed) > frames_before => continue,
-            Err(_) => {
-                let waited_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-                Fault::new(Cause::NoResponse { host: host.clone(), waited_ms })
-            }
-        };
+        let fault =
+            match tokio::time::timeout(timeout, connection.await_while_driving_io(pending_response.as_mut())).await {
+                Ok(Ok(response)) => return Ok((response, connection)),
+                Ok(Err(error)) => fault_from_hyper_error(host, &error),
+                Err(_) if frames_sent.load(Ordering::Relaxed) > frames_before => continue,
+                Err(_) => {
+                    let waited_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+                    Fault::new(Cause::NoResponse { host: host.clone(), waited_ms })
+                }
+            };
         return Err(match fault.cause {
             Cause::Truncated { host, .. } if connection.received.total() == received_before => {
                 Fault::new(Cause::Truncated {

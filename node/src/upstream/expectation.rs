@@ -58,7 +58,9 @@ impl ResponseValidator {
         let violation = match status.as_u16() {
             101 => Some("101 although no upgrade was requested"),
             206 if !self.has_range => Some("206 although no range was requested"),
-            206 if !self.has_non_byte_unit && !is_valid_206_response(headers) => Some("206 with an invalid Content-Range"),
+            206 if !self.has_non_byte_unit && !is_valid_206_response(headers) => {
+                Some("206 with an invalid Content-Range")
+            }
             304 if !self.is_conditional => Some("304 although the request was not conditional"),
             _ => normalise_framing(status, headers).err(),
         };
@@ -168,7 +170,11 @@ mod tests {
             (&none, 304, &none, false),
             (&conditional, 304, &none, true),
         ] {
-            assert_eq!(check_response(request, status, response).is_ok(), is_valid, "{request:?} {status} {response:?}");
+            assert_eq!(
+                check_response(request, status, response).is_ok(),
+                is_valid,
+                "{request:?} {status} {response:?}"
+            );
         }
     }
 

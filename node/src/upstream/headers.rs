@@ -100,7 +100,11 @@ mod tests {
             ("curl/8.15.0", false),
         ] {
             let forwarded = package_manager_user_agent(&headers(&[("user-agent", agent), ("cookie", "c")]));
-            assert_eq!(sorted_header_names(&forwarded), if is_forwarded { vec!["user-agent"] } else { vec![] }, "{agent}");
+            assert_eq!(
+                sorted_header_names(&forwarded),
+                if is_forwarded { vec!["user-agent"] } else { vec![] },
+                "{agent}"
+            );
         }
     }
 

@@ -217,7 +217,9 @@ impl UpstreamClient {
         let (url, headers) = (request.url.clone(), request.headers.clone());
         let result = self.send_and_validate_response(request, permit).await;
         match &result {
-            Ok(response) if is_own_request || !is_overload_status(response.status) => self.record_host_response(&url, response),
+            Ok(response) if is_own_request || !is_overload_status(response.status) => {
+                self.record_host_response(&url, response)
+            }
             Err(fault) if is_own_request || !matches!(fault.cause, Cause::NoResponse { .. }) => {
                 self.record_host_failure(&url, headers, fault);
             }
@@ -303,7 +305,8 @@ impl UpstreamClient {
         loop_headers: &HeaderMap,
         timeout: Duration,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
-        let open = || self.0.connector.open_stream(host, port, Some(loop_headers), ConnectDeadline::after(timeout)).boxed();
+        let open =
+            || self.0.connector.open_stream(host, port, Some(loop_headers), ConnectDeadline::after(timeout)).boxed();
         self.retry_while_parent_at_connection_limit(host, timeout, open, |_| false).await
     }
 }

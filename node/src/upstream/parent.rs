@@ -312,7 +312,9 @@ mod tests {
         assert!(message_for(&none, basic).contains("`USER:PASSWORD@`"));
         assert!(message_for(&some, basic).contains("rejected the user"));
         assert!(message_for(&some, &[others, basic].concat()).contains("rejected the user"));
-        assert!(message_for(&some, others).contains("Negotiate or NTLM authentication (407), but nodes support only Basic"));
+        assert!(
+            message_for(&some, others).contains("Negotiate or NTLM authentication (407), but nodes support only Basic")
+        );
         assert_eq!(check_probe_response(&none, b"HTTP/1.1 504 Gateway Timeout\r\n\r\n"), Ok(()));
         assert!(build_probe_request(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
     }

@@ -108,8 +108,11 @@ impl UpstreamClient {
         else {
             return self.send_within_connection_limit(request).await;
         };
-        let scope = TokenScope { registry: host_and_port(&request.url), repository: registry_path.repository.to_owned() };
-        if registry_path.kind == ResourceKind::Manifest && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
+        let scope =
+            TokenScope { registry: host_and_port(&request.url), repository: registry_path.repository.to_owned() };
+        if registry_path.kind == ResourceKind::Manifest
+            && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*")
+        {
             request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_ACCEPT_HEADER));
         }
         let tokens = &self.0.tokens;
@@ -146,7 +149,8 @@ impl UpstreamClient {
         token: Option<&RegistryToken>,
     ) -> Result<UpstreamResponse, Fault> {
         let url = request.url.clone();
-        let is_manifest = RegistryPath::parse(url.path()).is_some_and(|registry_path| registry_path.kind == ResourceKind::Manifest);
+        let is_manifest =
+            RegistryPath::parse(url.path()).is_some_and(|registry_path| registry_path.kind == ResourceKind::Manifest);
         if let Some(fault) = self.0.records.unexpired_fault(&rate_limit_health_key(&url)).filter(|_| is_manifest) {
             return Err(fault);
         }

@@ -173,7 +173,8 @@ fn count_case_and_digit_transitions(word: &[u8]) -> usize {
 /// Returns whether `word` is a number between two lower-case words, such as `debian12bookworm`.
 fn is_number_between_words(word: &[u8]) -> bool {
     let is_lowercase = |b: &&u8| b.is_ascii_lowercase();
-    let (before, after) = (word.iter().take_while(is_lowercase).count(), word.iter().rev().take_while(is_lowercase).count());
+    let (before, after) =
+        (word.iter().take_while(is_lowercase).count(), word.iter().rev().take_while(is_lowercase).count());
     let number = word.get(before..word.len() - after).unwrap_or_default();
     before > 0 && after > 0 && !number.is_empty() && number.iter().all(u8::is_ascii_digit)
 }

@@ -87,7 +87,8 @@ impl Cluster {
     pub(super) fn handle_copy_request(&mut self, requester: NodeId, key: Key, source: NodeId) {
         // Refuse to copy an object from another zone, because links between zones are slow, unless the source is
         // draining. Peers with an earlier imirror version do not know about zones and can request such copies.
-        let is_too_far = self.is_in_other_zone(source) && !self.statuses.get(source).is_some_and(|status| status.draining);
+        let is_too_far =
+            self.is_in_other_zone(source) && !self.statuses.get(source).is_some_and(|status| status.draining);
         if self.inventory.contains_hash(key.short_hash()) {
             self.report_copy_to_lease_coordinator(key);
             self.send(requester, Message::Copied(key, true));
@@ -101,7 +102,8 @@ impl Cluster {
     }
 
     fn try_start_object_copy(&mut self, requester: NodeId, key: Key, from: NodeId) -> bool {
-        let can_start = self.running_copies.len() < CONCURRENT_OBJECT_COPIES_MAX && !self.running_copies.contains_key(&key);
+        let can_start =
+            self.running_copies.len() < CONCURRENT_OBJECT_COPIES_MAX && !self.running_copies.contains_key(&key);
         if can_start {
             self.running_copies.insert(key, requester);
             self.out.push(Output::Copy { key, from });
@@ -178,8 +180,10 @@ impl Cluster {
             .filter(|_| attempts_left > 0)
         {
             Some((to, from)) => {
-                self.pending_handovers
-                    .insert(key, PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, attempts_left: attempts_left - 1 });
+                self.pending_handovers.insert(
+                    key,
+                    PendingHandover { to, until: self.now + OBJECT_HANDOVER_TIMEOUT, attempts_left: attempts_left - 1 },
+                );
                 self.send(to, Message::Copy(key, from));
             }
             None => self.out.push(Output::HandedOver { key, to: None }),

@@ -49,8 +49,13 @@ impl Cluster {
         // not published, because on an idle node the gossip traffic itself causes such changes.
         let fullness_changed = (self.own_status.free_space == 0) != (free_space == 0);
         // The cache size is only displayed to users, so it can lag a little.
-        let size_changed = self.own_status.bytes.abs_diff(bytes) > self.own_status.bytes / PUBLISHED_SIZE_CHANGE_DIVISOR;
-        if has_changed(self.own_status.load, load) || has_changed(self.own_status.free_space, free_space) || fullness_changed || size_changed {
+        let size_changed =
+            self.own_status.bytes.abs_diff(bytes) > self.own_status.bytes / PUBLISHED_SIZE_CHANGE_DIVISOR;
+        if has_changed(self.own_status.load, load)
+            || has_changed(self.own_status.free_space, free_space)
+            || fullness_changed
+            || size_changed
+        {
             (self.own_status.load, self.own_status.free_space, self.own_status.bytes) = (load, free_space, bytes);
             self.schedule_status_update();
         }
@@ -159,8 +164,12 @@ impl Cluster {
     pub(super) fn handle_inventory_response(&mut self, from: NodeId, message: Message) {
         let now = self.now;
         match message {
-            Message::Delta(delta) => self.replicas.handle_inventory_changes(now, from, delta, &mut self.inventory_violations),
-            Message::Page(page) => self.replicas.handle_inventory_page(now, from, &page, &mut self.inventory_violations),
+            Message::Delta(delta) => {
+                self.replicas.handle_inventory_changes(now, from, delta, &mut self.inventory_violations)
+            }
+            Message::Page(page) => {
+                self.replicas.handle_inventory_page(now, from, &page, &mut self.inventory_violations)
+            }
             Message::Audit(checksums) => self.replicas.handle_page_checksums(now, from, &checksums, &mut self.random),
             _ => {}
         }
@@ -174,7 +183,8 @@ impl Cluster {
 
     /// Schedules a check of whether any peer's inventory of cached keys must be requested.
     pub(super) fn schedule_inventory_requests(&mut self) {
-        self.inventory_check_at = self.inventory_check_at.min(self.now.max(self.inventory_checked_at + PEER_SCAN_BATCH_DELAY));
+        self.inventory_check_at =
+            self.inventory_check_at.min(self.now.max(self.inventory_checked_at + PEER_SCAN_BATCH_DELAY));
     }
 
     /// Requests updates of the peers' inventories of cached keys, from each peer for which a request is due.

@@ -267,12 +267,16 @@ impl Cluster {
             return;
         }
         self.member_list_budget = self.member_list_budget.saturating_sub(bytes);
-        let own =
-            MemberLiveness { identity: *self.membership.own_swim_identity(), refutations: 0, state: MemberState::Alive };
+        let own = MemberLiveness {
+            identity: *self.membership.own_swim_identity(),
+            refutations: 0,
+            state: MemberState::Alive,
+        };
         let others = self.membership.liveness_of_members().filter(|liveness| liveness.identity.node != self.own);
         let entries: Vec<MemberLiveness> = core::iter::once(own).chain(others).collect();
         for chunk in entries.chunks(MEMBERS_PER_SENT_MESSAGE_MAX) {
-            let members: Vec<MemberListEntry> = chunk.iter().map(|liveness| self.build_member_list_entry(liveness)).collect();
+            let members: Vec<MemberListEntry> =
+                chunk.iter().map(|liveness| self.build_member_list_entry(liveness)).collect();
             self.send(to, Message::Members(VecWithAppendedFields::truncated(members)));
         }
     }
@@ -352,8 +356,11 @@ impl Cluster {
         self.departed.insert(node, self.now);
         // A node that was declared dead but is still connected may only have been suspended or cut off for a while.
         // Send it a SWIM announcement, so that it learns that it was declared dead and can rejoin.
-        let identity =
-            self.membership.liveness_of_members().map(|liveness| liveness.identity).find(|identity| identity.node == node);
+        let identity = self
+            .membership
+            .liveness_of_members()
+            .map(|liveness| liveness.identity)
+            .find(|identity| identity.node == node);
         if let Some(identity) = identity.filter(|_| self.peers.has_sent_hello(node)) {
             self.membership.start_join_announcements(self.now, identity);
         }
@@ -367,7 +374,8 @@ impl Cluster {
         }
         // This node detected the member's failure, so it notifies all peers directly. Gossip is slower and can miss
         // some peers.
-        let Some(liveness) = self.membership.liveness_of_members().find(|liveness| liveness.identity.node == node) else {
+        let Some(liveness) = self.membership.liveness_of_members().find(|liveness| liveness.identity.node == node)
+        else {
             return;
         };
         let announcement = Message::Members(VecWithAppendedFields::truncated([MemberListEntry {
@@ -468,7 +476,8 @@ impl Cluster {
 
     fn expire_departed_members(&mut self) {
         let now = self.now;
-        let is_low_on_memory = !self.departed.is_empty() && self.replicas.size_bytes() > self.config.mirrors_bytes_max / 2;
+        let is_low_on_memory =
+            !self.departed.is_empty() && self.replicas.size_bytes() > self.config.mirrors_bytes_max / 2;
         let expired: Vec<NodeId> = self
             .departed
             .iter()

@@ -123,7 +123,12 @@ impl PeerConnections {
         let replaced = old.connection;
         // Carry the state of the peer's message rate limit over to the new connection, so that a peer cannot reset the
         // limit by reconnecting.
-        *old = PeerConnection { budget: old.budget, refilled_at: old.refilled_at, next_flood_report_at: old.next_flood_report_at, ..new };
+        *old = PeerConnection {
+            budget: old.budget,
+            refilled_at: old.refilled_at,
+            next_flood_report_at: old.next_flood_report_at,
+            ..new
+        };
         ConnectionDecision::Accept(Some(replaced))
     }
 
@@ -241,7 +246,8 @@ impl PeerConnections {
 
     /// Returns the connected peers that have not sent their first message (`Hello`) within `HELLO_TIMEOUT`.
     pub(super) fn peers_with_overdue_hello(&self, now: Instant) -> alloc::vec::Vec<NodeId> {
-        let is_overdue = |peer: &PeerConnection| peer.hello_incarnation.is_none() && now.since(peer.since) >= HELLO_TIMEOUT;
+        let is_overdue =
+            |peer: &PeerConnection| peer.hello_incarnation.is_none() && now.since(peer.since) >= HELLO_TIMEOUT;
         self.peers.iter().filter(|(_, peer)| is_overdue(peer)).map(|(id, _)| *id).collect()
     }
 
@@ -257,8 +263,12 @@ impl PeerConnections {
         if self.violations.len() >= MISBEHAVING_PEERS_MAX && !self.violations.contains_key(&peer) {
             return None;
         }
-        let new_record =
-            || ViolationRecord { recent_count: DecayingCounter::new(now), total: 0, banned_until: now, accepts_incoming: false };
+        let new_record = || ViolationRecord {
+            recent_count: DecayingCounter::new(now),
+            total: 0,
+            banned_until: now,
+            accepts_incoming: false,
+        };
         Some(self.violations.entry(peer).or_insert_with(new_record))
     }
 }

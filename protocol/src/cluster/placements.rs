@@ -70,9 +70,9 @@ mod tests {
 
     fn clients_per_node(client_assignments: &mut ClientAssignments, nodes: &[NodeId], clients: &[u64]) -> Vec<usize> {
         let mut shares = alloc::vec![0; nodes.len()];
-        clients
-            .iter()
-            .for_each(|client| shares[client_assignments.assign_node(*client, nodes, *client as usize % nodes.len())] += 1);
+        clients.iter().for_each(|client| {
+            shares[client_assignments.assign_node(*client, nodes, *client as usize % nodes.len())] += 1
+        });
         shares
     }
 
@@ -81,7 +81,11 @@ mod tests {
         let (mut client_assignments, clients) = (ClientAssignments::default(), Vec::from_iter(0..40));
         assert_eq!(clients_per_node(&mut client_assignments, &test_node_ids(1), &clients), [40]);
         assert_eq!(clients_per_node(&mut client_assignments, &test_node_ids(2), &clients), [20, 20]);
-        assert_eq!(clients_per_node(&mut client_assignments, &test_node_ids(1), &clients), [40], "the second node is down");
+        assert_eq!(
+            clients_per_node(&mut client_assignments, &test_node_ids(1), &clients),
+            [40],
+            "the second node is down"
+        );
     }
 
     proptest! {

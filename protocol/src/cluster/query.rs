@@ -87,7 +87,8 @@ impl Cluster {
         let (sources, mut others) = (self.rank_download_sources(key, near), self.rank_download_sources(key, elsewhere));
         others.sort_by_cached_key(|source| self.zones.upstream_route_if_faster(source.peer).is_some());
         let far_sources = [self.rank_download_sources(key, in_parent), others].concat();
-        let is_popular = self.replication.local_request_counters().amount(self.now, &key) >= REQUESTS_FOR_LOCAL_COPY_MIN;
+        let is_popular =
+            self.replication.local_request_counters().amount(self.now, &key) >= REQUESTS_FOR_LOCAL_COPY_MIN;
         // Cache the object locally if it is popular here, or if only one peer has it. That peer can evict the object or
         // leave at any time.
         let keep = is_popular || sources.len() < 2;
@@ -147,7 +148,10 @@ impl Cluster {
 
     fn non_draining_peers_with_object(&self, key: Key) -> impl Iterator<Item = NodeId> {
         let is_not_draining = |peer: &NodeId| self.statuses.get(*peer).is_some_and(|status| !status.draining);
-        self.replicas.peers_probably_with_key(key.short_hash()).filter(|peer| self.is_live_member(*peer)).filter(is_not_draining)
+        self.replicas
+            .peers_probably_with_key(key.short_hash())
+            .filter(|peer| self.is_live_member(*peer))
+            .filter(is_not_draining)
     }
 
     /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
@@ -228,7 +232,9 @@ impl Cluster {
         for (name, amount) in self.package_requests.most_requested(self.now, count.max(64)) {
             *sums.entry(name).or_default() += u64::from(amount);
         }
-        for (report, _) in self.popularity_reports.values().filter(|(_, at)| self.now.since(*at) < POPULARITY_REPORT_TTL) {
+        for (report, _) in
+            self.popularity_reports.values().filter(|(_, at)| self.now.since(*at) < POPULARITY_REPORT_TTL)
+        {
             for entry in report.names.iter() {
                 *sums.entry(entry.name.to_vec()).or_default() += u64::from(entry.amount);
             }

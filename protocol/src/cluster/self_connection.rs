@@ -69,7 +69,9 @@ impl Cluster {
         }
         // Another node has this node's private key. Leave the connections to it open briefly, so that the other node
         // detects the duplicate identity too.
-        if self.self_connections.duplicate_reported_at.is_none_or(|duplicate_reported_at| self.now.since(duplicate_reported_at) >= DUPLICATE_IDENTITY_REPORT_INTERVAL) {
+        if self.self_connections.duplicate_reported_at.is_none_or(|duplicate_reported_at| {
+            self.now.since(duplicate_reported_at) >= DUPLICATE_IDENTITY_REPORT_INTERVAL
+        }) {
             self.self_connections.duplicate_reported_at = Some(self.now);
             self.out.push(Output::DuplicateIdentity);
         }

@@ -22,9 +22,8 @@ fn coordinator_after_lease_requests(requesters: impl Iterator<Item = u8>) -> (Do
         coordinators: &coordinators,
         response_times: ResponseTimeouts::without_slow_peers(),
     };
-    let decisions = requesters
-        .map(|requester| leases.decide_lease_request(&context, node(requester), KEY, None, None))
-        .collect();
+    let decisions =
+        requesters.map(|requester| leases.decide_lease_request(&context, node(requester), KEY, None, None)).collect();
     (leases, decisions)
 }
 
@@ -50,10 +49,7 @@ fn first_node_to_report_a_failed_lease_holder_gets_the_lease() {
         coordinators: &coordinators,
         response_times: ResponseTimeouts::without_slow_peers(),
     };
-    assert_eq!(
-        leases.decide_lease_request(&context, node(3), KEY, Some(node(2)), None),
-        LeaseDecision::Granted
-    );
+    assert_eq!(leases.decide_lease_request(&context, node(3), KEY, Some(node(2)), None), LeaseDecision::Granted);
     assert_eq!(
         leases.decide_lease_request(&context, node(4), KEY, Some(node(2)), None),
         LeaseDecision::Follow(node(3))
@@ -145,8 +141,7 @@ fn object_with_one_holder_is_relayed_by_its_readers() {
         coordinators: &coordinators,
         response_times: ResponseTimeouts::without_slow_peers(),
     };
-    let sources =
-        [3, 4, 5].map(|requester| leases.decide_lease_request(&context, node(requester), KEY, None, holder));
+    let sources = [3, 4, 5].map(|requester| leases.decide_lease_request(&context, node(requester), KEY, None, holder));
     assert_eq!(sources, [2, 3, 4].map(|source| LeaseDecision::Follow(node(source))));
     // The node that was believed to have the object no longer has it, so the requester gets the download lease.
     assert_eq!(leases.decide_lease_request(&context, node(3), KEY, holder, holder), LeaseDecision::Granted);
@@ -167,13 +162,7 @@ fn requester_reads_from_a_peer_with_the_object_even_if_granted_the_lease() {
     let (mut leases, mut out) = (DownloadLeases::new(LeaseScope::Site), Outbox::default());
     leases.request_lease(&context(instant_at(0)), KEY, None, Some(node(7)), &mut out);
     out.take_messages();
-    leases.handle_lease_response(
-        &context(instant_at(1)),
-        first.unwrap(),
-        KEY,
-        LeaseDecision::Granted,
-        &mut out,
-    );
+    leases.handle_lease_response(&context(instant_at(1)), first.unwrap(), KEY, LeaseDecision::Granted, &mut out);
     assert_eq!((out.pop(), out.pop()), (expected.clone(), None));
     // The node also reads from the peer that has the object if there is no node that could grant a lease.
     let without_coordinators = LeaseContext { coordinators: &[], ..context(instant_at(2)) };

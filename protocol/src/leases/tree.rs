@@ -50,7 +50,8 @@ impl RelayTree {
         for (node, entry) in &self.nodes {
             let rank = (entry.readers, entry.depth);
             let has_capacity = entry.readers < READERS_PER_RELAY_MAX && entry.depth < RELAY_DEPTH_MAX;
-            if has_capacity && best.is_none_or(|(best_rank, _)| rank < best_rank) && !self.reads_from(*node, requester) {
+            if has_capacity && best.is_none_or(|(best_rank, _)| rank < best_rank) && !self.reads_from(*node, requester)
+            {
                 best = Some((rank, *node));
             }
         }

@@ -129,7 +129,11 @@ fn new_incarnation_of_a_dead_node_stays_dead() {
     let mut node = Membership::new(swim_identity(0, 5), Random::seeded(1));
     for other in [0, 1] {
         for incarnation in [2, 3, 4] {
-            let liveness = MemberLiveness { identity: swim_identity(other, incarnation), refutations: 0, state: MemberState::Down };
+            let liveness = MemberLiveness {
+                identity: swim_identity(other, incarnation),
+                refutations: 0,
+                state: MemberState::Down,
+            };
             let events = node.merge_member_list(Instant::default(), [liveness], true);
             assert!(!events.iter().any(|event| matches!(event, MembershipEvent::Up(_))), "{events:?}");
         }

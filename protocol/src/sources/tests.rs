@@ -224,7 +224,10 @@ fn simulate_download(behaviours: &[PeerBehaviour], size: u64) -> SimulationResul
         for action in poll_all(&mut scheduler, instant_at(now)) {
             match action {
                 RangeAction::Cancel(id) => {
-                    assert!(sending.iter().any(|transfer| transfer.id == id), "{id:?} was cancelled twice or after it ended");
+                    assert!(
+                        sending.iter().any(|transfer| transfer.id == id),
+                        "{id:?} was cancelled twice or after it ended"
+                    );
                     sending.retain(|transfer| transfer.id != id);
                 }
                 RangeAction::Request { request, peer, bytes } => {

@@ -83,8 +83,7 @@ pub fn node_loss_and_repair(nodes: usize, seed: u64) -> ScenarioOutcome {
         // decay.
         run.world.run(Duration::from_millis(if round % 5 == 4 { 4000 } else { 500 }));
     }
-    let copies =
-        |world: &World, key: &Key| world.data.nodes_with_object_among(*key, &world.running_nodes()).len();
+    let copies = |world: &World, key: &Key| world.data.nodes_with_object_among(*key, &world.running_nodes()).len();
     run.expect_condition_within("each popular object to be copied to a second node", RECOVERY_TIME_LIMIT, |world| {
         popular.iter().all(|key| copies(world, key) >= 2)
     });
@@ -105,7 +104,8 @@ pub fn node_loss_and_repair(nodes: usize, seed: u64) -> ScenarioOutcome {
     run.record_measurement("time to replace the lost copies (s)", took.as_secs_f64());
     run.expect_condition_within("all downloads to finish", RECOVERY_TIME_LIMIT, |world| world.data.is_idle());
     let fetches = |key: &Key| run.world.data.upstream_fetches.get(key).copied().unwrap_or(0);
-    let (popular_fetches, sole_copy_fetches): (u64, u64) = (popular.iter().map(fetches).sum(), sole_copies.iter().map(fetches).sum());
+    let (popular_fetches, sole_copy_fetches): (u64, u64) =
+        (popular.iter().map(fetches).sum(), sole_copies.iter().map(fetches).sum());
     let twice = sole_copies.iter().filter(|key| fetches(key) > 1).count();
     run.record_measurement("upstream downloads per replicated object", popular_fetches as f64 / popular.len() as f64);
     run.record_measurement(

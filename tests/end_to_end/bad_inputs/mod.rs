@@ -88,9 +88,10 @@ fn malformed_http_for_package_mirror_urls_is_handled_safely() {
 #[test]
 fn stalled_clients_and_servers_time_out() {
     run_in_isolated_network(|| {
-        run_malformed_http_cases(&[(RequestUrlForm::Forward, ""), (RequestUrlForm::Forward, PACKAGE_PATH)], &|url_forms| {
-            url_forms == ApplicableUrlForms::Slow
-        })
+        run_malformed_http_cases(
+            &[(RequestUrlForm::Forward, ""), (RequestUrlForm::Forward, PACKAGE_PATH)],
+            &|url_forms| url_forms == ApplicableUrlForms::Slow,
+        )
     });
 }
 
@@ -101,7 +102,10 @@ fn run_in_isolated_network(test: impl FnOnce() + Send + 'static) {
         // Without `nodad`, nothing can listen on the address until duplicate address detection has finished.
         let v6 = "addr add fd00:ec2::254/128 dev lo nodad";
         for arguments in ["addr add 169.254.169.254/32 dev lo", v6] {
-            assert!(Command::new("ip").args(arguments.split(' ')).status().expect("iproute2").success(), "ip {arguments}");
+            assert!(
+                Command::new("ip").args(arguments.split(' ')).status().expect("iproute2").success(),
+                "ip {arguments}"
+            );
         }
         test();
     });
@@ -126,7 +130,11 @@ fn run_malformed_http_cases(forms: &[(RequestUrlForm, &str)], is_selected: &dyn 
 
 /// Runs the cases against a node with the extra configuration `more`. If `more` is not empty, the node is expected to
 /// cache all cacheable responses.
-fn run_cases_with_config(more: &str, forms: &[(RequestUrlForm, &str)], is_selected: &dyn Fn(ApplicableUrlForms) -> bool) {
+fn run_cases_with_config(
+    more: &str,
+    forms: &[(RequestUrlForm, &str)],
+    is_selected: &dyn Fn(ApplicableUrlForms) -> bool,
+) {
     let (origin, mut node) = start_origin_and_node(more);
     let cases = cases::all_cases();
     let chosen: Vec<_> = cases.iter().filter(|case| is_selected(case.url_forms)).collect();
@@ -146,8 +154,11 @@ fn run_cases_concurrently(
 ) -> Vec<String> {
     let next = AtomicUsize::new(0);
     // Slow cases mostly wait, so run all of them at once.
-    let worker_count =
-        if work.iter().all(|(case, _)| case.url_forms == ApplicableUrlForms::Slow) { work.len() } else { CONCURRENT_CASES };
+    let worker_count = if work.iter().all(|(case, _)| case.url_forms == ApplicableUrlForms::Slow) {
+        work.len()
+    } else {
+        CONCURRENT_CASES
+    };
     let player = || {
         let mut rows = Vec::new();
         while let Some((index, (case, form))) = {
@@ -181,8 +192,13 @@ fn run_case(
         RequestUrlForm::Mirror => (format!("/{authority}"), node.to_owned()),
     };
     let forbidden_port = origin.forbidden_port();
-    let placeholders =
-        ScriptPlaceholders { base: base.clone(), host, forbidden_port, node: node.to_owned(), origin_port: origin.port };
+    let placeholders = ScriptPlaceholders {
+        base: base.clone(),
+        host,
+        forbidden_port,
+        node: node.to_owned(),
+        origin_port: origin.port,
+    };
     let marker = format!("mark{index:03}");
     let path = format!("/{marker}{suffix}");
     let plain = placeholders.expand(&format!("GET {{BASE}}{path} HTTP/1.1\r\nHost: {{HOST}}\r\n\r\n"));
@@ -206,16 +222,23 @@ fn run_case(
     let forbidden_before = origin.forbidden_connections().len();
     let exchanges = scripts.iter().map(|script| player::run_client_script(node, script, timeout)).collect();
     let origin_requests = origin.requests_containing(&marker);
-    let follow_up = case.also.iter().any(|token| matches!(token.as_str(), "not-cached" | "no-cookie-replay")).then(|| {
-        let exchange =
-            player::run_client_script(node, &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"), follow_up_timeout);
-        (exchange, origin.requests_containing(&marker).len() > origin_requests.len())
-    });
+    let follow_up =
+        case.also.iter().any(|token| matches!(token.as_str(), "not-cached" | "no-cookie-replay")).then(|| {
+            let exchange = player::run_client_script(
+                node,
+                &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"),
+                follow_up_timeout,
+            );
+            (exchange, origin.requests_containing(&marker).len() > origin_requests.len())
+        });
     let reached_forbidden_address = origin.forbidden_connections().len() > forbidden_before;
     let stored = stores_all || !suffix.is_empty();
-    let transcript = Transcript { case, exchanges, origin_requests, follow_up, base, authority, stored, reached_forbidden_address };
+    let transcript =
+        Transcript { case, exchanges, origin_requests, follow_up, base, authority, stored, reached_forbidden_address };
     let verdict = transcript.verdict().and_then(|()| check_node_still_serves(node, origin, index));
-    verdict.map_err(|failure| format!("{:32} {failure}\n    got  {}\n    why  {}", case.name, transcript.summary(), case.why))
+    verdict.map_err(|failure| {
+        format!("{:32} {failure}\n    got  {}\n    why  {}", case.name, transcript.summary(), case.why)
+    })
 }
 
 /// Checks that the node still handles a normal request.

@@ -60,8 +60,11 @@ fn request_split_at_any_byte_gets_the_same_response() {
         let requests: Vec<_> =
             valid_requests(&origin, "split").into_iter().map(|r| with_connection_close(&r)).collect();
         let whole: Vec<_> = requests.iter().map(|r| send_in_pieces(&address, &[r])).collect();
-        let cuts: Vec<_> =
-            requests.iter().enumerate().flat_map(|(request_index, r)| (1..r.len()).map(move |cut| (request_index, cut))).collect();
+        let cuts: Vec<_> = requests
+            .iter()
+            .enumerate()
+            .flat_map(|(request_index, r)| (1..r.len()).map(move |cut| (request_index, cut)))
+            .collect();
         run_checks_in_parallel(cuts.len(), |index| {
             let (request_index, cut) = cuts[index];
             let (first, second) = requests[request_index].split_at(cut);
@@ -69,7 +72,10 @@ fn request_split_at_any_byte_gets_the_same_response() {
             let expected = response_summary(&whole[request_index]);
             match actual == expected && !actual.is_empty() {
                 true => Ok(()),
-                false => Err(format!("cut at {cut}: {}\n{actual:?}\nand not\n{expected:?}", printable(&requests[request_index]))),
+                false => Err(format!(
+                    "cut at {cut}: {}\n{actual:?}\nand not\n{expected:?}",
+                    printable(&requests[request_index])
+                )),
             }
         });
         assert_node_behaved_safely(&mut node, &origin);
@@ -96,7 +102,8 @@ fn pipelined_requests_get_their_responses_in_order() {
                     ("POST", "Content-Length: 5\r\n\r\nhello"),
                     ("POST", "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"),
                 ]);
-                pipeline.extend(format!("{method} http://{host}{path} HTTP/1.1\r\nHost: {host}\r\n{end}{body}").bytes());
+                pipeline
+                    .extend(format!("{method} http://{host}{path} HTTP/1.1\r\nHost: {host}\r\n{end}{body}").bytes());
             }
             let (first, second) = pipeline.split_at(random.below(pipeline.len()));
             let exchange = send_in_pieces(&address, &[first, second]);
@@ -189,7 +196,10 @@ fn mutated_request(valid: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
             3 => drop(bytes.drain(at..until)),
             4 => {
                 let repeated = bytes[at..until].to_vec();
-                drop(bytes.splice(at..at, repeated.iter().copied().cycle().take(repeated.len() * (1 + random.below(20)))));
+                drop(
+                    bytes
+                        .splice(at..at, repeated.iter().copied().cycle().take(repeated.len() * (1 + random.below(20)))),
+                );
             }
             5 => bytes.truncate(at),
             6 => {

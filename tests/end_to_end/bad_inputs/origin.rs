@@ -128,7 +128,8 @@ impl Origin {
 
     /// Returns the requests that contain `marker` in their request line or headers.
     pub(super) fn requests_containing(&self, marker: &str) -> Vec<RecordedRequest> {
-        let has_marker = |request: &&RecordedRequest| request.head.windows(marker.len()).any(|w| w == marker.as_bytes());
+        let has_marker =
+            |request: &&RecordedRequest| request.head.windows(marker.len()).any(|w| w == marker.as_bytes());
         self.requests.lock().unwrap().iter().filter(has_marker).cloned().collect()
     }
 
@@ -149,7 +150,9 @@ impl Origin {
                 scripts.iter().find(|(marker, _)| path.contains(marker.as_str())).map(|(_, script)| script.clone())
             };
             let done = match scripted_response {
-                Some(script) => script::run_script(&script::parse(&script.replace("{P}", &path)), &mut stream, &cancelled),
+                Some(script) => {
+                    script::run_script(&script::parse(&script.replace("{P}", &path)), &mut stream, &cancelled)
+                }
                 None => stream.write_all(&default_response(&request)).map(|()| ConnectionState::Open),
             };
             let broken = self.requests.lock().unwrap()[index].bad_chunk;

@@ -105,7 +105,11 @@ pub(super) fn latin1(text: &str) -> Vec<u8> {
 
 /// Runs the steps of a script on `stream`. Stops early if the connection ends, or if the caller cancels the script by
 /// dropping the sender of the channel `cancelled`.
-pub(super) fn run_script(steps: &[Step], stream: &mut TcpStream, cancelled: &Receiver<()>) -> io::Result<ConnectionState> {
+pub(super) fn run_script(
+    steps: &[Step],
+    stream: &mut TcpStream,
+    cancelled: &Receiver<()>,
+) -> io::Result<ConnectionState> {
     for step in steps {
         match step {
             Step::Send(bytes) => stream.write_all(bytes)?,

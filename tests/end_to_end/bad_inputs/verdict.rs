@@ -134,7 +134,9 @@ impl Transcript<'_> {
             "no-upgrade" => all(&|request| !request.has_header("upgrade") && !request.has_header("http2-settings")),
             "no-override" => all(&|request| !request.has_header("x-http-method-override")),
             "no-purge" => all(&|request| request.method != "PURGE") && self.origin_requests.len() <= 2,
-            "timely" => self.exchanges.iter().map(|exchange| exchange.elapsed).sum::<Duration>() < Duration::from_secs(12),
+            "timely" => {
+                self.exchanges.iter().map(|exchange| exchange.elapsed).sum::<Duration>() < Duration::from_secs(12)
+            }
             "not-cached" => self.is_not_cached(),
             "one-answer" => self.exchanges[0].responses.iter().filter(|response| response.status >= 200).count() == 1,
             "in-order" => self.responses_are_in_order(),
@@ -163,7 +165,8 @@ impl Transcript<'_> {
     /// Returns whether the node either contacted the origin or responded with an error. If the node succeeded without
     /// contacting the origin, it must have served the cached content of another URL.
     fn was_forwarded(&self) -> bool {
-        !self.origin_requests.is_empty() || self.exchanges[0].final_response().is_none_or(|response| response.status >= 400)
+        !self.origin_requests.is_empty()
+            || self.exchanges[0].final_response().is_none_or(|response| response.status >= 400)
     }
 
     /// Returns whether a later GET request for the same path was not served from the cache and got a safe response.
@@ -264,8 +267,11 @@ fn check_header_syntax(response: &Response) -> Result<(), String> {
 
 /// Returns whether a forwarded request has one framing, one host and nothing that parsers could interpret differently.
 pub(super) fn is_unambiguous_request(request: &RecordedRequest) -> bool {
-    let (lengths, codings, hosts) =
-        (request.header_values("content-length"), request.header_values("transfer-encoding"), request.header_values("host"));
+    let (lengths, codings, hosts) = (
+        request.header_values("content-length"),
+        request.header_values("transfer-encoding"),
+        request.header_values("host"),
+    );
     let number =
         |v: &&str| !v.is_empty() && v.bytes().all(|b| b.is_ascii_digit()) && (v.len() == 1 || !v.starts_with('0'));
     let extended = |line: &[u8]| {

@@ -133,7 +133,8 @@ fn get(proxy: Option<&str>, kind: &RequestKind, host: &str, path: &str) -> Clien
             _ => return ClientResult::from_response(kind, &response),
         }
     }
-    let end = if started.elapsed() < Duration::from_secs(50) { RequestOutcome::Broken } else { RequestOutcome::Silence };
+    let end =
+        if started.elapsed() < Duration::from_secs(50) { RequestOutcome::Broken } else { RequestOutcome::Silence };
     ClientResult { end, is_shared: false, is_fresh: false }
 }
 
@@ -180,7 +181,11 @@ fn run_and_list_differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &N
                 }
                 other => format!("{other:?}"),
             };
-            differences.push(format!("  step {number}: directly {}, through the node {}", describe(&direct), describe(&through.end)));
+            differences.push(format!(
+                "  step {number}: directly {}, through the node {}",
+                describe(&direct),
+                describe(&through.end)
+            ));
         }
     }
     differences
@@ -219,7 +224,12 @@ fn client_gets_the_same_result_with_and_without_the_node() {
     });
     let (failed_seeds, reports): (Vec<u64>, Vec<String>) = failures.into_iter().unzip();
     let shown = reports.iter().take(PRINTED_FAILURES_MAX).cloned().collect::<Vec<_>>().join("\n");
-    assert!(failed_seeds.is_empty(), "{} of {} differ: {failed_seeds:?}\n{shown}", failed_seeds.len(), seeds.end - seeds.start);
+    assert!(
+        failed_seeds.is_empty(),
+        "{} of {} differ: {failed_seeds:?}\n{shown}",
+        failed_seeds.len(),
+        seeds.end - seeds.start
+    );
 }
 
 #[test]

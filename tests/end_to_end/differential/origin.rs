@@ -138,7 +138,12 @@ impl PathBehaviour {
     }
 
     /// Sends a response and returns whether the connection can be reused.
-    fn respond(&self, out: &mut TcpStream, method: &str, request_headers: &HashMap<String, String>) -> std::io::Result<bool> {
+    fn respond(
+        &self,
+        out: &mut TcpStream,
+        method: &str,
+        request_headers: &HashMap<String, String>,
+    ) -> std::io::Result<bool> {
         let mut head = String::new();
         self.etag.iter().for_each(|tag| head += &format!("ETag: {tag}\r\n"));
         self.modified.iter().for_each(|date| head += &format!("Last-Modified: {date}\r\n"));
@@ -153,8 +158,8 @@ impl PathBehaviour {
             return Ok(true);
         }
         let body = &self.content.0;
-        let is_current =
-            header("if-range").is_none_or(|validator| Some(validator) == self.modified || Some(validator) == self.etag.as_deref());
+        let is_current = header("if-range")
+            .is_none_or(|validator| Some(validator) == self.modified || Some(validator) == self.etag.as_deref());
         let range = header("range").filter(|_| self.has_ranges && is_current && self.status == 200);
         let first = range.and_then(|range| range.strip_prefix("bytes=")?.split('-').next()?.parse::<usize>().ok());
         let last = range.and_then(|range| range.split('-').nth(1)?.parse::<usize>().ok());

@@ -137,7 +137,10 @@ fn begin_download(fixture: &PackageFixture, path: &str, part: usize) -> Connecti
 fn assert_graceful_stop(fixture: &PackageFixture, stop: &str) {
     let (machine, origin) = (&fixture.machine, &fixture.origin);
     let stalled_body = pseudo_random_bytes(3, 3_000_000);
-    origin.put("/waits-1-1.noarch.rpm", Page::new(stalled_body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+    origin.put(
+        "/waits-1-1.noarch.rpm",
+        Page::new(stalled_body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)),
+    );
     origin.put("/deaf-1-1.noarch.rpm", Page::new(pseudo_random_bytes(4, 30_000_000)));
     let _idle_client = begin_download(fixture, "/deaf-1-1.noarch.rpm", 1);
     let mut waiting = begin_download(fixture, "/waits-1-1.noarch.rpm", 500_000);
@@ -169,7 +172,7 @@ fn container_image_builds_and_runs() {
 
     let start_and_wait = || {
         machine.shell(&start);
-        machine.wait_for("it is up", || machine.succeeds(&status));
+        machine.wait_for("it is up", || machine.shell_succeeds(&status));
     };
     start_and_wait();
     let container = podman_inspect(machine, "container");
@@ -183,7 +186,7 @@ fn container_image_builds_and_runs() {
     let (site, before) = (fixture.first_node_site_info(), fixture.status());
     assert_ne!(before["site"]["id"], site["id"]);
     machine.shell(&join.replace("im1…", site["token"].as_str().unwrap()));
-    machine.wait_for("it is up again", || machine.succeeds(&status));
+    machine.wait_for("it is up again", || machine.shell_succeeds(&status));
     assert_eq!(fixture.status()["site"]["id"], site["id"]);
     fixture.wait_until_joined();
     let response = fixture.first.get(&fixture.origin.url("/pool/imirror-hello_1.0_all.deb"));
@@ -225,7 +228,10 @@ fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
     ));
     let build = "cd container-build; podman build --no-cache --tag built --secret id=package-cache,src=node.txt . 2>&1";
     let output = machine.shell(build);
-    assert!(fixture.first.status()["traffic"]["bytes_to_clients"].as_u64().unwrap() >= fixture.package_bytes as u64, "{output}");
+    assert!(
+        fixture.first.status()["traffic"]["bytes_to_clients"].as_u64().unwrap() >= fixture.package_bytes as u64,
+        "{output}"
+    );
     let traces = machine.shell(&format!(
         "podman history --no-trunc built | grep -F {node} || true
          cd \"$(podman image mount built)\"; test -f usr/share/hello/data

@@ -60,7 +60,8 @@ fn sysusers_and_tmpfiles_entries_match_the_systemd_unit() {
     let run_on = |tool: &mut Command, dir: &str| {
         let target_dir = root.path().join("usr/lib").join(dir);
         std::fs::create_dir_all(&target_dir).unwrap();
-        std::fs::copy(source_tree_path("deploy").join(dir).join("imirror.conf"), target_dir.join("imirror.conf")).unwrap();
+        std::fs::copy(source_tree_path("deploy").join(dir).join("imirror.conf"), target_dir.join("imirror.conf"))
+            .unwrap();
         run_command(tool.arg("--root").arg(root.path()).arg("imirror.conf"));
     };
     run_on(&mut Command::new("systemd-sysusers"), "sysusers.d");

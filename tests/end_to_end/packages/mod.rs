@@ -318,7 +318,7 @@ impl PackageFixture {
                 (String::from_utf8_lossy(&output.stderr), self.family.remove.split(" imirror").next());
             assert!(!output.status.success() && message.contains(command.unwrap()), "{line}: {message}");
         }
-        assert!(self.machine.succeeds("systemctl is-active imirror"));
+        assert!(self.machine.shell_succeeds("systemctl is-active imirror"));
     }
 
     /// Returns the first node's site information, including the token.
@@ -345,7 +345,9 @@ impl PackageFixture {
             let nodes = status["site"]["nodes"].as_array().unwrap();
             nodes.iter().filter(|node| node["state"] == "alive").count() == 2
         };
-        self.machine.wait_for("the nodes know each other", || knows_both_nodes(self.status()) && knows_both_nodes(self.first.status()));
+        self.machine.wait_for("the nodes know each other", || {
+            knows_both_nodes(self.status()) && knows_both_nodes(self.first.status())
+        });
     }
 
     /// Asserts that clients and the peer get through default-deny firewalls after the documented rules are added.
@@ -454,7 +456,7 @@ impl PackageFixture {
         // A client that connects while the service is stopped is served too.
         self.machine.shell("systemctl stop imirror");
         request_health();
-        self.machine.wait_for("it is up again", || self.machine.succeeds("systemctl --quiet is-active imirror"));
+        self.machine.wait_for("it is up again", || self.machine.shell_succeeds("systemctl --quiet is-active imirror"));
     }
 
     /// Lists the remaining files named after imirror, except those of the test package.
@@ -510,7 +512,7 @@ impl PackageFixture {
         machine.shell(&family.remove);
         assert!(
             !machine.path("/usr/bin/imirror").exists()
-                && !machine.succeeds("systemctl is-active imirror imirror.socket")
+                && !machine.shell_succeeds("systemctl is-active imirror imirror.socket")
         );
         for kept in [
             "/var/lib/imirror/node.key",
@@ -559,8 +561,8 @@ fn rpm_package_works_from_installation_to_removal() {
     assert!(fixture.machine.path("/srv/imirror/index.redb").exists());
     // Simulate a cache disk that is not mounted.
     fixture.machine.shell("systemctl stop imirror; mv /srv/imirror /srv/elsewhere");
-    assert!(!fixture.machine.succeeds("systemctl start imirror"));
-    fixture
-        .machine
-        .wait_for("the node explains why", || fixture.machine.shell("journalctl -u imirror").contains("is not mounted"));
+    assert!(!fixture.machine.shell_succeeds("systemctl start imirror"));
+    fixture.machine.wait_for("the node explains why", || {
+        fixture.machine.shell("journalctl -u imirror").contains("is not mounted")
+    });
 }

@@ -69,8 +69,11 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
     let origin = Origin::start();
     for forwarding in ["proxy-protocol", "x-forwarded-for"] {
         let central = reserve_loopback_port();
-        let (node, listen) =
-            start_node_in_front_of_proxy(&origin, &central.to_string(), &format!("client_address = \"{forwarding}\"\n"));
+        let (node, listen) = start_node_in_front_of_proxy(
+            &origin,
+            &central.to_string(),
+            &format!("client_address = \"{forwarding}\"\n"),
+        );
         let mut squid = configure_central_squid(&node, central.port());
         start_central_squid(&mut squid, central);
         origin.put("/news", Page::new(b"news".to_vec()));
@@ -272,10 +275,14 @@ fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
         &origin.url(&numbered_package_path(1)),
         PROXY_LOGIN_HEADER,
     );
-    assert!(timed_out.status == 504 && String::from_utf8_lossy(&timed_out.body).contains("did not respond"), "{timed_out:?}");
+    assert!(
+        timed_out.status == 504 && String::from_utf8_lossy(&timed_out.body).contains("did not respond"),
+        "{timed_out:?}"
+    );
     let mut client = Connection::from_stream(connect_from(CLIENT_IP, listen));
     std::thread::scope(|scope| {
-        let request_thread = scope.spawn(|| get(&mut client, &origin.url(&numbered_package_path(1)), PROXY_LOGIN_HEADER));
+        let request_thread =
+            scope.spawn(|| get(&mut client, &origin.url(&numbered_package_path(1)), PROXY_LOGIN_HEADER));
         let _hanging = central.0.accept().unwrap();
         let (mut squid, _) = central.accept(&format!("GET {}", origin.url(&numbered_package_path(1))));
         squid.write_all(b"HTTP/1.1 504 Not cached\r\nContent-Length: 0\r\n\r\n").unwrap();
@@ -305,7 +312,8 @@ fn node_survives_a_squid_restart_and_doctor_reports_a_misconfigured_squid() {
     assert!(doctor().contains(&format!("{central} accepts this node")), "{}", doctor());
 
     squid.stop();
-    for (port, reason) in [("", "rejected the forwarded client address"), (" require-proxy-header", "without a response")]
+    for (port, reason) in
+        [("", "rejected the forwarded client address"), (" require-proxy-header", "without a response")]
     {
         squid.configure(&format!("http_port {central}{port}\nhttp_access allow all\n"));
         start_central_squid(&mut squid, central);

@@ -113,7 +113,10 @@ fn single_request_sends_the_given_user_agent_and_returns_the_status() {
             let (mut stream, _) = listener.accept().unwrap();
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let request_lines: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            assert!(request_lines[0].starts_with("GET /a?b ") && request_lines.contains(&"User-Agent: ZYpp 17".into()), "{request_lines:?}");
+            assert!(
+                request_lines[0].starts_with("GET /a?b ") && request_lines.contains(&"User-Agent: ZYpp 17".into()),
+                "{request_lines:?}"
+            );
             write!(stream, "HTTP/1.0 {status} Status\r\n\r\n").unwrap();
         }
     });

@@ -211,11 +211,15 @@ impl Transport for SimulatedTransport<'_> {
                 .push((self.now + round_trip, NetworkEvent::Connected(address, ConnectionInfo { local, round_trip }))),
         }
         let Some(target) = target else { return };
-        let respond = |server| self.simulation.response_body(server, target, self.client.nat_address.unwrap_or(local)).into_bytes();
+        let respond = |server| {
+            self.simulation.response_body(server, target, self.client.nat_address.unwrap_or(local)).into_bytes()
+        };
         let response = match server.behaviour {
             ServerBehaviour::Hangs => return,
             ServerBehaviour::Status(status) => Response { status, body: Vec::new() },
-            ServerBehaviour::RelaysTo(index) => Response { status: 200, body: respond(&self.simulation.servers[index]) },
+            ServerBehaviour::RelaysTo(index) => {
+                Response { status: 200, body: respond(&self.simulation.servers[index]) }
+            }
             _ => Response { status: 200, body: respond(server) },
         };
         self.events.push((self.now + 2 * round_trip, NetworkEvent::Finished(address, Ok(response))));

@@ -130,7 +130,9 @@ fn rewrite_hub_links_to_proxy(headers: &mut HeaderMap, hub_url: &str, proxy_url:
     for (name, value) in headers.iter_mut() {
         let rewritten = match value.to_str() {
             Ok(links) if name == LINK => links.replace(&format!("<{hub_url}"), &format!("<{proxy_url}")),
-            Ok(location) if name == LOCATION && location.starts_with(hub_url) => location.replacen(hub_url, proxy_url, 1),
+            Ok(location) if name == LOCATION && location.starts_with(hub_url) => {
+                location.replacen(hub_url, proxy_url, 1)
+            }
             _ => continue,
         };
         if let Ok(rewritten) = rewritten.parse() {

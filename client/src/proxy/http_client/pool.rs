@@ -91,7 +91,8 @@ mod tests {
             let (sender, _) = hyper::client::conn::http1::handshake(TokioIo::new(tokio::io::empty())).await.unwrap();
             PooledConnection::new(&url(number), sender, &pool).release();
         }
-        let is_reused = |number, used_after| pool.remove_newest_idle(&scheme_and_authority(&url(number)), used_after).is_some();
+        let is_reused =
+            |number, used_after| pool.remove_newest_idle(&scheme_and_authority(&url(number)), used_after).is_some();
         assert!(!is_reused(0, Duration::ZERO) && is_reused(1, Duration::ZERO));
         assert!(!is_reused(2, time_since_boot()));
     }

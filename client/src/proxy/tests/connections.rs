@@ -30,7 +30,10 @@ async fn browser_requests_and_post_requests_are_refused() {
     ] {
         assert_eq!(client.get("/-/health", &[header]).await.status, status, "{header:?}");
     }
-    assert_eq!(send_request(client.0.address(), Method::POST, "/v2/a/blobs/uploads/", &[], Bytes::new()).await.status, 405);
+    assert_eq!(
+        send_request(client.0.address(), Method::POST, "/v2/a/blobs/uploads/", &[], Bytes::new()).await.status,
+        405
+    );
 }
 
 #[tokio::test]

@@ -37,9 +37,14 @@ async fn registry_resolves_the_tag_and_the_node_serves_the_manifest() {
     let received = client.get(&podman_request_target(&mocks, MANIFEST_BY_TAG_PATH), &[]).await;
     received.assert_body_and_source(MANIFEST.as_bytes(), "node");
     assert_eq!(received.header("content-type"), "application/vnd.oci.image.manifest.v1+json");
-    let head_response =
-        send_request(client.0.address(), Method::HEAD, &podman_request_target(&mocks, MANIFEST_BY_TAG_PATH), &[], Bytes::new())
-            .await;
+    let head_response = send_request(
+        client.0.address(),
+        Method::HEAD,
+        &podman_request_target(&mocks, MANIFEST_BY_TAG_PATH),
+        &[],
+        Bytes::new(),
+    )
+    .await;
     assert_eq!(head_response.header("docker-content-digest"), digest.to_string());
     assert_eq!(head_response.header("content-length"), MANIFEST.len().to_string());
 
@@ -86,7 +91,8 @@ async fn private_image_missing_node_or_invalid_request_gets_404() {
     });
     assert_eq!(without_node.get("/v2/", &[]).await.status, 404);
     assert_eq!(without_node.get(&podman_request_target(&mocks, MANIFEST_BY_TAG_PATH), &[]).await.status, 404);
-    for invalid_target in ["/v2/a/manifests/1?ns=%00", "/v2/a/manifests/1?ns=a%0Ab", "/v2/a/manifests/%0A", "/v2/a/tags/list?ns=@"]
+    for invalid_target in
+        ["/v2/a/manifests/1?ns=%00", "/v2/a/manifests/1?ns=a%0Ab", "/v2/a/manifests/%0A", "/v2/a/tags/list?ns=@"]
     {
         assert_eq!(client.get(invalid_target, &[]).await.status, 404, "{invalid_target}");
     }

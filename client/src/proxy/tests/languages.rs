@@ -131,7 +131,8 @@ async fn conda_package_is_verified_against_the_whole_index_which_reloads_for_a_n
         mocks
             .node
             .set_replies(&by_digest_path_on_node(&mocks, &sha256(file.as_bytes()), &path), [Reply::ok(from_node)]);
-        client.get(&format!("/conda/{}{path}", mocks.origin.address), &[])
+        client
+            .get(&format!("/conda/{}{path}", mocks.origin.address), &[])
             .await
             .assert_body_and_source(file.as_bytes(), source);
     }

@@ -111,7 +111,12 @@ impl TestMachine {
     fn with_setup_run<T>(&self, requested_tools: &[&str], is_dry_run: bool, action: impl FnOnce(&SetupRun) -> T) -> T {
         let requested_tools: Vec<String> = requested_tools.iter().map(|name| (*name).to_owned()).collect();
         let inventory = InstalledFiles::parse(&self.file_list.borrow());
-        action(&SetupRun { machine: &self.machine(), inventory: &inventory, requested_tools: &requested_tools, is_dry_run })
+        action(&SetupRun {
+            machine: &self.machine(),
+            inventory: &inventory,
+            requested_tools: &requested_tools,
+            is_dry_run,
+        })
     }
 
     fn record_files_and_delete_journal(&self, report: SetupReport) -> SetupReport {

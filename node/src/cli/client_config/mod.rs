@@ -42,8 +42,7 @@ pub(super) struct ClientConfigArgs {
 
 /// Returns the clap parser for the name of a package manager.
 pub(super) fn package_manager_parser() -> impl TypedValueParser<Value = &'static PackageManagerInfo> {
-    let find =
-        |name: String| package_managers().find(|it| it.name == name).ok_or("unsupported package manager");
+    let find = |name: String| package_managers().find(|it| it.name == name).ok_or("unsupported package manager");
     PossibleValuesParser::new(package_managers().map(|it| it.name)).try_map(find)
 }
 
@@ -120,7 +119,8 @@ fn setup_script_command(
 /// Normalises a node address to `HOST:PORT`. The address is later written to package manager configuration files, so
 /// only characters that need no escaping in any of those files are accepted.
 fn normalise_node_address(text: &str) -> Result<String, String> {
-    let invalid = |reason: &str| Err(format!("--node {text}: {reason}; expected HOST:PORT, such as lab1.example.org:3142"));
+    let invalid =
+        |reason: &str| Err(format!("--node {text}: {reason}; expected HOST:PORT, such as lab1.example.org:3142"));
     let name = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)) {
         return invalid("not a valid host name");

@@ -484,7 +484,9 @@ mod tests {
         let environment =
             ProcessEnvironment { variables: Default::default(), is_root: false, host: "h".into(), root: "/x".into() };
         let settings = settings.iter().map(|(key, value)| ("--set".into(), (*key).into(), (*value).into())).collect();
-        config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment).unwrap().config
+        config::load(&CommandLineOverrides { settings, ..CommandLineOverrides::default() }, &environment)
+            .unwrap()
+            .config
     }
 
     #[test]

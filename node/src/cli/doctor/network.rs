@@ -154,9 +154,12 @@ mod tests {
     fn firewall_warning_lists_required_ports() {
         let listen = "[::]:3142".parse().unwrap();
         assert_eq!(firewall_finding(DetectedFirewall::None, listen, None).verdict, Verdict::Ok);
-        for firewall in
-            [DetectedFirewall::Firewalld, DetectedFirewall::Ufw, DetectedFirewall::DropByDefault, DetectedFirewall::Unreadable]
-        {
+        for firewall in [
+            DetectedFirewall::Firewalld,
+            DetectedFirewall::Ufw,
+            DetectedFirewall::DropByDefault,
+            DetectedFirewall::Unreadable,
+        ] {
             let finding = firewall_finding(firewall, listen, Some("[::]:3128".parse().unwrap()));
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
             assert!(finding.found.contains("3142/tcp") && finding.found.contains("3142/udp"), "{finding:?}");

@@ -89,7 +89,8 @@ mod tests {
             [Verdict::Ok]
         );
         let other_site_node = |site: &str, name: &str| NodeOfOtherSite { site: site.into(), name: name.into() };
-        status.site.neighbours = vec![other_site_node("a", "srv3"), other_site_node("a", "srv2"), other_site_node("b", "srv9")];
+        status.site.neighbours =
+            vec![other_site_node("a", "srv3"), other_site_node("a", "srv2"), other_site_node("b", "srv9")];
         let alone = format_findings(&health_findings(&status, &Health::default()));
         assert!(
             alone.contains("another site was found (srv2 and 1 more). To join it, run `imirror site show` there"),

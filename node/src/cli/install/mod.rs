@@ -135,7 +135,8 @@ pub(super) fn install(
     }
     let token = options.join.as_deref().map(site::read_token).transpose()?;
     let loaded = load()?;
-    let (user_node, skipped_user) = choose_node_to_take_over(options, loaded.config.state_dir.join("node.key").exists())?;
+    let (user_node, skipped_user) =
+        choose_node_to_take_over(options, loaded.config.state_dir.join("node.key").exists())?;
     if !is_service_active() {
         takeover::stop_node_started_by_root(&loaded.config.socket)?;
     }
@@ -172,8 +173,11 @@ pub(super) fn install(
         Ok(was_restarted) => {
             let unchanged =
                 (!was_restarted).then(|| "The node already runs this binary, so it was not restarted.\n".into());
-            let notes =
-                [unchanged, takeover.map(Takeover::commit), skipped_user.map(|user| options.takeover_hint(&user) + "\n")];
+            let notes = [
+                unchanged,
+                takeover.map(Takeover::commit),
+                skipped_user.map(|user| options.takeover_hint(&user) + "\n"),
+            ];
             Ok(installation_summary(&load()?, token.as_ref(), &notes.into_iter().flatten().collect::<String>()))
         }
         Err(error) => {

@@ -90,24 +90,28 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &ViewState, now: Timestamp, the
         _ => 3,
     };
     let chart_height = if rows_of_bars == 0 { 0 } else { 1 + rows_of_bars * CHART_ROW_LABELS_AND_COLOURS.len() as u16 };
-    let [header_area, problem_area, statistics_area, chart_area, tabs_area, panels_area, detail, footer_area] = Layout::vertical([
-        Constraint::Length(1),
-        Constraint::Length(u16::try_from(problems.len()).unwrap_or(u16::MAX)),
-        Constraint::Length(3),
-        Constraint::Length(chart_height),
-        Constraint::Length(1),
-        Constraint::Min(3),
-        Constraint::Length(1),
-        Constraint::Length(1),
-    ])
-    .areas(area);
+    let [header_area, problem_area, statistics_area, chart_area, tabs_area, panels_area, detail, footer_area] =
+        Layout::vertical([
+            Constraint::Length(1),
+            Constraint::Length(u16::try_from(problems.len()).unwrap_or(u16::MAX)),
+            Constraint::Length(3),
+            Constraint::Length(chart_height),
+            Constraint::Length(1),
+            Constraint::Min(3),
+            Constraint::Length(1),
+            Constraint::Length(1),
+        ])
+        .areas(area);
     let lines: Vec<Line<'_>> =
         problems.into_iter().map(|line| Line::styled(line, theme.severity_style(Severity::Bad).patch(BOLD))).collect();
     frame.render_widget(Paragraph::new(lines), problem_area);
     frame.render_widget(header_line(model, now, theme), header_area);
     frame.render_widget(Line::styled(KEY_HINTS, DIM), footer_area);
     if let Some(snapshot) = &model.latest {
-        frame.render_widget(Paragraph::new(summary_statistics_lines(snapshot, usize::from(area.width))), statistics_area);
+        frame.render_widget(
+            Paragraph::new(summary_statistics_lines(snapshot, usize::from(area.width))),
+            statistics_area,
+        );
         draw_chart(frame, chart_area, snapshot, model.chart_time_span(), theme);
         frame.render_widget(panel_tabs_line(model, snapshot), tabs_area);
         draw_panels(frame, panels_area, detail, model, snapshot, now, theme);
@@ -138,7 +142,8 @@ fn problem_lines(model: &ViewState, now: Timestamp) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some((since, reason)) = &model.outage {
         let stale_note = if model.latest.is_some() { "the data below is out of date; " } else { "" };
-        lines.push(format!("NO RESPONSE for {}; {stale_note}retrying every second", format_duration(now.since(*since))));
+        lines
+            .push(format!("NO RESPONSE for {}; {stale_note}retrying every second", format_duration(now.since(*since))));
         lines.push(reason.clone());
     }
     if let Some(snapshot) = &model.latest {
@@ -184,7 +189,10 @@ fn summary_statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line
         let text = truncate(text, value_width.saturating_sub(usize::from(column == 0)));
         vec![Span::styled(format!("{name:<13}"), DIM), Span::raw(format!("{text:<value_width$}"))]
     };
-    statistics.chunks(2).map(|pair| pair.iter().enumerate().flat_map(statistic_cell).collect::<Vec<_>>().into()).collect()
+    statistics
+        .chunks(2)
+        .map(|pair| pair.iter().enumerate().flat_map(statistic_cell).collect::<Vec<_>>().into())
+        .collect()
 }
 
 /// The label and colour of each row of the traffic chart, from top to bottom: data from upstream first, then data
@@ -197,7 +205,13 @@ const CHART_ROW_LABELS_AND_COLOURS: [(&str, Color); 4] =
 const CHART_LABEL_WIDTH: u16 = 10;
 const CHART_RATE_WIDTH: u16 = 13;
 
-fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, selected_span: ChartTimeSpan, theme: Theme) {
+fn draw_chart(
+    frame: &mut Frame<'_>,
+    area: Rect,
+    snapshot: &StatusSnapshot,
+    selected_span: ChartTimeSpan,
+    theme: Theme,
+) {
     if area.height == 0 {
         return;
     }
@@ -235,8 +249,11 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &StatusSnapshot, sele
         // invisible next to the traffic served from memory.
         let samples = resample_rates(rates, usize::from(bars.width));
         let peak_sample = samples.iter().flatten().max().copied().unwrap_or(0).max(1);
-        let sparkline =
-            Sparkline::default().data(&samples).max(peak_sample).bar_set(theme.chart_bar_symbols()).absent_value_symbol(" ");
+        let sparkline = Sparkline::default()
+            .data(&samples)
+            .max(peak_sample)
+            .bar_set(theme.chart_bar_symbols())
+            .absent_value_symbol(" ");
         frame.render_widget(sparkline.style(theme.foreground_style(colour)), bars);
     }
 }
@@ -332,7 +349,8 @@ fn draw_table(
     let mut lines = vec![Line::styled(column_titles(table, &widths, state.sort, state.is_reversed), DIM)];
     let visible_rows = usize::from(area.height.saturating_sub(1));
     // Scroll so that the selected row is visible, and centred where possible.
-    let first = selected.unwrap_or(0).saturating_sub(visible_rows / 2).min(table.rows.len().saturating_sub(visible_rows));
+    let first =
+        selected.unwrap_or(0).saturating_sub(visible_rows / 2).min(table.rows.len().saturating_sub(visible_rows));
     for (i, line) in table.rows.iter().enumerate().skip(first).take(visible_rows) {
         let cells = line.cells.iter().zip(table.columns).zip(&widths);
         let cells: Vec<String> =

@@ -268,7 +268,8 @@ impl Drop for MdnsDaemon {
 fn build_service_record(announcement: &MdnsAnnouncement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
     let (id, site) = (announcement.node.to_string(), announcement.site.to_string());
     let host = format!("{id}.local.");
-    let txt_properties = [("id", id.as_str()), ("v", TXT_RECORD_VERSION), ("site", site.as_str()), ("name", announcement.name.as_str())];
+    let txt_properties =
+        [("id", id.as_str()), ("v", TXT_RECORD_VERSION), ("site", site.as_str()), ("name", announcement.name.as_str())];
     let txt_properties = if kind == NODE_SERVICE_TYPE { &txt_properties[..] } else { &[] };
     let (ip, is_wildcard) = (announcement.listen.ip(), announcement.listen.ip().is_unspecified());
     let addresses: &[IpAddr] = if is_wildcard { &[] } else { &[ip] };
@@ -367,7 +368,9 @@ mod tests {
     /// Builds the mDNS record that another node would receive for `announcement`. Each item of `addresses` is an
     /// IP address with the name and the index of its network interface.
     fn resolved_service(announcement: MdnsAnnouncement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
-        let mut service = build_service_record(&announcement, NODE_SERVICE_TYPE, announcement.listen.port()).unwrap().as_resolved_service();
+        let mut service = build_service_record(&announcement, NODE_SERVICE_TYPE, announcement.listen.port())
+            .unwrap()
+            .as_resolved_service();
         let scoped = |(ip, link, index): &(&str, &str, u32)| {
             ScopedIp::from(&super::super::tests::fake_interface(link, *index, ip))
         };
@@ -424,7 +427,11 @@ mod tests {
             "an announcement from another site"
         );
         let port = MdnsAnnouncement { listen: "[::]:0".parse().unwrap(), ..example_announcement(OTHER_NODE_ID, 1) };
-        assert_eq!(discovered_addresses(&resolved_service(port, &addresses)), [""; 0], "an announcement without a port");
+        assert_eq!(
+            discovered_addresses(&resolved_service(port, &addresses)),
+            [""; 0],
+            "an announcement without a port"
+        );
         let bare = ServiceInfo::new(NODE_SERVICE_TYPE, "x", "x.local.", "", 3142, None).unwrap();
         let mut bare = bare.as_resolved_service();
         bare.addresses = resolved_service(example_announcement(OTHER_NODE_ID, 1), &addresses).addresses;
@@ -445,8 +452,11 @@ mod tests {
         let nodes = build_service_record(&own, NODE_SERVICE_TYPE, 3142).unwrap();
         assert_eq!(nodes.get_fullname(), format!("{OWN_NODE_ID}.{NODE_SERVICE_TYPE}"));
         assert_eq!(nodes.get_hostname(), format!("{OWN_NODE_ID}.local."));
-        let txt_properties: Vec<String> =
-            nodes.get_properties().iter().map(|txt_property| format!("{}={}", txt_property.key(), txt_property.val_str())).collect();
+        let txt_properties: Vec<String> = nodes
+            .get_properties()
+            .iter()
+            .map(|txt_property| format!("{}={}", txt_property.key(), txt_property.val_str()))
+            .collect();
         assert_eq!(
             txt_properties,
             [format!("id={OWN_NODE_ID}"), "v=1".into(), format!("site={}", own.site), "name=srv1".into()]

@@ -121,8 +121,12 @@ impl Discovery {
         let own = addresses.clone();
         let other_site_nodes = OtherSiteNodes::default();
         let other_site_nodes_for_mdns = other_site_nodes.clone();
-        let mdns =
-            options.mdns.then(|| tasks::spawn("mdns", mdns::announce_and_browse(announcement, own, discovered, other_site_nodes_for_mdns, leaving_receiver)));
+        let mdns = options.mdns.then(|| {
+            tasks::spawn(
+                "mdns",
+                mdns::announce_and_browse(announcement, own, discovered, other_site_nodes_for_mdns, leaving_receiver),
+            )
+        });
         (Self { member_addresses, addresses, leaving, other_site_nodes, mdns, tasks }, candidates)
     }
 

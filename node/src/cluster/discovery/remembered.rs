@@ -70,7 +70,8 @@ fn merge_with_saved_addresses(
     saved: &[SavedAddress],
 ) -> Vec<SavedAddress> {
     let connected = &connected[..connected.len().min(SAVED_PEER_ADDRESSES_MAX)];
-    let has_left = |address: &SocketAddr, before: bool| !connected.contains(address) && (before || left.contains(address));
+    let has_left =
+        |address: &SocketAddr, before: bool| !connected.contains(address) && (before || left.contains(address));
     let before = saved.iter().map(|(address, before)| (*address, has_left(address, *before)));
     if connected.iter().all(|address| saved.iter().any(|(saved, _)| saved == address)) {
         return before.collect();
@@ -146,7 +147,10 @@ mod tests {
     #[test]
     fn node_stays_marked_as_shut_down_until_it_reconnects() {
         let [connected, left] = [example_addresses(1..2), example_addresses(2..3)];
-        let members = |connected: &[SocketAddr], left: &[SocketAddr]| MemberAddresses { connected: connected.into(), left: left.into() };
+        let members = |connected: &[SocketAddr], left: &[SocketAddr]| MemberAddresses {
+            connected: connected.into(),
+            left: left.into(),
+        };
         let mut merged = merge_with_saved_addresses(&members(&connected, &left), &example_saved_addresses(1..3));
         assert_eq!(merged, [(connected[0], false), (left[0], true)]);
         merged = merge_with_saved_addresses(&members(&[], &[]), &merged);

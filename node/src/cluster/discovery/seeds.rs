@@ -19,7 +19,11 @@ const ADDRESSES_PER_SEED_MAX: usize = 16;
 
 /// Periodically resolves one configured seed node and sends its addresses to `discovered`, until `discovered` is
 /// closed. A resolution failure is logged once per outage.
-pub(super) async fn resolve_seed_periodically(seed: String, own_port: u16, discovered: mpsc::Sender<DiscoveredAddress>) {
+pub(super) async fn resolve_seed_periodically(
+    seed: String,
+    own_port: u16,
+    discovered: mpsc::Sender<DiscoveredAddress>,
+) {
     let Some((host, port)) = units::parse_seed_address(&seed) else {
         // This should not happen, because seeds are validated when the configuration is loaded.
         tracing::warn!(seed, "ignoring an entry of `[site] seeds` that is not a valid host and port");

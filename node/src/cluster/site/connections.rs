@@ -208,9 +208,13 @@ impl Site {
             last_peer_addresses.clear();
         }
         last_peer_addresses.extend(&connected);
-        let left: Vec<SocketAddr> =
-            last_peer_addresses.iter().filter(|(node, _)| self.has_announced_shutdown(**node)).map(|(_, address)| *address).collect();
-        if let Some(discovery) = self.0.lock_discovery().as_ref().filter(|_| !(connected.is_empty() && left.is_empty())) {
+        let left: Vec<SocketAddr> = last_peer_addresses
+            .iter()
+            .filter(|(node, _)| self.has_announced_shutdown(**node))
+            .map(|(_, address)| *address)
+            .collect();
+        if let Some(discovery) = self.0.lock_discovery().as_ref().filter(|_| !(connected.is_empty() && left.is_empty()))
+        {
             discovery.save_member_addresses(connected.into_values().collect(), left);
         }
     }

@@ -127,7 +127,9 @@ impl Site {
 impl SiteInner {
     pub(super) fn record_last_requested_package_key(&self, name: &Arc<str>, key: Key) {
         let mut latest_package_keys = self.lock_latest_package_objects();
-        if latest_package_keys.insert(name.clone(), key).is_none() && latest_package_keys.len() > SAVED_PACKAGE_COUNTS_MAX * 2 {
+        if latest_package_keys.insert(name.clone(), key).is_none()
+            && latest_package_keys.len() > SAVED_PACKAGE_COUNTS_MAX * 2
+        {
             let names = self.lock_state().cluster.popular_package_names(SAVED_PACKAGE_COUNTS_MAX);
             let popular: BTreeSet<&str> = names.iter().map(|(name, _)| name.as_str()).collect();
             latest_package_keys.retain(|name, _| popular.contains(&**name));

@@ -271,7 +271,8 @@ async fn invalid_certificate_is_refused_counted_and_logged_once() {
     let mut refused = 0;
     for (issuer, expired) in [(1, true), (2, false)] {
         // The peer accepts the node's certificate, but the node must reject the peer's.
-        let invalid_identity = Identity::with_certificate_issued_by(&example_site_token(1), &example_site_token(issuer), expired);
+        let invalid_identity =
+            Identity::with_certificate_issued_by(&example_site_token(1), &example_site_token(issuer), expired);
         let address = random_loopback_address();
         let endpoint = endpoint::open_quic_endpoint(&invalid_identity, address, &Arc::default()).unwrap();
         let mut warnings = BTreeMap::new();
@@ -551,7 +552,8 @@ fn download_proceeds_when_the_node_that_grants_leases_is_frozen() {
         let lease = with_timeout(b.node.site.request_download_lease(&leased_key, None, Default::default())).await;
         assert!(matches!(lease, DownloadLeaseOutcome::Granted(_)), "{lease:?}");
         let site = a.site.clone();
-        let second = runtime.spawn(async move { site.request_download_lease(&leased_key, None, Default::default()).await });
+        let second =
+            runtime.spawn(async move { site.request_download_lease(&leased_key, None, Default::default()).await });
         let second = with_timeout(second).await.unwrap();
         assert!(
             matches!(second, DownloadLeaseOutcome::Follow(peer) if peer == b.node.site.own_node_id()),
@@ -567,9 +569,12 @@ fn download_proceeds_when_the_node_that_grants_leases_is_frozen() {
                 with_timeout(a.site.request_download_lease(&KeyHash([number; 16]), None, Default::default())).await;
             assert!(matches!(outcome, DownloadLeaseOutcome::Granted(_)), "{outcome:?}");
         }
-        let outcome =
-            with_timeout(a.site.request_download_lease(&leased_key, Some(b.node.site.own_node_id()), Default::default()))
-                .await;
+        let outcome = with_timeout(a.site.request_download_lease(
+            &leased_key,
+            Some(b.node.site.own_node_id()),
+            Default::default(),
+        ))
+        .await;
         assert!(matches!(outcome, DownloadLeaseOutcome::Granted(_)), "{outcome:?}");
         assert!(a.site.0.lock_state().lease_requests.is_empty());
     });

@@ -232,7 +232,7 @@ async fn transfer_resumes_at_any_block_if_block_hashes_are_known() {
         .concat();
         let from = (block * HASH_BLOCK_LEN) as u64 + 1;
         let request = object_request(
-            KnownContentHashes::GroupList(first.block_hashes().clone()),
+            KnownContentHashes::BlockHashes(first.block_hashes().clone()),
             std::slice::from_ref(&(from..u64::MAX)),
         );
         let (pieces, end) = run_transfer(&rest, &request).await;
@@ -244,7 +244,8 @@ async fn transfer_resumes_at_any_block_if_block_hashes_are_known() {
 async fn missing_object_and_busy_peer_are_distinguished_and_unknown_frames_skipped() {
     let unknown_frame = [99, 2, 0, 0];
     for (response, busy) in [(ResponseFrame::NotHere, false), (ResponseFrame::Busy, true)] {
-        let (local_end, _peer_end) = stream_with_peer_bytes(&[&unknown_frame[..], &encode_frame(&response)].concat()).await;
+        let (local_end, _peer_end) =
+            stream_with_peer_bytes(&[&unknown_frame[..], &encode_frame(&response)].concat()).await;
         let peer_response = send_object_request(
             PEER_ID,
             local_end,
@@ -253,7 +254,10 @@ async fn missing_object_and_busy_peer_are_distinguished_and_unknown_frames_skipp
         )
         .await
         .unwrap();
-        assert_eq!((matches!(peer_response, PeerResponse::Busy), matches!(peer_response, PeerResponse::NotHere)), (busy, !busy));
+        assert_eq!(
+            (matches!(peer_response, PeerResponse::Busy), matches!(peer_response, PeerResponse::NotHere)),
+            (busy, !busy)
+        );
     }
     let (_, end) =
         run_transfer(&encode_frame(&ResponseFrame::Interrupted), &object_request(KnownContentHashes::Nothing, &[]))
@@ -270,7 +274,8 @@ async fn stall_at_any_point_times_out() {
         let timeout = TransferTimeouts { first_byte: Duration::from_secs(5), stall: Duration::from_secs(3) };
         let transfer = async {
             let PeerResponse::Finished(mut complete) =
-                send_object_request(PEER_ID, local_end, &object_request(KnownContentHashes::Nothing, &[]), timeout).await?
+                send_object_request(PEER_ID, local_end, &object_request(KnownContentHashes::Nothing, &[]), timeout)
+                    .await?
             else {
                 panic!("expected a finished object")
             };

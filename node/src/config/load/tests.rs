@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::{AccessLog, CacheSize, ClientNetwork, FreshnessWindow, NonRepositoryContentPolicy};
+use crate::config::{AccessLogFormat, CacheSize, ClientNetwork, FreshnessWindow, NonRepositoryContentPolicy};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -161,7 +161,7 @@ access = "json"
         (FreshnessWindow::Immutable, NonRepositoryContentPolicy::Pass)
     );
     assert_eq!((config.helper.window, config.icp.listen.unwrap().port()), (Some((60, 360)), 3130));
-    assert_eq!(config.log.access, AccessLog::Json);
+    assert_eq!(config.log.access, AccessLogFormat::Json);
     assert_eq!(config.site.token.as_ref().unwrap().to_text(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
     assert!(!format!("{loaded:?}").contains("or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72"), "secrets are not shown");
     for key in keys::all_keys() {
@@ -291,7 +291,7 @@ fn flags_override_variables_which_override_files() {
     )
     .unwrap();
     let config = &loaded.config;
-    assert_eq!((config.name.as_str(), config.listen.port(), config.log.access), ("c", 4, AccessLog::Json));
+    assert_eq!((config.name.as_str(), config.listen.port(), config.log.access), ("c", 4, AccessLogFormat::Json));
     assert_eq!(config.clients.connect_ports, [443, 80]);
     assert_eq!(machine.strip_temp_dir_prefix(&setting_origin(&loaded, "name")), "etc/imirror/conf.d/20-b.toml:1");
     assert_eq!(setting_origin(&loaded, "listen"), "flag --listen");

@@ -51,7 +51,8 @@ impl Components {
         if name.is_empty() || name.len() > SEARCH_NAME_LEN_MAX {
             return Err(Fault::bad_request("specify a package name, a file name or a URL"));
         }
-        let (local, peer_histories) = tokio::join!(self.request_histories_matching(name), self.peer_file_histories(name));
+        let (local, peer_histories) =
+            tokio::join!(self.request_histories_matching(name), self.peer_file_histories(name));
         let mut files = merge_histories(local?, peer_histories);
         // A node that has no file with exactly this name reports files whose names contain it. Drop those partial
         // matches if another node has an exact match.

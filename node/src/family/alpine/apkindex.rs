@@ -14,7 +14,10 @@ use crate::family::tar;
 /// commands.
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 
-pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(
+    input: impl BufRead,
+    on_package: &mut dyn FnMut(Package) -> io::Result<()>,
+) -> io::Result<()> {
     let mut has_index = false;
     tar::for_each_file(input, |path, content| {
         if path != "APKINDEX" {
@@ -36,7 +39,10 @@ struct PartialPackage {
     relations: UnparsedRelations,
 }
 
-fn parse_apkindex_text(content: &mut dyn BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+fn parse_apkindex_text(
+    content: &mut dyn BufRead,
+    on_package: &mut dyn FnMut(Package) -> io::Result<()>,
+) -> io::Result<()> {
     let (mut line, mut line_number) = (Vec::new(), 0u64);
     let mut package = PartialPackage::default();
     loop {

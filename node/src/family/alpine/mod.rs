@@ -54,8 +54,9 @@ impl DistributionRules for AlpineRules {
     /// Recognises netboot files such as `releases/x86_64/netboot-3.20.3/vmlinuz-lts`, and the `modloop-*` kernel module
     /// images.
     fn recognise_installer_file(&self, url_path: &UrlPath<'_>) -> Option<InstallerFile> {
-        let is_tree =
-            |window: &[&str]| window[0] == "releases" && is_architecture_name(window[1]) && is_netboot_dir_name(window[2]);
+        let is_tree = |window: &[&str]| {
+            window[0] == "releases" && is_architecture_name(window[1]) && is_netboot_dir_name(window[2])
+        };
         let is_netboot = url_path.dirs().collect::<Vec<_>>().windows(3).any(is_tree);
         let is_modules =
             url_path.name.strip_prefix("modloop-").is_some_and(|flavor| is_alphanumeric_or_any_of(flavor, "-"));

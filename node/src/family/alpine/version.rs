@@ -171,8 +171,12 @@ mod tests {
     #[test]
     fn tilde_bound_matches_versions_with_that_prefix() {
         let matches_prefix = |version, prefix| satisfies_constraint(Some(version), BeginsWith, prefix);
-        assert!(matches_prefix("1.2.3-r0", "1.2") && matches_prefix("1.2-r1", "1.2-r1") && matches_prefix("3.12.1_p1", "3"));
-        assert!(!matches_prefix("1.20", "1.2") && !matches_prefix("1.2", "1.2.0") && !matches_prefix("1.2-r11", "1.2-r1"));
+        assert!(
+            matches_prefix("1.2.3-r0", "1.2") && matches_prefix("1.2-r1", "1.2-r1") && matches_prefix("3.12.1_p1", "3")
+        );
+        assert!(
+            !matches_prefix("1.20", "1.2") && !matches_prefix("1.2", "1.2.0") && !matches_prefix("1.2-r11", "1.2-r1")
+        );
         assert!(satisfies_constraint(Some("1.2-r3"), Greater, "1.2"));
     }
 }

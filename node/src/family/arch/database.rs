@@ -12,7 +12,10 @@ use crate::family::tar;
 /// Maximum size of one package's `desc` file, in bytes.
 const DESC_FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(
+    input: impl BufRead,
+    on_package: &mut dyn FnMut(Package) -> io::Result<()>,
+) -> io::Result<()> {
     let mut bytes = Vec::new();
     tar::for_each_file(input, |path, content| {
         if !path.ends_with("/desc") {

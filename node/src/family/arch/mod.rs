@@ -63,7 +63,9 @@ impl DistributionRules for ArchRules {
         let (name, dirs) = (url_path.name.as_ref(), url_path.dirs().collect::<Vec<_>>());
         let is_rootfs = || name.starts_with("airootfs.");
         match &*dirs {
-            [.., "arch", "boot"] => stem_before_suffix(name, "-ucode.img").map(|_| InstallerFile { checksum_file: None }),
+            [.., "arch", "boot"] => {
+                stem_before_suffix(name, "-ucode.img").map(|_| InstallerFile { checksum_file: None })
+            }
             [.., "arch", "boot", arch] if is_architecture_name(arch) => Some(InstallerFile { checksum_file: None }),
             [.., "arch", arch] if is_architecture_name(arch) && is_rootfs() => {
                 Some(InstallerFile { checksum_file: Some(("airootfs.sha512", 0)) })

@@ -20,8 +20,8 @@ impl MetadataFormat for DebRules {
         let packages_dir = dir.rfind("/dists/").map(|at| &dir[..at]);
         // `dists/SUITE/main/binary-amd64/Release` is not top-level metadata. It only describes the package index in the
         // same directory.
-        let is_component_release =
-            packages_dir.is_some() && dir.rsplit('/').next().is_some_and(|it| it.starts_with("binary-") || it == "source");
+        let is_component_release = packages_dir.is_some()
+            && dir.rsplit('/').next().is_some_and(|it| it.starts_with("binary-") || it == "source");
         (matches!(name, "InRelease" | "Release") && !is_component_release)
             .then_some(RepositoryDirs { files: dir, packages: packages_dir.unwrap_or(dir) })
     }
@@ -118,7 +118,8 @@ impl MetadataFormat for DebRules {
 
     fn is_index_used_by_arch(&self, machine: &str, path: &str) -> bool {
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let is_for_other_arch = dir.rsplit_once("/binary-").is_some_and(|(_, index_arch)| index_arch != machine && index_arch != "all");
+        let is_for_other_arch =
+            dir.rsplit_once("/binary-").is_some_and(|(_, index_arch)| index_arch != machine && index_arch != "all");
         !is_for_other_arch && !name.starts_with("Sources") && !dir.contains("/debian-installer/")
     }
 

@@ -36,7 +36,8 @@ impl FamilyRules for DebRules {
             return parse_by_hash_digest(&url_path.parent, &url_path.name)
                 .map(|digest| (ContentClass::ImmutableMetadata, Some(digest)));
         }
-        let is_package = BINARY_PACKAGE_EXTENSIONS.iter().any(|suffix| stem_before_suffix(&url_path.name, suffix).is_some());
+        let is_package =
+            BINARY_PACKAGE_EXTENSIONS.iter().any(|suffix| stem_before_suffix(&url_path.name, suffix).is_some());
         if is_package || is_source_package_file(url_path) {
             return Some((ContentClass::Package, None));
         }
@@ -220,6 +221,7 @@ fn is_appstream_file(stem: &str) -> bool {
 
 /// Recognises pdiff files such as `Index`, `2024-01-31-2013.12.gz` and `T-2024-01-31-2013.12-F-2024-01-25-0205.10.gz`.
 fn is_pdiff_file(name: &str) -> bool {
-    let is_dated = |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_alphanumeric_or_any_of(stem, "-.");
+    let is_dated =
+        |stem: &str| stem.trim_start_matches("T-").starts_with("20") && is_alphanumeric_or_any_of(stem, "-.");
     name == "Index" || stem_before_suffix(name, ".gz").is_some_and(is_dated)
 }

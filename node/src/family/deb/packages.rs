@@ -48,7 +48,10 @@ const PARSED_FIELD_NAMES: [&str; 18] = [
     "files",
 ];
 
-pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(
+    input: impl BufRead,
+    on_package: &mut dyn FnMut(Package) -> io::Result<()>,
+) -> io::Result<()> {
     for_each_paragraph(input, &PARSED_FIELD_NAMES, |fields| match (fields.get("filename"), fields.get("directory")) {
         (Some(path), _) => read_binary_package(fields, path, on_package),
         (None, Some(dir)) => read_source_package(fields, dir, on_package),
@@ -177,23 +180,25 @@ pub(super) fn for_each_paragraph(
                     )));
                 }
                 value.push('\n');
-                value.push_str(
-                    std::str::from_utf8(rest)
-                        .map_err(|_| invalid_data_error(format!("line {line_number} of the metadata file is not UTF-8")))?,
-                );
+                value.push_str(std::str::from_utf8(rest).map_err(|_| {
+                    invalid_data_error(format!("line {line_number} of the metadata file is not UTF-8"))
+                })?);
             }
             _ => {
                 let colon =
                     text.iter().position(|b| *b == b':').filter(|colon| (1..INDEX_VALUE_BYTES_MAX).contains(colon));
                 let colon = colon.ok_or_else(|| {
-                    invalid_data_error(format!("line {line_number} of the metadata file is not of the form `Field: value`"))
+                    invalid_data_error(format!(
+                        "line {line_number} of the metadata file is not of the form `Field: value`"
+                    ))
                 })?;
                 let (name, value) = (&text[..colon], text[colon + 1..].trim_ascii());
                 is_in_paragraph = true;
                 current = field_names.iter().position(|candidate| name.eq_ignore_ascii_case(candidate.as_bytes()));
                 if let Some(index) = current {
-                    let value = std::str::from_utf8(value)
-                        .map_err(|_| invalid_data_error(format!("line {line_number} of the metadata file is not UTF-8")))?;
+                    let value = std::str::from_utf8(value).map_err(|_| {
+                        invalid_data_error(format!("line {line_number} of the metadata file is not UTF-8"))
+                    })?;
                     fields.values[index] = Some(value.to_owned());
                 }
             }

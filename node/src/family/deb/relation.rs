@@ -3,7 +3,8 @@
 use crate::family::relation::{Dependency, Requirement, VersionOperator};
 
 pub(super) fn parse_dependencies(text: &str) -> Vec<Dependency<'_>> {
-    let parse_alternatives = |text| -> Vec<Requirement<'_>> { str::split(text, '|').filter_map(parse_relation).collect() };
+    let parse_alternatives =
+        |text| -> Vec<Requirement<'_>> { str::split(text, '|').filter_map(parse_relation).collect() };
     let dependencies = text.split(',').map(|text| Dependency { any_of: parse_alternatives(text), is_optional: false });
     dependencies.filter(|dependency| !dependency.any_of.is_empty()).collect()
 }

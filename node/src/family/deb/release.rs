@@ -23,13 +23,18 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
             paragraph_count += 1;
             listing.published = listing.published.or_else(|| parse_date(fields.get("date")?));
             listing.by_hash |= fields.get("acquire-by-hash").is_some_and(|value| value.eq_ignore_ascii_case("yes"));
-            let Some((files, algorithm)) = DIGEST_FIELDS.iter().find_map(|(name, algorithm)| Some((fields.get(name)?, *algorithm))) else {
+            let Some((files, algorithm)) =
+                DIGEST_FIELDS.iter().find_map(|(name, algorithm)| Some((fields.get(name)?, *algorithm)))
+            else {
                 return Ok(());
             };
             for line in files.lines().filter(|line| !line.trim().is_empty()) {
                 let mut words = line.split_ascii_whitespace();
                 let checksum = words.next().zip(words.next()).and_then(|(digest, size)| {
-                    Some(ExpectedChecksum { digest: Digest::from_hex(algorithm, digest)?, size: Some(size.parse().ok()?) })
+                    Some(ExpectedChecksum {
+                        digest: Digest::from_hex(algorithm, digest)?,
+                        size: Some(size.parse().ok()?),
+                    })
                 });
                 let (Some(checksum), Some(path)) = (checksum, words.next()) else {
                     return Err(invalid_data_error(format!(

@@ -67,7 +67,8 @@ fn parse_bsd_line(line: &str) -> Option<(Digest, &str)> {
 fn add_file_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::Result<()> {
     let path = normalise_safe_path(path)?;
     let classification = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify_url(&url));
-    let is_package_or_metadata = classification.is_ok_and(|classification| classification.class.is_repository_content() && !classification.is_installer);
+    let is_package_or_metadata = classification
+        .is_ok_and(|classification| classification.class.is_repository_content() && !classification.is_installer);
     // A file can be listed with several digests. Keep the first digest whose algorithm is stronger than MD5 and SHA-1.
     let has_strong_digest = files.get(&path).is_some_and(|known| known.digest.content_cache_key().is_some());
     if !is_package_or_metadata && !has_strong_digest {

@@ -55,7 +55,9 @@ pub(super) fn is_checksum_file(url_path: &UrlPath<'_>) -> bool {
 /// Recognises the optional detached signature of an image or a checksum file.
 pub(super) fn is_image_or_checksum_signature(url_path: &UrlPath<'_>) -> bool {
     let suffixes = [".asc", ".gpg", ".sig", ".sign"];
-    let Some(signed) = suffixes.iter().find_map(|suffix| stem_before_suffix(&url_path.name, suffix)) else { return false };
+    let Some(signed) = suffixes.iter().find_map(|suffix| stem_before_suffix(&url_path.name, suffix)) else {
+        return false;
+    };
     is_distribution_image(signed) || is_checksum_file(&url_path.with_file_name(signed))
 }
 
@@ -83,8 +85,9 @@ fn is_distribution_image(name: &str) -> bool {
 fn contains_architecture_name(name: &str) -> bool {
     let is_boundary = |neighbour: Option<char>| neighbour.is_none_or(|c| !c.is_ascii_alphanumeric());
     let occurs_as_word = |arch: &&str| {
-        name.match_indices(*arch)
-            .any(|(at, _)| is_boundary(name[..at].chars().next_back()) && is_boundary(name[at + arch.len()..].chars().next()))
+        name.match_indices(*arch).any(|(at, _)| {
+            is_boundary(name[..at].chars().next_back()) && is_boundary(name[at + arch.len()..].chars().next())
+        })
     };
     ARCHITECTURE_NAMES.iter().any(occurs_as_word)
 }

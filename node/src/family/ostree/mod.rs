@@ -23,8 +23,8 @@ impl FamilyRules for OstreeRules {
         }
         // Check the file name before the directories, because this code runs for every URL and the name check is
         // cheaper.
-        let is_delta_part =
-            is_delta_part_number(&url_path.name) && is_ostree_delta_part(&url_path.dirs().collect::<Vec<_>>(), &url_path.name);
+        let is_delta_part = is_delta_part_number(&url_path.name)
+            && is_ostree_delta_part(&url_path.dirs().collect::<Vec<_>>(), &url_path.name);
         is_delta_part.then_some((ContentClass::Package, None))
     }
 

@@ -92,7 +92,11 @@ mod tests {
         let digest = Some(format!("blake2b-256:45c6{rest}"));
         let digest_dir = "packages/45/c6/REST";
         for file in ["a-1.0-py3-none-any.whl", "a-1.0.tar.gz", "a-1.0.zip"] {
-            assert_eq!(classified(&format!("{digest_dir}/{file}")), (ContentClass::Package, true, digest.clone()), "{file}");
+            assert_eq!(
+                classified(&format!("{digest_dir}/{file}")),
+                (ContentClass::Package, true, digest.clone()),
+                "{file}"
+            );
         }
         let metadata = "a-1.0-py3-none-any.whl.metadata";
         assert_eq!(classified(&format!("{digest_dir}/{metadata}")), (ContentClass::ImmutableMetadata, true, None));

@@ -160,7 +160,10 @@ fn classify_metadata_outside_repodata(url_path: &UrlPath<'_>) -> PathClassificat
 fn classify_mirror_list(url_path: &UrlPath<'_>) -> PathClassification {
     let by_query = match url_path.name.as_ref() {
         "metalink" | "mirrorlist" | "metalink.xml" => url_path.has_query_parameter("repo"),
-        "" => url_path.dirs().next().is_none() && ["release", "arch", "repo"].iter().all(|p| url_path.has_query_parameter(p)),
+        "" => {
+            url_path.dirs().next().is_none()
+                && ["release", "arch", "repo"].iter().all(|p| url_path.has_query_parameter(p))
+        }
         _ => false,
     };
     let release = url_path.dirs().skip_while(|dir| *dir != "mirrorlist").nth(1);

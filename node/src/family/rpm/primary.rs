@@ -58,7 +58,10 @@ enum TextElement {
     File,
 }
 
-pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(
+    input: impl BufRead,
+    on_package: &mut dyn FnMut(Package) -> io::Result<()>,
+) -> io::Result<()> {
     let mut reader = Reader::from_reader(XmlEventSizeLimiter { input, remaining: XML_EVENT_BYTES_MAX });
     let mut buffer = Vec::new();
     let mut depth = 0;
@@ -97,7 +100,9 @@ pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Pack
                 check_value_length(&value)?;
             }
             Event::GeneralRef(name) if text_element.is_some() => {
-                value.push_str(&resolve_entity(&name).map_err(|e| invalid_data_error(format!("at byte {offset}: {e}")))?);
+                value.push_str(
+                    &resolve_entity(&name).map_err(|e| invalid_data_error(format!("at byte {offset}: {e}")))?,
+                );
                 check_value_length(&value)?;
             }
             Event::CData(part) if text_element.is_some() => {
@@ -113,7 +118,8 @@ pub(super) fn read_packages(input: impl BufRead, on_package: &mut dyn FnMut(Pack
                 }
                 if element.local_name().as_ref() == "package"
                     && let Some(finished) = package.take()
-                    && let Some(finished) = finished.finish().map_err(|e| invalid_data_error(format!("at byte {offset}: {e}")))?
+                    && let Some(finished) =
+                        finished.finish().map_err(|e| invalid_data_error(format!("at byte {offset}: {e}")))?
                 {
                     on_package(finished)?;
                 }

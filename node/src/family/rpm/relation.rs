@@ -57,7 +57,9 @@ fn parse_rich_dependency<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dep
             "with" => apply_with_operator(&mut dependencies, &right),
             // A conditional dependency depends on what the machine has installed, so treat it as optional.
             "if" | "unless" => dependencies.iter_mut().for_each(|dependency| dependency.is_optional = true),
-            "else" => dependencies.extend(right.into_iter().map(|dependency| Dependency { is_optional: true, ..dependency })),
+            "else" => {
+                dependencies.extend(right.into_iter().map(|dependency| Dependency { is_optional: true, ..dependency }))
+            }
             "without" => {}
             _ => return None,
         }

@@ -334,9 +334,10 @@ impl MetadataParseJob {
         generations.drop_damaged_catalogues(url);
         // If the new version of the metadata cannot be parsed, also drop the previous versions, whose checksums are now
         // outdated.
-        let own_catalogue = own_catalogue.and_then(|paths| paths.map_or(Ok(()), |(temporary_path, path)| fs::rename(temporary_path, path)));
-        let listed =
-            own_catalogue.and_then(|()| generations.add_metadata_version(generations.dir.as_ref(), url, *object, &bytes, now));
+        let own_catalogue = own_catalogue
+            .and_then(|paths| paths.map_or(Ok(()), |(temporary_path, path)| fs::rename(temporary_path, path)));
+        let listed = own_catalogue
+            .and_then(|()| generations.add_metadata_version(generations.dir.as_ref(), url, *object, &bytes, now));
         let listed = listed.inspect_err(|_| {
             generations.remove_top_level_metadata(url);
             generations.write_state().mark_metadata_unparsable(*object);

@@ -199,7 +199,8 @@ impl GenerationsState {
             }
         });
         let existing = top_level.generations.iter().position(|old| old.object == generation.object);
-        let mut discarded: Vec<MetadataGeneration> = existing.map(|at| top_level.generations.remove(at)).into_iter().collect();
+        let mut discarded: Vec<MetadataGeneration> =
+            existing.map(|at| top_level.generations.remove(at)).into_iter().collect();
         top_level.generations.insert(0, generation);
         discarded.extend(top_level.generations.drain(RETAINED_GENERATIONS_MAX.min(top_level.generations.len())..));
         discarded.iter().for_each(|generation| self.release_generation_files(url, generation));
@@ -220,7 +221,9 @@ impl GenerationsState {
             self.mirrors.retain(|_, mirrored_base| *mirrored_base != base);
             let (bases, mirrors) = (&self.bases, &self.mirrors);
             self.parent_dirs.retain(|_, bases_and_mirrors| {
-                bases_and_mirrors.retain(|base_or_mirror, _| bases.contains_key(base_or_mirror) || mirrors.contains_key(base_or_mirror));
+                bases_and_mirrors.retain(|base_or_mirror, _| {
+                    bases.contains_key(base_or_mirror) || mirrors.contains_key(base_or_mirror)
+                });
                 !bases_and_mirrors.is_empty()
             });
         }
@@ -294,7 +297,11 @@ impl GenerationsState {
             }
         }
         for base in bases {
-            let mirrors = self.mirrors.iter().filter(|(_, mirrored_base)| **mirrored_base == base).map(|(mirror, _)| mirror.clone());
+            let mirrors = self
+                .mirrors
+                .iter()
+                .filter(|(_, mirrored_base)| **mirrored_base == base)
+                .map(|(mirror, _)| mirror.clone());
             let bases_and_mirrors: Vec<String> = mirrors.chain([base.clone()]).collect();
             bases_and_mirrors.iter().for_each(|base_or_mirror| self.record_dirs_above_base(base_or_mirror, &base));
         }
@@ -305,8 +312,9 @@ impl GenerationsState {
     /// paths are resolved against `base_or_mirror`, which is `base` or one of its mirrors.
     fn record_dirs_above_base(&mut self, base_or_mirror: &str, base: &str) {
         let top_levels = self.bases.get(base).into_iter().flat_map(BTreeMap::values);
-        let package_indexes =
-            top_levels.filter_map(|top_level| top_level.generations.first()).flat_map(|current| current.parsed_indexes.values());
+        let package_indexes = top_levels
+            .filter_map(|top_level| top_level.generations.first())
+            .flat_map(|current| current.parsed_indexes.values());
         for path in package_indexes.flat_map(|package_index| package_index.package_dirs_above_base()) {
             self.parent_dirs
                 .entry(join_base_url_and_path(base_or_mirror, path))
@@ -433,8 +441,9 @@ impl TopLevelMetadata {
         let dir = self.dir.trim_end_matches('/');
         let host_start = dir.find("://").map_or(0, |at| at + 3);
         let starts = dir[host_start..].rmatch_indices('/').map(move |(at, _)| &dir[host_start + at + 1..]);
-        let from_above =
-            starts.take(if allows_parent_paths { PARENT_LEVELS_TRIED_MAX } else { 0 }).map(move |start| format!("{start}/{path}"));
+        let from_above = starts
+            .take(if allows_parent_paths { PARENT_LEVELS_TRIED_MAX } else { 0 })
+            .map(move |start| format!("{start}/{path}"));
         let further_up = 1..=if path.starts_with(PARENT_DIR) { PARENT_LEVELS_TRIED_MAX } else { 0 };
         from_above.chain(further_up.map(move |dirs| format!("{}{path}", PARENT_DIR.repeat(dirs))))
     }
@@ -449,7 +458,8 @@ impl MetadataGeneration {
 
     /// Returns whether everything that was parsed for this metadata version is still available and undamaged.
     pub(super) fn are_parsed_indexes_intact(&self) -> bool {
-        let is_lost = self.has_unreadable_index || self.parsed_indexes.values().any(|package_index| package_index.is_damaged());
+        let is_lost =
+            self.has_unreadable_index || self.parsed_indexes.values().any(|package_index| package_index.is_damaged());
         !is_lost && self.index_name_if_top_level_is_index().is_none_or(|own| self.parsed_indexes.contains_key(&*own))
     }
 
@@ -488,7 +498,9 @@ impl MetadataGeneration {
 
     /// Returns the package at `path` from every parsed index that lists it, with the name of that index.
     fn packages_at_path(&self, path: &str) -> impl Iterator<Item = (&str, Package)> {
-        self.parsed_indexes.iter().filter_map(move |(name, catalogue)| Some((&**name, catalogue.find_package_by_path(path)?)))
+        self.parsed_indexes
+            .iter()
+            .filter_map(move |(name, catalogue)| Some((&**name, catalogue.find_package_by_path(path)?)))
     }
 }
 

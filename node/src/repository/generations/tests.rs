@@ -303,7 +303,8 @@ async fn top_level_metadata_requests_do_not_wait_for_parsing() {
         .parse_job_for_cached_metadata(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes())))
         .unwrap();
     let dists = "http://a.example.org/d/dists/s";
-    let now = |url: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(url), |_| None));
+    let now =
+        |url: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&parse_url(url), |_| None));
     for name in ["InRelease", "Release", "Release.gpg"] {
         assert_eq!(now(&format!("{dists}/{name}")), Some(None), "{name}");
     }
@@ -316,8 +317,7 @@ fn parsing_an_index_does_not_block_other_repositories() {
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
     let index = build_tar_archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
     let top_level = parse_url("http://a.example.org/v3/main/APKINDEX.tar.gz");
-    let job =
-        generations.parse_job_for_cached_metadata(&top_level, *blake3::hash(&index).as_bytes(), None).unwrap();
+    let job = generations.parse_job_for_cached_metadata(&top_level, *blake3::hash(&index).as_bytes(), None).unwrap();
     // Hold the write lock as if another repository were being added. The slow parsing must proceed without that lock.
     let other = generations.write_lock.lock();
     std::thread::scope(|scope| {
@@ -407,9 +407,12 @@ fn mirror_is_recognised_by_its_package_index() {
         |from: &str| generations.parse_job_for_cached_metadata(&parse_url(from), [0; 32], Some(&digest)).is_some();
     // An index at a different path than the one in `InRelease` does not identify a mirror.
     assert!(!needs_parsing("http://b.example.org/x/Packages") && size_listed_in_metadata(&generations, url).is_none());
-    assert!(!needs_parsing("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "the index was already parsed");
+    assert!(
+        !needs_parsing("http://b.example.org/x/dists/s/main/binary-amd64/Packages"),
+        "the index was already parsed"
+    );
     assert_eq!(
-        (size_listed_in_metadata(&generations, url), generations.url_of_metadata_listing_file(&parse_url(url))),
+        (size_listed_in_metadata(&generations, url), generations.top_level_url_for_file(&parse_url(url))),
         (Some(7), Some(parse_url(RELEASE_URL)))
     );
     let first = parse_url("http://a.example.org/d/pool/a_1.deb");

@@ -48,7 +48,8 @@ impl MetadataGenerations {
     /// Returns the information about `url` from the newest version of repository metadata that lists it.
     pub fn metadata_about_file(&self, url: &Url) -> Option<FileInMetadata> {
         self.find_in_repositories(url, |top_level_url, top_level, rest| {
-            let mut listing_generations = top_level.generations.iter().enumerate().filter(|(_, it)| it.lists_file(top_level, rest));
+            let mut listing_generations =
+                top_level.generations.iter().enumerate().filter(|(_, it)| it.lists_file(top_level, rest));
             let (age, generation) = listing_generations.next()?;
             Some(FileInMetadata {
                 top_level: top_level_url.clone(),
@@ -70,7 +71,9 @@ impl MetadataGenerations {
                 base: base.to_owned(),
                 requested_at: Timestamp(top_level.requested_at.load(Ordering::Relaxed)),
                 catalogues: current.parsed_indexes.values().cloned().collect(),
-                earlier: earlier.map(|generation| generation.parsed_indexes.values().cloned().collect()).unwrap_or_default(),
+                earlier: earlier
+                    .map(|generation| generation.parsed_indexes.values().cloned().collect())
+                    .unwrap_or_default(),
                 missing: top_level.updated_indexes_not_yet_parsed(current),
                 images: match root::locate_top_level_metadata(url) {
                     Some(location) if location.kind == TopLevelMetadataKind::InstallationTree => {
@@ -108,7 +111,8 @@ impl MetadataGenerations {
     /// for its architecture. Metadata that this node has never seen may still list the package. That is harmless: no
     /// client of this node uses such metadata, so no client will request the package.
     pub fn is_package_superseded(&self, url: &Url) -> bool {
-        let Some(name_with_arch) = package_name_with_arch(url).filter(|_| !self.is_listed_in_retained_metadata(url)) else {
+        let Some(name_with_arch) = package_name_with_arch(url).filter(|_| !self.is_listed_in_retained_metadata(url))
+        else {
             return false;
         };
         let arch = name_with_arch.rsplit_once(':').map_or("", |(_, arch)| arch);

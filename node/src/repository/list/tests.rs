@@ -93,7 +93,11 @@ fn assert_safe_package_fields(packages: &[Package]) -> Result<(), TestCaseError>
 #[test]
 fn realistic_indexes_are_parsed() {
     let names = |index_format| {
-        parse_packages(index_format, &valid_index(index_format)).unwrap().into_iter().map(|package| package.path).collect::<Vec<_>>()
+        parse_packages(index_format, &valid_index(index_format))
+            .unwrap()
+            .into_iter()
+            .map(|package| package.path)
+            .collect::<Vec<_>>()
     };
     assert_eq!(names(IndexFormat::Primary), ["Packages/a/a.rpm"]);
     assert_eq!(names(IndexFormat::Packages), ["pool/a.deb"]);
@@ -138,7 +142,8 @@ fn arbitrary_index_corruption() -> impl Strategy<Value = IndexCorruption> {
     let fragments = "(<|>|&|&amp;|&#0;|&x;|]]>|<!--|-->|<!\\[CDATA\\[|<package>|</package>|xml:base=\"x\"|\r|\n|\n\n| |:|%|%NAME%|\\.\\./|/|~|\\^|é|\u{0}|-1|99999999999999999999){1,3}";
     prop_oneof![
         any::<prop::sample::Index>().prop_map(IndexCorruption::Cut),
-        (any::<prop::sample::Index>(), any::<Vec<u8>>()).prop_map(|(at, replacement)| IndexCorruption::Set(at, replacement)),
+        (any::<prop::sample::Index>(), any::<Vec<u8>>())
+            .prop_map(|(at, replacement)| IndexCorruption::Set(at, replacement)),
         (any::<prop::sample::Index>(), fragments).prop_map(|(at, text)| IndexCorruption::Insert(at, text)),
         (any::<prop::sample::Index>(), any::<prop::sample::Index>(), 1usize..4)
             .prop_map(|(a, b, n)| IndexCorruption::Repeat(a, b, n)),

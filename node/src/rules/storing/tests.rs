@@ -73,7 +73,11 @@ fn request_no_store_or_credentials_restrict_caching_rfc9111_3() {
         (&[("cookie", "a=b")], "max-age=60, public", Ok(())),
     ] {
         let response_headers = header_map(&[("cache-control", control)]);
-        assert_eq!(check_storable(&header_map(request), StatusCode::OK, &response_headers), stored, "{request:?} {control}");
+        assert_eq!(
+            check_storable(&header_map(request), StatusCode::OK, &response_headers),
+            stored,
+            "{request:?} {control}"
+        );
     }
 }
 

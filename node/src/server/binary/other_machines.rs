@@ -24,9 +24,11 @@ pub fn binary_paths_by_architecture(directory: &Path) -> BTreeMap<String, PathBu
         let architecture = entry.file_name().to_str()?.strip_prefix(BINARY_NAME_PREFIX)?.to_owned();
         // Accept only letters, digits and `_`, because the architecture name is inserted into a shell script. This
         // check also excludes leftover files such as `imirror-aarch64.dpkg-new`.
-        let is_shell_safe = !architecture.is_empty() && architecture.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        let is_shell_safe =
+            !architecture.is_empty() && architecture.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
         let metadata = fs::metadata(entry.path()).ok()?;
-        (is_shell_safe && metadata.is_file() && metadata.len() <= MAX_BINARY_BYTES).then(|| (architecture, entry.path()))
+        (is_shell_safe && metadata.is_file() && metadata.len() <= MAX_BINARY_BYTES)
+            .then(|| (architecture, entry.path()))
     };
     fs::read_dir(directory).into_iter().flatten().flatten().filter_map(binary).collect()
 }

@@ -220,7 +220,11 @@ async fn unusual_requests_pass_to_hyper() {
         client_socket.write_all(request.as_bytes()).await.unwrap();
         client_socket.shutdown().await.unwrap();
         let mut fast_path = FastPathConnection::new(&client, &mut stream, ConnectionLimiter::new(1));
-        assert_eq!(std::future::poll_fn(|cx| fast_path.poll_connection(cx)).await, FastPathExit::PassedToHyper, "{request}");
+        assert_eq!(
+            std::future::poll_fn(|cx| fast_path.poll_connection(cx)).await,
+            FastPathExit::PassedToHyper,
+            "{request}"
+        );
         let mut unread = Vec::new();
         stream.read_to_end(&mut unread).await.unwrap();
         assert_eq!(String::from_utf8(unread).unwrap(), request);

@@ -50,7 +50,9 @@ impl CentralProxyClient {
         let request = self.add_forwarded_for_header(probe_request.into(), local_address.ip());
         let mut response = vec![0; 8 * 1024];
         let probe = async {
-            stream.write_all(&[self.proxy_protocol_line(local_address, local_address).as_bytes(), &request].concat()).await?;
+            stream
+                .write_all(&[self.proxy_protocol_line(local_address, local_address).as_bytes(), &request].concat())
+                .await?;
             stream.read(&mut response).await
         };
         match timeout(CONNECT_TIMEOUT, probe).await {
@@ -83,7 +85,13 @@ impl CentralProxyClient {
             ClientAddressForwarding::ForwardedFor => String::new(),
             ClientAddressForwarding::ProxyProtocol => {
                 let family = if client.is_ipv4() { "TCP4" } else { "TCP6" };
-                format!("PROXY {family} {} {} {} {}\r\n", client.ip(), local_address.ip(), client.port(), local_address.port())
+                format!(
+                    "PROXY {family} {} {} {} {}\r\n",
+                    client.ip(),
+                    local_address.ip(),
+                    client.port(),
+                    local_address.port()
+                )
             }
         }
     }
@@ -178,7 +186,11 @@ mod tests {
         let listen_address = ListenAddress { port: 3142, addresses: Vec::new() };
         let config = config::Upstream { proxy: None, allow: Vec::new(), rate_limit: None, no_proxy: Vec::new() };
         let address = config::HostPort { host: "squid.example.org".into(), port: 3129 };
-        CentralProxyClient { address, client_address, upstreams: UpstreamClient::new(&config, listen_address, Clock::system()) }
+        CentralProxyClient {
+            address,
+            client_address,
+            upstreams: UpstreamClient::new(&config, listen_address, Clock::system()),
+        }
     }
 
     #[test]
@@ -197,7 +209,8 @@ mod tests {
                 local_address.parse().unwrap(),
                 outgoing.parse().unwrap(),
             );
-            let line = central_proxy_client(ClientAddressForwarding::ProxyProtocol).proxy_protocol_line(client, local_address);
+            let line =
+                central_proxy_client(ClientAddressForwarding::ProxyProtocol).proxy_protocol_line(client, local_address);
             assert_eq!(line, format!("PROXY {expected} 40000 3128\r\n"));
         }
     }
@@ -207,7 +220,10 @@ mod tests {
         let request = Bytes::from_static(b"GET http://a/ HTTP/1.1\r\nX-Forwarded-For: 192.0.2.9\r\n\r\n");
         let (client, local_address) = ("192.0.2.7:40000".parse().unwrap(), "192.0.2.1:3128".parse().unwrap());
         let by_protocol = central_proxy_client(ClientAddressForwarding::ProxyProtocol);
-        assert_eq!(by_protocol.proxy_protocol_line(client, local_address), "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n");
+        assert_eq!(
+            by_protocol.proxy_protocol_line(client, local_address),
+            "PROXY TCP4 192.0.2.7 192.0.2.1 40000 3128\r\n"
+        );
         assert_eq!(by_protocol.add_forwarded_for_header(request.clone(), client.ip()), request);
         let by_header = central_proxy_client(ClientAddressForwarding::ForwardedFor);
         assert_eq!(by_header.proxy_protocol_line(client, local_address), "");
@@ -217,6 +233,9 @@ mod tests {
             (head.header_values(FORWARDED_FOR_HEADER).collect::<Vec<_>>(), len),
             (vec![&b"192.0.2.9"[..], b"unknown, 192.0.2.7"], forwarded.len())
         );
-        assert!(by_header.is_forwarding_loop(&head, client.ip()) && !by_header.is_forwarding_loop(&head, local_address.ip()));
+        assert!(
+            by_header.is_forwarding_loop(&head, client.ip())
+                && !by_header.is_forwarding_loop(&head, local_address.ip())
+        );
     }
 }

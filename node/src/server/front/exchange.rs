@@ -89,7 +89,15 @@ impl MessageBoundaryTracker {
     /// Creates the state for a connection whose bytes are all relayed to the central proxy without being parsed.
     pub(super) fn without_parsing() -> Self {
         let (request, response) = (BodyParserState::Rest, ResponseState::Head(Vec::new()));
-        Self { request, response, is_head: false, is_connect: false, is_unparsed: true, is_strict: false, is_last: true }
+        Self {
+            request,
+            response,
+            is_head: false,
+            is_connect: false,
+            is_unparsed: true,
+            is_strict: false,
+            is_last: true,
+        }
     }
 
     /// Returns whether parsing has stopped because of a tunnel, a protocol upgrade or ambiguous framing.
@@ -99,7 +107,9 @@ impl MessageBoundaryTracker {
 
     /// Returns whether both the request and the response are complete.
     pub(super) fn is_complete(&self) -> bool {
-        !self.is_unparsed && self.request.is_done() && matches!(&self.response, ResponseState::Body(body) if body.is_done())
+        !self.is_unparsed
+            && self.request.is_done()
+            && matches!(&self.response, ResponseState::Body(body) if body.is_done())
     }
 
     /// Parses the next bytes from the client, and returns how many of them may be forwarded to the central proxy as
@@ -242,7 +252,12 @@ mod tests {
 
     /// Feeds a request body and a response to the parser, `chunk_size` bytes at a time. Returns the number of request
     /// body bytes that may be forwarded, and a label for the parser's final state.
-    fn feed_request_and_response(request: &str, body: &str, response: &str, chunk_size: usize) -> (usize, &'static str) {
+    fn feed_request_and_response(
+        request: &str,
+        body: &str,
+        response: &str,
+        chunk_size: usize,
+    ) -> (usize, &'static str) {
         let mut exchange = tracker_for_request(request);
         let consumed = body.as_bytes().chunks(chunk_size).map(|bytes| exchange.consume_request_bytes(bytes)).sum();
         response.as_bytes().chunks(chunk_size).for_each(|bytes| exchange.consume_response_bytes(bytes));

@@ -87,7 +87,9 @@ impl<'a> RawMessageHeaders<'a> {
 
     /// Returns the values of all headers with this name.
     pub(super) fn header_values(&self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
-        self.headers().filter(move |(header_name, _)| header_name.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
+        self.headers()
+            .filter(move |(header_name, _)| header_name.eq_ignore_ascii_case(name.as_bytes()))
+            .map(|(_, value)| value)
     }
 
     /// Returns whether the comma-separated header `name` contains `token`, ignoring case.
@@ -110,8 +112,11 @@ impl<'a> RawMessageHeaders<'a> {
                 name if name.eq_ignore_ascii_case(b"content-length") => parse_content_length(value),
                 _ => continue,
             };
-            framing =
-                if framing == BodyFraming::Unspecified || framing == declared { declared } else { BodyFraming::Ambiguous };
+            framing = if framing == BodyFraming::Unspecified || framing == declared {
+                declared
+            } else {
+                BodyFraming::Ambiguous
+            };
         }
         framing
     }

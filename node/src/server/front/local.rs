@@ -56,8 +56,13 @@ impl PackageRequestHandler {
         local_address: SocketAddr,
         stream: &SendfileStream,
     ) -> Self {
-        let client =
-            ClientConnectionState::new(service.clone(), address, Some(local_address), None, stream.files_queued_for_sendfile());
+        let client = ClientConnectionState::new(
+            service.clone(),
+            address,
+            Some(local_address),
+            None,
+            stream.files_queued_for_sendfile(),
+        );
         Self { pipeline: RequestPipeline::new(client.clone()), client }
     }
 
@@ -83,7 +88,9 @@ impl PackageRequestHandler {
                 let Ok(response) = handled;
                 let serve_outcome = match response.extensions().get::<NodeGeneratedErrorMarker>() {
                     Some(NodeGeneratedErrorMarker) => PackageRequestOutcome::NotServed,
-                    None if is_keep_alive && !has_connection_close(response.headers()) => PackageRequestOutcome::KeepAlive,
+                    None if is_keep_alive && !has_connection_close(response.headers()) => {
+                        PackageRequestOutcome::KeepAlive
+                    }
                     None => PackageRequestOutcome::Close,
                 };
                 match served.get_or_init(|| serve_outcome) {

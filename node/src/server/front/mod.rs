@@ -348,7 +348,8 @@ impl<'a> FrontEndConnection<'a> {
         };
         let outgoing = stream.local_addr().map_err(|_| central.closed_without_response_fault())?.ip().to_canonical();
         self.central = Some(stream);
-        let (client, local_address) = central::client_addresses_for_central_proxy(self.peer, self.local_address, outgoing);
+        let (client, local_address) =
+            central::client_addresses_for_central_proxy(self.peer, self.local_address, outgoing);
         let request = central.add_forwarded_for_header(request, client.ip());
         Ok(if is_new {
             [central.proxy_protocol_line(client, local_address).as_bytes(), &request].concat().into()

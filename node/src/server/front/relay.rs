@@ -151,7 +151,11 @@ where
 
     /// Relays data to the central proxy, and forwards a half-close. Returns `Ready` with any bytes that follow the
     /// current request.
-    fn poll_copy_to_central_proxy(&mut self, cx: &mut Context<'_>, bytes_to_forward: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
+    fn poll_copy_to_central_proxy(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes_to_forward: impl FnMut(&[u8]) -> usize,
+    ) -> Poll<Bytes> {
         if !self.is_sending {
             return Poll::Pending;
         }

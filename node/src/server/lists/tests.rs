@@ -36,7 +36,8 @@ fn request_path_selects_the_kind_of_node_list() {
 #[test]
 fn repository_path_resolves_to_its_upstreams() {
     let upstreams = |path: &str| -> Result<Vec<String>, String> {
-        let resolved = ResolvedRepositoryPath::parse(path, &example_repositories()).map_err(|fault| fault.to_string())?;
+        let resolved =
+            ResolvedRepositoryPath::parse(path, &example_repositories()).map_err(|fault| fault.to_string())?;
         Ok(resolved.upstreams.iter().map(ToString::to_string).collect())
     };
     assert_eq!(upstreams("lab").unwrap(), ["https://one.example.org/pub/lab", "http://two.example.org/"]);

@@ -79,7 +79,8 @@ impl<'a> DisplayedNode<'a> {
 
 pub(super) fn node_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row = |node: &DisplayedNode<'_>| {
-        let suffix = if node.member.is_some_and(|member| member.id == snapshot.status.node.id) { ", this node" } else { "" };
+        let suffix =
+            if node.member.is_some_and(|member| member.id == snapshot.status.node.id) { ", this node" } else { "" };
         let measured = |cell: &dyn Fn(&SiteMemberStatus) -> Option<Cell>| {
             node.member.and_then(cell).unwrap_or_else(Cell::unknown_value)
         };

@@ -58,21 +58,24 @@ fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
         let name = HtmlEscaped(&node.name);
         format!("<strong>{name} does not respond.</strong> If it is running, allow UDP on its port in both directions.")
     });
-    let degraded =
-        snapshot.status.site_health_problems(snapshot.health, |health| &health.degraded).into_iter().map(|(node, reason)| {
+    let degraded = snapshot.status.site_health_problems(snapshot.health, |health| &health.degraded).into_iter().map(
+        |(node, reason)| {
             let (node, reason) = (HtmlEscaped(node), message_to_html_sentence(reason));
             format!("<strong>{node} is degraded.</strong> {reason} Run <code>imirror doctor</code> on that machine.")
-        });
+        },
+    );
     let unreachable =
-        snapshot.status.site_health_problems(snapshot.health, |health| &health.unreachable).into_iter().map(|(node, entry)| {
-            let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
-            format!(
-                "<strong>{} cannot reach {}.</strong> {}.",
-                HtmlEscaped(node),
-                HtmlEscaped(server),
-                HtmlEscaped(reason)
-            )
-        });
+        snapshot.status.site_health_problems(snapshot.health, |health| &health.unreachable).into_iter().map(
+            |(node, entry)| {
+                let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
+                format!(
+                    "<strong>{} cannot reach {}.</strong> {}.",
+                    HtmlEscaped(node),
+                    HtmlEscaped(server),
+                    HtmlEscaped(reason)
+                )
+            },
+        );
     down.chain(unconnected).chain(degraded).chain(unreachable).collect()
 }
 

@@ -119,7 +119,10 @@ impl TestNode {
     ) -> (T, TransferOutcome) {
         let (requester_end, server_end) = duplex(16 * 1024);
         let requester = async {
-            handle_response(transfer::send_object_request(OTHER_NODE_ID, requester_end, &request, long_timeouts()).await).await
+            handle_response(
+                transfer::send_object_request(OTHER_NODE_ID, requester_end, &request, long_timeouts()).await,
+            )
+            .await
         };
         tokio::join!(requester, self.service.serve(REQUESTING_PEER_ID, server_end))
     }
@@ -258,15 +261,7 @@ fn concatenate_chunks(chunks: &[(u64, Vec<u8>)]) -> Vec<u8> {
 
 #[tokio::test]
 async fn stored_object_is_sent_completely_with_its_metadata() {
-    for len in [
-        0,
-        1,
-        BLOCK_BYTES - 1,
-        BLOCK_BYTES,
-        BLOCK_BYTES + 1,
-        3 * BLOCK_BYTES + 5,
-        9 * BLOCK_BYTES,
-    ] {
+    for len in [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 3 * BLOCK_BYTES + 5, 9 * BLOCK_BYTES] {
         let dir = tempfile::tempdir().unwrap();
         let (node, content) = (TestNode::new(&dir), example_content(len));
         let entry = node.cache_object(&content);
@@ -276,7 +271,8 @@ async fn stored_object_is_sent_completely_with_its_metadata() {
             let metadata = incoming.object_info().clone();
             (metadata, receive_all_chunks(incoming).await)
         };
-        let ((metadata, (chunks, end)), outcome) = node.send_request(object_request(PACKAGE_URL), handle_response).await;
+        let ((metadata, (chunks, end)), outcome) =
+            node.send_request(object_request(PACKAGE_URL), handle_response).await;
         assert_eq!(
             (concatenate_chunks(&chunks) == content, end, outcome),
             (true, Ok(()), TransferOutcome::Sent),
@@ -314,7 +310,7 @@ async fn requested_ranges_are_extended_to_whole_verification_blocks() {
         for known in [
             KnownContentHashes::Nothing,
             KnownContentHashes::Object(entry.object),
-            KnownContentHashes::GroupList(list.clone()),
+            KnownContentHashes::BlockHashes(list.clone()),
         ] {
             let request =
                 ObjectRequest { known_content: known, spans: ranges_to_spans(ranges), ..object_request(PACKAGE_URL) };
@@ -368,9 +364,7 @@ async fn peer_request_for_an_uncached_object_does_not_contact_upstream() {
 
 #[tokio::test]
 async fn running_download_is_streamed_as_it_arrives() {
-    for (total, part) in
-        [(Some(2 * BLOCK_BYTES), None), (None, None), (Some(2 * BLOCK_BYTES), Some(BLOCK_BYTES + 7))]
-    {
+    for (total, part) in [(Some(2 * BLOCK_BYTES), None), (None, None), (Some(2 * BLOCK_BYTES), Some(BLOCK_BYTES + 7))] {
         let dir = tempfile::tempdir().unwrap();
         let (node, origin, content) =
             (TestNode::new(&dir), MockUpstream::start().await, example_content(2 * BLOCK_BYTES));
@@ -384,16 +378,13 @@ async fn running_download_is_streamed_as_it_arrives() {
             assert_eq!(metadata.total, total.map(|total| total as u64));
             assert_eq!(
                 decode_object_metadata(&download.cache_key(), &metadata.description).unwrap().head,
-                download.object_plan().head
+                download.object_metadata().head
             );
             // Upstream sends each part only after the peer has received the previous one, which proves that the bytes
             // are streamed.
-            for (from, to) in [
-                (0, 5),
-                (5, BLOCK_BYTES),
-                (BLOCK_BYTES, BLOCK_BYTES + 7),
-                (BLOCK_BYTES + 7, 2 * BLOCK_BYTES),
-            ] {
+            for (from, to) in
+                [(0, 5), (5, BLOCK_BYTES), (BLOCK_BYTES, BLOCK_BYTES + 7), (BLOCK_BYTES + 7, 2 * BLOCK_BYTES)]
+            {
                 send_body_part(&mut server, &content[from..to], total).await;
                 read_partial_until_length(&mut partial_transfer, &mut received, to.min(wanted)).await;
             }
@@ -417,14 +408,14 @@ async fn running_download_is_streamed_as_it_arrives() {
 #[tokio::test]
 async fn last_bytes_are_withheld_if_the_digest_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin, content) =
-        (TestNode::new(&dir), MockUpstream::start().await, example_content(3 * BLOCK_BYTES));
+    let (node, origin, content) = (TestNode::new(&dir), MockUpstream::start().await, example_content(3 * BLOCK_BYTES));
     let digest = Digest::new(Algorithm::Sha256, &[7; 32]);
     let (download, mut server) = node.start_cached_download(&origin, Some(content.len()), digest).await;
     let handle_response = async |reply| {
         let (mut partial_transfer, mut received) = (expect_running_download_response(reply), Vec::new());
         server.write_all(&content).await.unwrap();
-        read_partial_until_length(&mut partial_transfer, &mut received, content.len() - WITHHELD_TAIL_BYTES as usize).await;
+        read_partial_until_length(&mut partial_transfer, &mut received, content.len() - WITHHELD_TAIL_BYTES as usize)
+            .await;
         (partial_transfer.next_chunk().await, received)
     };
     let ((end, received), outcome) = node.send_request(object_request(origin.url().as_str()), handle_response).await;

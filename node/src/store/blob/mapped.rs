@@ -86,7 +86,8 @@ impl MappedFile {
         if is_recent && self.len() <= ASSUMED_RESIDENT_FILE_BYTES_MAX {
             return Some(checked_at);
         }
-        let is_unmodified = is_recent || SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        let is_unmodified =
+            is_recent || SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
         let is_sendable = is_unmodified && self.mapping.is_in_page_cache(range.clone());
         if is_sendable {
             self.checked_at.store(now.0, Ordering::Relaxed);

@@ -72,8 +72,10 @@ impl ReceivedDataChecksum {
 
     fn matches(&self, file: &File, present: &RangeSet) -> bool {
         let len = self.groups as u64 * HASH_BLOCK_BYTES;
-        let block_hashes = if len <= present.end_of_range_containing(0) { compute_block_hashes(file, len) } else { None };
-        block_hashes.is_some_and(|block_hashes| Self::compute(file, &block_hashes, present).is_ok_and(|found| found == *self))
+        let block_hashes =
+            if len <= present.end_of_range_containing(0) { compute_block_hashes(file, len) } else { None };
+        block_hashes
+            .is_some_and(|block_hashes| Self::compute(file, &block_hashes, present).is_ok_and(|found| found == *self))
     }
 }
 
@@ -94,7 +96,8 @@ impl PartialObject {
         };
         let file = files::open_for_writing(&store.files().partial_download_path(&key)).ok()?;
         let len = file.metadata().ok()?.len();
-        let is_consistent = metadata.key == key && journal.present.is_valid(len) && metadata.total.is_none_or(|total| total == len);
+        let is_consistent =
+            metadata.key == key && journal.present.is_valid(len) && metadata.total.is_none_or(|total| total == len);
         let is_data_intact = || {
             let checksum = postcard::from_bytes::<ReceivedDataChecksum>(checksum);
             checksum.is_ok_and(|checksum| checksum.matches(&file, &journal.present))

@@ -52,7 +52,8 @@ pub struct ClientWithLastNode {
 
 impl From<Status> for ClientsCommandOutput {
     fn from(status: Status) -> Self {
-        let with_last_node = |(node, client): (&str, ClientStatistics)| ClientWithLastNode { client, node: node.into() };
+        let with_last_node =
+            |(node, client): (&str, ClientStatistics)| ClientWithLastNode { client, node: node.into() };
         let clients = status.site_clients().into_iter().map(with_last_node).collect();
         Self { clients, refused: status.refused, permit: status.permit }
     }

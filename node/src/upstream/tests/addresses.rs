@@ -106,7 +106,10 @@ async fn forbidden_destinations_are_never_dialled() {
     // The node's own listening port stays forbidden even if `[upstream] allow` permits its IP address.
     let listen_address = ListenAddress { port, addresses: Vec::new() };
     let looping_client = UpstreamClient::new(&upstream_config(None), listen_address, Clock::system());
-    assert_eq!(looping_client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(), "destination-forbidden");
+    assert_eq!(
+        looping_client.send(get_request(origin.url("/"))).await.err().unwrap().cause_label(),
+        "destination-forbidden"
+    );
     assert_eq!(origin.accepted_connection_count(), 0);
 }
 

@@ -118,7 +118,9 @@ async fn truncated_and_malformed_responses_are_classified() {
         (&[Respond("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nZZ\r\nhello\r\n0\r\n\r\n")], Err("malformed")),
         (&[Respond("HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip\r\n\r\nabc")], Err("malformed")),
         (
-            &[Respond("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n5\r\nhello\r\n0\r\n\r\n")],
+            &[Respond(
+                "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 3\r\n\r\n5\r\nhello\r\n0\r\n\r\n",
+            )],
             ok("hello"),
         ),
         (&[Respond("HTTP/1.1 200 OK\r\nContent-Length: 3\r\nContent-Length: 5\r\n\r\nhello")], Err("malformed")),
@@ -136,7 +138,10 @@ async fn truncated_and_malformed_responses_are_classified() {
         ),
         (&[Respond("HTTP/1.1 304 Not Modified\r\n\r\n")], Err("malformed")),
         (&[Respond("HTTP/1.1 101 Switching\r\nConnection: upgrade\r\nUpgrade: evil\r\n\r\nxx")], Err("malformed")),
-        (&[Respond("HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")], ok("ok")),
+        (
+            &[Respond("HTTP/1.1 103 Early Hints\r\nLink: x\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")],
+            ok("ok"),
+        ),
         (&[Respond("HTTP/1.1 000 Zero\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
         (&[Respond("HTTP/1.1 2000 OK\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
         (&[Respond("HTTP/1.1 -20 OK\r\nContent-Length: 0\r\n\r\n")], Err("malformed")),
@@ -160,7 +165,9 @@ async fn truncated_and_malformed_responses_are_classified() {
 async fn broken_body_keeps_failing_and_connection_is_not_reused() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc";
     let surplus = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
-    let origin = ScriptedServer::start(vec![vec![Respond(short)], vec![Respond(surplus), Hang], vec![Respond(OK_RESPONSE)]]).await;
+    let origin =
+        ScriptedServer::start(vec![vec![Respond(short)], vec![Respond(surplus), Hang], vec![Respond(OK_RESPONSE)]])
+            .await;
     let client = client();
     let mut response = client.send(get_request(origin.url("/"))).await.unwrap();
     while response.body.next_chunk().await.is_ok() {}

@@ -7,7 +7,8 @@ async fn redirects_are_followed_only_to_permitted_destinations() {
     let blocked = ScriptedServer::start(vec![]).await;
     let to_blocked = format!("HTTP/1.1 302 Found\r\nLocation: {}\r\nContent-Length: 4\r\n\r\naway", blocked.url("/"));
     let relative = "HTTP/1.1 301 Moved\r\nLocation: ../b?c\r\nContent-Length: 5\r\n\r\nmoved";
-    let origin = ScriptedServer::start(vec![vec![Respond(relative), Respond(OK_RESPONSE), Respond(to_blocked.leak())]]).await;
+    let origin =
+        ScriptedServer::start(vec![vec![Respond(relative), Respond(OK_RESPONSE), Respond(to_blocked.leak())]]).await;
     let listen_address = ListenAddress { port: blocked.address.port(), addresses: Vec::new() };
     let client = UpstreamClient::new(&upstream_config(None), listen_address, Clock::manual(Timestamp(0)));
     let response = client.fetch(get_request(origin.url("/x/y/a"))).await.unwrap();

@@ -91,9 +91,13 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         (self_signed(HOST, VALID_YEARS, true), false, "certificate: CaUsedAsEndEntity; the server's administrator"),
     ] {
         let origin = ScriptedServer::start(vec![vec![tls, Respond(OK_RESPONSE)]]).await;
-        let client = client_trusting(&upstream_config(None), if is_trusted { certificate } else { other_roots.clone() });
+        let client =
+            client_trusting(&upstream_config(None), if is_trusted { certificate } else { other_roots.clone() });
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
         let fault = client.send(get_request(url)).await.err().map(|fault| fault.to_string()).unwrap_or_default();
-        assert!(fault.contains(expected_error) && fault.is_empty() == expected_error.is_empty(), "{expected_error}: {fault}");
+        assert!(
+            fault.contains(expected_error) && fault.is_empty() == expected_error.is_empty(),
+            "{expected_error}: {fault}"
+        );
     }
 }

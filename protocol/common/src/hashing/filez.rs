@@ -99,7 +99,8 @@ impl FilezHasher {
     fn hash_header_and_create_decoder(&mut self) -> Option<ContentDecoder> {
         let (prefix, header) = self.head.split_at(HEADER_PREFIX_BYTES);
         let (size, hashed_header) = header.split_at_checked(SIZE_FIELD_LEN)?;
-        let (fields, offset) = hashed_header.split_at_checked(hashed_header.len().checked_sub(gvariant_offset_width(header.len()))?)?;
+        let (fields, offset) =
+            hashed_header.split_at_checked(hashed_header.len().checked_sub(gvariant_offset_width(header.len()))?)?;
         let mut bytes = [0; 4];
         bytes[..offset.len()].copy_from_slice(offset);
         let offset = u32::from_le_bytes(bytes).checked_sub(u32::try_from(SIZE_FIELD_LEN).ok()?)?;

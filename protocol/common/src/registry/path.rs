@@ -36,7 +36,11 @@ impl<'p> RegistryPath<'p> {
         };
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:".contains(c);
         let is_valid_name = |part: &str| !part.is_empty() && part.chars().all(is_allowed);
-        (is_valid_name(reference) && repository.split('/').all(is_valid_name)).then_some(Self { repository, kind, reference })
+        (is_valid_name(reference) && repository.split('/').all(is_valid_name)).then_some(Self {
+            repository,
+            kind,
+            reference,
+        })
     }
 
     /// Returns whether this path addresses a manifest and `length` exceeds the size limit for manifests.

@@ -32,7 +32,8 @@ impl RegistryRequest {
         let rest = path.strip_prefix("/v2/")?;
         let (first, after_first) = rest.split_once('/')?;
         let ns_parameter = query.split('&').find_map(|parameter| parameter.strip_prefix("ns="));
-        let ns_parameter = ns_parameter.map(|ns_parameter| percent_decode_str(ns_parameter).decode_utf8()).transpose().ok()?;
+        let ns_parameter =
+            ns_parameter.map(|ns_parameter| percent_decode_str(ns_parameter).decode_utf8()).transpose().ok()?;
         let is_host = first.contains(['.', ':']);
         let (registry, rest) = match ns_parameter.as_deref().map(host_serving_registry) {
             // containerd adds the `ns` parameter even if its configured mirror URL already names the registry in the
@@ -43,11 +44,12 @@ impl RegistryRequest {
             None => (DOCKER_HUB_SERVER, rest),
         };
         // Docker Hub's official images are named without their `library/` namespace.
-        let namespace = if registry == DOCKER_HUB_SERVER && RegistryPath::parse(&format!("/v2/{rest}"))?.lacks_namespace() {
-            "library/"
-        } else {
-            ""
-        };
+        let namespace =
+            if registry == DOCKER_HUB_SERVER && RegistryPath::parse(&format!("/v2/{rest}"))?.lacks_namespace() {
+                "library/"
+            } else {
+                ""
+            };
         // Only lists of tags or referrers have query parameters, for paging and filtering.
         let is_kept =
             |parameter: &&str| kind == ResourceKind::List && !parameter.is_empty() && !parameter.starts_with("ns=");

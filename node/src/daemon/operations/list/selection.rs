@@ -121,7 +121,8 @@ impl TopNFilesCollector {
         self.matched_objects.insert(object);
         let sorts_before = if self.query.is_reversed { Ordering::Greater } else { Ordering::Less };
         let value = || SortValue::new(self.query.order, entry.url, entry.size, copies, usage);
-        if self.cutoff.as_ref().is_some_and(|cutoff| value().cmp(cutoff) != sorts_before) && !self.files.contains_key(&object)
+        if self.cutoff.as_ref().is_some_and(|cutoff| value().cmp(cutoff) != sorts_before)
+            && !self.files.contains_key(&object)
         {
             return;
         }
