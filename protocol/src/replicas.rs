@@ -99,8 +99,14 @@ impl InventoryReplicas {
         random: &mut Random,
     ) {
         let verify_at = now + random.jitter(INVENTORY_VERIFICATION_INTERVAL);
-        self.replicas.entry(peer).or_insert_with(|| PeerInventoryCopy::new(now, verify_at)).reported_state =
-            reported_state;
+        let replica = self.replicas.entry(peer).or_insert_with(|| PeerInventoryCopy::new(now, verify_at));
+        // A peer that has restarted with an empty cache has no new table that could replace the old one.
+        let (epoch, sequence, _) = reported_state;
+        if sequence == 0 && epoch != replica.epoch {
+            *replica = PeerInventoryCopy::new(now, verify_at);
+            self.open_requests.remove(&peer);
+        }
+        replica.reported_state = reported_state;
         self.reschedule_next_request(peer);
     }
 

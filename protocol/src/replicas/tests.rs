@@ -191,3 +191,14 @@ fn unsolicited_responses_are_ignored() {
     pair.sync_replica();
     pair.assert_replica_matches_original();
 }
+
+#[test]
+fn replica_is_emptied_when_its_owner_restarts_with_an_empty_cache() {
+    let mut pair = InventoryAndPeerCopy::new(3);
+    pair.add_and_remove_keys(1);
+    pair.sync_replica();
+    assert!(pair.replicas.peer_probably_has_key(INVENTORY_OWNER, scramble_bits(1)));
+    pair.owner = Inventory::new(Incarnation(6));
+    assert_eq!(pair.sync_replica(), 0);
+    assert!(!pair.replicas.peer_probably_has_key(INVENTORY_OWNER, scramble_bits(1)));
+}
