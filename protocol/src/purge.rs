@@ -42,7 +42,18 @@ struct RememberedPurge {
     id: u64,
     target: PurgeTarget,
     cause: PurgeCause,
-    at: Instant,
+    /// When this node issued or received the purge.
+    recorded_at: Instant,
+    /// The age of the purge at `recorded_at`. The time of issue cannot be stored as an `Instant`, because it may be
+    /// before this node started.
+    age_when_recorded: Duration,
+}
+
+impl RememberedPurge {
+    /// Returns how long ago the purge was issued.
+    fn age(&self, now: Instant) -> Duration {
+        now.since(self.recorded_at) + self.age_when_recorded
+    }
 }
 
 /// A purge issued by this node that is still collecting responses.
@@ -72,7 +83,7 @@ impl PurgeTracker {
             let target = target.clone();
             out.send(*peer, Message::Purge(Purge { id, age: 0, cause, response, target }));
         }
-        self.add_to_history(RememberedPurge { id, target, cause, at: now });
+        self.add_to_history(RememberedPurge { id, target, cause, recorded_at: now, age_when_recorded: Duration::ZERO });
         if wait_for_results {
             let (waiting, silent) = if response { (members, Vec::new()) } else { (Vec::new(), members) };
             self.pending.insert(
@@ -86,17 +97,26 @@ impl PurgeTracker {
     /// Handles a purge received from a peer, which may be forwarding it for another node.
     pub(crate) fn handle_received_purge(&mut self, now: Instant, from: NodeId, purge: Purge, out: &mut Outbox) {
         let Purge { id, age, cause, response, target } = purge;
-        let is_new = !self.history.iter().any(|purge| purge.id == id);
+        let age = Duration::from_millis(age);
+        // A later purge of the same target removes everything that this purge would, and must stay in the history.
+        let is_covered_by = |known: &RememberedPurge| {
+            known.id == id || (&known.target, known.cause) == (&target, cause) && known.age(now) < age
+        };
+        let is_new = !self.history.iter().any(is_covered_by);
         let is_overloaded = self.applying.len() >= CONCURRENT_LOCAL_PURGES_MAX;
-        if !is_new || is_overloaded || age >= saturating_millis(PURGE_HISTORY_TTL) || !target.is_valid() {
+        if !is_new || is_overloaded || age >= PURGE_HISTORY_TTL || !target.is_valid() {
             if response {
                 out.send(from, Message::Purged(id, 0));
             }
             return;
         }
-        let age = Duration::from_millis(age);
-        let at = Instant::from_micros(now.as_micros().saturating_sub(age.as_micros() as u64));
-        self.add_to_history(RememberedPurge { id, target: target.clone(), cause, at });
+        self.add_to_history(RememberedPurge {
+            id,
+            target: target.clone(),
+            cause,
+            recorded_at: now,
+            age_when_recorded: age,
+        });
         self.applying.insert(id, response.then_some(from));
         out.push(Output::Purge { id, target, cause, age });
     }
@@ -121,9 +141,9 @@ impl PurgeTracker {
 
     /// Sends the purges of the last days to a newly connected peer, which may have been down when they were issued.
     pub(crate) fn send_remembered_purges(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
-        for purge in self.history.iter().filter(|purge| now.since(purge.at) < PURGE_HISTORY_TTL) {
-            let RememberedPurge { id, target, cause, at } = purge;
-            let (age, target) = (saturating_millis(now.since(*at)), target.clone());
+        for purge in self.history.iter().filter(|purge| purge.age(now) < PURGE_HISTORY_TTL) {
+            let RememberedPurge { id, target, cause, .. } = purge;
+            let (age, target) = (saturating_millis(purge.age(now)), target.clone());
             out.send(peer, Message::Purge(Purge { id: *id, age, cause: *cause, response: false, target }));
         }
     }
@@ -137,7 +157,7 @@ impl PurgeTracker {
         url: &str,
         age: Duration,
     ) -> Option<PurgeCause> {
-        let applies = |purge: &&RememberedPurge| now.since(purge.at) <= age && purge.target.matches(keys, url);
+        let applies = |purge: &&RememberedPurge| purge.age(now) <= age && purge.target.matches(keys, url);
         // If several purges match, a purge by an operator (`Purged`) takes precedence over a purge of an object that
         // upstream no longer has (`Gone`).
         self.history.iter().filter(applies).map(|purge| purge.cause).max()
@@ -179,7 +199,7 @@ impl PurgeTracker {
 
     /// Drops the purges that are too old to be resent to returning peers. Calling this occasionally is enough.
     pub(crate) fn expire_history(&mut self, now: Instant) {
-        self.history.retain(|purge| now.since(purge.at) < PURGE_HISTORY_TTL);
+        self.history.retain(|purge| purge.age(now) < PURGE_HISTORY_TTL);
     }
 
     fn finish_purge_if_complete(&mut self, id: u64, out: &mut Outbox) {
@@ -357,5 +377,29 @@ mod tests {
         }
         tracker.expire_history(instant_at(20_000) + PURGE_HISTORY_TTL);
         assert!(tracker.history.is_empty());
+    }
+
+    #[test]
+    fn purge_from_before_this_node_started_keeps_its_age() {
+        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        tracker.handle_received_purge(
+            instant_at(1000),
+            node(2),
+            purge_message(7, 60_000, single_key_target()),
+            &mut out,
+        );
+        let cause = |seconds| tracker.matching_purge_cause(instant_at(2000), &[KEY], "", Duration::from_secs(seconds));
+        assert_eq!((cause(60), cause(61)), (None, Some(PurgeCause::Purged)));
+        tracker.send_remembered_purges(instant_at(2000), node(4), &mut out);
+        let forwarded = Purge { response: false, ..purge_message(7, 61_000, single_key_target()) };
+        assert_eq!(out.take_messages(), [(node(4), Message::Purge(forwarded))]);
+    }
+
+    #[test]
+    fn older_purge_does_not_replace_a_newer_purge_of_the_same_target() {
+        let (mut tracker, mut out, now) = (PurgeTracker::default(), Outbox::default(), instant_at(100_000));
+        tracker.handle_received_purge(now, node(2), purge_message(8, 1000, single_key_target()), &mut out);
+        tracker.handle_received_purge(now, node(3), purge_message(7, 60_000, single_key_target()), &mut out);
+        assert_eq!(tracker.matching_purge_cause(now, &[KEY], "", Duration::from_secs(30)), Some(PurgeCause::Purged));
     }
 }
