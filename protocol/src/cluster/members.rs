@@ -71,7 +71,8 @@ impl Cluster {
     pub(super) fn handle_dial_failure(&mut self, address: SocketAddr) {
         self.schedule_dial_check();
         let peer = self.dialler.record_failed_dial(self.now, address, &mut self.random);
-        if let Some(peer) = peer.filter(|peer| !self.peers.is_connected(*peer)) {
+        // Anyone on the LAN can announce a node ID, so keep no record for a node that has never been in the site.
+        if let Some(peer) = peer.filter(|peer| !self.peers.is_connected(*peer) && self.statuses.get(*peer).is_some()) {
             self.health.mark_unreachable(self.now, peer);
         }
     }
