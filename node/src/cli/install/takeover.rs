@@ -178,6 +178,14 @@ impl Takeover {
 
     /// Moves the contents of one of the user's directories into `to`. A missing directory counts as empty.
     fn move_dir_contents(&mut self, dir: &Path, to: &Path) -> anyhow::Result<()> {
+        // The user controls this path, and could link it to a system directory, which root would then move.
+        if fs::metadata(dir).is_ok_and(|target| target.uid() != self.user.id) {
+            bail!(
+                "{} does not belong to user {}. Install without taking over the cache.",
+                dir.display(),
+                self.user.name
+            );
+        }
         check_disk_space(dir, to)?;
         for from in dir_entries(dir)? {
             let to = to.join(from.file_name().unwrap_or_default());
@@ -268,7 +276,7 @@ mod tests {
             fs::create_dir_all(directory.join("objects")).unwrap();
             fs::write(directory.join("objects/a"), text).unwrap();
         }
-        let user = User { name: "root".into(), id: 0, home: dir.path().into() };
+        let user = User { name: "student".into(), id: rustix::process::geteuid().as_raw(), home: dir.path().into() };
         let mut takeover = Takeover { user, moves: Vec::new() };
         takeover.back_up_service_dir(&service).unwrap();
         takeover.move_dir_contents(&user_dir, &service).unwrap();
@@ -276,5 +284,19 @@ mod tests {
         assert_eq!((read(&user_dir), read(&service)), (String::new(), "his".into()));
         takeover.roll_back().unwrap();
         assert_eq!((read(&user_dir), read(&service)), ("his".into(), "old".into()));
+    }
+
+    #[test]
+    fn takeover_refuses_a_link_to_another_users_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let [link, foreign, service] = ["link", "foreign", "service"].map(|name| dir.path().join(name));
+        fs::create_dir_all(foreign.join("data")).unwrap();
+        fs::create_dir(&service).unwrap();
+        std::os::unix::fs::symlink(&foreign, &link).unwrap();
+        let user =
+            User { name: "student".into(), id: rustix::process::geteuid().as_raw() + 1, home: dir.path().into() };
+        let error = Takeover { user, moves: Vec::new() }.move_dir_contents(&link, &service).unwrap_err();
+        assert!(error.to_string().contains("does not belong to user student"), "{error}");
+        assert!(foreign.join("data").exists());
     }
 }
