@@ -34,7 +34,7 @@ const SIZE_UNITS: [(&str, u64); 14] = [
 ];
 
 /// The smallest non-zero size that is accepted without a unit. With a smaller number, the unit was probably forgotten.
-const SIZE_WITHOUT_UNIT_MIN: u64 = 1000;
+const SIZE_WITHOUT_UNIT_MIN: f64 = 1000.0;
 
 /// Parses a size such as `50GiB`, `1.5 TB`, `50gb`, `1000000` or `0` into bytes. Letter case is ignored.
 pub fn parse_size(text: &str) -> Option<u64> {
@@ -42,13 +42,14 @@ pub fn parse_size(text: &str) -> Option<u64> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = (&text[..end], text[end..].trim());
     let factor = SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?.1;
+    let value = number.parse::<f64>().ok()?;
+    if unit.is_empty() && value > 0.0 && value < SIZE_WITHOUT_UNIT_MIN {
+        return None;
+    }
     if let Ok(whole) = number.parse::<u64>() {
-        if unit.is_empty() && (1..SIZE_WITHOUT_UNIT_MIN).contains(&whole) {
-            return None;
-        }
         return whole.checked_mul(factor);
     }
-    let bytes = number.parse::<f64>().ok()? * factor as f64;
+    let bytes = value * factor as f64;
     // The limit of 9e15 keeps the size in the range where an `f64` represents integers exactly.
     (0.0..9e15).contains(&bytes).then_some(bytes as u64)
 }
@@ -345,6 +346,8 @@ mod tests {
             ("many", None),
             ("-1", None),
             ("1.2.3MB", None),
+            ("1.5", None),
+            ("0.5", None),
             ("", None),
             ("5 parsecs", None),
         ] {
