@@ -229,8 +229,11 @@ impl OpenLogFile {
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
         if self.len > LOG_FILE_BYTES_MAX {
-            std::fs::rename(&self.path, rotated_path(&self.path))?;
-            self.reopen()?;
+            match std::fs::rename(&self.path, rotated_path(&self.path)) {
+                // The file is missing if somebody has deleted it, or if the previous rotation could not reopen it.
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => self.reopen()?,
+            }
         }
         self.file.write_all(lines)?;
         self.len += lines.len() as u64;
@@ -344,5 +347,15 @@ mod tests {
         assert!(AccessLog::open(config::AccessLogFormat::Off, missing_path).unwrap().is_none());
         let fault = AccessLog::open(config::AccessLogFormat::Squid, missing_path).unwrap_err();
         assert!(fault.to_string().contains("/nonexistent/access.log"));
+    }
+
+    #[test]
+    fn deleted_log_file_is_recreated_when_it_is_due_for_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("access.log");
+        let mut file = OpenLogFile { len: LOG_FILE_BYTES_MAX + 1, ..OpenLogFile::open(path.clone()).unwrap() };
+        std::fs::remove_file(&path).unwrap();
+        file.write(b"line\n").unwrap();
+        assert_eq!(read_lines(&path), ["line"]);
     }
 }
