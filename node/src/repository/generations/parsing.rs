@@ -341,6 +341,9 @@ impl MetadataParseJob {
         let listed = listed.inspect_err(|_| {
             generations.remove_top_level_metadata(url);
             generations.write_state().mark_metadata_unparsable(*object);
+            if let Some(dir) = &generations.dir {
+                generations.save_retained_versions(dir, url);
+            }
         })?;
         if let Some(dir) = &generations.dir {
             dir.save_top_level_metadata(object, &bytes)?;

@@ -269,6 +269,19 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
 }
 
 #[test]
+fn checksums_dropped_for_malformed_metadata_do_not_return_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let package_index = build_packages_index(&[("a", 1)]);
+    parse_release_and_index(&generations, RELEASE_URL, &build_release_file(1, &package_index), &package_index);
+    let job = generations.parse_job_for_cached_metadata(&parse_url(RELEASE_URL), [1; 32], None).unwrap();
+    assert!(job.run(&b"<html>"[..], Timestamp(2)).is_err());
+    drop(generations);
+    let restarted = MetadataGenerations::open(dir.path()).unwrap();
+    assert_eq!(size_listed_in_metadata(&restarted, "http://a.example.org/d/pool/a_1.deb"), None);
+}
+
+#[test]
 fn malformed_metadata_provides_no_checksums() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
