@@ -141,7 +141,9 @@ impl Variants {
 /// Normalises a request header so that equivalent values are equal. Returns `None` for a missing header, which differs
 /// from an empty one (RFC 9110 12.5.3). In `Accept-Encoding`, order and case are ignored.
 fn normalise_header(name: &HeaderName, request: &HeaderMap) -> Option<String> {
-    let lines: Vec<_> = request.get_all(name).iter().map(|line| String::from_utf8_lossy(line.as_bytes())).collect();
+    // Escape invalid UTF-8, because a lossy conversion would make different values equal.
+    let text = |line: &[u8]| str::from_utf8(line).map_or_else(|_| line.escape_ascii().to_string(), str::to_owned);
+    let lines: Vec<_> = request.get_all(name).iter().map(|line| text(line.as_bytes())).collect();
     if lines.is_empty() {
         return None;
     }
@@ -243,6 +245,16 @@ mod tests {
             list = Some(added.variants);
         }
         assert_eq!(list.unwrap().keys.len(), VARIANTS_PER_URL_MAX);
+    }
+
+    #[test]
+    fn values_that_differ_only_in_invalid_utf8_select_different_variants() {
+        let variants = variants_varying_by(&[http::header::COOKIE]);
+        let key = |value: &[u8]| {
+            let request = HeaderMap::from_iter([(http::header::COOKIE, HeaderValue::from_bytes(value).unwrap())]);
+            variants.variant_key(&sample_url(), &request)
+        };
+        assert_ne!(key(b"user=ren\xe9"), key(b"user=ren\xe8"));
     }
 
     #[test]
