@@ -136,7 +136,11 @@ fn wait_for_peer_discovery(status: &Status) -> Option<Status> {
         clock.now().since(status.node.started) < PEER_DISCOVERY_GRACE_PERIOD && status.site.nodes.len() < 2
     };
     let mut last = None;
-    while is_new(last.as_ref().unwrap_or(status)) {
+    // Count the attempts too, because a clock that has been set back makes the node look new indefinitely.
+    for _ in 0..PEER_DISCOVERY_GRACE_PERIOD.as_millis() / NODE_REQUEST_TIMEOUT.as_millis() {
+        if !is_new(last.as_ref().unwrap_or(status)) {
+            break;
+        }
         std::thread::sleep(NODE_REQUEST_TIMEOUT);
         let response = NodeConnection::open(&status.node.address, NODE_REQUEST_TIMEOUT)
             .and_then(|mut node| node.get("/-/api/status"));
