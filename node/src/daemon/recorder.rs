@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::Components;
 use super::site_reports::PEER_STATUS_REPORT_TIMEOUT;
+use super::statistics::replace_state_file;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -40,8 +41,9 @@ const PEERS_PER_STATISTICS_EXCHANGE: usize = 8;
 pub(super) struct TrafficRecorder {
     history: Mutex<TrafficHistory>,
     site_totals: Mutex<SiteTrafficTotals>,
-    /// The totals that were last written to disk, used to skip writes when nothing has changed.
-    last_saved: Mutex<(TrafficTotals, SiteTrafficTotals)>,
+    /// The totals that were last written to disk, used to skip writes when nothing has changed. The lock is held during
+    /// a write, so that no caller takes the totals for saved before the write has finished.
+    last_saved: tokio::sync::Mutex<(TrafficTotals, SiteTrafficTotals)>,
     files: Arc<Mutex<TrafficHistoryFiles>>,
 }
 
@@ -71,7 +73,7 @@ impl TrafficRecorder {
                 &today_and_all_time_totals(&history, now),
             )),
             history: Mutex::new(history),
-            last_saved: Mutex::default(),
+            last_saved: tokio::sync::Mutex::default(),
             files: Arc::new(Mutex::new(files)),
         };
         recorder.merge_peer_totals(&TotalsByNode::new(), now);
@@ -121,29 +123,31 @@ impl TrafficRecorder {
     /// Writes the traffic history to disk if the totals have changed since the last write.
     pub(super) async fn save_if_changed(&self) {
         let totals = (self.with_history(|history| history.all_time_totals()), self.site_totals.lock().clone());
-        if *self.last_saved.lock() != totals {
+        if *self.last_saved.lock().await != totals {
             self.save().await;
         }
     }
 
     pub(super) async fn save(&self) {
-        let (changes, site) =
-            (self.with_history(TrafficHistory::take_unsaved_changes), self.site_totals.lock().clone());
-        *self.last_saved.lock() = (self.with_history(|history| history.all_time_totals()), site.clone());
+        let mut last_saved = self.last_saved.lock().await;
+        let (changes, totals) =
+            self.with_history(|history| (history.take_unsaved_changes(), history.all_time_totals()));
+        let site = self.site_totals.lock().clone();
+        let saved = (totals, site.clone());
         let files = self.files.clone();
         let write = move || files.lock().write(changes, &site);
         if let Ok(Err(error)) = tasks::run_blocking("write the history", write).await {
             tracing::warn!(%error, "cannot save the traffic history");
         }
+        *last_saved = saved;
     }
 }
 
 impl TrafficHistoryFiles {
     fn write(&mut self, changes: HistoryChanges, site: &SiteTrafficTotals) -> std::io::Result<()> {
-        let temp_path = self.site.with_extension("new");
-        std::fs::write(&temp_path, serde_json::to_vec(site)?)?;
-        std::fs::rename(temp_path, &self.site)?;
-        self.history.as_mut().map_or(Ok(()), |file| file.write(changes))
+        // The history comes first, because it is overwritten in place, which works even on a full disk.
+        self.history.as_mut().map_or(Ok(()), |file| file.write(changes))?;
+        replace_state_file(&self.site, &serde_json::to_vec(site)?)
     }
 }
 
