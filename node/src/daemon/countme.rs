@@ -6,15 +6,16 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue, Method};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::statistics::replace_state_file;
 use crate::content::{KeyHash, Url};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
@@ -49,7 +50,8 @@ pub(super) struct CountmeReporter {
     upstreams: UpstreamClient,
     clock: Clock,
     clients: Arc<Mutex<CountedClients>>,
-    file: PathBuf,
+    /// The state file. The lock keeps concurrent requests from writing it at the same time.
+    file: Arc<Mutex<PathBuf>>,
     requests: Arc<Semaphore>,
 }
 
@@ -62,7 +64,7 @@ impl CountmeReporter {
             upstreams,
             clock,
             clients: Arc::new(Mutex::new(clients)),
-            file,
+            file: Arc::new(Mutex::new(file)),
             requests: Arc::new(Semaphore::new(CONCURRENT_COUNTME_REQUESTS_MAX)),
         }
     }
@@ -77,17 +79,13 @@ impl CountmeReporter {
             return;
         }
         let (key, week) = ((client, list.key_hash()), week_number(self.clock.now()));
-        let previous_weeks = lock_counted_clients(&self.clients).get(&key).copied();
+        let previous_weeks = self.clients.lock().get(&key).copied();
         if previous_weeks.is_some_and(|weeks| weeks.last >= week) {
             return;
         }
         let first = previous_weeks.map_or(week, |weeks| weeks.first);
         let Some(request) = countme_request(list, age_bucket(week - first), agent) else { return };
-        record_counted_client(
-            &mut lock_counted_clients(&self.clients),
-            key,
-            FirstAndLastCountedWeek { first, last: week },
-        );
+        record_counted_client(&mut self.clients.lock(), key, FirstAndLastCountedWeek { first, last: week });
         let (clients, upstreams, file) = (self.clients.clone(), self.upstreams.clone(), self.file.clone());
         tasks::spawn("countme", async move {
             if let Err(fault) = upstreams.fetch(request).await {
@@ -95,19 +93,19 @@ impl CountmeReporter {
                 // The `countme` request failed, so reset the week in which the client was last counted. The client's
                 // next metadata request then triggers another attempt.
                 let last = previous_weeks.map_or(0, |weeks| weeks.last);
-                lock_counted_clients(&clients).entry(key).and_modify(|weeks| weeks.last = last);
+                clients.lock().entry(key).and_modify(|weeks| weeks.last = last);
             }
-            let text = serialise_counted_clients(&lock_counted_clients(&clients));
-            if let Ok(Err(error)) = tasks::run_blocking("countme", move || write_state_file(&file, &text)).await {
+            let save = move || {
+                let file = file.lock();
+                let text = serialise_counted_clients(&clients.lock());
+                replace_state_file(&file, text.as_bytes())
+            };
+            if let Ok(Err(error)) = tasks::run_blocking("countme", save).await {
                 tracing::warn!(%error, "cannot save which clients were counted for dnf's countme statistics");
             }
             drop(permit);
         });
     }
-}
-
-fn lock_counted_clients(clients: &Mutex<CountedClients>) -> MutexGuard<'_, CountedClients> {
-    clients.lock()
 }
 
 fn is_dnf_user_agent(agent: &HeaderValue) -> bool {
@@ -134,16 +132,10 @@ fn countme_request(list: &Url, bucket: usize, agent: &HeaderValue) -> Option<Req
 
 fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: FirstAndLastCountedWeek) {
     if clients.len() >= COUNTED_CLIENTS_MAX && !clients.contains_key(&key) {
-        let oldest = clients.values().map(|weeks| weeks.last).min();
-        clients.retain(|_, weeks| Some(weeks.last) != oldest);
+        let oldest = clients.iter().min_by_key(|(_, weeks)| weeks.last).map(|(key, _)| *key);
+        clients.retain(|key, _| Some(*key) != oldest);
     }
     clients.insert(key, weeks);
-}
-
-fn write_state_file(file: &Path, text: &str) -> std::io::Result<()> {
-    let temp_path = file.with_extension("new");
-    std::fs::write(&temp_path, text)?;
-    std::fs::rename(temp_path, file)
 }
 
 fn serialise_counted_clients(clients: &CountedClients) -> String {
@@ -205,5 +197,8 @@ mod tests {
         }
         record_counted_client(&mut clients, key(3), FirstAndLastCountedWeek { first: 9, last: 9 });
         assert!(clients.contains_key(&key(1)) && !clients.contains_key(&key(2)));
+        let count = clients.len();
+        record_counted_client(&mut clients, key(4), FirstAndLastCountedWeek { first: 9, last: 9 });
+        assert_eq!(clients.len(), count, "only one of the clients of the oldest week is dropped");
     }
 }

@@ -17,6 +17,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+use super::statistics::replace_state_file;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
@@ -246,9 +247,7 @@ impl MirrorListRefresher {
             .collect();
         let written = tasks::run_blocking("save mirrors", move || {
             std::fs::create_dir_all(&dir)?;
-            let temp_path = dir.join(&name).with_extension("new");
-            std::fs::write(&temp_path, text)?;
-            std::fs::rename(temp_path, dir.join(name))?;
+            replace_state_file(&dir.join(name), text.as_bytes())?;
             remove_unused_lists(&dir, &names_in_use)
         });
         if let Ok(Err(error)) = written.await {
