@@ -69,13 +69,14 @@ impl Drop for SpawnOnDrop {
     }
 }
 
-/// Runs blocking work on the runtime's blocking thread pool.
-pub fn run_blocking<F, T>(_name: &'static str, work: F) -> JoinHandle<T>
+/// Runs blocking work on the runtime's blocking thread pool. `name` identifies the work in debug logs.
+pub fn run_blocking<F, T>(name: &'static str, work: F) -> JoinHandle<T>
 where
     F: FnOnce() -> T + Send + 'static,
     T: Send + 'static,
 {
-    tokio::task::spawn_blocking(work)
+    let span = tracing::debug_span!("task", name);
+    tokio::task::spawn_blocking(move || span.in_scope(work))
 }
 
 /// Gives the current thread the lowest scheduling priority, so that it runs mainly when the CPU is idle.
