@@ -288,7 +288,7 @@ impl Origin {
                 requests.push(request.clone());
                 (requests.len() - 1, self.0.pages.lock().unwrap().get(&request.path).cloned())
             };
-            let record_sent = |sent| self.0.requests.lock().unwrap()[index].sent += sent;
+            let record_sent = |total| self.0.requests.lock().unwrap()[index].sent = total;
             if !self.respond(reader.get_mut(), &request, page, record_sent) {
                 return;
             }
@@ -416,14 +416,16 @@ impl Origin {
             let body_offset = offset % page.body.len();
             until = until.min(offset - body_offset + page.body.len());
             let chunk = &page.body[body_offset..body_offset + until - offset];
+            // Count the chunk before the write, because the client may check the count as soon as it has the bytes.
+            record_sent(until - start);
             let written = match page.misbehaviour {
                 Misbehaviour::Chunked => write_chunk(stream, chunk),
                 _ => stream.write_all(chunk),
             };
             if written.is_err() {
+                record_sent(offset - start);
                 return false;
             }
-            record_sent(until - offset);
             offset = until;
         }
         if page.misbehaviour == Misbehaviour::Chunked && write_chunk(stream, &[]).is_err() {

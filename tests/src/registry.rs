@@ -2,7 +2,7 @@
 //! blob requests to single-use URLs on another host. It records requests and injects the faults that a test configures.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::io::{BufReader, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -164,17 +164,21 @@ impl Registry {
                 requests.push(request.clone());
                 requests.len() - 1
             };
-            let sent = self.respond(reader.get_mut(), &request);
-            self.0.requests.lock().unwrap()[index].sent = sent.unwrap_or_else(|sent| sent);
-            if sent.is_err() {
+            let record_sent = |sent| self.0.requests.lock().unwrap()[index].sent = sent;
+            if self.respond(reader.get_mut(), &request, record_sent).is_err() {
                 return;
             }
         }
     }
 
-    /// Responds to one request and returns the number of content bytes sent. `Err` means that the connection cannot be
-    /// reused.
-    fn respond(&self, stream: &mut impl Write, request: &RecordedRequest) -> Result<usize, usize> {
+    /// Responds to one request, and passes the number of content bytes to `record_sent`. An error means that the
+    /// connection cannot be reused.
+    fn respond(
+        &self,
+        stream: &mut impl Write,
+        request: &RecordedRequest,
+        record_sent: impl Fn(usize),
+    ) -> io::Result<()> {
         let fault = self.next_misbehaviour(request);
         if let Some(Misbehaviour::Status(status, line)) = fault {
             return send_short_response(stream, request, status, line, "trouble");
@@ -187,7 +191,7 @@ impl Registry {
         }
         if self.0.signed_urls.lock().unwrap().remove(&request.path) {
             let digest = request.path.trim_start_matches('/').split('?').next().unwrap();
-            return self.send_content(stream, request, digest, "application/octet-stream", fault);
+            return self.send_content(stream, request, digest, "application/octet-stream", fault, record_sent);
         }
         let challenge = format!("WWW-Authenticate: Bearer realm=\"https://{}/token\",service=\"lab\"", self.0.name);
         if request.path == "/v2/" {
@@ -211,11 +215,18 @@ impl Registry {
             return self.list_tags(stream, request, repository);
         }
         let tagged = self.0.tags.lock().unwrap().get(&format!("{repository}:{reference}")).cloned();
-        self.send_content(stream, request, tagged.as_deref().unwrap_or(reference), MANIFEST_MEDIA_TYPE, fault)
+        self.send_content(
+            stream,
+            request,
+            tagged.as_deref().unwrap_or(reference),
+            MANIFEST_MEDIA_TYPE,
+            fault,
+            record_sent,
+        )
     }
 
     /// Sends one page of a repository's tags, as selected by the parameters `n` and `last`.
-    fn list_tags(&self, stream: &mut impl Write, request: &RecordedRequest, repository: &str) -> Result<usize, usize> {
+    fn list_tags(&self, stream: &mut impl Write, request: &RecordedRequest, repository: &str) -> io::Result<()> {
         let parameter = |name| request.path.split(['?', '&']).find_map(|parameter| parameter.strip_prefix(name));
         let (count, last) = (parameter("n=").map_or(usize::MAX, |n| n.parse().unwrap()), parameter("last="));
         let names: BTreeSet<_> = self.0.tags.lock().unwrap().keys().cloned().collect();
@@ -252,7 +263,8 @@ impl Registry {
         digest: &str,
         media_type: &str,
         fault: Option<Misbehaviour>,
-    ) -> Result<usize, usize> {
+        record_sent: impl Fn(usize),
+    ) -> io::Result<()> {
         let Some(mut body) = self.0.contents.lock().unwrap().get(digest).cloned() else {
             return send_short_response(stream, request, 404, "Content-Type: application/json", "{}");
         };
@@ -269,16 +281,19 @@ impl Registry {
         let head = format!(
             "HTTP/1.1 {status}\r\nContent-Type: {media_type}\r\nDocker-Content-Digest: {digest}\r\n{range}Content-Length: {length}\r\n\r\n"
         );
-        stream.write_all(head.as_bytes()).map_err(|_| 0_usize)?;
+        stream.write_all(head.as_bytes())?;
         if request.method == "HEAD" {
-            return Ok(0);
+            return Ok(());
         }
         let until = match fault {
             Some(Misbehaviour::CutAt(offset)) => offset.clamp(start, end),
             _ => end,
         };
-        let written = stream.write_all(&body[start..until]).and_then(|()| stream.flush());
-        if until == end && written.is_ok() { Ok(length) } else { Err(until - start) }
+        // Count the bytes before the write, because the client may check the count as soon as it has them.
+        record_sent(until - start);
+        stream.write_all(&body[start..until])?;
+        stream.flush()?;
+        if until == end { Ok(()) } else { Err(io::ErrorKind::ConnectionAborted.into()) }
     }
 }
 
@@ -292,8 +307,8 @@ fn send_short_response(
     status: u16,
     line: &str,
     text: &str,
-) -> Result<usize, usize> {
+) -> io::Result<()> {
     let response = format!("HTTP/1.1 {status} Status\r\n{line}\r\nContent-Length: {}\r\n\r\n", text.len());
     let text = if request.method == "HEAD" { "" } else { text };
-    stream.write_all((response + text).as_bytes()).map(|()| 0).map_err(|_| 0)
+    stream.write_all((response + text).as_bytes())
 }
