@@ -4,7 +4,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use imirror::squid::icp;
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
 use imirror_tests::squid::Squid;
 
@@ -14,17 +14,9 @@ use crate::squid::{
     publish_numbered_package,
 };
 
-/// Returns a UDP port that is free on the given addresses.
-fn free_udp_port(addresses: &[SocketAddr]) -> u16 {
-    let first = UdpSocket::bind((addresses[0].ip(), 0)).unwrap();
-    let port = first.local_addr().unwrap().port();
-    let others = addresses[1..].iter().all(|address| UdpSocket::bind((address.ip(), port)).is_ok());
-    if others { port } else { free_udp_port(addresses) }
-}
-
 fn start_site_with_icp(count: u8, origin: &Origin) -> (Vec<Node>, Vec<SocketAddr>) {
     let addresses = free_loopback_addresses(count);
-    let port = free_udp_port(&addresses);
+    let port = reserve_loopback_port().port();
     let icp_addresses: Vec<_> = addresses.iter().map(|address| SocketAddr::new(address.ip(), port)).collect();
     let config = |index: usize| format!("[icp]\nlisten = \"{}\"\n", icp_addresses[index]);
     (start_site_at_addresses(&addresses, &[origin.address()], config), icp_addresses)
@@ -93,7 +85,7 @@ fn icp_query_is_a_hit_if_any_node_of_the_site_has_the_file() {
 #[test]
 fn icp_response_is_sent_from_the_queried_address() {
     let origin = Origin::start();
-    let port = free_udp_port(&["127.0.0.1:0".parse().unwrap()]);
+    let port = reserve_loopback_port().port();
     let _node = Node::start(&[origin.address()], &format!("[icp]\nlisten = \"0.0.0.0:{port}\"\n"));
     for address in [[127, 0, 0, 1], [127, 0, 0, 5]] {
         assert_eq!(icp_opcode(SocketAddr::from((address, port)), &origin.url(&numbered_package_path(1))), ICP_OP_MISS);
@@ -127,7 +119,7 @@ fn invalid_icp_query_is_counted_and_ignored() {
     assert!(socket.recv_from(&mut [0; 100]).is_err(), "invalid datagrams get no response");
 
     let address = free_loopback_addresses(1)[0];
-    let icp_address = SocketAddr::new(address.ip(), free_udp_port(&[address]));
+    let icp_address = SocketAddr::new(address.ip(), reserve_loopback_port().port());
     let restricted_node = Node::start_at(
         address,
         &[],
@@ -153,8 +145,7 @@ fn squid_queries_the_nodes_over_icp() {
     let url = origin.url(&numbered_package_path(1));
     assert_body(&site[1].get(&url), &body);
     icp_addresses.iter().for_each(|icp_address| site[0].wait_for(|| icp_opcode(*icp_address, &url) == ICP_OP_HIT));
-    let ports =
-        [icp_addresses[0].port(), free_udp_port(&["127.0.0.1:1".parse().unwrap()])].map(|port| port.to_string());
+    let ports = [icp_addresses[0].port(), reserve_loopback_port().port()].map(|port| port.to_string());
     let ports = ["--icp-port", &ports[0], "--squid-icp-port", &ports[1]];
     // By default, Squid waits only a few milliseconds longer than the usual response time, which is too short on a busy
     // machine.

@@ -6,13 +6,13 @@ mod front;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use imirror_tests::http::{Connection, Response, request};
-use imirror_tests::node::Node;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::squid::Squid;
@@ -36,8 +36,7 @@ pub(crate) fn deploy_file(name: &str, replacements: &[(&str, &str)]) -> String {
 
 /// Returns loopback addresses from 127.0.0.2 upwards, which clients do not use, each with a free port.
 pub(crate) fn free_loopback_addresses(count: u8) -> Vec<SocketAddr> {
-    let free = |last: u8| TcpListener::bind(SocketAddr::from(([127, 0, 0, last], 0))).unwrap().local_addr().unwrap();
-    (2..2 + count).map(free).collect()
+    (2..2 + count).map(|last| SocketAddr::from(([127, 0, 0, last], reserve_loopback_port().port()))).collect()
 }
 
 fn start_site(count: u8, origin: &Origin) -> Vec<Node> {

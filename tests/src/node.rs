@@ -2,7 +2,9 @@
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
+use std::hash::{BuildHasher, RandomState};
 use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -281,16 +283,24 @@ pub fn imirror_binary() -> PathBuf {
     })
 }
 
+/// The ports that tests reserve. They are below the range from which the kernel assigns ports, so no unrelated socket
+/// takes the UDP port of the same number, which a node also needs.
+const RESERVABLE_PORTS: Range<u16> = 20_000..32_000;
+
 /// Reserves a loopback port for the lifetime of this process.
 ///
-/// A bound socket that does not listen holds the port. Connections are refused, and the kernel does not assign the port
-/// to anyone else, but a server can still bind it explicitly (`SO_REUSEADDR`, see socket(7)).
+/// A bound socket that does not listen holds the port, so connections are refused. The socket is bound without
+/// `SO_REUSEADDR`, which fails if another test has reserved the port. The option is set afterwards, so that a server can
+/// still bind the port (see socket(7)).
 pub fn reserve_loopback_port() -> SocketAddr {
     let flags = rustix::net::SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, flags, None).unwrap();
+    // Start at a random port, so that a test rarely gets the port of a node that an earlier test has just stopped.
+    let first = RandomState::new().hash_one(()) as usize % RESERVABLE_PORTS.len();
+    let ports = RESERVABLE_PORTS.cycle().skip(first).take(RESERVABLE_PORTS.len());
+    let mut addresses = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let address = addresses.find(|address| rustix::net::bind(&socket, address).is_ok()).expect("a free port");
     sockopt::set_socket_reuseaddr(&socket, true).unwrap();
-    rustix::net::bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
-    let address = rustix::net::getsockname(&socket).unwrap().try_into().unwrap();
     std::mem::forget(socket);
     address
 }
