@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use super::fill::{content, object_metadata, open_store, runtime};
+use super::fill::{object_metadata, open_store, runtime};
 use super::{percentile, pseudo_random_numbers};
 
 /// The number of lookups to measure.
@@ -48,5 +48,4 @@ pub(super) fn measure_store(dir: &Path, objects: u64) {
     }
     println!("memory of this process: {} MiB", super::program::process_memory(std::process::id(), "VmRSS") >> 10);
     store.close();
-    std::hint::black_box(content(0));
 }

@@ -16,14 +16,14 @@ const HIT_COUNT: usize = 5000;
 pub(super) fn measure_binary(dir: &Path, objects: u64) {
     println!("-- an empty node");
     let empty = dir.join("empty");
-    let mut node = Node::start(&empty, "cache");
+    let mut node = Node::start(&empty);
     node.wait_for_http_status("200 OK", "/-/health");
     node.print_memory("idle");
     node.stop();
     std::fs::remove_dir_all(empty).unwrap();
 
     println!("-- {objects} objects, after a clean shutdown");
-    let mut node = Node::start(dir, "cache");
+    let mut node = Node::start(dir);
     node.measure_time_to_first_hit();
     node.print_memory("idle");
     node.measure_status();
@@ -35,10 +35,10 @@ pub(super) fn measure_binary(dir: &Path, objects: u64) {
     node.stop();
 
     println!("-- {objects} objects, after a crash");
-    let mut node = Node::start(dir, "cache");
+    let mut node = Node::start(dir);
     node.measure_time_to_first_hit();
     node.kill();
-    let mut node = Node::start(dir, "cache");
+    let mut node = Node::start(dir);
     node.measure_time_to_first_hit();
     node.measure_hits("random hits during the scan", objects);
     node.wait_for_cache_scan();
@@ -49,7 +49,7 @@ pub(super) fn measure_binary(dir: &Path, objects: u64) {
 pub(super) fn measure_lost_index(dir: &Path, objects: u64) {
     println!("-- {objects} objects, after losing the cache index");
     std::fs::remove_file(dir.join("cache/index.redb")).unwrap();
-    let mut node = Node::start(dir, "cache");
+    let mut node = Node::start(dir);
     node.wait_for_http_status("200 OK", "/-/health");
     node.measure_status();
     node.wait_for_cache_scan();
@@ -74,13 +74,13 @@ struct Node {
 }
 
 impl Node {
-    fn start(dir: &Path, cache: &str) -> Self {
+    fn start(dir: &Path) -> Self {
         std::fs::create_dir_all(dir).unwrap();
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let (config, log) = (dir.join("imirror.toml"), dir.join("node.log"));
         let path = dir.display();
         let text = format!(
-            "name = \"lab1\"\nlisten = \"{address}\"\nstate_dir = \"{path}/state\"\ncache_dir = \"{path}/{cache}\"\n\
+            "name = \"lab1\"\nlisten = \"{address}\"\nstate_dir = \"{path}/state\"\ncache_dir = \"{path}/cache\"\n\
              cache_size = \"1TiB\"\n[site]\nmdns = false\n"
         );
         std::fs::write(&config, text).unwrap();
