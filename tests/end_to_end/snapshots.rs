@@ -157,6 +157,22 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     node.wait_for(|| new_client_gets_updated_repository(&node, &origin, &second));
 }
 
+#[test]
+fn repository_that_sends_chunked_metadata_is_updated() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    let publish = |day: u8, hello: &[u8]| {
+        publish_deb_repository(&origin, day, &[("hello", hello)]);
+        for path in [RELEASE_PATH, PACKAGES_PATH] {
+            origin.put(path, origin.page(path).with_misbehaviour(Misbehaviour::Chunked));
+        }
+    };
+    publish(1, b"first");
+    fetch_metadata(&node, &origin);
+    publish(2, b"second");
+    node.wait_for(|| new_client_gets_updated_repository(&node, &origin, b"second"));
+}
+
 /// Returns whether a new client gets the complete second generation.
 fn new_client_gets_updated_repository(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
     let mut client = Client::connect(node);

@@ -36,6 +36,10 @@ const DOWNLOAD_BYTES_PER_SECOND_MIN: u64 = 100;
 /// How long a download runs before its average rate is compared with `DOWNLOAD_BYTES_PER_SECOND_MIN`.
 const SLOW_DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
+/// How many bytes of a body of unknown length are downloaded without a reader if no metadata lists the file's size. The
+/// body may be endless, and would then evict the whole cache. The node does not parse larger top-level metadata.
+const UNREAD_UNKNOWN_LENGTH_BYTES_MAX: u64 = 32 * 1024 * 1024;
+
 /// With this many downloads in progress, clients get the last bytes of a new download only after it is committed to the
 /// cache. This keeps a client that requests many small files from outrunning the disk.
 pub(super) const BACKPRESSURE_DOWNLOAD_COUNT: usize = 64;
@@ -109,6 +113,8 @@ pub struct DownloadOptions {
     /// The headers of the original request, without ranges and conditions. Requests for missing ranges reuse these
     /// headers.
     pub headers: HeaderMap,
+    /// The size that the repository's metadata lists for the file, if any.
+    pub listed_size: Option<u64>,
     /// Whether to cache the content. Content that peers have and that is rarely requested here is only passed through.
     pub keep: bool,
     /// Whether the download is a replica that no client requested. A replica is copied from a peer, and falls back to
@@ -135,6 +141,7 @@ impl DownloadParameters {
         let options = DownloadOptions {
             sources,
             headers,
+            listed_size: None,
             keep: true,
             is_replica: false,
             withhold_tail: false,
@@ -369,7 +376,12 @@ impl Download {
             // before they start to read, so pausing until a client reads would deadlock.
             _ if self.has_all_bytes() => true,
             _ if !self.options.keep || self.is_too_slow.load(Ordering::Relaxed) => false,
-            None => false,
+            // The node itself waits for new metadata and for prefetched files without reading them.
+            None => {
+                self.object_metadata().class.is_repository_content()
+                    && !self.had_readers.load(Ordering::Relaxed)
+                    && received <= self.options.listed_size.unwrap_or(UNREAD_UNKNOWN_LENGTH_BYTES_MAX)
+            }
             Some(total) => self.object_metadata().class != ContentClass::Other || received >= total / 2,
         }
     }

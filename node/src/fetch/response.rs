@@ -279,6 +279,7 @@ impl Fetcher {
         // Withhold the last bytes of top-level metadata (`InRelease`, `repomd.xml`) until the node has started to parse
         // it. The client then requests the files that it lists, and the node needs their checksums.
         download.options.withhold_tail = root::locate_top_level_metadata(&fetch.url).is_some();
+        download.options.listed_size = fetch.expected.size();
         download.options.on_complete = Some(self.download_completion_callback(fetch));
         download.options.throttle = fetch.prefetch.as_ref().map(|prefetch| prefetch.throttle.clone());
         download

@@ -44,16 +44,21 @@ fn fetcher_caching_in(dir: &TempDir) -> Fetcher {
 
 /// Returns the response of a server that sends its headers and whole body in one write.
 async fn upstream_response(upstreams: &UpstreamClient, content: &[u8]) -> UpstreamResponse {
+    let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", content.len());
+    raw_upstream_response(upstreams, [head.as_bytes(), content].concat()).await
+}
+
+/// Returns the response of a server that sends `message`.
+async fn raw_upstream_response(upstreams: &UpstreamClient, message: Vec<u8>) -> UpstreamResponse {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
     let request = Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts };
-    let mut message = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", content.len()).into_bytes();
-    message.extend_from_slice(content);
     tasks::spawn("server", async move {
         let (mut stream, _) = server.accept().await.unwrap();
         let _ = stream.read(&mut [0; 4096]).await;
-        stream.write_all(&message).await.unwrap();
+        // The node may close the connection before the end of the body.
+        let _ = stream.write_all(&message).await;
     });
     upstreams.fetch(request).await.unwrap()
 }
@@ -248,4 +253,29 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
         download.wait_for_completion().await;
         assert!(download.committed_cache_entry().is_some());
     }
+}
+
+fn package_download_parameters(response: UpstreamResponse) -> DownloadParameters {
+    let (url, total) = (response.url.clone(), response.body.length());
+    let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
+    let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, total);
+    DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_chunked_download_stops_after_its_listed_size() {
+    const LISTED_BYTES: u64 = 1_000_000;
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let mut message = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n800000\r\n".to_vec();
+    message.resize(message.len() + 0x80_0000, 7);
+    message.extend_from_slice(b"\r\n0\r\n\r\n");
+    let response = raw_upstream_response(&fetcher.components().upstreams, message).await;
+    let mut parameters = package_download_parameters(response);
+    parameters.options.listed_size = Some(LISTED_BYTES);
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    wait_until(&download, || !download.should_continue() || download.outcome.get().is_some()).await;
+    fetcher.components().downloads.suspend_all().await;
+    let received = download.partial.received_byte_count();
+    assert!((LISTED_BYTES..4 * LISTED_BYTES).contains(&received), "{received} bytes");
 }
