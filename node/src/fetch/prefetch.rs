@@ -41,11 +41,12 @@ impl Fetcher {
             throttle,
         );
         match self.fetch(fetch).await.0 {
-            FetchOutcome::Downloading(download) => download
-                .wait_until_stored()
-                .await
-                .map(|_| ())
-                .ok_or_else(|| Fault::internal("the download was interrupted")),
+            FetchOutcome::Downloading(download) => {
+                let stored = download.wait_until_stored().await;
+                // A download does not wait after its last chunk, so small files would otherwise escape the rate limit.
+                throttle.wait_for_rate_limit().await;
+                stored.map(drop).ok_or_else(|| Fault::internal("the download was interrupted"))
+            }
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => Err(fault),
             FetchOutcome::SmallResponse(response) => {
                 Err(Fault::from_http_status(url.authority(), response.status, &response.headers))

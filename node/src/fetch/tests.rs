@@ -279,3 +279,18 @@ async fn unread_chunked_download_stops_after_its_listed_size() {
     let received = download.partial.received_byte_count();
     assert!((LISTED_BYTES..4 * LISTED_BYTES).contains(&received), "{received} bytes");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn complete_prefetch_is_committed_while_prefetching_is_paused() {
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let throttle = Arc::new(PrefetchThrottle::new(None));
+    throttle.set_downloads_allowed(false);
+    let mut parameters = package_download_parameters(upstream_response(&fetcher.components().upstreams, b"x").await);
+    parameters.options.throttle = Some(throttle.clone());
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let stored = tokio::time::timeout(Duration::from_secs(60), download.wait_until_stored()).await;
+    // Release the download even if the test fails, so that the runtime can shut down.
+    throttle.set_downloads_allowed(true);
+    assert!(stored.is_ok_and(|entry| entry.is_some()));
+}

@@ -31,6 +31,11 @@ impl PrefetchThrottle {
         self.is_allowed.send_if_modified(|current| std::mem::replace(current, is_allowed) != is_allowed);
     }
 
+    /// Waits until the rate limit covers all bytes that have been counted so far.
+    pub(super) async fn wait_for_rate_limit(&self) {
+        tokio::time::sleep(self.limiter.reserve_bytes(0, Instant::now())).await;
+    }
+
     /// Counts `bytes` against the prefetch rate limit, and waits until the download may continue.
     async fn wait_until_prefetch_may_continue(&self, bytes: u64, clients_are_downloading: impl Fn() -> bool) {
         tokio::time::sleep(self.limiter.reserve_bytes(bytes, Instant::now())).await;
@@ -46,13 +51,16 @@ impl PrefetchThrottle {
 }
 
 impl Download {
-    /// Waits as long as the prefetch throttle requires, or until a client starts to read the download.
+    /// Waits as long as the prefetch throttle requires, until a client starts to read the download, or until the whole
+    /// file has arrived. Requests and a shutdown wait for the commit of a complete file without reading it.
     pub(super) async fn wait_for_prefetch_throttle(&self, bytes: u64) {
         let Some(throttle) = &self.options.throttle else { return };
         tokio::select! {
             biased;
             () = self.wait_until(|| self.has_readers().then_some(())) => {}
             () = throttle.wait_until_prefetch_may_continue(bytes, || self.fetcher.components().downloads.has_clients_reading_upstream()) => {}
+            // This branch comes last, so that the last chunk still counts against the rate limit.
+            () = self.wait_until(|| self.has_all_bytes().then_some(())) => {}
         }
     }
 }
