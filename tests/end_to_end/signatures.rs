@@ -79,6 +79,30 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
     assert_eq!(get(&node, &origin, IN_RELEASE_PATH).status, 200);
 }
 
+#[test]
+fn uncacheable_metadata_is_served_only_if_it_verifies() {
+    let (key, origin) = (SigningKey::new(), Origin::start());
+    let node = start_node_with_keyring(&origin, &key.public_key_path());
+    let unsigned = || Page::new(release_file_text(1).into_bytes());
+    let web_page = Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html");
+    let variants: [fn(Page) -> Page; 4] = [
+        |page| page.with_header("Cache-Control: no-store"),
+        |page| page.with_header("Cache-Control: private"),
+        |page| page.with_misbehaviour(Misbehaviour::NoLength),
+        |page| page.with_status(203),
+    ];
+    let refused = variants.iter().map(|variant| variant(unsigned())).chain([unsigned().with_status(202), web_page]);
+    for page in refused {
+        origin.put(IN_RELEASE_PATH, page.clone());
+        assert_eq!(get(&node, &origin, IN_RELEASE_PATH).status, 502, "{page:?}");
+    }
+    for (day, variant) in (2..).zip(variants) {
+        publish_file(&origin, IN_RELEASE_PATH, day, key.clear_sign(&release_file_text(day)));
+        origin.put(IN_RELEASE_PATH, variant(origin.page(IN_RELEASE_PATH)));
+        node.wait_for(|| get(&node, &origin, IN_RELEASE_PATH).body == published_body(&origin, IN_RELEASE_PATH));
+    }
+}
+
 /// Debian 13 has only `sqv`, and other systems have `gpgv`. The node must use only options that old versions support.
 #[test]
 fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {

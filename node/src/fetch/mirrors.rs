@@ -68,7 +68,11 @@ impl Fetcher {
                 self.components().store.mark_revalidated(entry, None);
                 return FetchOutcome::Revalidated;
             }
-            let partial = find_resumable_download(&self.components().store, fetch).await;
+            let partial = match self.components().options.keyring_for(&fetch.url) {
+                // A resumed download is streamed to clients before its signature could be verified.
+                Some(_) => None,
+                None => find_resumable_download(&self.components().store, fetch).await,
+            };
             let sources = sources_ordered_by_health(&self.components().upstreams, &fetch.sources);
             results.sources_tried = sources.len();
             let request_from = |source: Url| {
@@ -177,12 +181,18 @@ impl Fetcher {
     /// clients.
     ///
     /// # Errors
-    /// Returns the last error if all mirrors fail.
+    /// Returns the last error if all mirrors fail. Also fails for metadata whose signature must be verified.
     pub(crate) async fn fetch_for_single_client(
         &self,
         fetch: &FetchRequest,
         method: &Method,
     ) -> Result<UpstreamResponse, Fault> {
+        let has_keyring = self.components().options.keyring_for(&fetch.url).is_some();
+        if has_keyring && *method == Method::GET && fetch.expected.digest().is_none() {
+            return Err(Fault::internal(
+                "The signature of this metadata cannot be verified, because the file is not in the cache. Try again.",
+            ));
+        }
         self.first_mirror_response(fetch, method).await.map(|(response, _)| response)
     }
 

@@ -81,6 +81,11 @@ impl Fetcher {
         mut received: MirrorResponse,
         results: &mut MirrorResults,
     ) -> Option<FetchOutcome> {
+        let has_keyring = self.components().options.keyring_for(&fetch.url).is_some();
+        // A proxy may have modified the content of a 203 response, but the signature check detects that.
+        if has_keyring && received.response.status == StatusCode::NON_AUTHORITATIVE_INFORMATION {
+            received.response.status = StatusCode::OK;
+        }
         let got_web_page = is_web_page(fetch, &mut received.response).await;
         let response = &received.response;
         self.components().upstreams.record_proxy_block_page(source, response, got_web_page);
@@ -94,7 +99,7 @@ impl Fetcher {
                 Some(FetchOutcome::Revalidated)
             }
             StatusCode::OK if got_web_page => {
-                match self.should_keep_cached_version(fetch, source, response) {
+                match has_keyring || self.should_keep_cached_version(fetch, source, response) {
                     true => results.record_failure(Fault::malformed_response(
                         source.authority(),
                         "a web page instead of the file",
@@ -144,6 +149,11 @@ impl Fetcher {
                     source.authority(),
                     "a redirect without a usable Location",
                 ));
+                None
+            }
+            status if status.is_success() && has_keyring => {
+                let detail = format!("status {status} instead of metadata whose signature can be verified");
+                results.record_failure(Fault::malformed_response(source.authority(), detail));
                 None
             }
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
@@ -196,7 +206,10 @@ impl Fetcher {
         let MirrorResponse { response, partial, .. } = received;
         let storable = packages::check_storable(&fetch.url, response.status, &response.headers);
         let has_body_end = response.body.has_body_framing() || fetch.expected.digest().is_some();
-        if let Err(reason) = storable.and(if has_body_end { Ok(()) } else { Err(NotCachedReason::WithoutEnd) }) {
+        // Only cached metadata can have its signature verified, so metadata with a keyring is never passed through.
+        if let Err(reason) = storable.and(if has_body_end { Ok(()) } else { Err(NotCachedReason::WithoutEnd) })
+            && self.components().options.keyring_for(&fetch.url).is_none()
+        {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             // If this file is top-level metadata (`InRelease`, `repomd.xml`), the client now gets a version that the
             // node has not parsed. Discard the parsed old version, because its checksums do not apply to that client.

@@ -99,8 +99,11 @@ impl ResponseBodyReceiver {
                 writes.flush_while_waiting(download.wait_for_reader()).await??;
             }
         }
-        let (end, has_body_end) =
-            (writes.buffer.end, self.source.has_body_framing() || download.object_metadata().digest.is_some());
+        // A truncated body is detected later if its digest or its signature is verified.
+        let (end, metadata) = (writes.buffer.end, download.object_metadata());
+        let has_body_end = self.source.has_body_framing()
+            || metadata.digest.is_some()
+            || download.fetcher.components().options.keyring_for(&metadata.url).is_some();
         match (total, self.position.total) {
             (None, _) if self.position.total.map_or(has_body_end, |total| end >= total) => Ok(Some(end)),
             (None, None) => {
