@@ -232,6 +232,16 @@ fn digest_mismatch_never_yields_a_complete_response() {
 }
 
 #[test]
+fn digest_mismatch_after_retries_is_blamed_on_the_mirror() {
+    let (origin, node) = start_origin_and_node();
+    let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256_hex(b"other content"));
+    // After the second interruption, the node moves on to the next mirror, which is the same mirror again.
+    origin.put(&path, Page::new(pseudo_random_bytes(1, 300_000)).with_misbehaviour(Misbehaviour::CutAt(150_000, 2)));
+    assert!(!node.get(&origin.url(&path)).complete);
+    node.wait_for(|| node.log().contains("a server sent wrong bytes"));
+}
+
+#[test]
 fn range_far_ahead_of_a_stalled_download_is_served_without_waiting() {
     let (origin, node) = start_origin_and_node();
     let body = pseudo_random_bytes(1, 8_000_000);

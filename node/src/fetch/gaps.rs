@@ -12,6 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::peers::PEER_FIRST_BYTE_TIMEOUT;
 use super::{Download, DownloadSource};
+use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::rules::resume;
@@ -48,6 +49,11 @@ pub(super) struct ParallelRangeRequests {
 }
 
 impl Download {
+    /// Returns the URL for `source`, an index that wraps around the list of upstream URLs.
+    pub(super) fn upstream_url(&self, source: usize) -> Option<&Url> {
+        self.options.sources.get(source % self.options.sources.len().max(1))
+    }
+
     /// Returns whether `source`, an index that wraps around the list of upstream URLs, refers to the download's first
     /// URL.
     pub(super) fn is_first_upstream_url(&self, source: usize) -> bool {

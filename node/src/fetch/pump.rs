@@ -120,7 +120,7 @@ async fn fetch_and_commit(download: &Arc<Download>, source: DownloadSource) -> R
             Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => fault,
             completed => return completed,
         };
-        let url = download.options.sources.get(retry_state.source);
+        let url = download.upstream_url(retry_state.source);
         if let Some(url) = url.filter(|_| download.source_peer().is_none()) {
             tracing::warn!(url = %download.object_metadata().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
             download.fetcher.components().upstreams.record_wrong_content_from_host(url, &fault);

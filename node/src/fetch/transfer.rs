@@ -229,8 +229,7 @@ pub(super) async fn request_missing_range(
     if let Some(peer) = download.request_gap_from_peers(&gap).await {
         return Ok(from_peer(peer));
     }
-    let sources = &download.options.sources;
-    let Some(url) = sources.get(source % sources.len().max(1)) else {
+    let Some(url) = download.upstream_url(source) else {
         return Err(Fault::internal("the download has no upstream URL to resume from"));
     };
     let request = build_range_request_for_gap(download, &gap, source);
