@@ -217,6 +217,22 @@ fn interrupted_download_continues_from_another_mirror() {
 }
 
 #[test]
+fn stalled_download_continues_from_a_mirror_with_another_etag() {
+    let (first, second) = (Origin::start(), Origin::start());
+    let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", first.url("/d"), second.url("/d"));
+    let node = Node::start(&[first.address(), second.address()], &config);
+    let body = pseudo_random_bytes(1, 300_000);
+    let path = format!("/d/repodata/{}-primary.xml.gz", imirror_tests::sha256_hex(&body));
+    first.put(&path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(150_000)));
+    second.put(&path, Page { etag: Some("\"second\"".into()), ..Page::new(body.clone()) });
+    let response = node.get(&first.url(&path));
+    assert!(response.complete && response.body == body, "{} bytes", response.body.len());
+    let requests = second.requests(&path);
+    assert!(requests.iter().all(|request| !request.headers.contains_key("if-range")), "{requests:?}");
+    first.release_stalled_responses();
+}
+
+#[test]
 fn digest_mismatch_never_yields_a_complete_response() {
     let (origin, node) = start_origin_and_node();
     let correct = pseudo_random_bytes(1, 300_000);

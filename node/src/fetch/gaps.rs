@@ -205,14 +205,14 @@ async fn fetch_parallel_range(download: &Download, gap: Range<u64>) -> Result<()
         return Err(Fault::internal("cannot request a range: the file has no strong validator or digest"));
     }
     // Switch to another mirror only if a digest can confirm that it has the same content.
-    let sources = &download.options.sources;
     let use_other_mirror = download.range_requests.lock().is_source_stalled && version.digest.is_some();
-    let url = sources.get(usize::from(use_other_mirror)).or(sources.first());
-    let Some(url) = url else {
+    let source = usize::from(use_other_mirror);
+    let Some(url) = download.upstream_url(source) else {
         return Err(Fault::internal("the download has no upstream URL to request the missing range from"));
     };
-    let request = resume::build_resume_request(version, gap.start, Some(gap.end), true);
-    let (response, position) = download.request_range(url, version, &request, true).await?;
+    let same_source = download.is_first_upstream_url(source);
+    let request = resume::build_resume_request(version, gap.start, Some(gap.end), same_source);
+    let (response, position) = download.request_range(url, version, &request, same_source).await?;
     if position.at != gap.start {
         return Err(Fault::internal("the upstream server does not support range requests"));
     }
