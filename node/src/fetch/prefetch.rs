@@ -2,6 +2,7 @@
 
 use std::io::Read;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle};
@@ -44,7 +45,10 @@ impl Fetcher {
             FetchOutcome::Downloading(download) => {
                 let stored = download.wait_until_stored().await;
                 // A download does not wait after its last chunk, so small files would otherwise escape the rate limit.
-                throttle.wait_for_rate_limit().await;
+                // The limit does not apply to a file that a client has requested.
+                if !download.had_readers.load(Ordering::Relaxed) {
+                    throttle.wait_for_rate_limit().await;
+                }
                 stored.map(drop).ok_or_else(|| Fault::internal("the download was interrupted"))
             }
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => Err(fault),
