@@ -43,13 +43,13 @@ impl Fetcher {
         );
         match self.fetch(fetch).await.0 {
             FetchOutcome::Downloading(download) => {
-                let stored = download.wait_until_stored().await;
+                download.wait_until_stored().await.ok_or_else(|| Fault::internal("the download was interrupted"))?;
                 // A download does not wait after its last chunk, so small files would otherwise escape the rate limit.
                 // The limit does not apply to a file that a client has requested.
                 if !download.had_readers.load(Ordering::Relaxed) {
                     throttle.wait_for_rate_limit().await;
                 }
-                stored.map(drop).ok_or_else(|| Fault::internal("the download was interrupted"))
+                Ok(())
             }
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => Err(fault),
             FetchOutcome::SmallResponse(response) => {
