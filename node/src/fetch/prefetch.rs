@@ -44,10 +44,11 @@ impl Fetcher {
         match self.fetch(fetch).await.0 {
             FetchOutcome::Downloading(download) => {
                 download.wait_until_stored().await.ok_or_else(|| Fault::internal("the download was interrupted"))?;
-                // A download does not wait after its last chunk, so small files would otherwise escape the rate limit.
-                // The limit does not apply to a file that a client has requested.
+                // A download does not wait after its last chunk, so small files would otherwise escape the throttle.
+                // The throttle does not apply to a file that a client has requested.
                 if !download.had_readers.load(Ordering::Relaxed) {
-                    throttle.wait_for_rate_limit().await;
+                    let clients_are_downloading = || self.components().downloads.has_clients_reading_upstream();
+                    throttle.wait_until_prefetch_may_continue(0, clients_are_downloading).await;
                 }
                 Ok(())
             }

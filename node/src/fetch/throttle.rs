@@ -31,13 +31,12 @@ impl PrefetchThrottle {
         self.is_allowed.send_if_modified(|current| std::mem::replace(current, is_allowed) != is_allowed);
     }
 
-    /// Waits until the rate limit covers all bytes that have been counted so far.
-    pub(super) async fn wait_for_rate_limit(&self) {
-        tokio::time::sleep(self.limiter.reserve_bytes(0, Instant::now())).await;
-    }
-
     /// Counts `bytes` against the prefetch rate limit, and waits until the download may continue.
-    async fn wait_until_prefetch_may_continue(&self, bytes: u64, clients_are_downloading: impl Fn() -> bool) {
+    pub(super) async fn wait_until_prefetch_may_continue(
+        &self,
+        bytes: u64,
+        clients_are_downloading: impl Fn() -> bool,
+    ) {
         tokio::time::sleep(self.limiter.reserve_bytes(bytes, Instant::now())).await;
         let clients_finished = async {
             while clients_are_downloading() {
