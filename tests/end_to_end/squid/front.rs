@@ -405,6 +405,31 @@ fn response_with_connection_close_arrives_whole_despite_unread_pipelined_request
 }
 
 #[test]
+fn cache_hit_that_closes_the_connection_arrives_whole_at_a_slow_client() {
+    let (origin, central) = (Origin::start(), FakeCentralProxy::new());
+    let (node, listen) = start_node_in_front_of_proxy(&origin, &central.address(), "");
+    // The body is small enough for the node to pass it to hyper in one piece.
+    let (url, body) = (origin.url(&numbered_package_path(1)), pseudo_random_bytes(1, 2_000_000));
+    origin.put(&numbered_package_path(1), Page::new(body.clone()).with_header("Cache-Control: max-age=3600"));
+    assert_body(&node.get(&url), &body);
+    node.wait_for_objects(1);
+    let request = |version_and_headers: &str| format!("GET {url} {version_and_headers}\r\nHost: a\r\n\r\n");
+    for last in ["HTTP/1.1\r\nConnection: close", "HTTP/1.0", "HTTP/1.0\r\nConnection: keep-alive"] {
+        let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+        rustix::net::sockopt::set_socket_recv_buffer_size(&socket, 16 * 1024).unwrap();
+        rustix::net::connect(&socket, &listen).unwrap();
+        let mut client = Connection::from_stream(TcpStream::from(socket));
+        // On loopback, the node's send buffer can hold a whole response. Two earlier responses fill that buffer, so
+        // that the node has to wait for the client during the last response.
+        client.send(&(request("HTTP/1.1").repeat(2) + &request(last)));
+        for _ in 0..3 {
+            assert_body(&client.read_response(false).unwrap(), &body);
+        }
+        assert!(client.read_response(false).is_none(), "{last}");
+    }
+}
+
+#[test]
 fn client_cannot_spoof_its_address_with_x_forwarded_for() {
     let (origin, central) = (Origin::start(), reserve_loopback_port());
     let (node, listen) =

@@ -6,6 +6,7 @@ use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
@@ -72,7 +73,7 @@ impl PackageRequestHandler {
             return PackageRequestOutcome::NotServed;
         }
         self.pipeline.clear_queue_unless_first_request_is(head);
-        let served = OnceLock::new();
+        let (served, is_write_blocked) = (OnceLock::new(), AtomicBool::new(false));
         let single_request = SingleRequestStream {
             stream,
             pipeline: &self.pipeline,
@@ -80,6 +81,7 @@ impl PackageRequestHandler {
             head,
             sent: 0,
             next: Vec::new(),
+            is_write_blocked: &is_write_blocked,
         };
         let service = service_fn(|request: Request<Incoming>| {
             let is_keep_alive = request.version() == Version::HTTP_11 && !has_connection_close(request.headers());
@@ -111,8 +113,11 @@ impl PackageRequestHandler {
         let result = poll_fn(|cx| {
             let result = connection.poll_without_shutdown(cx);
             // Make hyper stop after this response, so that the next request can be routed separately. hyper has already
-            // written the response headers, so the shutdown does not add `Connection: close` to them.
-            if result.is_pending() && served.get().is_some() && !std::mem::replace(&mut is_shutdown_started, true) {
+            // written the response headers, so the shutdown does not add `Connection: close` to them. The shutdown
+            // must wait while a write is blocked, because hyper would discard the buffered end of a response that
+            // closes the connection.
+            let can_shut_down = served.get().is_some() && !is_write_blocked.load(Ordering::Relaxed);
+            if result.is_pending() && can_shut_down && !std::mem::replace(&mut is_shutdown_started, true) {
                 Pin::new(&mut connection).graceful_shutdown();
                 return connection.poll_without_shutdown(cx);
             }
@@ -147,6 +152,8 @@ struct SingleRequestStream<'a> {
     /// The bytes that the client has sent after the current request. They begin with the pipelined requests that are
     /// already queued in `pipeline`.
     next: Vec<u8>,
+    /// Whether the last write had to wait for the client, which means that hyper still holds unsent bytes.
+    is_write_blocked: &'a AtomicBool,
 }
 
 impl SingleRequestStream<'_> {
@@ -196,8 +203,8 @@ impl AsyncRead for SingleRequestStream<'_> {
 }
 
 impl AsyncWrite for SingleRequestStream<'_> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream).poll_write(cx, bytes)
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -205,7 +212,9 @@ impl AsyncWrite for SingleRequestStream<'_> {
         cx: &mut Context<'_>,
         bytes: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.stream).poll_write_vectored(cx, bytes)
+        let written = Pin::new(&mut *self.stream).poll_write_vectored(cx, bytes);
+        self.is_write_blocked.store(written.is_pending(), Ordering::Relaxed);
+        written
     }
 
     fn is_write_vectored(&self) -> bool {
