@@ -231,6 +231,24 @@ fn failures_and_redirects_in_a_pipeline_affect_only_their_own_requests() {
 }
 
 #[test]
+fn retry_of_a_failed_request_drops_later_uncacheable_responses_instead_of_waiting_for_them() {
+    let (origin, node) = start_origin_and_node();
+    for number in 0..4 {
+        let page = Page::new(package_body(number))
+            .with_status(if number == 0 { 500 } else { 200 })
+            .with_header("Cache-Control: no-store")
+            .with_misbehaviour(Misbehaviour::NoResponse);
+        origin.put(&package_path(number), page);
+    }
+    let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..4));
+    node.wait_for(|| origin_request_count(&origin, 0..4) == 4);
+    origin.release_stalled_responses();
+    assert!(connection.read_response(false).unwrap().status >= 500);
+    assert_package_responses(&mut connection, 1..4);
+    assert_eq!(origin_request_count(&origin, 1..4), 6, "each dropped response is requested again");
+}
+
+#[test]
 fn whole_pipeline_succeeds_when_the_mirror_accepts_few_connections() {
     for connections in [1, 3] {
         let (origin, node) = start_origin_and_node();

@@ -21,7 +21,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{
     ClientConnectionState, REQUEST_HEADERS_MAX, ResponseFuture, into_http_response, response_needs_keep_alive_header,
@@ -57,7 +57,7 @@ pub(super) struct RequestPipeline {
     queue: Mutex<PipelinedRequestQueue>,
     /// Tracks the tasks that handle pipelined requests ahead of time, each of which holds a receiver of this channel.
     /// Before a failed request is retried, the retry waits until all receivers are dropped, so that it does not compete
-    /// with those tasks.
+    /// with those tasks. The retry first sends on the channel, which makes the tasks drop their unread responses.
     tasks: watch::Sender<()>,
 }
 
@@ -236,6 +236,7 @@ impl RequestPipeline {
         {
             drop(proxy_response);
             self.queue.lock().is_paused = true;
+            self.tasks.send_replace(());
             let _ = timeout(OVERLOAD_RETRY_DELAY_MAX, self.tasks.closed()).await;
             (proxy_response, recorder) = build_unrecorded_response(client, request.clone()).await;
         }
@@ -264,7 +265,7 @@ async fn handle_request_early(
     request: Request<()>,
     mut due_receiver: oneshot::Receiver<()>,
     mut response_sender: oneshot::Sender<(ProxyResponse, ResponseRecorder)>,
-    _running: watch::Receiver<()>,
+    mut retry_receiver: watch::Receiver<()>,
 ) -> ReadAheadOutcome {
     // The node limits how many pipelined requests it handles early. Stop waiting for that limit once all earlier
     // responses have been sent, because the request is then no longer early.
@@ -280,11 +281,17 @@ async fn handle_request_early(
     };
     let (may_be_overloaded, download, download_start) =
         (proxy_response.may_indicate_server_overload(), proxy_response.download(), Instant::now());
-    if slot.is_some()
-        && proxy_response.blocks_upstream_until_read()
-        && timeout(UNREAD_EARLY_RESPONSE_TIMEOUT, due_receiver).await.is_err()
-    {
-        return ReadAheadOutcome::Downloaded(UNREAD_EARLY_RESPONSE_TIMEOUT);
+    if slot.is_some() && proxy_response.blocks_upstream_until_read() {
+        tokio::select! {
+            biased;
+            _ = due_receiver => {}
+            // The retry of an earlier request waits for this task, and may need the upstream connection that the unread
+            // body occupies. The file is requested again when its turn comes.
+            _ = retry_receiver.changed() => return ReadAheadOutcome::None,
+            () = sleep(UNREAD_EARLY_RESPONSE_TIMEOUT) => {
+                return ReadAheadOutcome::Downloaded(UNREAD_EARLY_RESPONSE_TIMEOUT);
+            }
+        }
     }
     let _ = response_sender.send((proxy_response, recorder));
     match download {
