@@ -45,7 +45,7 @@ pub enum ReadAheadOutcome {
 }
 
 /// The number of pipelined requests that one client connection may start early at the same time.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub struct ReadAheadWindow {
     size: usize,
     /// The maximum size of the read-ahead window. The window never grows back to a size at which a server has refused a
@@ -64,13 +64,18 @@ impl ReadAheadWindow {
         self.size
     }
 
-    pub fn adjust(&mut self, feedback: ReadAheadOutcome) {
+    /// Adapts the window to the result of one request. `window_at_start` is a copy of the window from the time when
+    /// that request was started.
+    pub fn adjust(&mut self, feedback: ReadAheadOutcome, window_at_start: Self) {
         let size = match feedback {
             ReadAheadOutcome::None => self.size,
             ReadAheadOutcome::Downloaded(time) if time <= BODY_TIME_INDICATING_SATURATION => {
                 self.size + INITIAL_READ_AHEAD_REQUESTS
             }
             ReadAheadOutcome::Downloaded(_) => (self.size / 2).max(SATURATED_LINK_READ_AHEAD_REQUESTS),
+            // A server refuses all excess requests at once. The window has already been halved since this request was
+            // started, so this refusal does not show that the smaller window is too large.
+            ReadAheadOutcome::Refused if self.ceiling < window_at_start.ceiling => self.size,
             ReadAheadOutcome::Refused => {
                 self.ceiling = self.size / 2;
                 self.ceiling
@@ -145,10 +150,14 @@ mod tests {
     const FAST_DOWNLOAD: ReadAheadOutcome = ReadAheadOutcome::Downloaded(BODY_TIME_INDICATING_SATURATION);
     const SLOW_DOWNLOAD: ReadAheadOutcome = ReadAheadOutcome::Downloaded(Duration::from_secs(3));
 
+    /// Returns the window size after a series of requests, each of which starts when the previous one has ended.
     fn window_size_after(feedback: &[(ReadAheadOutcome, usize)]) -> usize {
         let mut window = ReadAheadWindow::default();
         for (feedback, times) in feedback {
-            (0..*times).for_each(|_| window.adjust(*feedback));
+            for _ in 0..*times {
+                let window_at_start = window;
+                window.adjust(*feedback, window_at_start);
+            }
         }
         window.size()
     }
@@ -172,6 +181,19 @@ mod tests {
             READ_AHEAD_FILES_MAX / 2
         );
         assert_eq!(window_size_after(&[(ReadAheadOutcome::Refused, 4), (FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 1)]), 0);
+    }
+
+    #[test]
+    fn burst_of_refusals_halves_the_read_ahead_window_once() {
+        let mut window = ReadAheadWindow::default();
+        for expected in [4, 2, 1, 0] {
+            let window_at_start = window;
+            for _ in 0..window_at_start.size() {
+                window.adjust(ReadAheadOutcome::Refused, window_at_start);
+            }
+            window.adjust(FAST_DOWNLOAD, window_at_start);
+            assert_eq!(window.size(), expected);
+        }
     }
 
     #[tokio::test]

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use http::{HeaderName, HeaderValue, Method, Request};
 use httparse::Status;
 use hyper::body::Incoming;
@@ -67,8 +67,12 @@ struct PipelinedRequestQueue {
     /// The number of requests at the front of the queue that have either been started early, or been found unsuitable
     /// for an early start.
     considered: usize,
-    running: FuturesUnordered<JoinHandle<ReadAheadOutcome>>,
+    /// Each task returns its outcome, and the window under which the task was started.
+    running: FuturesUnordered<JoinHandle<(ReadAheadOutcome, ReadAheadWindow)>>,
     window: ReadAheadWindow,
+    /// Whether any request has been started early. Such a request can cause the server to refuse the current request,
+    /// and can have finished by the time the refusal arrives.
+    has_started_requests_early: bool,
     /// True while the current request is being retried. No queued request is started in that time, so that the retry
     /// does not compete with new downloads.
     is_paused: bool,
@@ -143,8 +147,10 @@ impl RequestPipeline {
     pub(super) fn start_queued_requests(&self, cx: &mut Context<'_>) {
         let queue = &mut *self.queue.lock();
         loop {
-            while let Poll::Ready(Some(feedback)) = queue.running.poll_next_unpin(cx) {
-                queue.window.adjust(feedback.unwrap_or(ReadAheadOutcome::None));
+            while let Poll::Ready(Some(finished)) = queue.running.poll_next_unpin(cx) {
+                if let Ok((feedback, window_at_start)) = finished {
+                    queue.window.adjust(feedback, window_at_start);
+                }
             }
             if queue.is_paused
                 || queue.considered >= EARLY_STARTED_REQUESTS_MAX
@@ -164,7 +170,9 @@ impl RequestPipeline {
                     response_sender,
                     self.tasks.subscribe(),
                 );
-                queue.running.push(tasks::spawn("read ahead", work));
+                let window_at_start = queue.window;
+                queue.running.push(tasks::spawn("read ahead", work.map(move |outcome| (outcome, window_at_start))));
+                queue.has_started_requests_early = true;
                 queued.started = Some(Box::new(EarlyStartedRequest { request, due_sender, response }));
             }
         }
@@ -217,7 +225,6 @@ impl RequestPipeline {
         let (client, clock) = (&self.client, &self.client.service.clock);
         // This recorder logs the request if the client disconnects before there is a response.
         let mut abort_recorder = client.start_response_recorder(request);
-        let was_started = started.is_some();
         let prepared = match started.map(|started| *started) {
             Some(EarlyStartedRequest { due_sender, response, .. }) => {
                 drop(due_sender);
@@ -229,9 +236,9 @@ impl RequestPipeline {
             Some(prepared) => prepared,
             None => build_unrecorded_response(client, request.clone()).await,
         };
-        let had_other_requests = was_started || self.tasks.receiver_count() > 0;
+        let has_started_requests_early = self.queue.lock().has_started_requests_early;
         if proxy_response.may_indicate_server_overload()
-            && had_other_requests
+            && has_started_requests_early
             && clock.now().since(abort_recorder.request_start_time()) < RETRYABLE_REQUEST_AGE_MAX
         {
             drop(proxy_response);
