@@ -25,11 +25,11 @@ use anyhow::Context;
 use futures_util::future::OptionFuture;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::config::Config;
 use crate::os::{net, tasks};
-use crate::server::client::ClientService;
+use crate::server::client::{CONNECT_TUNNELS_MAX, ClientService};
 use crate::server::front::CentralProxyFrontEnd;
 use crate::server::pages::RequestSender;
 use crate::server::redirected::HostIsNodeCache;
@@ -74,6 +74,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         clock: components.clock.clone(),
         hosts: HostIsNodeCache::default(),
         read_ahead: Default::default(),
+        tunnel_slots: Arc::new(Semaphore::new(CONNECT_TUNNELS_MAX)),
     });
     let front = front.zip(CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));

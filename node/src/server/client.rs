@@ -20,7 +20,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::coop;
 
 use super::body::ResponseBody;
@@ -45,6 +45,10 @@ use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
 
 /// Maximum number of concurrent client connections.
 const CLIENT_CONNECTIONS_MAX: usize = 8192;
+
+/// Maximum number of concurrent CONNECT tunnels. A tunnel does not count as a client connection, because the shutdown
+/// waits for client connections and a tunnel can stay open indefinitely.
+pub const CONNECT_TUNNELS_MAX: usize = 8192;
 
 /// A connection is closed if the client reads nothing for this long. Mirrors typically allow one to a few minutes.
 const CLIENT_WRITE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -94,6 +98,8 @@ pub struct ClientService {
     pub clock: Clock,
     pub hosts: HostIsNodeCache,
     pub read_ahead: ReadAheadLimiter,
+    /// Each open CONNECT tunnel holds one permit.
+    pub tunnel_slots: Arc<Semaphore>,
 }
 
 impl ClientService {

@@ -239,7 +239,7 @@ impl ClientService {
         self.proxy.handle(client_request, body.map(|body| MinimumRateRequestBody::new(body).boxed_unsync())).await
     }
 
-    /// Opens an uncached CONNECT tunnel, if the port is allowed.
+    /// Opens an uncached CONNECT tunnel, if the port is allowed and the node is below its limit on tunnels.
     async fn open_connect_tunnel(
         &self,
         request: Request<Option<Incoming>>,
@@ -252,6 +252,9 @@ impl ClientService {
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
         self.proxy.check_for_forwarding_loop(request.headers())?;
+        let Ok(slot) = self.tunnel_slots.clone().try_acquire_owned() else {
+            return Ok(self.tunnel_limit_response());
+        };
         let hops = self.proxy.components().hops.loop_detection_headers(request.headers());
         let (mut upstream, hop) = self
             .proxy
@@ -261,6 +264,7 @@ impl ClientService {
             .await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
+            let _slot = slot;
             let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
             let mut client = TokioIo::new(upgraded);
             if let Ok((up, down)) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {
@@ -272,6 +276,15 @@ impl ClientService {
         response.content = ResponseContent::Empty;
         response.from = Some(hop.to_string());
         Ok(response)
+    }
+
+    /// Records that the node is at its limit on CONNECT tunnels, and returns the 503 response for the client.
+    fn tunnel_limit_response(&self) -> ProxyResponse {
+        let detail = "this node has reached its limit on open CONNECT tunnels. Try again, or use another node";
+        let fault = Fault::new(Cause::Limit { detail: detail.into() });
+        self.telemetry.count_and_record_failure(self.clock.now(), "new CONNECT tunnels", &fault);
+        let response = ProxyResponse::from_fault(&fault, "this request", &self.name);
+        ProxyResponse { status: StatusCode::SERVICE_UNAVAILABLE, ..response }
     }
 
     /// Rejects a client whose address is not allowed. For `/-/setup`, the response is a 200 with a script that prints

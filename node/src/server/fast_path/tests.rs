@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::*;
 use crate::config::{self, ClientNetwork, FreshnessWindow};
@@ -73,6 +73,7 @@ impl TestNode {
             clock: clock.clone(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
+            tunnel_slots: Arc::new(Semaphore::new(1)),
         });
         let node = Self { service, store, clock, _dir: dir };
         for size in OBJECT_SIZES {
@@ -379,6 +380,40 @@ async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
     assert!(node.service.telemetry.recent_failures()[0].what.contains("client connections"));
     clock_task.abort();
     service.abort();
+}
+
+#[tokio::test]
+async fn connect_at_the_tunnel_limit_gets_503_and_open_tunnels_do_not_delay_shutdown() {
+    let mut node = TestNode::new().await;
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let target = server.local_addr().unwrap();
+    Arc::get_mut(&mut node.service).unwrap().clients.connect_ports.push(target.port());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (stop, stopping) = watch::channel(false);
+    let service = tasks::spawn("service", node.service.clone().serve(listener, stopping));
+    let send_connect = || async move {
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n").as_bytes()).await.unwrap();
+        client
+    };
+    let open_tunnel = || async {
+        let (mut client, mut status_line) = (send_connect().await, [0; 12]);
+        client.read_exact(&mut status_line).await.unwrap();
+        assert_eq!(&status_line, b"HTTP/1.1 200");
+        (client, server.accept().await.unwrap())
+    };
+    // The test node allows one tunnel.
+    let first_tunnel = open_tunnel().await;
+    let (head, body) = read_response(&mut send_connect().await, true).await;
+    assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
+    assert!(String::from_utf8(body).unwrap().contains("limit on open CONNECT tunnels"));
+    drop(first_tunnel);
+    // Wait until the closed tunnel has released its slot.
+    drop(node.service.tunnel_slots.acquire().await.unwrap());
+    let _second_tunnel = open_tunnel().await;
+    stop.send_replace(true);
+    service.await.unwrap();
 }
 
 /// Each pipelined request gets its own response, in order, wherever the input is split and whichever path serves it.
