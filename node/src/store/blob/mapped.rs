@@ -83,11 +83,13 @@ impl MappedFile {
         }
         let checked_at = Timestamp(self.checked_at.load(Ordering::Relaxed));
         let is_recent = now.since(checked_at) < FILE_RECHECK_INTERVAL;
-        if is_recent && self.len() <= ASSUMED_RESIDENT_FILE_BYTES_MAX {
-            return Some(checked_at);
+        if is_recent {
+            // `checked_at` must not advance here. Otherwise frequent requests would postpone the next check forever.
+            let is_resident =
+                self.len() <= ASSUMED_RESIDENT_FILE_BYTES_MAX || self.mapping.is_in_page_cache(range.clone());
+            return is_resident.then_some(checked_at);
         }
-        let is_unmodified =
-            is_recent || SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        let is_unmodified = SizeAndMtime::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
         let is_sendable = is_unmodified && self.mapping.is_in_page_cache(range.clone());
         if is_sendable {
             self.checked_at.store(now.0, Ordering::Relaxed);

@@ -171,6 +171,23 @@ async fn file_modified_while_open_is_not_served() {
 }
 
 #[tokio::test]
+async fn frequent_requests_do_not_postpone_the_check_for_a_modified_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, clock) = open_store_in(&dir);
+    let (entry, blob) = store_and_open_unverified(&store, &example_content(3 * HASH_BLOCK_LEN)).await;
+    blob.verify_whole_file().unwrap();
+    corrupt_cached_byte(&store, EXAMPLE_URL, 5);
+    // File timestamps are coarse, so the write alone may not have changed the modification time.
+    let file = File::options().write(true).open(store.files().object_path(&entry.object)).unwrap();
+    file.set_modified(std::time::UNIX_EPOCH).unwrap();
+    let is_served = [(); 2].map(|()| {
+        clock.advance(FILE_RECHECK_INTERVAL / 2);
+        blob.try_read_bytes(0..10, clock.now()).is_some()
+    });
+    assert!(!is_served[1] && blob.read_and_verify(0..10).is_err());
+}
+
+#[tokio::test]
 async fn small_object_is_verified_when_it_is_opened() {
     for len in [1, IN_MEMORY_OBJECT_BYTES_MAX as usize, HASH_BLOCK_LEN] {
         let dir = tempfile::tempdir().unwrap();
