@@ -165,6 +165,10 @@ pub struct PartialObjectInfo {
     pub description: ObjectDescription,
     /// The content length in bytes, if upstream sent it.
     pub total: Option<u64>,
+    /// If the download copies another node's cached object, the time since that object was last revalidated with
+    /// upstream, in milliseconds. It is zero if the content is arriving from upstream, or if the sender runs an earlier
+    /// version that omits this field.
+    pub confirmed_age: OptionalTrailingField<u64>,
 }
 
 /// A frame in the response to a [`GetRequest`].

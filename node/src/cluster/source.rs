@@ -43,6 +43,14 @@ pub struct PeerObjectInfo {
     pub confirmed_age: Duration,
 }
 
+impl PeerObjectInfo {
+    /// Returns whether the content is arriving from upstream now, directly or through other nodes, and is therefore
+    /// current. A peer's running download can also be a copy of a file that another node cached long ago.
+    pub fn is_arriving_from_upstream(&self) -> bool {
+        self.object.is_none() && self.confirmed_age.is_zero()
+    }
+}
+
 /// A stream of an object's bytes, or a range of them, from a peer.
 #[derive(Debug)]
 pub struct PeerDownload {
@@ -320,5 +328,6 @@ fn describe_complete_object(key: &KeyHash, finished: &CompleteObjectInfo) -> Opt
 
 fn describe_partial_object(key: &KeyHash, partial: &PartialObjectInfo) -> Option<PeerObjectInfo> {
     let metadata = decode_object_metadata(key, &partial.description)?;
-    Some(PeerObjectInfo { metadata, total: partial.total, object: None, confirmed_age: Duration::ZERO })
+    let confirmed_age = Duration::from_millis(partial.confirmed_age.0);
+    Some(PeerObjectInfo { metadata, total: partial.total, object: None, confirmed_age })
 }

@@ -31,9 +31,11 @@ pub(super) enum PeerCopyRevalidation {
 impl Fetcher {
     /// Returns whether a package that a peer offers must be revalidated before it is served.
     pub(super) fn peer_copy_needs_revalidation(&self, fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
-        // Content with a known digest needs no revalidation. Neither does a file that the peer is still downloading,
-        // because that file is current.
-        if fetch.expected.class != ContentClass::Package || fetch.expected.digest().is_some() || offer.object.is_none()
+        // Content with a known digest needs no revalidation. Neither does a file that is still arriving from
+        // upstream, because that file is current.
+        if fetch.expected.class != ContentClass::Package
+            || fetch.expected.digest().is_some()
+            || offer.is_arriving_from_upstream()
         {
             return false;
         }
@@ -101,5 +103,39 @@ impl Fetcher {
             }
         }
         .boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use http::HeaderMap;
+
+    use super::*;
+    use crate::cluster::description::{decode_object_metadata, encode_object_metadata};
+    use crate::content::Url;
+    use crate::family::classify_url;
+    use crate::fetch::tests::components_caching_in;
+    use crate::os::clock::{Clock, Timestamp};
+    use crate::store::CachedResponseHead;
+
+    #[tokio::test]
+    async fn running_download_of_a_peer_needs_revalidation_only_if_it_copies_a_cached_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::manual(Timestamp(1_000_000_000_000))));
+        let url = Url::parse("http://example.org/Packages/a-1-1.x86_64.rpm").unwrap();
+        let resolved = fetcher.components().options.repos.resolve(&url);
+        let mut fetch = FetchRequest::new(resolved, classify_url(&url).expected_content());
+        fetch.force_revalidate = true;
+        let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
+        let description = encode_object_metadata(&url, &head, ContentClass::Package, None).unwrap();
+        let needs_revalidation = |confirmed_age| {
+            let metadata = decode_object_metadata(&url.key_hash(), &description).unwrap();
+            let offer = PeerObjectInfo { metadata, total: Some(5), object: None, confirmed_age };
+            fetcher.peer_copy_needs_revalidation(&fetch, &offer)
+        };
+        assert!(!needs_revalidation(Duration::ZERO));
+        assert!(needs_revalidation(Duration::from_secs(7 * 24 * 60 * 60)));
     }
 }

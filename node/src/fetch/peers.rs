@@ -302,7 +302,7 @@ impl Fetcher {
         // The peer's copy may be an earlier build with the same name and length. Unless it is certainly the right
         // build, verify the whole file before serving any bytes.
         let can_serve_immediately =
-            peer_copy_certainly_matches(fetch, &candidate.key, &offer) || offer.object.is_none();
+            peer_copy_certainly_matches(fetch, &candidate.key, &offer) || offer.is_arriving_from_upstream();
         let mut download = self.peer_download_parameters(fetch, candidate.key, source, offer);
         // Always cache metadata, because it is small and every client requests it.
         download.options.keep =
@@ -351,11 +351,15 @@ impl Fetcher {
         source: PeerDownload,
         offer: PeerObjectInfo,
     ) -> DownloadParameters {
+        // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
+        // nodes that join this download.
+        let confirmed_at =
+            (!offer.is_arriving_from_upstream()).then(|| self.components().clock.now().earlier_by(offer.confirmed_age));
         let mut download =
             self.download_parameters(fetch, offer.metadata.head, offer.total, DownloadSource::Peer(Box::new(source)));
         download.options.sources = sources_ordered_by_health(&self.components().upstreams, &fetch.sources);
         download.metadata.digest = download.metadata.digest.or(offer.metadata.digest);
-        download.metadata.confirmed_at = Some(self.components().clock.now().earlier_by(offer.confirmed_age));
+        download.metadata.confirmed_at = confirmed_at;
         DownloadParameters { object: offer.object, peer_key: Some(peer_key), ..download }
     }
 }
@@ -363,7 +367,8 @@ impl Fetcher {
 /// Returns whether a download is a peer's stored copy of metadata that may have changed upstream since.
 fn is_possibly_outdated_metadata(fetch: &FetchRequest, download: &Download) -> bool {
     let may_be_outdated = fetch.expected.may_change() || fetch.force_revalidate && fetch.expected.digest().is_none();
-    fetch.expected.class != ContentClass::Package && may_be_outdated && download.expected_object_id().is_some()
+    let is_stored_copy = download.expected_object_id().is_some() || download.object_metadata().confirmed_at.is_some();
+    fetch.expected.class != ContentClass::Package && may_be_outdated && is_stored_copy
 }
 
 /// Returns whether a peer's copy is certainly the requested file, because it has the same cache key or the peer has
@@ -380,7 +385,8 @@ fn peer_copy_may_match(fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
     fetch.expected.class == ContentClass::Package
         && offer.metadata.digest.as_ref().map(algorithm) != fetch.expected.digest().map(algorithm)
         && offer.total.is_some_and(|total| {
-            Some(total) == fetch.expected.size() && (total <= VERIFY_BEFORE_SERVING_BYTES_MAX || offer.object.is_none())
+            Some(total) == fetch.expected.size()
+                && (total <= VERIFY_BEFORE_SERVING_BYTES_MAX || offer.is_arriving_from_upstream())
         })
 }
 

@@ -17,7 +17,7 @@ use imirror_protocol::transfer::{
     CompleteObjectInfo, DATA_FRAME_BYTES_MAX, GetRequest, OBJECT_BYTES_MAX, PartialObjectInfo, RequestedByteRange,
     RequestedPart, ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, data_frame_header,
 };
-use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX};
+use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX, OptionalTrailingField};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
@@ -226,8 +226,10 @@ impl PeerTransferService {
     ) -> io::Result<TransferOutcome> {
         let metadata = reader.download.object_metadata();
         let total = reader.download.total_len();
+        let age = metadata.confirmed_at.map_or(Duration::ZERO, |confirmed_at| self.0.clock.now().since(confirmed_at));
+        let confirmed_age = OptionalTrailingField(duration_to_millis(age));
         let response = encode_object_metadata(&metadata.url, &metadata.head, metadata.class, metadata.digest.as_ref())
-            .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total }));
+            .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total, confirmed_age }));
         let is_size_allowed = total.is_none_or(|total| total <= OBJECT_BYTES_MAX);
         let frame = response.filter(|_| is_size_allowed).and_then(|response| response.encode().ok());
         let Some(frame) = frame else { return stream.send_object_not_found().await };

@@ -34,6 +34,14 @@ fn example_description() -> ObjectDescription {
     }
 }
 
+fn example_partial_info() -> PartialObjectInfo {
+    PartialObjectInfo {
+        description: example_description(),
+        total: Some(70_000),
+        confirmed_age: OptionalTrailingField(4),
+    }
+}
+
 fn example_responses() -> Vec<ResponseFrame> {
     let finished = CompleteObjectInfo {
         description: example_description(),
@@ -44,7 +52,7 @@ fn example_responses() -> Vec<ResponseFrame> {
     };
     vec![
         ResponseFrame::Finished(finished),
-        ResponseFrame::Partial(PartialObjectInfo { description: example_description(), total: Some(70_000) }),
+        ResponseFrame::Partial(example_partial_info()),
         ResponseFrame::NotHere,
         ResponseFrame::Busy,
         ResponseFrame::Piece(vec![1, 2, 3]),
@@ -75,7 +83,7 @@ fn encoding_matches_the_golden_bytes() {
     );
     let golden = [
         format!("023c{described}{eights}f0a2040504"),
-        format!("031b{described}01f0a204"),
+        format!("031c{described}01f0a20404"),
         "0400".into(),
         "0500".into(),
         "0603010203".into(),
@@ -104,6 +112,17 @@ fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
 }
 
 #[test]
+fn partial_object_info_from_an_earlier_version_has_age_zero() {
+    let frame = ResponseFrame::Partial(example_partial_info()).encode().unwrap();
+    let (kind, body, _) = split_frame(&frame).unwrap();
+    let expected = PartialObjectInfo { confirmed_age: OptionalTrailingField(0), ..example_partial_info() };
+    assert_eq!(
+        ResponseFrame::decode(&encode_frame(kind, &body[..body.len() - 1])),
+        Ok(Some(ResponseFrame::Partial(expected)))
+    );
+}
+
+#[test]
 fn data_frame_can_be_sent_without_copying_its_data() {
     for length in [0, 1, 127, 128, 16_383, 16_384, DATA_FRAME_BYTES_MAX] {
         let (piece, head) = (vec![7; length], data_frame_header(length));
@@ -129,11 +148,11 @@ fn values_over_their_limits_are_refused() {
     let long = HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX]).unwrap();
     let description = ObjectDescription { headers: BoundedVec::truncated(vec![long; 6]), ..example_description() };
     assert_eq!(
-        ResponseFrame::Partial(PartialObjectInfo { description, total: None }).encode(),
+        ResponseFrame::Partial(PartialObjectInfo { description, ..example_partial_info() }).encode(),
         Err(WireError::TooLong)
     );
     for total in [OBJECT_BYTES_MAX + 1, u64::MAX] {
-        let partial = PartialObjectInfo { description: example_description(), total: Some(total) };
+        let partial = PartialObjectInfo { total: Some(total), ..example_partial_info() };
         assert_eq!(ResponseFrame::decode(&ResponseFrame::Partial(partial).encode().unwrap()), Err(WireError::TooLong));
     }
 }

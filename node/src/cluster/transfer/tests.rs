@@ -313,7 +313,8 @@ async fn cancelled_read_loses_no_data() {
 }
 
 fn response_for_partial_object(total: Option<u64>) -> Vec<u8> {
-    encode_frame(&ResponseFrame::Partial(PartialObjectInfo { description: example_metadata(), total }))
+    let confirmed_age = OptionalTrailingField(0);
+    encode_frame(&ResponseFrame::Partial(PartialObjectInfo { description: example_metadata(), total, confirmed_age }))
 }
 
 #[tokio::test]

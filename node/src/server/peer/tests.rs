@@ -92,6 +92,18 @@ impl TestNode {
         digest: Option<Digest>,
         keep: bool,
     ) -> (Arc<Download>, TcpStream) {
+        let (mut new_download, server) = self.request_from_upstream(origin, total, digest).await;
+        new_download.options.keep = keep;
+        let Ok(download) = self.fetcher.start_download(new_download) else { panic!("the download did not start") };
+        (download, server)
+    }
+
+    async fn request_from_upstream(
+        &self,
+        origin: &MockUpstream,
+        total: Option<usize>,
+        digest: Option<Digest>,
+    ) -> (DownloadParameters, TcpStream) {
         let url = origin.url();
         let timeout = upstream::Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
         let request = upstream::Request {
@@ -104,10 +116,7 @@ impl TestNode {
         let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.accept_and_send_headers(total));
         let metadata = NewObjectMetadata { digest, ..example_object_metadata(url.as_str(), total) };
         let source = DownloadSource::Upstream(Box::new(response.unwrap()));
-        let mut new_download = DownloadParameters::new(metadata, source, vec![url], HeaderMap::new());
-        new_download.options.keep = keep;
-        let Ok(download) = self.fetcher.start_download(new_download) else { panic!("the download did not start") };
-        (download, server)
+        (DownloadParameters::new(metadata, source, vec![url], HeaderMap::new()), server)
     }
 
     /// Sends a peer's request to this node. Returns the result of `handle_response`, and the outcome of the transfer as
@@ -345,6 +354,23 @@ async fn request_for_object_metadata_gets_no_content() {
     assert!(matches!(reply, Ok(PeerResponse::PartialHead(PartialObjectInfo { total: Some(5), .. }))), "{reply:?}");
     assert_eq!(outcome, TransferOutcome::Sent);
     node.fetcher.components().downloads.suspend_all().await;
+}
+
+#[tokio::test]
+async fn running_download_is_offered_with_the_age_of_the_file_that_it_copies() {
+    for (copied_age, expected_millis) in [(None, 0), (Some(Duration::from_secs(7)), 8000)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
+        let (mut parameters, _server) = node.request_from_upstream(&origin, Some(5), None).await;
+        parameters.metadata.confirmed_at = copied_age.map(|age| node.clock.now().earlier_by(age));
+        let Ok(_download) = node.fetcher.start_download(parameters) else { panic!("the download did not start") };
+        node.clock.advance(Duration::from_secs(1));
+        let head = ObjectRequest { want: RequestedPart::Head, ..object_request(origin.url().as_str()) };
+        let (reply, _) = node.send_request(head, async |reply| reply).await;
+        let Ok(PeerResponse::PartialHead(offer)) = reply else { panic!("{reply:?}") };
+        assert_eq!(offer.confirmed_age.0, expected_millis);
+        node.fetcher.components().downloads.suspend_all().await;
+    }
 }
 
 #[tokio::test]
