@@ -220,8 +220,9 @@ impl Store {
                 return Ok(());
             }
             let mut freed = self.evict(needed, last_tier)?;
-            if freed == 0 {
-                // Entries that are not yet in the on-disk index cannot be evicted, so wait until they are written.
+            if freed == 0 && last_tier == EvictionTier::LAST {
+                // Entries that are not yet in the on-disk index cannot be evicted, so wait until they are written. The
+                // wait blocks all new downloads, which is not justified for an optional copy of a peer's file.
                 self.wait_until_entries_written();
                 freed = self.evict(needed, last_tier)?;
             }
@@ -441,5 +442,50 @@ impl Store {
 
     pub(super) fn lock_disk_problem(&self) -> MutexGuard<'_, Option<String>> {
         self.0.disk_problem.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+
+    use super::*;
+    use crate::store::StoreObserver;
+    use crate::store::tests::{cache_content, key_of_url, open_store_in};
+
+    const REPLICA_URL: &str = "http://example.org/replica";
+
+    /// Reports that a peer holds only `REPLICA_URL`, and counts the eviction candidates that the store examines.
+    #[derive(Default)]
+    struct CandidateCounter(AtomicUsize);
+
+    impl StoreObserver for CandidateCounter {
+        fn on_stored(&self, _: &CacheEntry) {}
+        fn on_removed(&self, _: &KeyHash) {}
+        /// Limits each search for eviction candidates to one sample.
+        fn is_alone(&self) -> bool {
+            true
+        }
+        fn copies(&self, key: &KeyHash) -> ReplicationStatus {
+            if *key == key_of_url(REPLICA_URL) { ReplicationStatus::Duplicate } else { ReplicationStatus::Sole }
+        }
+        fn is_superseded(&self, _: &CacheEntry) -> bool {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            false
+        }
+    }
+
+    #[tokio::test]
+    async fn replica_that_does_not_fit_is_refused_without_waiting_and_searching_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        let candidates = Arc::new(CandidateCounter::default());
+        store.set_observer(candidates.clone());
+        cache_content(&store, "http://example.org/sole", &[1; 1000]).await;
+        while store.0.index.has_pending_entries() {
+            store.wait_until_entries_written();
+        }
+        assert!(!store.make_space_for_replica(&key_of_url(REPLICA_URL), store.size_limit_bytes()));
+        assert_eq!(candidates.0.load(Ordering::Relaxed), 1);
     }
 }
