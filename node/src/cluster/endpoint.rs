@@ -27,8 +27,14 @@ const UNIDIRECTIONAL_STREAMS_MAX: u32 = 16;
 /// round-trip time.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
-/// The send and receive window for all streams of one peer together, in bytes.
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// The receive window for all streams of one peer together, in bytes. A transfer that is relayed to a slow client fills
+/// its stream's window, so this window must exceed those of all request streams. Otherwise a few slow clients would
+/// block the control stream and all other transfers. The extra quarter is needed because quinn renews the window only
+/// in steps of an eighth. Only data that has arrived and has not been read yet uses memory.
+const CONNECTION_RECEIVE_WINDOW_BYTES: u32 = REQUEST_STREAMS_PER_PEER_MAX * STREAM_WINDOW_BYTES / 4 * 5;
+
+/// The maximum amount of unacknowledged data for all streams to one peer together, in bytes.
+const CONNECTION_SEND_WINDOW_BYTES: u64 = 16 << 20;
 
 /// The size of the socket's send and receive buffers. With the kernel's default, 100 nodes that connect at the same
 /// time lose half of their packets.
@@ -94,8 +100,8 @@ fn quic_transport_config() -> TransportConfig {
         .max_concurrent_bidi_streams(REQUEST_STREAMS_PER_PEER_MAX.into())
         .max_concurrent_uni_streams(UNIDIRECTIONAL_STREAMS_MAX.into())
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
-        .receive_window(CONNECTION_WINDOW_BYTES.into())
-        .send_window(u64::from(CONNECTION_WINDOW_BYTES))
+        .receive_window(CONNECTION_RECEIVE_WINDOW_BYTES.into())
+        .send_window(CONNECTION_SEND_WINDOW_BYTES)
         // The SWIM membership protocol detects failed nodes. QUIC's keep-alive and idle timeout only keep firewall
         // state alive and free the memory of dead connections.
         .keep_alive_interval(Some(Duration::from_secs(5)))
@@ -112,5 +118,40 @@ pub(super) fn unmap_ipv4_address(address: SocketAddr) -> SocketAddr {
             SocketAddr::new(address.ip().to_canonical(), address.port())
         }
         _ => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use imirror_protocol::token::Token;
+
+    use super::*;
+    use crate::cluster::identity::TLS_SERVER_NAME;
+
+    #[tokio::test]
+    async fn unread_transfers_do_not_block_the_control_stream() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [client, server] = dirs.each_ref().map(|dir| {
+            let identity = Identity::load(dir.path(), &Token::from_entropy([1; 20])).unwrap();
+            open_quic_endpoint(&identity, SocketAddr::from(([127, 0, 0, 1], 0)), &Arc::default()).unwrap()
+        });
+        let exchange = async {
+            let connecting = client.connect(server.local_addr().unwrap(), TLS_SERVER_NAME).unwrap();
+            let (receiver, sender) = tokio::join!(connecting, async { server.accept().await.unwrap().await });
+            let (receiver, sender) = (receiver.unwrap(), sender.unwrap());
+            let (content, mut unread_streams) = (vec![0; STREAM_WINDOW_BYTES as usize], Vec::new());
+            // Filling all permitted streams would make the test slow.
+            for _ in 0..6 {
+                let mut stream = sender.open_bi().await.unwrap();
+                stream.0.write_all(&content).await.unwrap();
+                unread_streams.push(stream);
+            }
+            let mut control = sender.open_uni().await.unwrap();
+            control.write_all(b"ping").await.unwrap();
+            control.finish().unwrap();
+            let message = receiver.accept_uni().await.unwrap().read_to_end(4).await.unwrap();
+            assert_eq!(message, b"ping");
+        };
+        tokio::time::timeout(Duration::from_secs(120), exchange).await.expect("the connection is blocked");
     }
 }
