@@ -276,12 +276,22 @@ fn cache_index_recovers_after_a_write_failure() {
 
 #[test]
 fn caching_resumes_after_the_cache_directory_is_emptied() {
+    assert_caching_resumes_after("rm -rf \"$1\"/*");
+}
+
+#[test]
+fn caching_resumes_after_all_but_the_lock_file_and_the_index_is_deleted() {
+    assert_caching_resumes_after("rm -rf \"$1\"/objects \"$1\"/partial");
+}
+
+/// Runs the shell command `deletion`, with the cache directory of a running node as `$1`.
+fn assert_caching_resumes_after(deletion: &str) {
     let (origin, mut node) = start_node_with_small_disk("size=32m");
     let bodies: Vec<Vec<u8>> = (0..3).map(|i| pseudo_random_bytes(i, 300_000)).collect();
     publish_and_download(&origin, &node, "/a_1.deb", &bodies[0]);
     publish_and_download(&origin, &node, "/b_1.deb", &bodies[1]);
     node.wait_for_objects(2);
-    node.namespace().shell("rm -rf \"$1\"/*", &node.dir().join("cache"));
+    node.namespace().shell(deletion, &node.dir().join("cache"));
     for _ in 0..2 {
         publish_and_download(&origin, &node, "/a_1.deb", &bodies[0]);
         publish_and_download(&origin, &node, "/c_1.deb", &bodies[2]);

@@ -1,5 +1,6 @@
 //! Detects that the cache directory was unmounted, emptied or replaced while the node is running.
 
+use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -40,6 +41,12 @@ fn device_id(path: &Path) -> Option<u64> {
     std::fs::metadata(path).ok().map(|meta| meta.dev())
 }
 
+/// Returns whether `path` still refers to the open `file`.
+fn is_same_file(file: &File, path: &Path) -> bool {
+    let identity = |meta: Metadata| (meta.dev(), meta.ino());
+    file.metadata().map(identity).is_ok_and(|open| std::fs::metadata(path).is_ok_and(|meta| identity(meta) == open))
+}
+
 impl Store {
     /// Returns whether the cache directory is still on the device where it was opened. If it is not, a missing file
     /// does not mean that the object is damaged.
@@ -64,8 +71,20 @@ impl Store {
             let detail = format!("the file system of {} is no longer mounted", root.display());
             return Err(Fault::new(Cause::Disk { detail: Arc::from(detail) }));
         }
+        if matches!(files.path("objects").try_exists(), Ok(false)) {
+            // An index that has outlived its objects lists only deleted files.
+            let _ = std::fs::remove_file(files.path("index.redb"));
+        }
         CacheFiles::create(root)?;
-        *self.0.lock.lock() = lock_cache_dir(files)?;
+        // If the lock file has survived, this process still holds its lock, and a second `flock` would fail.
+        let is_locked = is_same_file(&self.0.lock.lock(), &files.path("lock"));
+        if !is_locked {
+            // The directory looks unchanged now that it has been recreated. Forget its device, so that the next call
+            // tries again if locking fails. Until then, the disk fault makes downloads bypass the cache.
+            location.device = None;
+            let as_disk_fault = |fault: Fault| Fault::new(Cause::Disk { detail: Arc::from(fault.to_string()) });
+            *self.0.lock.lock() = lock_cache_dir(files).map_err(as_disk_fault)?;
+        }
         tracing::warn!(
             "{} has been emptied or replaced; the cache continues with the current contents of the directory",
             root.display()
@@ -83,6 +102,22 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::tests::open_store_in;
+
+    #[tokio::test]
+    async fn reopening_is_retried_while_another_process_holds_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        std::fs::remove_file(store.files().path("lock")).unwrap();
+        let other_lock = lock_cache_dir(store.files()).unwrap();
+        std::fs::remove_dir_all(store.files().path("partial")).unwrap();
+        for _ in 0..2 {
+            assert!(matches!(store.reopen_cache_dir_if_replaced().unwrap_err().cause, Cause::Disk { .. }));
+        }
+        rustix::fs::flock(&other_lock, rustix::fs::FlockOperation::Unlock).unwrap();
+        store.reopen_cache_dir_if_replaced().unwrap();
+        assert!(is_same_file(&store.0.lock.lock(), &store.files().path("lock")));
+    }
 
     #[test]
     fn unmounted_disk_is_distinguished_from_deleted_directory() {
