@@ -29,12 +29,13 @@ pub(super) fn run_fsync_worker(queue: &Receiver<UnsyncedObject>) {
             }
         }
         for (dir, objects) in dirs {
-            let synced = files::sync_dir(&dir).map_err(|e| Fault::from_disk_error(dir.display(), &e));
+            // Some file systems cannot sync a directory. The objects are kept, because their data is on disk. At worst,
+            // a power cut loses a file's name, and an index entry without its file is treated as a miss.
+            if let Err(error) = files::sync_dir(&dir) {
+                tracing::debug!(%error, "cannot sync the directory {} to disk", dir.display());
+            }
             for (partial, entry) in objects {
-                match &synced {
-                    Ok(()) => partial.store().index_entry_or_delete_if_replaced(&entry),
-                    Err(fault) => remove_after_failed_fsync(&partial, &entry, fault),
-                }
+                partial.store().index_entry_or_delete_if_replaced(&entry);
             }
         }
     }

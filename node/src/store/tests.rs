@@ -93,6 +93,24 @@ async fn slow_fsync_does_not_delay_committing_downloads() {
     assert!(written.iter().all(is_on_disk));
 }
 
+#[tokio::test]
+async fn object_is_kept_if_only_its_directory_cannot_be_synced() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open_store_in(&dir);
+    let partial = download_without_committing(&store, URL_A, &[1; 1000]);
+    let (entry, _) = partial.commit_without_fsync().unwrap();
+    // The directory cannot be opened while it is moved away, but the open file can still be synced.
+    let (object_dir, moved) = (partial.object_dir(&entry), dir.path().join("moved"));
+    std::fs::rename(&object_dir, &moved).unwrap();
+    let (queue, unsynced) = channel();
+    queue.send((partial, entry.clone())).unwrap();
+    drop(queue);
+    durable::run_fsync_worker(&unsynced);
+    std::fs::rename(&moved, &object_dir).unwrap();
+    store.close();
+    assert!(store.0.index.references_object(&entry.object));
+}
+
 /// Callers rely on an unchanged `entry_insertion_count` to know that a missing entry is still missing.
 #[tokio::test]
 async fn insertion_count_changes_whenever_an_entry_is_added() {
