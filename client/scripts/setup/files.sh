@@ -77,11 +77,14 @@ remove() { # PATH…
   for removed_path; do ! exists "$removed_path" || rm -f "$removed_path" || return; done
 }
 
-# Succeeds if imirror's setup created PATH. Pass PATH without the $root prefix.
+# Succeeds if imirror's setup created PATH. A file whose marker includes a checksum must also match that checksum,
+# because an edited file belongs to the administrator. Pass PATH without the $root prefix.
 is_ours() { # PATH
-  case $1 in "$HERE"/* | /etc/ostree/imirror/*) return 0 ;; esac
+  case $1 in "$HERE"/settings/*) ;; "$HERE"/* | /etc/ostree/imirror/*) return 0 ;; esac
   [ ! -h "$root$1" ] || case $(readlink "$root$1") in *imirror*) return 0 ;; esac
-  [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1"
+  [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1" || return
+  grep -q "^# $OURS.* sha256=" "$root$1" || return 0
+  [ "$(sed -n '1s/.* sha256=//p' "$root$1")  -" = "$(sed 1d "$root$1" | sha256sum)" ]
 }
 
 # Stages the replacement of PATH by FILE, or the deletion of PATH if FILE is omitted. FILE is moved into $work. A later

@@ -218,6 +218,7 @@ read_tool_test() {
 tool_keys() {
   if [ -z "$binary" ]; then
     on_accept stop_removed_units
+    check_edited_files || return
     ! command -v "revert_$family" >/dev/null || "revert_$family"
     return
   fi
@@ -236,6 +237,24 @@ tool_keys() {
 
 # Matches the local proxy's URL.
 PROXY_PATTERN='http://127[.]0[.]0[.]1:3143'
+
+# Fails if the administrator has edited one of the current tool's installed files, and that file still depends on the
+# local proxy. The tool then stays set up, so that it does not trust a port that any user could take.
+# Reads $family. Sets $edited and $why on failure.
+check_edited_files() {
+  while read -r owner installed; do
+    if [ "$owner" != "$family" ] || [ ! -f "$root$installed" ] || is_ours "$installed"; then continue; fi
+    case $installed in
+      "$HERE"/settings/*) why='move your settings to another file, and delete this file' ;;
+      *)
+        grep -q "^[^#]*${PROXY_PATTERN#http://}" "$root$installed" || continue
+        why='remove the entries for 127.0.0.1:3143 from this file, or delete the file'
+        ;;
+    esac
+    edited=$installed why="this file has been edited and still depends on the local proxy; $why"
+    return 1
+  done <"$work/known"
+}
 
 revert_docker() { revert_file remove_docker_mirror /etc/docker/daemon.json; }
 revert_containerd() { revert_file remove_containerd_path /etc/containerd/config.toml; }

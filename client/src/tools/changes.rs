@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::inventory::InstalledFiles;
 use super::journal::FileChange;
-use super::machine::{FileOrSymlink, Machine};
+use super::machine::{FileOrSymlink, Machine, split_path};
 use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan};
-use super::{SUPPORTED_TOOLS, Tool, units};
+use super::{PROXY_ADDRESS, SUPPORTED_TOOLS, Tool, units};
 
 /// A tool, such as podman or pip, together with the planned changes to its settings. An empty plan removes imirror's
 /// settings from the tool.
@@ -33,6 +33,11 @@ impl ToolWithPlan {
         // is applied.
         let by_path: BTreeMap<&str, &ThirdPartyFileEdit> =
             reverts.iter().chain(&plan.edits).map(|edit| (edit.path.as_str(), edit)).collect();
+        for path in inventory.files_of_tool(tool.name()) {
+            if !units::is_shared_between_tools(path) && !by_path.contains_key(path) {
+                check_edited_file_can_be_left_behind(machine, path)?;
+            }
+        }
         let mut edits = Vec::new();
         for edit in by_path.into_values() {
             let path = machine.resolve_symlinks(&edit.path)?;
@@ -49,6 +54,27 @@ impl ToolWithPlan {
     pub(super) fn will_be_set_up(&self) -> bool {
         !self.plan.files.is_empty()
     }
+}
+
+/// Fails if the administrator has edited the installed file at `path`, and the file still depends on the setup. imirror
+/// never changes such a file, so the tool must stay set up. Otherwise the local proxy could be removed while the tool
+/// still trusts its port, which any user could then take.
+fn check_edited_file_can_be_left_behind(machine: &Machine, path: &str) -> Result<()> {
+    if !machine.has_non_imirror_file(path) {
+        return Ok(());
+    }
+    ensure!(
+        split_path(path).0 != units::PROXY_DEPENDENT_SETTINGS_DIRECTORY,
+        "{path} has been edited, but is read only while the local proxy is installed. Move your settings to another \
+         file, and delete this file"
+    );
+    let names_proxy = |line: &str| line.split('#').next().is_some_and(|setting| setting.contains(PROXY_ADDRESS));
+    ensure!(
+        !machine.read_lossy(path).unwrap_or_default().lines().any(names_proxy),
+        "{path} has been edited and still refers to the local proxy. Remove the entries for {PROXY_ADDRESS} from this \
+         file, or delete the file"
+    );
+    Ok(())
 }
 
 /// The file changes that one setup or undo run makes for tools such as podman and pip, and the files that imirror has

@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::INSTALL_DIRECTORY;
 use super::host::Host;
+use super::plan::is_unedited_imirror_text;
 use super::remotes::MIRROR_LIST_DIRECTORY;
+use super::units::PROXY_DEPENDENT_SETTINGS_DIRECTORY;
 
 /// The maximum size of a settings file. Larger files are not read.
 const SETTINGS_FILE_BYTES_MAX: u64 = 16 << 20;
@@ -162,15 +164,14 @@ impl Machine<'_> {
         })
     }
 
-    /// Returns whether something exists at `path` that the setup has not created.
+    /// Returns whether something exists at `path` that the setup has not created, or that the administrator has edited
+    /// since.
     pub(super) fn has_non_imirror_file(&self, path: &str) -> bool {
-        let is_in_own_directory =
-            [INSTALL_DIRECTORY, MIRROR_LIST_DIRECTORY].iter().any(|own| Path::new(path).starts_with(own));
         match self.read_file_or_symlink(path) {
-            _ if is_in_own_directory => false,
+            _ if is_reserved_for_imirror(path) => false,
             Ok(None) => false,
             Ok(Some(FileOrSymlink::Link(target))) => !target.contains("imirror"),
-            Ok(Some(FileOrSymlink::File { text, .. })) => !text.starts_with("# Written by imirror"),
+            Ok(Some(FileOrSymlink::File { text, .. })) => !is_unedited_imirror_text(&text),
             Err(_) => true,
         }
     }
@@ -228,6 +229,13 @@ impl Machine<'_> {
     pub(super) fn remove_directory_if_empty(&self, path: &str) {
         let _ = self.host_path_no_follow(path).map(fs::remove_dir);
     }
+}
+
+/// Returns whether `path` is in a directory whose files belong to imirror whatever they contain. The settings directory
+/// is an exception, because an administrator who edits pip.conf writes to that directory through a link.
+pub(super) fn is_reserved_for_imirror(path: &str) -> bool {
+    let is_under = |directory: &str| Path::new(path).starts_with(directory);
+    (is_under(INSTALL_DIRECTORY) && !is_under(PROXY_DEPENDENT_SETTINGS_DIRECTORY)) || is_under(MIRROR_LIST_DIRECTORY)
 }
 
 /// Splits a path into its directory, which is empty for the root directory, and its last component.

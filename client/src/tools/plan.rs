@@ -3,9 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use imirror_common::digest::Algorithm;
+use imirror_common::hashing::digest_of;
+
 use super::WRITTEN_BY_IMIRROR_COMMENT;
-use super::machine::FileOrSymlink;
+use super::machine::{FileOrSymlink, is_reserved_for_imirror};
 use super::units::{PROXY_DEPENDENT_SETTINGS_DIRECTORY, PROXY_DEPENDENT_SETTINGS_LINK};
+
+/// The text that precedes the checksum in a file's first line. `is_ours` in the setup script reads the checksum too.
+const CHECKSUM_LABEL: &str = " sha256=";
 
 /// Files that imirror creates and owns, by path.
 pub(super) type OwnedFiles = BTreeMap<String, FileOrSymlink>;
@@ -43,9 +49,12 @@ pub(super) struct ToolSetupPlan {
 
 impl ToolSetupPlan {
     /// Adds a file that imirror owns. The file starts with a "Written by imirror" comment, so its format must support
-    /// `#` comments.
+    /// `#` comments. If the file is one that the administrator may edit, the comment includes a checksum.
     pub(super) fn add_imirror_file(&mut self, path: impl Into<String>, text: &str) {
-        self.files.insert(path.into(), file_with_imirror_header(text));
+        let path = path.into();
+        let file =
+            if is_reserved_for_imirror(&path) { file_with_imirror_header(text) } else { file_with_checksum(text) };
+        self.files.insert(path, file);
     }
 
     /// Adds a settings file that takes effect only while the local proxy is available. Returns the path under /run
@@ -84,7 +93,28 @@ impl ToolSetupPlan {
 /// Returns `text` as a file that starts with the "Written by imirror" comment, by which later runs recognise imirror's
 /// files.
 pub(super) fn file_with_imirror_header(text: &str) -> FileOrSymlink {
-    FileOrSymlink::file(format!("{WRITTEN_BY_IMIRROR_COMMENT}\n{text}"))
+    FileOrSymlink::file(format!("{WRITTEN_BY_IMIRROR_COMMENT} Do not edit: imirror overwrites this file.\n{text}"))
+}
+
+/// Returns `text` as a file whose "Written by imirror" comment has a checksum, by which later runs detect edits.
+fn file_with_checksum(text: &str) -> FileOrSymlink {
+    FileOrSymlink::file(format!(
+        "{WRITTEN_BY_IMIRROR_COMMENT} If you edit this file, imirror no longer updates or deletes it.\
+         {CHECKSUM_LABEL}{}\n{text}",
+        sha256_hex(text)
+    ))
+}
+
+/// Returns whether `text` starts with the "Written by imirror" comment and matches the checksum in that comment. Some
+/// files have no checksum, such as systemd units and the files of earlier releases.
+pub(super) fn is_unedited_imirror_text(text: &str) -> bool {
+    let (header, body) = text.split_once('\n').unwrap_or((text, ""));
+    header.starts_with("# Written by imirror")
+        && header.split_once(CHECKSUM_LABEL).is_none_or(|(_, checksum)| checksum == sha256_hex(body))
+}
+
+fn sha256_hex(text: &str) -> String {
+    digest_of(Algorithm::Sha256, text.as_bytes()).map(|digest| digest.hex()).unwrap_or_default()
 }
 
 /// Returns the path, `/HTTPS///HOST/PATH`, under which the local proxy serves an `https://` URL.

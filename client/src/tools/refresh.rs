@@ -1,7 +1,7 @@
 //! Implements `imirror client refresh`, which regenerates imirror's files when the settings that they were derived from
 //! change. For example, a Flatpak remote can get another URL, and an administrator can block a registry after the
 //! setup. systemd runs a refresh when such a setting changes, at boot, and once a day. A refresh writes only files that
-//! the setup has installed.
+//! the setup has installed and that the administrator has not edited.
 
 use anyhow::Result;
 

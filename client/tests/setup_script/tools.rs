@@ -73,3 +73,24 @@ fn undo_removes_the_keys_that_the_binary_has_added() {
         assert_eq!(machine.read("etc/docker/daemon.json"), original_json);
     }
 }
+
+#[test]
+fn undo_deletes_a_file_only_if_it_matches_its_checksum() {
+    const DROP_IN: &str = "etc/containers/registries.conf.d/50-imirror.conf";
+    // The checksum is that of `unedited`.
+    let header = "# Written by imirror. sha256=c56ad5cc4b5989d0feae2088227cc1debdd8d0ce7bf70fd42ebdca738e172c98\n";
+    let unedited = "location = '127.0.0.1:3143'\n";
+    for (body, expected_code, is_kept) in [
+        (unedited, 0, false),
+        ("blocked = true\n", 0, true),
+        ("location = '127.0.0.1:3143'\nblocked = true\n", 4, true),
+    ] {
+        let (machine, _) = machine_with_legacy_proxy();
+        let list = machine.read("usr/local/lib/imirror/files");
+        machine.write("usr/local/lib/imirror/files", format!("{list}podman /{DROP_IN}\n").as_bytes());
+        machine.write(DROP_IN, format!("{header}{body}").as_bytes());
+        let (code, output) = machine.run_setup("--undo");
+        assert_eq!((code, machine.path(DROP_IN).exists()), (expected_code, is_kept), "{output}");
+        assert_eq!(output.contains("has been edited"), code != 0, "{output}");
+    }
+}

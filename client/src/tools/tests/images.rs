@@ -240,3 +240,39 @@ fn docker_is_set_up_if_its_proxy_matches_etc_environment() {
         assert_reported(report, "docker", ReportLineKind::Cached, "images")
     });
 }
+
+#[test]
+fn edited_file_survives_and_keeps_the_local_proxy_while_it_refers_to_the_proxy() {
+    for (tool, installation, path, addition) in [
+        ("podman", EMPTY_REGISTRIES_CONF, PODMAN_DROP_IN_PATH, "[[registry]]\nlocation = 'a.org'\nblocked = true\n"),
+        ("containerd", FAKE_CONTAINERD_BINARY, CONTAINERD_HUB_HOSTS_TOML, "[host.'https://example.org']\n"),
+    ] {
+        let machine = TestMachine::with_files(&[installation]);
+        machine.set_up(&[]);
+        let edited = machine.read(path) + addition;
+        machine.write(path, &edited);
+        machine.refresh();
+        for report in [machine.set_up(&[]), machine.undo(&[])] {
+            assert_reported(&report, tool, ReportLineKind::Failed, &format!("{path} has been edited"));
+        }
+        assert_eq!(machine.read(path), edited);
+        assert!(machine.path_exists(PROXY_SOCKET_UNIT_PATH));
+
+        let without_proxy = edited.replace(PROXY_ADDRESS, "mirror.example.org");
+        machine.write(path, &without_proxy);
+        machine.undo(&[]);
+        assert_eq!(machine.read(path), without_proxy);
+        assert!(!machine.path_exists(PROXY_SOCKET_UNIT_PATH));
+    }
+}
+
+#[test]
+fn file_from_a_release_without_checksums_is_still_updated() {
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF]);
+    machine.set_up(&[]);
+    let current = machine.read(PODMAN_DROP_IN_PATH);
+    let body = current.split_once('\n').unwrap().1;
+    machine.write(PODMAN_DROP_IN_PATH, &format!("{}\n{body}", super::super::WRITTEN_BY_IMIRROR_COMMENT));
+    machine.refresh();
+    assert_eq!(machine.read(PODMAN_DROP_IN_PATH), current);
+}

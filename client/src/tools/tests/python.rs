@@ -78,3 +78,21 @@ fn uv_variables_apply_only_while_the_local_proxy_runs() {
         assert!(machine.read("/etc/uv/uv.toml").contains("url = \"https://index.example.org/simple\""));
     });
 }
+
+#[test]
+fn index_added_to_the_generated_uv_or_pip_settings_survives_refresh_and_undo() {
+    for (tool, path, addition) in [
+        ("uv", "/etc/uv/uv.toml", "[[index]]\nurl = 'https://example.org/simple'\n"),
+        ("pip", GENERATED_PIP_CONF_PATH, "extra-index-url = https://example.org/simple\n"),
+    ] {
+        let machine = TestMachine::with_files(&[FAKE_PIP_BINARY, PIP_INDEX_SOURCE_FILE]);
+        machine.set_up(&[tool]);
+        let edited = machine.read(path) + addition;
+        machine.write(path, &edited);
+        machine.refresh();
+        let report = machine.undo(&[]);
+        assert_eq!(machine.read(path), edited);
+        // pip reads the edited file through imirror's link, so pip's setup must stay.
+        assert_eq!(machine.path_exists(PROXY_SOCKET_UNIT_PATH), tool == "pip", "{report}");
+    }
+}
