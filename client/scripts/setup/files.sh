@@ -80,7 +80,10 @@ remove() { # PATH…
 # Succeeds if imirror's setup created PATH. A file whose marker includes a checksum must also match that checksum,
 # because an edited file belongs to the administrator. Pass PATH without the $root prefix.
 is_ours() { # PATH
-  case $1 in "$HERE"/settings/*) ;; "$HERE"/* | /etc/ostree/imirror/*) return 0 ;; esac
+  case $1 in
+    "$HERE"/settings/*) ;;
+    "$HERE"/* | /etc/ostree/imirror/* | /var/lib/flatpak/imirror/*) return 0 ;;
+  esac
   [ ! -h "$root$1" ] || case $(readlink "$root$1") in *imirror*) return 0 ;; esac
   [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1" || return
   grep -q "^# $OURS.* sha256=" "$root$1" || return 0

@@ -313,7 +313,8 @@ remove_pip_index() {
 }
 
 remove_mirror_lists() {
-  sed -e '\|^contenturl=mirrorlist=file:///etc/ostree/imirror/|d' -e 's/^\( *\)x-imirror-contenturl/\1contenturl/'
+  sed -e '\|^contenturl=mirrorlist=file:///etc/ostree/imirror/|d' \
+    -e '\|^contenturl=mirrorlist=file:///var/lib/flatpak/imirror/|d' -e 's/^\( *\)x-imirror-contenturl/\1contenturl/'
 }
 
 # Stops imirror's systemd units whose unit files have been deleted, and deletes the state and cache files of those

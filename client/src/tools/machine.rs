@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::INSTALL_DIRECTORY;
 use super::host::Host;
 use super::plan::is_unedited_imirror_text;
-use super::remotes::MIRROR_LIST_DIRECTORY;
+use super::remotes::MIRROR_LIST_DIRECTORIES;
 use super::units::PROXY_DEPENDENT_SETTINGS_DIRECTORY;
 
 /// The maximum size of a settings file. Larger files are not read.
@@ -235,7 +235,8 @@ impl Machine<'_> {
 /// is an exception, because an administrator who edits pip.conf writes to that directory through a link.
 pub(super) fn is_reserved_for_imirror(path: &str) -> bool {
     let is_under = |directory: &str| Path::new(path).starts_with(directory);
-    (is_under(INSTALL_DIRECTORY) && !is_under(PROXY_DEPENDENT_SETTINGS_DIRECTORY)) || is_under(MIRROR_LIST_DIRECTORY)
+    (is_under(INSTALL_DIRECTORY) && !is_under(PROXY_DEPENDENT_SETTINGS_DIRECTORY))
+        || MIRROR_LIST_DIRECTORIES.into_iter().any(is_under)
 }
 
 /// Splits a path into its directory, which is empty for the root directory, and its last component.

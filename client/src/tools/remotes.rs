@@ -14,7 +14,9 @@ use super::machine::{FileOrSymlink, Machine};
 use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan, file_with_imirror_header, local_proxy_path_for_url};
 use super::{PROXY_ADDRESS, Tool};
 
-pub(super) const MIRROR_LIST_DIRECTORY: &str = "/etc/ostree/imirror";
+/// A mirror list is stored on the same volume as the file that refers to it, because a system rollback reverts /etc but
+/// keeps /var. Earlier releases stored Flatpak's lists in OSTree's directory, so both tools accept both directories.
+pub(super) const MIRROR_LIST_DIRECTORIES: [&str; 2] = [FLATPAK.mirror_list_directory, OSTREE.mirror_list_directory];
 
 const CONTENT_URL_KEY: &str = "contenturl";
 const SAVED_CONTENT_URL_KEY: &str = "x-imirror-contenturl";
@@ -31,12 +33,14 @@ const UNSUPPORTED_REMOTE_KEYS: [&str; 6] =
 pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
     name: "flatpak",
     config_glob: "/var/lib/flatpak/repo/config",
+    mirror_list_directory: "/var/lib/flatpak/imirror",
     watched: &["/var/lib/flatpak/repo/config"],
 };
 
 pub(super) const OSTREE: OstreeBasedTool = OstreeBasedTool {
     name: "ostree",
     config_glob: "/etc/ostree/remotes.d/*.conf",
+    mirror_list_directory: "/etc/ostree/imirror",
     watched: &["/etc/ostree/remotes.d"],
 };
 
@@ -53,6 +57,7 @@ pub(super) struct OstreeBasedTool {
     name: &'static str,
     /// A glob pattern for the configuration files that define this tool's remotes (repositories).
     config_glob: &'static str,
+    mirror_list_directory: &'static str,
     watched: &'static [&'static str],
 }
 
@@ -131,7 +136,8 @@ impl Tool for OstreeBasedTool {
         // Keep even the mirror lists to which no remote refers, because a text editor may have moved the remote's
         // configuration file away for a moment while saving it.
         let mut files = OwnedFiles::new();
-        for path in machine.glob(&format!("{MIRROR_LIST_DIRECTORY}/{}-*", self.name)) {
+        let patterns = MIRROR_LIST_DIRECTORIES.map(|directory| format!("{directory}/{}-*", self.name));
+        for path in patterns.iter().flat_map(|pattern| machine.glob(pattern)) {
             files.extend(machine.read_file_or_symlink(&path)?.map(|content| (path, content)));
         }
         for path in machine.glob(self.config_glob) {
@@ -163,7 +169,7 @@ impl Tool for OstreeBasedTool {
 
 impl OstreeBasedTool {
     fn mirror_list_path_for(&self, remote: &Remote) -> String {
-        format!("{MIRROR_LIST_DIRECTORY}/{}-{}", self.name, remote.name)
+        format!("{}/{}-{}", self.mirror_list_directory, self.name, remote.name)
     }
 }
 
@@ -269,7 +275,8 @@ fn public_urls_in_mirror_list(list: &str) -> Vec<String> {
 }
 
 fn parse_generated_list_path(content_url: &str) -> Option<&str> {
-    content_url.strip_prefix("mirrorlist=file://").filter(|path| path.starts_with(MIRROR_LIST_DIRECTORY))
+    let path = content_url.strip_prefix("mirrorlist=file://")?;
+    MIRROR_LIST_DIRECTORIES.into_iter().any(|directory| path.starts_with(directory)).then_some(path)
 }
 
 fn remote_name<'a>(line: &Line<'a>) -> Option<&'a str> {

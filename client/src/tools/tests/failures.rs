@@ -24,7 +24,7 @@ fn proxy_that_does_not_work_leaves_every_file_as_it_was() {
             assert_reported(&report, tool, ReportLineKind::Failed, failing);
         }
         assert_eq!(machine.snapshot_files(), before);
-        assert!(!machine.path_exists("/etc/ostree") && machine.file_list.borrow().is_empty());
+        assert!(!machine.path_exists("/var/lib/flatpak/imirror") && machine.file_list.borrow().is_empty());
     }
 }
 
@@ -82,7 +82,7 @@ fn rollback_keeps_a_config_edited_after_the_crash_and_the_mirror_list_it_names()
     machine.write(FLATPAK_CONFIG, &edited);
     restore_from_journal(&machine.machine()).unwrap();
     assert_eq!(machine.read(FLATPAK_CONFIG), edited);
-    assert!(machine.path_exists("/etc/ostree/imirror/flatpak-one") && !machine.path_exists(PODMAN_DROP_IN_PATH));
+    assert!(machine.path_exists("/var/lib/flatpak/imirror/flatpak-one") && !machine.path_exists(PODMAN_DROP_IN_PATH));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 use super::*;
 
-const MIRROR_LIST_PATH: &str = "/etc/ostree/imirror/flatpak-one";
+const MIRROR_LIST_PATH: &str = "/var/lib/flatpak/imirror/flatpak-one";
 const CONFIG_WITH_ONE_REMOTE: &str =
     "[core]\nrepo_version=1\n\n[remote \"one\"]\nurl=https://one.example.org/repo/\nxa.title=One";
 
@@ -24,9 +24,9 @@ fn only_public_https_remotes_without_connection_settings_get_a_mirror_list() {
         assert_eq!(report.line_texts("flatpak", ReportLineKind::Skipped).len(), 4, "{report}");
         assert!(!report.to_string().contains("password"));
         let expected = ["http://127.0.0.1:3143/HTTPS///cdn.example.org", "https://cdn.example.org"];
-        assert_eq!(read_mirror_list_urls(&machine, "/etc/ostree/imirror/flatpak-cdn"), expected);
+        assert_eq!(read_mirror_list_urls(&machine, "/var/lib/flatpak/imirror/flatpak-cdn"), expected);
         assert_eq!(
-            machine.read(FLATPAK_CONFIG).matches("\ncontenturl=mirrorlist=file:///etc/ostree/imirror/").count(),
+            machine.read(FLATPAK_CONFIG).matches("\ncontenturl=mirrorlist=file:///var/lib/flatpak/imirror/").count(),
             2
         );
     });
@@ -90,4 +90,31 @@ fn undo_keeps_a_contenturl_that_the_administrator_has_set_since() {
     machine.undo(&[]);
     let config = machine.read(FLATPAK_CONFIG);
     assert!(config.contains("\ncontenturl=https://b.example.org\n") && !config.contains("a.example.org"), "{config}");
+}
+
+#[test]
+fn flatpak_mirror_list_in_etc_is_kept_by_a_refresh_and_moved_to_var_by_a_setup() {
+    const EARLIER_LIST_PATH: &str = "/etc/ostree/imirror/flatpak-one";
+    let original = format!("{CONFIG_WITH_ONE_REMOTE}\ncontenturl=https://cdn.example.org\n");
+    for is_set_up_again in [false, true] {
+        let machine = TestMachine::with_files(&[(FLATPAK_CONFIG, &original)]);
+        let before = machine.snapshot_files();
+        machine.set_up(&[]);
+        let list = machine.read(MIRROR_LIST_PATH);
+        fs::remove_file(machine.path(MIRROR_LIST_PATH)).unwrap();
+        machine.write(EARLIER_LIST_PATH, &list);
+        let config = machine.read(FLATPAK_CONFIG);
+        machine.write(FLATPAK_CONFIG, &config.replace(MIRROR_LIST_PATH, EARLIER_LIST_PATH));
+        machine.file_list.replace_with(|files| files.replace(MIRROR_LIST_PATH, EARLIER_LIST_PATH));
+
+        machine.refresh();
+        assert_eq!(machine.read(EARLIER_LIST_PATH), list);
+        if is_set_up_again {
+            machine.set_up(&[]);
+            assert_eq!((machine.read(FLATPAK_CONFIG), machine.read(MIRROR_LIST_PATH)), (config, list));
+            assert!(!machine.path_exists(EARLIER_LIST_PATH));
+        }
+        machine.undo(&[]);
+        assert_eq!(machine.snapshot_files(), before);
+    }
 }
