@@ -2,6 +2,8 @@
 //! are then requested from a node and verified against their digests.
 //!
 //! A failure is reported as 404, after which the tools contact the registry themselves, with their own credentials.
+//! podman does so only for an image's first manifest, so a registry's temporary error for content that is requested by
+//! digest is forwarded instead.
 
 use std::sync::Arc;
 
@@ -40,7 +42,14 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     };
     let result = match RegistryPath::parse(url.path()).map(|path| (path.kind, path.digest())) {
         Some((ResourceKind::Blob, Some(digest))) => return serve_blob(&proxy, &request, &url, digest).await,
-        Some((ResourceKind::Manifest, Some(digest))) => serve_manifest_by_digest(&proxy, &request, &url, digest).await,
+        Some((ResourceKind::Manifest, Some(digest))) => {
+            let result = serve_manifest_by_digest(&proxy, &request, &url, digest).await;
+            let mut response = result.unwrap_or_else(|failure| retryable_error_or_not_found(failure, &url));
+            // This may be the image's first manifest, which podman can still get from the registry with its own
+            // credentials. A long `Retry-After` for anonymous requests must not delay that.
+            response.headers_mut().remove(RETRY_AFTER);
+            return response;
+        }
         Some((ResourceKind::Manifest, None)) => serve_manifest_by_tag(&proxy, &request, &url).await,
         _ => Err(Failure::declined("only image manifests and blobs are cached")),
     };
@@ -93,21 +102,26 @@ async fn serve_blob(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Di
         true => deliver_verified(proxy, request, verifiable_registry_content(url, digest)).await,
         false => relay_blob_head_or_range(proxy, request, url).await,
     };
-    let failure = match result {
+    match result {
         Ok(mut response) => {
             response.headers_mut().insert(CONTENT_DIGEST_HEADER, digest_header);
-            return response;
+            response
         }
-        Err(failure) => failure,
-    };
-    // Forward the registry's 429 instead of reporting the failure as 404. podman gives up after a 404 for a layer, but
-    // retries after a 429.
-    let FailureKind::Status { status: StatusCode::TOO_MANY_REQUESTS, retry_after } = failure.kind.clone() else {
-        return failure.into_response(url, StatusCode::NOT_FOUND);
-    };
-    let mut response = failure.into_response(url, StatusCode::TOO_MANY_REQUESTS);
-    response.headers_mut().extend(retry_after.map(|time| (RETRY_AFTER, time)));
-    response
+        Err(failure) => retryable_error_or_not_found(failure, url),
+    }
+}
+
+/// Forwards a registry's 429, 502, 503 or 504, and reports any other failure as 404. podman gives up after a 404 for a
+/// layer or a platform's manifest, but retries after these statuses. containerd and Docker fall back in both cases.
+fn retryable_error_or_not_found(failure: Failure, url: &Url) -> Response {
+    match failure.kind.clone() {
+        FailureKind::Status { status, retry_after } if matches!(status.as_u16(), 429 | 502..=504) => {
+            let mut response = failure.into_response(url, status);
+            response.headers_mut().extend(retry_after.map(|time| (RETRY_AFTER, time)));
+            response
+        }
+        _ => failure.into_response(url, StatusCode::NOT_FOUND),
+    }
 }
 
 /// Relays a HEAD request, or a request for a byte range with an end, to the registry. Redirecting the container tool
