@@ -109,7 +109,9 @@ impl Tool for Containerd {
     }
 
     fn watched_paths(&self) -> &'static [&'static str] {
-        &[DEFAULT_CONFIG_PATH, REGISTRY_HOSTS_DIRECTORY]
+        // systemd does not watch subdirectories. The directories of single registries are left to the daily refresh,
+        // because each watched path takes one of root's inotify instances, which are scarce on Kubernetes nodes.
+        &[DEFAULT_CONFIG_PATH, REGISTRY_HOSTS_DIRECTORY, "/etc/containerd/certs.d/_default"]
     }
 }
 

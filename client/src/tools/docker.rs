@@ -109,7 +109,12 @@ impl Tool for Docker {
     }
 
     fn watched_paths(&self) -> &'static [&'static str] {
-        &[DEFAULT_CONFIG_PATH, REGISTRY_HOSTS_DIRECTORY, "/etc/systemd/system/docker.service.d"]
+        &[
+            DEFAULT_CONFIG_PATH,
+            REGISTRY_HOSTS_DIRECTORY,
+            "/etc/docker/certs.d/_default",
+            "/etc/systemd/system/docker.service.d",
+        ]
     }
 }
 

@@ -276,3 +276,13 @@ fn file_from_a_release_without_checksums_is_still_updated() {
     machine.refresh();
     assert_eq!(machine.read(PODMAN_DROP_IN_PATH), current);
 }
+
+#[test]
+fn refresh_unit_watches_the_default_hosts_directories() {
+    let machine = TestMachine::with_files(&[FAKE_CONTAINERD_BINARY, FAKE_DOCKERD_BINARY]);
+    machine.set_up(&[]);
+    let unit = machine.read("/etc/systemd/system/imirror-refresh.path");
+    for tool in ["containerd", "docker"] {
+        assert!(unit.contains(&format!("PathChanged=/etc/{tool}/certs.d/_default\n")), "{unit}");
+    }
+}
