@@ -130,6 +130,11 @@ fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
     ));
     assert_eq!(lab.direct_wheel_requests(), 1);
 
+    // With the binary repaired, the next setup makes pip use the local proxy again.
+    let output = lab.set_up("--family pip");
+    client.shell(PIP_INSTALL_SCRIPT);
+    assert_eq!(lab.direct_wheel_requests(), 1, "{output}");
+
     client.shell(&format!("{SETUP_COMMAND_PATH} --undo"));
     assert_eq!((client.shell(LIST_CONFIG_FILES_SCRIPT), lab.running_units()), (before, String::new()));
 }

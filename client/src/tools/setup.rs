@@ -70,7 +70,10 @@ impl SetupRun<'_> {
         let proxy = ProxyUnderTest::connect_to_systemd_service(self.machine);
         for tool in self.selected_tools_that_are_set_up() {
             let result = match &proxy {
-                Ok(proxy) => tool.plan(self.machine).and_then(|plan| proxy.test_tool_setup(tool, &plan, &mut report)),
+                Ok(proxy) => tool.plan(self.machine).and_then(|plan| {
+                    units::check_settings_are_visible(self.machine, &plan.files)?;
+                    proxy.test_tool_setup(tool, &plan, &mut report)
+                }),
                 Err(error) => Err(anyhow::anyhow!("{error:#}")),
             };
             if let Err(reason) = result {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::journal::FileChange;
 use super::machine::{FileOrSymlink, Machine, split_path};
@@ -229,10 +229,26 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> R
         CONFIG_REFRESH_TIMER,
     ];
     enabled.retain(|unit| !machine.glob(&format!("{UNIT_DIRECTORY}/*.wants/{unit}")).is_empty());
+    // The proxy's unit deletes the link if the binary is broken. The service that created the link is then still active,
+    // so starting it would do nothing. `stop` fails if systemd has not loaded the unit, which `start` then reports.
+    if enabled.contains(&SETTINGS_SYMLINK_SERVICE) && !machine.exists(PROXY_DEPENDENT_SETTINGS_LINK) {
+        let _ = systemctl(machine, "stop", &[SETTINGS_SYMLINK_SERVICE]);
+    }
     if !enabled.is_empty() {
         systemctl(machine, "start", &enabled)
             .with_context(|| format!("systemd cannot start the local proxy (is {PROXY_ADDRESS} in use?)"))?;
     }
+    Ok(())
+}
+
+/// Fails if a tool with these `files` reads its settings through [`PROXY_DEPENDENT_SETTINGS_LINK`], and that link is
+/// missing.
+pub(super) fn check_settings_are_visible(machine: &Machine, files: &OwnedFiles) -> Result<()> {
+    let needs_link = files.keys().any(|path| split_path(path).0 == PROXY_DEPENDENT_SETTINGS_DIRECTORY);
+    ensure!(
+        !needs_link || machine.exists(PROXY_DEPENDENT_SETTINGS_LINK),
+        "{PROXY_DEPENDENT_SETTINGS_LINK} is missing, so the tool bypasses the cache"
+    );
     Ok(())
 }
 

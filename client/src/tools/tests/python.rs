@@ -96,3 +96,13 @@ fn index_added_to_the_generated_uv_or_pip_settings_survives_refresh_and_undo() {
         assert_eq!(machine.path_exists(PROXY_SOCKET_UNIT_PATH), tool == "pip", "{report}");
     }
 }
+
+#[test]
+fn status_fails_for_pip_while_the_settings_link_is_missing() {
+    let machine = TestMachine::with_files(&[FAKE_PIP_BINARY, PIP_INDEX_SOURCE_FILE]);
+    machine.set_up(&["pip"]);
+    let status = || machine.with_setup_run(&[], true, |run| run.status());
+    assert_reported(&status(), "pip", ReportLineKind::Failed, "/run/imirror-settings is missing");
+    std::os::unix::fs::symlink("../usr/local/lib/imirror/settings", machine.path("/run/imirror-settings")).unwrap();
+    assert_reported(&status(), "pip", ReportLineKind::Cached, "packages of");
+}
