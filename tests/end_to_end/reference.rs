@@ -14,8 +14,9 @@ const UPDATE_PAGES_ENV_VAR: &str = "IMIRROR_UPDATE_REFERENCE";
 
 /// The limits that the reference documents. Each entry has the table row in the documentation, and the source file and
 /// constant that define the limit.
-const DOCUMENTED_LIMITS: [(&str, &str, &str); 10] = [
+const DOCUMENTED_LIMITS: [(&str, &str, &str); 11] = [
     ("client connections | 8,192", "node/src/server/client.rs", "CONNECTIONS_MAX: usize = 8192;"),
+    ("CONNECT tunnels | 8,192", "node/src/server/client.rs", "TUNNELS_MAX: usize = 8192;"),
     ("central proxy | 16,384", "node/src/server/front/mod.rs", "CONNECTIONS_MAX: usize = 16 * 1024;"),
     ("headers in a request | 64", "node/src/server/client.rs", "HEADERS_MAX: usize = 64;"),
     ("request's headers | 64 KiB", "node/src/server/client.rs", "HEAD_BYTES_MAX: usize = 64 * 1024;"),
