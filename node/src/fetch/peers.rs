@@ -367,8 +367,7 @@ impl Fetcher {
 /// Returns whether a download is a peer's stored copy of metadata that may have changed upstream since.
 fn is_possibly_outdated_metadata(fetch: &FetchRequest, download: &Download) -> bool {
     let may_be_outdated = fetch.expected.may_change() || fetch.force_revalidate && fetch.expected.digest().is_none();
-    let is_stored_copy = download.expected_object_id().is_some() || download.object_metadata().confirmed_at.is_some();
-    fetch.expected.class != ContentClass::Package && may_be_outdated && is_stored_copy
+    fetch.expected.class != ContentClass::Package && may_be_outdated && download.is_copy_of_cached_file()
 }
 
 /// Returns whether a peer's copy is certainly the requested file, because it has the same cache key or the peer has
@@ -472,6 +471,12 @@ impl Download {
     /// reported it.
     pub fn expected_object_id(&self) -> Option<ObjectId> {
         self.cluster.lock().object
+    }
+
+    /// Returns whether this download copies a file that another node has cached, directly or through further nodes.
+    /// Unlike content that is arriving from upstream, such a file may be outdated.
+    pub fn is_copy_of_cached_file(&self) -> bool {
+        self.expected_object_id().is_some() || self.object_metadata().confirmed_at.is_some()
     }
 
     /// Requests the missing range `gap` from a peer that has the bytes or is downloading them. Returns `None` if the

@@ -440,7 +440,7 @@ impl Proxy {
     ) -> bool {
         let peer_copy = match outcome {
             FetchOutcome::Stale(_) | FetchOutcome::UpstreamOlder => None,
-            FetchOutcome::Downloading(download) if download.expected_object_id().is_some() => Some(download),
+            FetchOutcome::Downloading(download) if download.is_copy_of_cached_file() => Some(download),
             _ => return false,
         };
         let Some(listed_digest) = self.snapshots.advisory_package_digest(&request.key, expected, request.client).await
