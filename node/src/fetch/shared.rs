@@ -126,7 +126,7 @@ impl Fetcher {
         match &outcome {
             FetchOutcome::Unshared(..) if !fetch.has_credentials() => self.0.unshareable_keys.insert(fetch.key, ()),
             FetchOutcome::Downloading(_) | FetchOutcome::Revalidated => {
-                drop(self.0.unshareable_keys.remove(&fetch.key))
+                self.0.unshareable_keys.remove(&fetch.key);
             }
             _ => {}
         }
