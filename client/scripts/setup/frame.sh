@@ -247,6 +247,7 @@ remove_setup() {
     fail "the setup was not removed completely. Fix the problems above and run --undo again." $EXIT_NOT_REVERTED
   fi
   finish 'imirror is not set up on this machine.' 'Setup removed.'
+  [ "$action" = check ] || cat "$work/notes"
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
 
