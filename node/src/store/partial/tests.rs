@@ -97,13 +97,16 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
     assert!(store.lookup(partial_object.metadata().key).await.unwrap().is_none());
     // After a disk error, new downloads create their file immediately until the disk recovers.
     let partial_object = begin();
+    // A file takes the place of the directory, because the store would recreate a directory that is only missing.
     fs::rename(&partial, dir.path().join("away")).unwrap();
+    fs::write(&partial, "").unwrap();
     assert!(partial_object.write_buffers_at(1000, &[content.slice(1000..2000)]).is_err());
     assert_eq!(partial_object.try_read_bytes(0..1000).unwrap(), content.slice(..1000));
     assert!(
         store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES))).is_err()
             && !store.can_begin_download_immediately(1)
     );
+    fs::remove_file(&partial).unwrap();
     fs::rename(dir.path().join("away"), &partial).unwrap();
     assert!(
         store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES))).is_ok()
