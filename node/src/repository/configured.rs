@@ -259,14 +259,22 @@ impl KnownRepositories {
 
     /// Returns the keyring of the configured repository that contains `url`, if it has one.
     pub fn keyring_for_url(&self, url: &Url) -> Option<&Path> {
-        self.configured.values().find(|repo| repo.relative_path(url).is_some())?.keyring.as_deref()
+        self.find_configured_for_url(url)?.1.keyring.as_deref()
     }
 
     /// Returns the name of the configured repository that contains `url`.
     pub fn configured_name_for_url(&self, url: &Url) -> Option<&str> {
         let base = format!("{}/", url.as_str().trim_end_matches('/'));
         let url = Url::parse(&base).ok()?;
-        self.configured.iter().find(|(_, repo)| repo.relative_path(&url).is_some()).map(|(name, _)| name.as_str())
+        self.find_configured_for_url(&url).map(|(name, ..)| name)
+    }
+
+    /// Returns the configured repository that contains `url`, with its name and the path of `url` within it. If
+    /// repositories overlap, the innermost one is chosen, and among equals one that has a keyring.
+    fn find_configured_for_url<'u>(&self, url: &'u Url) -> Option<(&str, &KnownRepository, &'u str)> {
+        let containing =
+            self.configured.iter().filter_map(|(name, repo)| Some((name.as_str(), &**repo, repo.relative_path(url)?)));
+        containing.min_by_key(|(_, repo, path)| (path.len(), repo.keyring.is_none()))
     }
 
     /// Returns the cache key for any URL, and the upstream URLs from which its content can be fetched. All mirrors of a
@@ -279,7 +287,7 @@ impl KnownRepositories {
         if let Some(request) = DigestRequest::from_cache_url(url.as_str()) {
             return ResolvedUrl { key: url.clone(), sources: vec![request.url] };
         }
-        let configured = || self.configured.values().find_map(|repo| repo.resolve_path(repo.relative_path(url)?).ok());
+        let configured = || self.find_configured_for_url(url).and_then(|(_, repo, path)| repo.resolve_path(path).ok());
         let listed = || {
             let (listed, text) = (self.lock_client_mirror_lists(), url.as_str());
             let mut dirs = text.rmatch_indices('/').filter(|_| !listed.is_empty());
@@ -327,6 +335,24 @@ mod tests {
         let other = Url::parse("http://mirror2.example.org/fedora2/a").unwrap();
         assert_eq!(repos.resolve(&other), ResolvedUrl { key: other.clone(), sources: vec![other] });
         assert!(repos.resolve_path("debian", "/").is_err());
+    }
+
+    #[test]
+    fn innermost_of_overlapping_repositories_provides_the_keyring() {
+        let repo = |upstream: &str, keyring: Option<&str>| Repo {
+            upstreams: vec![upstream.into()],
+            metalink: None,
+            keyring: keyring.map(Into::into),
+        };
+        let repos = KnownRepositories::new(&BTreeMap::from([
+            ("all".to_owned(), repo("http://example.org/", None)),
+            ("debian".to_owned(), repo("http://example.org/debian", Some("/keys.gpg"))),
+        ]))
+        .unwrap();
+        let release = url("http://example.org/debian/dists/stable/InRelease");
+        assert_eq!(repos.keyring_for_url(&release), Some(Path::new("/keys.gpg")));
+        assert_eq!(repos.configured_name_for_url(&release), Some("debian"));
+        assert_eq!(repos.configured_name_for_url(&url("http://example.org/ubuntu")), Some("all"));
     }
 
     fn url(text: &str) -> Url {
