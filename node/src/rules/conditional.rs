@@ -3,12 +3,12 @@
 //! used.
 
 use http::header::{
-    ETAG, HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, LAST_MODIFIED,
+    HeaderName, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, LAST_MODIFIED,
 };
-use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 
 use super::cache_control;
-use super::version::{date_header, etags_match_strongly, etags_match_weakly, single_header_value};
+use super::version::{date_header, etags, etags_match_strongly, etags_match_weakly};
 
 /// The result of evaluating a request's preconditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,8 +78,7 @@ pub fn if_range_allows_range(request: &HeaderMap, stored: &HeaderMap) -> bool {
     }
     let text = condition.as_bytes();
     if text.starts_with(b"\"") || text.starts_with(b"W/") {
-        return single_header_value(stored, ETAG)
-            .is_some_and(|ours| etags_match_strongly(condition.as_bytes(), ours.as_bytes()));
+        return etags(stored).any(|ours| etags_match_strongly(text, ours.as_bytes()));
     }
     match (date_header(request, IF_RANGE), date_header(stored, LAST_MODIFIED)) {
         (Some(theirs), Some(ours)) => theirs == ours,
@@ -87,18 +86,17 @@ pub fn if_range_allows_range(request: &HeaderMap, stored: &HeaderMap) -> bool {
     }
 }
 
-/// Returns whether any entity tag in the request header `name` matches the cached response's `ETag`. `*` matches any
-/// cached response.
+/// Returns whether any entity tag in the request header `name` matches one of the cached response's entity tags. `*`
+/// matches any cached response.
 fn any_etag_matches(
     request: &HeaderMap,
     name: HeaderName,
     stored: &HeaderMap,
     equal: fn(&[u8], &[u8]) -> bool,
 ) -> bool {
-    let ours = single_header_value(stored, ETAG).map(HeaderValue::as_bytes);
     let mut tags =
         request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(cache_control::split_entity_tags);
-    tags.any(|tag| tag == "*" || ours.is_some_and(|ours| equal(tag.as_bytes(), ours)))
+    tags.any(|tag| tag == "*" || etags(stored).any(|ours| equal(tag.as_bytes(), ours.as_bytes())))
 }
 
 #[cfg(test)]

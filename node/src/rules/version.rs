@@ -32,7 +32,7 @@ const ETAGS_PER_FILE_MAX: usize = 8;
 
 /// Returns the entity tags of a cached file. Servers behind one host name can use different tags for the same bytes.
 /// Clients receive the first tag.
-fn etags(headers: &HeaderMap) -> impl Iterator<Item = &HeaderValue> {
+pub(super) fn etags(headers: &HeaderMap) -> impl Iterator<Item = &HeaderValue> {
     headers.get_all(ETAG).iter()
 }
 

@@ -1,3 +1,5 @@
+use http::HeaderValue;
+
 use super::*;
 
 const MONDAY: &str = "Mon, 02 Jan 2023 03:04:05 GMT";
@@ -166,5 +168,16 @@ proptest::proptest! {
         let range = HeaderMap::from_iter([(IF_RANGE, tag.clone())]);
         proptest::prop_assert_eq!(evaluate_preconditions(&Method::GET, &request, StatusCode::OK, &stored), PreconditionResult::NotModified);
         proptest::prop_assert!(if_range_allows_range(&range, &stored));
+    }
+}
+
+#[test]
+fn file_with_several_etags_satisfies_conditions_on_each_tag() {
+    let stored = header_map(&[("etag", "\"a\""), ("etag", "\"b\"")]);
+    for (tag, is_known) in [("\"a\"", true), ("\"b\"", true), ("\"c\"", false)] {
+        let result = |name| evaluate_preconditions(&Method::GET, &header_map(&[(name, tag)]), StatusCode::OK, &stored);
+        assert_eq!(result("if-match") == PreconditionResult::Full, is_known, "{tag}");
+        assert_eq!(result("if-none-match") == PreconditionResult::NotModified, is_known, "{tag}");
+        assert_eq!(if_range_allows_range(&header_map(&[("if-range", tag)]), &stored), is_known, "{tag}");
     }
 }
