@@ -129,7 +129,8 @@ pub fn not_modified_confirms_cached_response(stored: &HeaderMap, headers: &Heade
         (Some(theirs), _) if theirs.as_bytes().starts_with(b"W/") => {
             etags(stored).any(|ours| etags_match_weakly(ours.as_bytes(), theirs.as_bytes()))
         }
-        (Some(theirs), _) => etags(stored).any(|ours| etags_match_strongly(ours.as_bytes(), theirs.as_bytes())),
+        // Some servers omit the quotes that a strong comparison requires.
+        (Some(theirs), _) => etags(stored).any(|ours| ours == theirs),
         (None, Some(theirs)) => stored.get(LAST_MODIFIED).is_none_or(|ours| ours == theirs),
         (None, None) => true,
     }
@@ -252,6 +253,7 @@ mod tests {
             (&[("etag", "\"a\"")][..], &[][..], true),
             (&[("etag", "\"a\"")], &[("etag", "\"a\"")], true),
             (&[("etag", "\"a\"")], &[("etag", "\"b\"")], false),
+            (&[("etag", "abc")], &[("etag", "abc")], true),
             (&[("etag", "\"a\"")], &[("etag", "W/\"a\"")], true),
             (&[("etag", "W/\"a\"")], &[("etag", "W/\"a\"")], true),
             (&[("etag", "W/\"a\"")], &[("etag", "\"a\"")], false),
