@@ -338,9 +338,12 @@ impl MetadataParseJob {
             .and_then(|paths| paths.map_or(Ok(()), |(temporary_path, path)| fs::rename(temporary_path, path)));
         let listed = own_catalogue
             .and_then(|()| generations.add_metadata_version(generations.dir.as_ref(), url, *object, &bytes, now));
-        let listed = listed.inspect_err(|_| {
+        let listed = listed.inspect_err(|error| {
             generations.remove_top_level_metadata(url);
-            generations.write_state().mark_metadata_unparsable(*object);
+            // After an error of the operating system, such as a full disk, a later attempt can succeed.
+            if error.raw_os_error().is_none() {
+                generations.write_state().mark_metadata_unparsable(*object);
+            }
             if let Some(dir) = &generations.dir {
                 generations.save_retained_versions(dir, url);
             }
