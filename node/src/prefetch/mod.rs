@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 pub use import::ImportHandle;
 use plan::{PlanOptions, PlannedFile, PrefetchReason};
@@ -115,6 +116,16 @@ enum PrefetchItemState {
     Failed(String),
 }
 
+/// The events that start a prefetch round. An event that occurs during a round stays pending until it has been handled.
+struct RoundSchedule {
+    /// Signals metadata that has been parsed since the last plan was made.
+    parsed_metadata: watch::Receiver<()>,
+    /// When the repositories must next be checked for new metadata.
+    next_check: Instant,
+    /// A random number that delays this node's checks slightly relative to those of other nodes.
+    stagger: u64,
+}
+
 impl Prefetcher {
     pub fn new(config: config::Prefetcher, snapshots: RepositorySnapshots, site: Site, clock: Clock) -> Self {
         let throttle = Arc::new(PrefetchThrottle::new(config.rate_limit));
@@ -124,32 +135,38 @@ impl Prefetcher {
 
     /// Runs the prefetcher until the node stops. If prefetching is disabled, only manually requested rounds run.
     pub async fn run(self) {
-        let mut changes = self.0.fetcher.components().options.generations.subscribe_to_parsed_metadata();
-        let stagger = u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default());
+        let mut schedule = RoundSchedule {
+            parsed_metadata: self.0.fetcher.components().options.generations.subscribe_to_parsed_metadata(),
+            next_check: Instant::now(),
+            stagger: u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default()),
+        };
         // Check metadata at startup, to finish what a previous run left undone and to prepare for the first client.
-        let mut check_metadata = self.should_prefetch_configured_repositories();
+        if !self.should_prefetch_configured_repositories() {
+            self.schedule_next_check(&mut schedule);
+        }
         loop {
             let is_triggered = std::mem::take(&mut self.lock_state().is_triggered);
             if is_triggered || self.0.config.enabled {
-                self.plan_and_prefetch(check_metadata || is_triggered, is_triggered).await;
+                self.plan_and_prefetch(&mut schedule, is_triggered).await;
             }
             // An operator may have requested a prefetch while the previous run was waiting for the configured time of
             // day. That wait consumes the notification, so check the flag.
             if self.lock_state().is_triggered {
                 continue;
             }
-            let until_check =
-                schedule::time_until_metadata_check(self.0.config.interval, self.0.clock.now().0, stagger);
-            changes.mark_unchanged();
             tokio::select! {
-                () = tokio::time::sleep(until_check), if self.0.config.enabled => check_metadata = true,
-                Ok(()) = changes.changed(), if self.0.config.enabled => {
+                () = tokio::time::sleep_until(schedule.next_check), if self.0.config.enabled => {}
+                Ok(()) = schedule.parsed_metadata.changed(), if self.0.config.enabled => {
                     tokio::time::sleep(DELAY_AFTER_NEW_METADATA).await;
-                    check_metadata = false;
                 }
                 () = self.0.trigger.notified() => {}
             }
         }
+    }
+
+    fn schedule_next_check(&self, schedule: &mut RoundSchedule) {
+        let (interval, now) = (self.0.config.interval, self.0.clock.now());
+        schedule.next_check = Instant::now() + schedule::time_until_metadata_check(interval, now.0, schedule.stagger);
     }
 
     /// Requests an immediate prefetch run, regardless of the configured time of day. Returns the value that the counter
@@ -259,16 +276,18 @@ impl Prefetcher {
         }
     }
 
-    /// Runs one prefetch round: checks for new metadata if `check_metadata` is set, makes a plan, and downloads the
-    /// planned files.
-    async fn plan_and_prefetch(&self, check_metadata: bool, is_urgent: bool) {
+    /// Runs one prefetch round: checks for new metadata if that is due or the round is urgent, makes a plan, and
+    /// downloads the planned files.
+    async fn plan_and_prefetch(&self, schedule: &mut RoundSchedule, is_urgent: bool) {
         self.lock_state().is_urgent = is_urgent;
         self.wait_until_prefetch_is_allowed().await;
-        if check_metadata {
+        // The check may have become due during the wait, which can last for most of a day.
+        if is_urgent || schedule.next_check <= Instant::now() {
             self.refresh_repository_metadata().await;
+            self.schedule_next_check(schedule);
         }
         loop {
-            let mut changes = self.0.fetcher.components().options.generations.subscribe_to_parsed_metadata();
+            schedule.parsed_metadata.mark_unchanged();
             self.update_plan().await;
             // Keep checking the time while downloading, so that downloads pause when the configured hours for
             // prefetching end.
@@ -282,7 +301,7 @@ impl Prefetcher {
                 () = self.fetch_planned_files(is_urgent) => break,
                 // New metadata requires a new prefetch plan. The current download continues, and the new plan reuses
                 // that download.
-                Ok(()) = changes.changed() => tokio::time::sleep(DELAY_AFTER_NEW_METADATA).await,
+                Ok(()) = schedule.parsed_metadata.changed() => tokio::time::sleep(DELAY_AFTER_NEW_METADATA).await,
                 () = enforce_window => {}
             }
         }
