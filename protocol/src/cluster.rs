@@ -1,5 +1,5 @@
 //! The protocol state machine of one node. It combines all protocol components and does no I/O itself. The code that
-//! runs the state machine and does its I/O is called the I/O driver, and uses no other interface.
+//! runs the state machine and does its I/O is called the I/O driver. It uses the protocol only through [`Cluster`].
 //!
 //! The I/O driver passes each event to [`Cluster::handle`], calls [`Cluster::poll_output`] until it returns `None`, and
 //! then sleeps until [`Cluster::poll_deadline`] or the next event. No call can fail; a peer's misbehaviour is reported

@@ -274,7 +274,7 @@ impl Membership {
         full_packet.extend_from_slice(packet);
         for (identity, end) in suspects::members_reported_down(&full_packet) {
             if !is_credible(identity.node) && self.verify_failure_report(now, identity) {
-                suspects::mask_down_report_in_packet(&mut full_packet, end);
+                suspects::overwrite_member_as_alive(&mut full_packet, end);
             }
         }
         let can_accept_sender = self.known_node_count() < KNOWN_NODES_MAX || self.live.contains_key(&from);

@@ -54,7 +54,7 @@ fn packages_of_generation(generation: u64, extension: &str, dir: &str) -> Vec<(S
     PACKAGE_NAMES.iter().map(package).collect()
 }
 
-fn deb_generation(number: u64, key: &SigningKey) -> RepositoryVersion {
+fn build_deb_repository(number: u64, key: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "deb", "/d/pool");
     let stanza = |((path, body), name): (&(String, Vec<u8>), &&str)| {
         let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
@@ -78,7 +78,7 @@ fn deb_generation(number: u64, key: &SigningKey) -> RepositoryVersion {
     }
 }
 
-fn rpm_generation(number: u64, _: &SigningKey) -> RepositoryVersion {
+fn build_rpm_repository(number: u64, _: &SigningKey) -> RepositoryVersion {
     let packages = packages_of_generation(number, "rpm", "/r/Packages");
     let package = |((path, body), name): (&(String, Vec<u8>), &&str)| {
         let (path, size, sha) = (&path[3..], body.len(), sha256_hex(body));
@@ -328,7 +328,7 @@ fn run_clients_while_republishing(
 
 #[test]
 fn apt_never_fails_while_a_repository_is_republished() {
-    run_clients_while_republishing("deb", deb_generation, |node, origin, dir, key| {
+    run_clients_while_republishing("deb", build_deb_repository, |node, origin, dir, key| {
         let sources = format!(
             "deb [arch=amd64 signed-by={}] {} stable main\n",
             key.public_key_path().display(),
@@ -343,7 +343,7 @@ fn apt_never_fails_while_a_repository_is_republished() {
 
 #[test]
 fn dnf_never_fails_while_a_repository_is_republished() {
-    run_clients_while_republishing("rpm", rpm_generation, |node, origin, dir, _| {
+    run_clients_while_republishing("rpm", build_rpm_repository, |node, origin, dir, _| {
         let lines = format!("baseurl={}\nproxy=http://{node}\n", origin.url("/r"));
         run_command(dnf_command(&lines, dir).args(["--refresh", "install", "--downloadonly"]).args(PACKAGE_NAMES));
         downloaded_files(&dir.join("cache"))

@@ -199,7 +199,7 @@ fn dnf_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
 }
 
 #[test]
-fn dnf_parallel_downloads_are_not_raised_if_a_mirror_could_receive_more_connections() {
+fn dnf_parallel_downloads_are_not_raised_if_that_could_increase_the_load_on_a_mirror() {
     let files = [("/etc/yum.repos.d/lab.repo", "")];
     let lab = ConcurrencyFixture::new(ClientDistribution::Stable, "dnf", "echo '<repomd' >repomd.xml", &files, "");
     let plan = |second: &str| {

@@ -173,7 +173,7 @@ fn decide_and_explain_route(
         (Some(UsableNode { address, node, .. }), _) => {
             let selection_reason = match snapshot.network.is_own_address(address.ip()) {
                 true => "which runs on this machine",
-                false => "chosen from the nearest nodes, which share the clients in proportion to their weights",
+                false => "one of the nearest nodes; clients are distributed among them by node weight",
             };
             (
                 DownloadRoute::Node(address.to_string()),

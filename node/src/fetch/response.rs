@@ -124,8 +124,9 @@ impl Fetcher {
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 match self.compare_with_cached_version(fetch, source, response) {
                     Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated),
-                    // This mirror may be lagging, so try the other mirrors. Cached top-level metadata that could not be
-                    // parsed, such as a truncated file or a captive portal's page, does not count as newer.
+                    // The response is older than the cached file, so this mirror may be lagging. Try the other mirrors,
+                    // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
+                    // or a captive portal's page.
                     Some(VersionOrder::Older)
                         if root::locate_top_level_metadata(&fetch.url).is_none()
                             || self.components().options.generations.has_top_level_metadata(&fetch.url) =>

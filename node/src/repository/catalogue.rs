@@ -237,8 +237,8 @@ impl PackageCatalogue {
         None
     }
 
-    /// Returns the package at position `index` in this parsed package index. A position is meaningless in any other
-    /// index.
+    /// Returns the package at position `index` in this catalogue. A position is valid only for the catalogue that it
+    /// came from.
     pub fn package_at_index(&self, index: usize) -> Option<Package> {
         self.package_at_offset(self.record_offset(index)?)
     }

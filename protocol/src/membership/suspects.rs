@@ -111,6 +111,6 @@ pub(super) fn members_reported_down(packet: &[u8]) -> Vec<(SwimIdentity, usize)>
 /// Makes the `foca` library ignore the report about one member in a received SWIM packet. The member's entry, which
 /// ends at offset `end`, is rewritten as "alive, has never denied a suspicion". Such an entry never overrides what this
 /// node already knows.
-pub(super) fn mask_down_report_in_packet(packet: &mut [u8], end: usize) {
+pub(super) fn overwrite_member_as_alive(packet: &mut [u8], end: usize) {
     packet[end - MEMBER_ENTRY_TRAILER_BYTES..end].fill(0);
 }

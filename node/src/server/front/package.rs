@@ -10,7 +10,7 @@ use crate::rules::carries_credentials;
 
 /// Returns whether the node serves this request itself instead of relaying it to the central proxy. The node serves
 /// only requests for public packages and repository metadata. A request from another node is always relayed, because
-/// that node has already searched its peers and may be using this port as its parent proxy.
+/// that node has already searched the site's caches and now needs the central proxy to reach upstream.
 pub(super) fn is_public_repository_request(request: &RawMessageHeaders<'_>) -> bool {
     let (method, target, _) = request.request_line();
     let has_body = !matches!(request.framing(), BodyFraming::Unspecified | BodyFraming::Length(0));
