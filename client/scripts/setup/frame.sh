@@ -243,7 +243,7 @@ remove_setup() {
     accept
   fi
   if [ -z "$is_reverted" ]; then
-    cat "$work/messages"
+    cat "$work/messages" "$work/notes"
     fail "the setup was not removed completely. Fix the problems above and run --undo again." $EXIT_NOT_REVERTED
   fi
   finish 'imirror is not set up on this machine.' 'Setup removed.'
