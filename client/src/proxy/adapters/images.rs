@@ -43,12 +43,14 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let result = match RegistryPath::parse(url.path()).map(|path| (path.kind, path.digest())) {
         Some((ResourceKind::Blob, Some(digest))) => return serve_blob(&proxy, &request, &url, digest).await,
         Some((ResourceKind::Manifest, Some(digest))) => {
-            let result = serve_manifest_by_digest(&proxy, &request, &url, digest).await;
-            let mut response = result.unwrap_or_else(|failure| retryable_error_or_not_found(failure, &url));
-            // This may be the image's first manifest, which podman can still get from the registry with its own
-            // credentials. A long `Retry-After` for anonymous requests must not delay that.
-            response.headers_mut().remove(RETRY_AFTER);
-            return response;
+            match serve_manifest_by_digest(&proxy, &request, &url, digest).await {
+                // A 429 is not forwarded. This may be the image's first manifest, and podman would retry for 30 seconds
+                // before it contacts the registry with its own credentials, which have their own quota.
+                Err(failure) if failure.status() != Some(StatusCode::TOO_MANY_REQUESTS) => {
+                    return retryable_error_or_not_found(failure, &url);
+                }
+                result => result,
+            }
         }
         Some((ResourceKind::Manifest, None)) => serve_manifest_by_tag(&proxy, &request, &url).await,
         _ => Err(Failure::declined("only image manifests and blobs are cached")),
