@@ -8,6 +8,7 @@ use imirror_common::hashing::digest_of;
 
 use super::WRITTEN_BY_IMIRROR_COMMENT;
 use super::machine::{FileOrSymlink, is_reserved_for_imirror};
+use super::remotes::FLATPAK_MIRROR_LIST_DIRECTORY;
 use super::units::{PROXY_DEPENDENT_SETTINGS_DIRECTORY, PROXY_DEPENDENT_SETTINGS_LINK};
 
 /// The text that precedes the checksum in a file's first line. `is_ours` in the setup script reads the checksum too.
@@ -52,8 +53,7 @@ impl ToolSetupPlan {
     /// `#` comments. If the file is one that the administrator may edit, the comment includes a checksum.
     pub(super) fn add_imirror_file(&mut self, path: impl Into<String>, text: &str) {
         let path = path.into();
-        let file =
-            if is_reserved_for_imirror(&path) { file_with_imirror_header(text) } else { file_with_checksum(text) };
+        let file = if is_reserved_for_imirror(&path) { reserved_file(&path, text) } else { file_with_checksum(text) };
         self.files.insert(path, file);
     }
 
@@ -87,6 +87,16 @@ impl ToolSetupPlan {
 
     pub(super) fn record_uncached_source(&mut self, subject: impl Display, reason: impl Display) {
         self.skipped.push(format!("{subject}: {reason:#}"));
+    }
+}
+
+/// Returns `text` as the file for `path`, which is in a directory that is reserved for imirror. Flatpak's mirror lists
+/// get no "Written by imirror" comment, because the setup of an earlier release would then delete them but keep the
+/// `contenturl` that refers to them.
+pub(super) fn reserved_file(path: &str, text: &str) -> FileOrSymlink {
+    match path.starts_with(FLATPAK_MIRROR_LIST_DIRECTORY) {
+        true => FileOrSymlink::file(format!("# Do not edit: imirror overwrites this file.\n{text}")),
+        false => file_with_imirror_header(text),
     }
 }
 

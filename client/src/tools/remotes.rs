@@ -11,12 +11,13 @@ use imirror_common::privacy::{is_private_mirror_list_url, is_private_url};
 use super::environment::check_login_proxy_variables;
 use super::formats::ini::{Line, LineKind, parse_ini};
 use super::machine::{FileOrSymlink, Machine};
-use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan, file_with_imirror_header, local_proxy_path_for_url};
+use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan, local_proxy_path_for_url, reserved_file};
 use super::{PROXY_ADDRESS, Tool};
 
 /// A mirror list is stored on the same volume as the file that refers to it, because a system rollback reverts /etc but
 /// keeps /var. Earlier releases stored Flatpak's lists in OSTree's directory, so both tools accept both directories.
 pub(super) const MIRROR_LIST_DIRECTORIES: [&str; 2] = [FLATPAK.mirror_list_directory, OSTREE.mirror_list_directory];
+pub(super) const FLATPAK_MIRROR_LIST_DIRECTORY: &str = "/var/lib/flatpak/imirror";
 
 const CONTENT_URL_KEY: &str = "contenturl";
 const SAVED_CONTENT_URL_KEY: &str = "x-imirror-contenturl";
@@ -33,7 +34,7 @@ const UNSUPPORTED_REMOTE_KEYS: [&str; 6] =
 pub(super) const FLATPAK: OstreeBasedTool = OstreeBasedTool {
     name: "flatpak",
     config_glob: "/var/lib/flatpak/repo/config",
-    mirror_list_directory: "/var/lib/flatpak/imirror",
+    mirror_list_directory: FLATPAK_MIRROR_LIST_DIRECTORY,
     watched: &["/var/lib/flatpak/repo/config"],
 };
 
@@ -152,7 +153,7 @@ impl Tool for OstreeBasedTool {
                 // The remote's URL may contain a password, so the mirror list gets the same permissions as the file
                 // that defines the remote.
                 let list = match (
-                    file_with_imirror_header(&text),
+                    reserved_file(list_path, &text),
                     machine.read_file_or_symlink(&machine.resolve_symlinks(&path)?)?,
                 ) {
                     (FileOrSymlink::File { text, .. }, Some(FileOrSymlink::File { mode, .. })) => {
