@@ -95,6 +95,24 @@ fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
     }
 }
 
+/// The proxy may be the machine's only internet access.
+#[test]
+fn uncacheable_dnf_repository_keeps_a_node_as_its_proxy_while_that_node_is_up() {
+    let mut lab = DnfFixture::new(ClientDistribution::Stable);
+    let settings = format!("baseurl={}\nproxy=http://{}", lab.origin.url(""), lab.node.address());
+    let hook = format!(
+        "/usr/local/lib/imirror/dnf-repositories <<'END'\n[signed]\n{settings}\ngpgcheck=1\n\
+         [unsigned]\n{settings}\n[private]\n{settings}\ngpgcheck=1\nusername=me\nEND\n"
+    );
+    let loses_proxy = || {
+        let changes = lab.client.sh(&hook);
+        ["signed", "unsigned", "private"].map(|id| changes.lines().any(|line| line == format!("{id} proxy ")))
+    };
+    assert_eq!(loses_proxy(), [true, false, false]);
+    lab.node.stop();
+    assert_eq!(loses_proxy(), [true, true, true]);
+}
+
 #[test]
 fn wget_is_used_when_curl_is_missing() {
     let lab = DnfFixture::new(ClientDistribution::Stable);

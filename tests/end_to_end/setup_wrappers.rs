@@ -255,6 +255,26 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
     assert_eq!(response, format!("RESOLVEDURL\n\n{}?proxy=_none_", lab.origin.url("")));
 }
 
+/// The proxy may be the machine's only internet access.
+#[test]
+fn uncacheable_zypper_repository_keeps_a_node_as_its_proxy_while_that_node_is_up() {
+    let mut lab = WrapperFixture::new(signed_rpm_repository);
+    let unsigned =
+        ("/etc/zypp/repos.d/unsigned.repo", "[unsigned]\nname=unsigned\nenabled=1\nbaseurl=BASE\ngpgcheck=0\n");
+    let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE, unsigned]);
+    client.sh(&format!(
+        "mkdir -p /etc/sysconfig; echo 'HTTP_PROXY=\"http://{}\"' >/etc/sysconfig/proxy",
+        lab.node.address()
+    ));
+    let copied = format!(
+        "rm -rf /run/imirror-client/zypper.*; {ZYPPER_COMMAND} refresh lab >/dev/null
+         cat /run/imirror-client/zypper.*/repos.d/unsigned.repo"
+    );
+    assert!(!client.sh(&copied).contains("proxy="));
+    lab.node.stop();
+    assert!(client.sh(&copied).starts_with("[unsigned]\nproxy=_none_\n"));
+}
+
 /// zypper reads every file in the services directory and aborts on a duplicate service.
 #[test]
 fn zypper_service_refresh_through_the_wrapper_creates_no_duplicate_service() {

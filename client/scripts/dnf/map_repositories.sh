@@ -56,7 +56,7 @@ for_each_section() { # COMMAND
 
 # Prints the planned setting changes for one repository. If the node has to be probed for the repository, the probe runs
 # in the background, so that all repositories are probed in parallel.
-# Reads the variables of `for_each_section`. Sets $changes, $at, $proxy, $results_of_last_hour,
+# Reads the variables of `for_each_section`. Sets $changes, $at, $proxy, $usable, $results_of_last_hour,
 # $results_of_last_minutes.
 plan_repository() {
   [ "$enabled" = 1 ] || return 0
@@ -65,11 +65,17 @@ plan_repository() {
   [ -n "$results_of_last_hour" ] ||
     results_of_last_hour=$(list_results_within 60) results_of_last_minutes=$(list_results_within 10)
   changes='' at=''
+  may_use_node || usable=''
   case $proxy in
     _none_) proxy='' ;;
-    ?*) ! is_node_proxy "$proxy" || { proxy='' && add_change proxy ''; } ;;
+    ?*)
+      if is_node_proxy "$proxy" && { [ -n "$usable" ] || ! is_node_proxy_up; }; then
+        proxy=''
+        add_change proxy ''
+      fi
+      ;;
   esac
-  if ! may_use_node || load_result; then print_changes; else probe_and_print & fi
+  if [ -z "$usable" ] || ! choose_node || load_result; then print_changes; else probe_and_print & fi
 }
 
 # Checks whether the node can serve one repository, saves the result, and prints the repository's planned setting
@@ -153,9 +159,9 @@ print_base_urls() { # raise|'' LIMIT list|urls URL MIRROR…
   [ "$count" -gt 0 ] || [ $# = 0 ]
 }
 
-# Fails if the repository must bypass the cache. The node is chosen when the first cacheable repository is found.
-# Reads the variables of `for_each_section`, and $bases. Sets $node, $list, $original (the URL that identifies the
-# repository in dnf), $upstream_urls, and $why if it fails.
+# Fails if the repository must bypass the cache.
+# Reads the variables of `for_each_section`, and $bases. Sets $list, $original (the URL that identifies the repository
+# in dnf), $upstream_urls, $usable (the first cacheable URL), and $why if it fails.
 may_use_node() {
   for base in $bases; do
     case $base in "$id="*) baseurl=${base#*=} metalink='' mirrorlist='' ;; esac
@@ -185,7 +191,12 @@ may_use_node() {
     if is_cacheable "$url" "$is_signed" ${list:+list}; then usable=${usable:-$url}; fi
     [ "$why" != "$UNSIGNED" ] || return
   done
-  [ -n "$usable" ] || return
+  [ -n "$usable" ]
+}
+
+# Chooses the node when the first cacheable repository is found, and fails if there is none.
+# Reads $proxy, $usable. Sets $node, and $why if it fails.
+choose_node() {
   if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi
 }
 

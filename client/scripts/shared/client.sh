@@ -95,20 +95,28 @@ is_reachable() { # URL
 } </dev/null 2>/dev/null
 
 checked_proxy=''
-# Succeeds if a manually configured proxy appears to be a node, possibly under another name. Callers ignore such a
-# proxy, because it would prevent the fallback to upstream. Other proxy software also uses port 3142, so a proxy on that
-# port counts as a node only if it responds like one or does not respond at all.
-# Sets $checked_proxy and $checked_proxy_status, which cache the most recent result.
+# Succeeds if a manually configured proxy appears to be a node, possibly under another name. Such a proxy would prevent
+# the fallback to upstream. Other proxy software also uses port 3142, so a proxy on that port counts as a node only if
+# it responds like one or does not respond at all.
+# Sets $proxy_address, and $checked_proxy, $checked_proxy_status and $is_proxy_up, which cache the most recent result.
 is_node_proxy() { # PROXY_URL
   [ "$1" != "$checked_proxy" ] || return "$checked_proxy_status"
-  checked_proxy=$1 checked_proxy_status=1 proxy_address=${1#http://}
+  checked_proxy=$1 checked_proxy_status=1 proxy_address=${1#http://} is_proxy_up=''
   proxy_address=${proxy_address%/}
   if grep -qsxF -e "$proxy_address" "$HERE/nodes"; then
     checked_proxy_status=0
   elif [ "${proxy_address##*:}" = 3142 ]; then
-    if is_node "$proxy_address" || ! is_reachable "http://$proxy_address/"; then checked_proxy_status=0; fi
+    if is_node_proxy_up || ! is_reachable "http://$proxy_address/"; then checked_proxy_status=0; fi
   fi
   return "$checked_proxy_status"
+}
+
+# Succeeds if a node responds at the proxy that `is_node_proxy` has examined last. A repository that cannot be cached
+# keeps such a proxy, because the machine may have no other internet access.
+# Reads $proxy_address. Sets $is_proxy_up.
+is_node_proxy_up() {
+  [ -n "$is_proxy_up" ] || if is_node "$proxy_address"; then is_proxy_up=yes; else is_proxy_up=no; fi
+  [ "$is_proxy_up" = yes ]
 }
 
 # Chooses the node for this run, and fails if there is none. With an automatic node list, `imirror client choose`

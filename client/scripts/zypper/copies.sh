@@ -73,8 +73,8 @@ copy_settings() {
 } 2>/dev/null
 
 # Examines the proxy that libzypp reads from /etc/sysconfig/proxy. If that proxy is a node, the copied .repo files
-# disable it. Otherwise the file $work/proxy tells imirror's URL resolver that zypper reaches its servers through a
-# proxy.
+# can disable it with $proxy_setting. Otherwise the file $work/proxy tells imirror's URL resolver that zypper reaches
+# its servers through a proxy.
 # Reads $work. Sets $proxy_setting.
 read_proxy() {
   proxy_setting=''
@@ -116,7 +116,6 @@ copy_repo_file() {
 print_section() {
   # The section header must come first.
   printf '%s' "${body%%"$newline"*}${body:+$newline}"
-  [ -z "$alias" ] || printf '%s' "$proxy_setting"
   query=${selected#*"$newline$alias$tab"}
   if [ -n "$alias" ] && [ "$query" != "$selected" ]; then
     query=${query%%"$newline"*}
@@ -127,11 +126,22 @@ print_section() {
     if is_off "$pkg_gpgcheck" && ! is_on "$repo_gpgcheck" && ! is_cacheable "$url" '' "${query%%=*}"; then
       selected=${selected%%"$newline$alias$tab"*}$newline${selected#*"$newline$alias$tab$query$newline"}
       exclude_repository "$why"
-    elif [ -n "$has_type" ] || print_type; then
-      print_base_urls
+      disable_dead_proxy
+    else
+      printf '%s' "$proxy_setting"
+      if [ -n "$has_type" ] || print_type; then print_base_urls; fi
     fi
+  elif [ -n "$alias" ]; then
+    case $newline$excluded in *"$newline$alias: "*) disable_dead_proxy ;; *) printf '%s' "$proxy_setting" ;; esac
   fi
   printf '%s' "${body#*"$newline"}"
+}
+
+# Prints the line that disables zypper's proxy for a repository that cannot be cached, if that proxy is a node that is
+# down.
+# Reads $proxy_setting.
+disable_dead_proxy() {
+  [ -z "$proxy_setting" ] || is_node_proxy_up || printf '%s' "$proxy_setting"
 }
 
 # Prints `type=rpm-md` if the repository is known to have that type, and fails otherwise. Without an explicit type,
