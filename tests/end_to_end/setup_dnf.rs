@@ -180,6 +180,18 @@ fn cached_metadata_is_usable_with_and_without_the_node() {
 }
 
 #[test]
+fn undo_removes_the_node_from_the_dnf_cache_and_keeps_the_metadata() {
+    for system in ClientDistribution::BOTH {
+        let lab = DnfFixture::new(system);
+        assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1"));
+        let traces = "find /var/cache/*dnf* -maxdepth 1 -name 'imirror-*' -o -type l";
+        assert_ne!(lab.client.sh(traces), "", "{system:?}");
+        lab.client.sh("/usr/local/sbin/imirror-setup --undo; ls /var/cache/*dnf*/lab1-*/repodata/repomd.xml");
+        assert_eq!(lab.client.sh(traces), "", "{system:?}");
+    }
+}
+
+#[test]
 fn dnf_tries_an_unresponsive_node_only_once() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);

@@ -239,6 +239,7 @@ remove_setup() {
     show_changes
   else
     commit
+    ! is_listed dnf "$removed" || on_accept dnf_remove_results
     [ -e "$root$HERE/files" ] || on_accept remove_state
     accept
   fi
@@ -264,6 +265,7 @@ revert_keys() {
 # Deletes the state files that the package manager hooks and the imirror binary have written since the setup.
 remove_state() {
   [ ! -e "$root$STATE" ] || rm -rf "$root$STATE"
+  dnf_remove_results
   [ -n "$root" ] || remove "$RUN/state.json"
   # Under systemd, keep $RUN: a service such as PackageKit may still be reading the configuration copies there. The
   # directory disappears at the next boot.
