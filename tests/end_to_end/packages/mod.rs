@@ -534,6 +534,17 @@ fn deb_package_works_from_installation_to_removal() {
     PackageFixture::new(debian_family()).check_install_upgrade_and_removal();
 }
 
+/// chown fails if the running node evicts a file that chown has already listed.
+#[test]
+fn deb_upgrade_completes_when_chown_fails() {
+    let fixture = PackageFixture::new(debian_family());
+    fixture.install("0.1.0", "");
+    fixture.machine.shell(
+        "mkdir failing; ln -s /bin/false failing/chown
+         PATH=/mnt/failing:$PATH dpkg --install imirror_*.deb",
+    );
+}
+
 #[test]
 fn installed_node_is_reachable_through_firewalls() {
     let fixture = PackageFixture::new(debian_family());
