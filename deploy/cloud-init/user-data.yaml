@@ -2,10 +2,12 @@
 # Sets up an IntelligentMirror client at the first boot. Replace the node's address.
 #
 # cloud-init handles `packages:` before `runcmd:`. To install packages through the cache, add the commands at the end.
+# cloud-init joins all `runcmd:` entries into one script. If the setup fails, the later commands still run, and the trap
+# then reports the failure to cloud-init.
 runcmd:
   - |
-    set -e
-    script=$(mktemp)
-    curl -fsS --noproxy '*' --connect-timeout 5 --retry 3 -o "$script" http://cache.example.org:3142/-/setup
-    sh "$script"
-    rm "$script"
+    script=$(mktemp) &&
+      curl -fsS --noproxy '*' --connect-timeout 5 --retry 3 -o "$script" http://cache.example.org:3142/-/setup &&
+      sh "$script" ||
+      trap 'echo "The imirror client setup has failed." >&2; exit 1' EXIT
+    rm -f "$script"

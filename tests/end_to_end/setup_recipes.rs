@@ -55,7 +55,9 @@ fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node()
         ));
     }
     node.stop();
-    machine.sh("if sh /cloud-init || sh /kickstart; then exit 1; fi");
+    // cloud-init appends the user's later `runcmd` entries to the same script.
+    machine.sh("echo 'touch /later' >>/cloud-init; if sh /cloud-init || sh /kickstart; then exit 1; fi");
+    assert!(machine.path("/later").exists(), "a failed setup must not skip the later commands");
 }
 
 #[test]
