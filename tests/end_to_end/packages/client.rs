@@ -103,12 +103,22 @@ fn client_rpm_sets_up_dnf_and_its_removal_reverts_the_setup() {
     );
 }
 
-/// Runs the example playbook on the machine itself, and returns whether it has changed anything.
-fn run_playbook(machine: &Machine, variables: &serde_json::Value, options: &str) -> bool {
-    let output = machine.shell(&format!(
+/// Returns the command that runs the example playbook on the machine itself.
+fn playbook_command(variables: &serde_json::Value, options: &str) -> String {
+    format!(
         "ANSIBLE_GATHERING=explicit ANSIBLE_PIPELINING=true ansible-playbook -i localhost, -c local {options} \\
            -e ansible_become=false -e ansible_python_interpreter=/usr/bin/python3 -e '{variables}' ansible/clients.yml"
-    ));
+    )
+}
+
+/// Runs the example playbook, which must fail, and returns its output.
+fn run_failing_playbook(machine: &Machine, variables: &serde_json::Value) -> String {
+    machine.shell(&format!("! {}", playbook_command(variables, "")))
+}
+
+/// Runs the example playbook, and returns whether it has changed anything.
+fn run_playbook(machine: &Machine, variables: &serde_json::Value, options: &str) -> bool {
+    let output = machine.shell(&playbook_command(variables, options));
     assert!(output.contains("failed=0"), "{output}");
     !output.contains("changed=0")
 }
@@ -149,4 +159,26 @@ fn second_run_of_the_ansible_role_changes_nothing() {
     variables["imirror_client_state"] = "absent".into();
     assert!(run_playbook(machine, &variables, ""));
     assert_eq!(list_setup_leftovers(machine), before);
+}
+
+#[test]
+fn ansible_role_skips_a_dead_node_but_fails_on_a_wrong_checksum() {
+    let fixture = fixture_with_apt_and_podman(debian_family());
+    let machine = &fixture.machine;
+    run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/ansible")).arg(machine.shared_dir()));
+    // No node is installed on the machine itself.
+    let (dead, alive) = (fixture.node_address(), fixture.first.address());
+    let mut variables = serde_json::json!({ "imirror_client_site": [dead] });
+    let output = run_failing_playbook(machine, &variables);
+    assert!(output.contains("no node served the setup script"), "{output}");
+    variables["imirror_client_require_node"] = false.into();
+    assert!(!run_playbook(machine, &variables, ""));
+
+    variables["imirror_client_site"] = serde_json::json!([dead, alive]);
+    variables["imirror_client_script_sha256"] = "a".repeat(64).into();
+    let output = run_failing_playbook(machine, &variables);
+    assert!(output.contains("does not match"), "{output}");
+    let checksum = machine.shell(&format!("curl -fsS http://{alive}/-/setup.sh | sha256sum"));
+    variables["imirror_client_script_sha256"] = checksum[..64].into();
+    assert_eq!([run_playbook(machine, &variables, ""), run_playbook(machine, &variables, "")], [true, false]);
 }

@@ -7,7 +7,7 @@ imirror_client_site: []
 imirror_client_site_key: ""
 
 # The imirror-client package: its name in one of your repositories, or the path or URL of a .deb or .rpm file. If this
-# is empty, the role downloads the setup script from the first node instead.
+# is empty, the role downloads the setup script from the first node that responds.
 imirror_client_package: ""
 
 # The SHA-256 of the setup script, which `imirror site show` prints. It changes whenever the node is upgraded.
