@@ -182,3 +182,25 @@ fn ansible_role_skips_a_dead_node_but_fails_on_a_wrong_checksum() {
     variables["imirror_client_script_sha256"] = checksum[..64].into();
     assert_eq!([run_playbook(machine, &variables, ""), run_playbook(machine, &variables, "")], [true, false]);
 }
+
+#[test]
+fn ansible_role_installs_an_unsigned_rpm_only_on_request() {
+    let fixture = PackageFixture::new(fedora_family());
+    let machine = &fixture.machine;
+    machine.shell(
+        "rm -rf /etc/apt /etc/zypp /etc/pacman.conf /etc/apk /etc/containers /etc/ostree /var/lib/flatpak
+         rm -f /usr/*bin/dockerd /usr/bin/containerd",
+    );
+    fixture.use_origin_without_proxy();
+    run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/ansible")).arg(machine.shared_dir()));
+    let mut variables = serde_json::json!({
+        // Ansible would detect apt, because the machine is based on Debian.
+        "ansible_facts": { "pkg_mgr": "dnf" },
+        "imirror_client_site": [fixture.first.address()],
+        "imirror_client_package": fixture.build_client_package("0.1.0"),
+    });
+    let output = run_failing_playbook(machine, &variables);
+    assert!(output.contains("GPG signature"), "{output}");
+    variables["imirror_client_allow_unsigned_rpm"] = true.into();
+    assert!(run_playbook(machine, &variables, "") && machine.shell_succeeds("rpm -q imirror-client"));
+}

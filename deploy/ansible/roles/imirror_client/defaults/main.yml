@@ -10,6 +10,10 @@ imirror_client_site_key: ""
 # is empty, the role downloads the setup script from the first node that responds.
 imirror_client_package: ""
 
+# Whether to install an .rpm file without checking signatures, including those of any dependencies that are installed
+# with it. The .rpm files that imirror's build scripts create are not signed.
+imirror_client_allow_unsigned_rpm: false
+
 # The SHA-256 of the setup script, which `imirror site show` prints. It changes whenever the node is upgraded.
 imirror_client_script_sha256: ""
 

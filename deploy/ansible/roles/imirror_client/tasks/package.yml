@@ -13,6 +13,8 @@
 - name: Install the package from a repository or an .rpm file
   ansible.builtin.package:
     name: "{{ imirror_client_package }}"
+    disable_gpg_check: >-
+      {{ true if imirror_client_allow_unsigned_rpm | bool and imirror_client_package.endswith('.rpm') else omit }}
   when: not imirror_client_package.endswith('.deb')
 
 # The package runs the setup too, but it does not fail if the setup does. In check mode, it may not be installed yet.
