@@ -56,10 +56,9 @@ impl SharedRevalidations {
         match coordinator_for_key(key, context.coordinators.iter().copied()) {
             _ if self.pending.len() >= TRACKED_REVALIDATIONS_MAX => out.push(Output::Revalidate(key)),
             Some(coordinator) if coordinator != context.own => {
-                self.pending.insert(
-                    key,
-                    (coordinator, context.response_deadline_for(coordinator, PEER_FRESHNESS_QUERY_TIMEOUT)),
-                );
+                // The round-trip estimate can be many seconds after a network fault, but a client is waiting.
+                let deadline = context.response_deadline_for(coordinator, PEER_FRESHNESS_QUERY_TIMEOUT);
+                self.pending.insert(key, (coordinator, deadline.min(context.now + PEER_REVALIDATION_TIMEOUT)));
                 out.send(coordinator, Message::FreshnessQuery(key, millis_rounded_up(age)));
             }
             _ => {
@@ -340,5 +339,19 @@ mod tests {
         out.take_messages();
         requester.handle_query_timeouts(instant_at(50), &mut out);
         assert_eq!(out.pop(), Some(Output::Revalidate(KEY)));
+    }
+
+    #[test]
+    fn long_round_trip_to_the_coordinator_delays_a_revalidation_by_at_most_two_seconds() {
+        let (mut requester, mut response_times) = (SharedRevalidations::default(), ResponseTimeouts::default());
+        response_times.record_round_trip(node(1), Duration::from_secs(2), false);
+        let context = LeaseContext {
+            now: instant_at(0),
+            own: node(2),
+            coordinators: &[node(1)],
+            response_times: &response_times,
+        };
+        requester.query_freshness(&context, KEY, Duration::ZERO, &mut Outbox::default());
+        assert_eq!(requester.deadline(), Some(instant_at(2000)));
     }
 }

@@ -13,9 +13,11 @@ use http::header::{ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName};
 use imirror_protocol::{self as protocol, LeaseRequestDetails, NodeId};
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
 use super::mirrors::sources_ordered_by_health;
 use super::offers::PeerCopyRevalidation;
+use super::pending::WAIT_BEFORE_SERVING_STALE;
 use super::request::new_take_once_cell;
 use super::selector::{
     DownloadSourceSelector, PeerCandidate, candidates_in_all_zones, candidates_in_other_zones, candidates_in_own_zone,
@@ -42,6 +44,10 @@ const PEERS_PER_DOWNLOAD_MAX: usize = 8;
 /// Timeout for a peer's first message in response to a request for a file. If the peer has no bytes to send yet, it
 /// sends a message within this time to report that it is waiting.
 pub(super) const PEER_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long a revalidation may wait for other nodes in total, before this node contacts upstream itself. The rest of
+/// `WAIT_BEFORE_SERVING_STALE` is left for upstream, so that a failing peer does not cause a stale response.
+const REVALIDATION_VIA_PEERS_TIMEOUT: Duration = WAIT_BEFORE_SERVING_STALE.saturating_sub(Duration::from_secs(2));
 
 /// If it is uncertain whether a peer has the right build of a package, the package is copied and verified before the
 /// client gets the first byte. This is the largest package, in bytes, for which that is done. Copying that much takes a
@@ -185,7 +191,8 @@ impl Fetcher {
             (None, FreshnessWindow::For(window)) if !fetch.force_revalidate => window,
             _ => Duration::ZERO,
         };
-        match self.components().site.query_peer_revalidation(&fetch.key, age).await {
+        let deadline = Instant::now() + REVALIDATION_VIA_PEERS_TIMEOUT;
+        match self.components().site.query_peer_revalidation(&fetch.key, age, deadline).await {
             RevalidationQueryOutcome::Revalidate(revalidation) => {
                 Err(UpstreamAccessLeases { revalidation_lease: Some(revalidation), ..UpstreamAccessLeases::default() })
             }
@@ -197,7 +204,8 @@ impl Fetcher {
             }
             // A peer has received a different version from upstream, so fetch it from that peer.
             RevalidationQueryOutcome::Known { version, by, .. } => {
-                let newer = self.request_file_from_peer(fetch, &PeerCandidate::for_peer(by, fetch.key)).await;
+                let candidate = PeerCandidate::for_peer(by, fetch.key);
+                let newer = timeout_at(deadline, self.request_file_from_peer(fetch, &candidate)).await.ok().flatten();
                 // A peer that could not store the new version still offers its old one.
                 let newer = newer
                     .filter(|(_, offer)| version_id_from_validators(&offer.metadata.head.headers) == Some(version));

@@ -18,10 +18,6 @@ const LEASE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// may still be connecting to its peers.
 const STARTUP_LEASE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_600);
 
-/// Timeout for asking the other nodes whether one of them has recently revalidated an object. After the timeout, this
-/// node revalidates with upstream itself. The timeout includes the time that another node needs to revalidate.
-const PEER_REVALIDATION_QUERY_TIMEOUT: Duration = Duration::from_millis(5_300);
-
 /// The result of requesting a download lease, the permission to be the only node that downloads an object from
 /// upstream.
 #[derive(Debug)]
@@ -85,7 +81,13 @@ impl Site {
     }
 
     /// Checks whether any node has revalidated `key` within `age`, waiting for a revalidation that is in progress.
-    pub async fn query_peer_revalidation(&self, key: &KeyHash, age: Duration) -> RevalidationQueryOutcome {
+    /// If there is no result by `deadline`, this node is told to revalidate with upstream itself.
+    pub async fn query_peer_revalidation(
+        &self,
+        key: &KeyHash,
+        age: Duration,
+        deadline: tokio::time::Instant,
+    ) -> RevalidationQueryOutcome {
         let key = to_protocol_key(key);
         let revalidate_locally = || {
             RevalidationQueryOutcome::Revalidate(RevalidationLease {
@@ -101,7 +103,7 @@ impl Site {
         let (sender, receiver) = oneshot::channel();
         self.0.lock_state().freshness_queries.entry(key).or_default().push(sender);
         self.0.feed_state_machine(Input::QueryFreshness { key, age });
-        match tokio::time::timeout(PEER_REVALIDATION_QUERY_TIMEOUT, receiver).await {
+        match tokio::time::timeout_at(deadline, receiver).await {
             Ok(Ok(Some((version, age, by)))) => RevalidationQueryOutcome::Known { version, age, by },
             _ => revalidate_locally(),
         }
