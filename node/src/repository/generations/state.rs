@@ -102,7 +102,7 @@ pub(super) struct MetadataGeneration {
     pub(super) package_indexes: BTreeSet<Arc<str>>,
     /// The package indexes that have been parsed. Package lookups search only these indexes.
     pub(super) parsed_indexes: BTreeMap<Arc<str>, Arc<PackageCatalogue>>,
-    /// Whether one of the parsed package indexes existed on disk but could not be opened.
+    /// Whether one of the parsed package indexes existed on disk but could not be opened, or was dropped as damaged.
     pub(super) has_unreadable_index: bool,
 }
 
@@ -325,11 +325,15 @@ impl GenerationsState {
 
     /// Closes the parsed form of the package index `name`, which is damaged or unused, and marks its file for deletion.
     pub(super) fn detach_parsed_index(&mut self, name: &str) {
-        if let Some(catalogue) =
-            self.package_indexes.get_mut(name).and_then(|package_index| package_index.catalogue.take())
-        {
-            self.bytes -= catalogue.size_bytes();
-            self.unneeded_files.push(catalogue_file_name(name));
+        let Some(package_index) = self.package_indexes.get_mut(name) else { return };
+        let Some(catalogue) = package_index.catalogue.take() else { return };
+        self.bytes -= catalogue.size_bytes();
+        self.unneeded_files.push(catalogue_file_name(name));
+        for url in package_index.listed_by.clone() {
+            let generations = self.top_level_metadata_mut(&url).map(|top_level| &mut top_level.generations);
+            for generation in generations.into_iter().flatten() {
+                generation.has_unreadable_index |= generation.parsed_indexes.remove(name).is_some();
+            }
         }
     }
 

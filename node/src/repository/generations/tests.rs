@@ -269,6 +269,31 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
 }
 
 #[test]
+fn damaged_catalogue_is_closed_in_every_repository_that_lists_it() {
+    const MIRROR_RELEASE_URL: &str = "http://b.example.org/d/dists/s/InRelease";
+    let dir = tempfile::tempdir().unwrap();
+    let package_index = build_packages_index(&[("a", 7)]);
+    let release = build_release_file(1, &package_index);
+    let object = *blake3::hash(release.as_bytes()).as_bytes();
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    for url in [RELEASE_URL, MIRROR_RELEASE_URL] {
+        parse_release_and_index(&generations, url, &release, &package_index);
+    }
+    drop(generations);
+    let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
+    let catalogue = Arc::downgrade(&generations.repository_views()[0].catalogues[0]);
+    let mut files = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+    let path = files.find(|path| path.extension().is_some_and(|extension| extension == "list")).unwrap();
+    fs::File::options().write(true).open(path).unwrap().set_len(0).unwrap();
+    assert_eq!(size_listed_in_metadata(&generations, "http://a.example.org/d/pool/a_1.deb"), None);
+
+    let job = generations.reparse_job_if_parsed_form_lost(&parse_url(RELEASE_URL), object).unwrap();
+    job.run(release.as_bytes(), Timestamp(2)).unwrap();
+    assert!(catalogue.upgrade().is_none(), "the deleted file is closed");
+    assert!(generations.reparse_job_if_parsed_form_lost(&parse_url(MIRROR_RELEASE_URL), object).is_some());
+}
+
+#[test]
 fn checksums_dropped_for_malformed_metadata_do_not_return_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(MetadataGenerations::open(dir.path()).unwrap());
