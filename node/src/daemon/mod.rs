@@ -111,7 +111,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     }
     components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.peer_discovery_options());
     tasks::spawn("recorder", recorder::record_traffic_periodically(components.clone(), stopping));
-    tasks::spawn("helper", components.prefetcher.clone().run());
+    let prefetcher = tasks::spawn("helper", components.prefetcher.clone().run());
     if !components.log_startup_instructions() {
         tasks::spawn("greeting", components.clone().log_instructions_when_network_is_up());
     }
@@ -121,6 +121,8 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
 
     signals.wait_for_stop_signal(&components).await;
     service::notify_stopping();
+    // Otherwise the prefetcher would request files again after the shutdown has interrupted their downloads.
+    prefetcher.abort();
     tracing::info!("stopping: waiting up to {} s for responses in progress to finish", SHUTDOWN_GRACE_PERIOD.as_secs());
     stop.send_replace(true);
     // The web UI's server-sent event streams never end on their own. Close them now, or the shutdown would always take
