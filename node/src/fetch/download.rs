@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::gaps::ParallelRangeRequests;
-use super::peers::DownloadClusterState;
+use super::peer_ranges::DownloadClusterState;
 use super::reader::is_caching_failure;
 use super::{DownloadReader, Fetcher, PrefetchThrottle};
 use crate::cluster::site::DownloadLease;
@@ -376,7 +376,8 @@ impl Download {
             // before they start to read, so pausing until a client reads would deadlock.
             _ if self.has_all_bytes() => true,
             _ if !self.options.keep || self.is_too_slow.load(Ordering::Relaxed) => false,
-            // The node itself waits for new metadata and for prefetched files without reading them.
+            // The length is unknown. New metadata and prefetched files are downloaded before any client reads them, so
+            // such a download must continue without a reader, up to a size limit.
             None => {
                 self.object_metadata().class.is_repository_content()
                     && !self.had_readers.load(Ordering::Relaxed)

@@ -14,6 +14,7 @@ mod mirrors;
 mod multi_source;
 mod offers;
 mod own_sources;
+mod peer_ranges;
 mod peers;
 mod pending;
 mod prefetch;
