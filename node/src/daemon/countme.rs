@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, Method};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::statistics::replace_state_file;
+use super::state_file::replace_state_file;
 use crate::content::{KeyHash, Url};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;

@@ -17,7 +17,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::statistics::replace_state_file;
+use super::state_file::replace_state_file;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};

@@ -14,6 +14,7 @@ mod roster;
 mod service;
 mod site_records;
 mod site_reports;
+mod state_file;
 mod statistics;
 
 use std::io::ErrorKind;

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::Components;
 use super::site_reports::PEER_STATUS_REPORT_TIMEOUT;
-use super::statistics::replace_state_file;
+use super::state_file::replace_state_file;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::roster::{NodeProfile, Roster, RosterUpdate};
-use super::statistics::{read_state_file, replace_state_file};
+use super::state_file::{read_state_file, replace_state_file};
 use super::{Components, peers};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;

@@ -2,20 +2,16 @@
 //! statistics survive a restart. The files are written whenever the traffic history is saved. If a file is lost, its
 //! statistics just start again from zero.
 
-use std::fs;
 use std::io;
-use std::path::Path;
 
 use imirror_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Components;
+use super::state_file::{read_state_file, replace_state_file};
 use crate::content::KeyHash;
 use crate::os::tasks;
 use crate::telemetry::status::UpstreamServerTraffic;
-
-/// The maximum size of a statistics file, in bytes. A larger file is ignored.
-const STATE_FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The names of the statistics files in the state directory.
 const PACKAGE_POPULARITY_FILE: &str = "names";
@@ -79,14 +75,4 @@ impl Components {
             tracing::warn!(%error, "cannot save the package and client statistics");
         }
     }
-}
-
-pub(super) fn read_state_file(file: &Path) -> Option<Vec<u8>> {
-    fs::metadata(file).is_ok_and(|file| file.len() <= STATE_FILE_BYTES_MAX).then(|| fs::read(file).ok())?
-}
-
-pub(super) fn replace_state_file(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = file.with_extension("new");
-    fs::write(&temp_path, bytes)?;
-    fs::rename(temp_path, file)
 }
