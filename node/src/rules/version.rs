@@ -158,7 +158,7 @@ pub fn date_header(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> 
 }
 
 /// Returns a header's value if the header occurs exactly once.
-pub fn single_header_value(headers: &HeaderMap, name: HeaderName) -> Option<&HeaderValue> {
+fn single_header_value(headers: &HeaderMap, name: HeaderName) -> Option<&HeaderValue> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?;
     values.next().is_none().then_some(value)

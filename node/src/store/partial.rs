@@ -217,7 +217,6 @@ impl PartialObject {
             let _write_guard = self.lock_writer()?;
             let Some(gap) = self.first_missing_range(offset..end) else { return Ok(written == end - offset) };
             let chunk = gap.start..gap.end.min(gap.start + BYTES_PER_WRITE_MAX as u64);
-            // The start and the end of `chunk` are converted into offsets within `bytes`.
             let buffer_offset = |at: u64| usize::try_from(at - offset).unwrap_or(bytes.len());
             self.write_slices_at(chunk.start, &[&bytes[buffer_offset(chunk.start)..buffer_offset(chunk.end)]])?;
             written += chunk.end - chunk.start;

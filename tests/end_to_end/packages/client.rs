@@ -166,7 +166,7 @@ fn ansible_role_skips_a_dead_node_but_fails_on_a_wrong_checksum() {
     let fixture = fixture_with_apt_and_podman(debian_family());
     let machine = &fixture.machine;
     run_command(Command::new("cp").arg("-r").arg(source_tree_path("deploy/ansible")).arg(machine.shared_dir()));
-    // No node is installed on the machine itself.
+    // The client machine runs no node, so its own node address refuses connections.
     let (dead, alive) = (fixture.node_address(), fixture.first.address());
     let mut variables = serde_json::json!({ "imirror_client_site": [dead] });
     let output = run_failing_playbook(machine, &variables);
