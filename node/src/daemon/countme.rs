@@ -127,7 +127,7 @@ fn countme_request(list: &Url, bucket: usize, agent: &HeaderValue) -> Option<Req
     let headers = HeaderMap::from_iter([(USER_AGENT, agent.clone())]);
     let timeouts =
         Timeouts { connect: Duration::from_secs(30), head: Duration::from_secs(30), stall: Duration::from_secs(30) };
-    Some(Request { method: Method::GET, url, headers, body: None, timeouts })
+    Some(Request { timeouts, ..Request::new(Method::GET, url, headers) })
 }
 
 fn record_counted_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: FirstAndLastCountedWeek) {

@@ -200,7 +200,7 @@ impl MirrorListRefresher {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
         let timeouts =
             Timeouts { connect: Duration::from_secs(5), head: Duration::from_secs(25), stall: Duration::from_secs(5) };
-        let request = Request { method: Method::GET, url: url.clone(), headers, body: None, timeouts };
+        let request = Request { timeouts, ..Request::new(Method::GET, url.clone(), headers) };
         let mut response = self.upstreams.fetch(request).await?;
         let host: Arc<str> = response.url.authority().into();
         if response.status != StatusCode::OK {

@@ -53,7 +53,7 @@ async fn raw_upstream_response(upstreams: &UpstreamClient, message: Vec<u8>) -> 
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
-    let request = Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts };
+    let request = Request { timeouts, ..Request::new(Method::GET, url, HeaderMap::new()) };
     tasks::spawn("server", async move {
         let (mut stream, _) = server.accept().await.unwrap();
         let _ = stream.read(&mut [0; 4096]).await;
@@ -130,7 +130,7 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
     let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
-    let request = Request { method: Method::GET, url: url.clone(), headers: HeaderMap::new(), body: None, timeouts };
+    let request = Request { timeouts, ..Request::new(Method::GET, url.clone(), HeaderMap::new()) };
     let upstreams = fetcher.components().upstreams.clone();
     let request_task = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();

@@ -42,7 +42,7 @@ impl Proxy {
         self.components().hops.add_via_and_cdn_loop(&mut headers);
         let timeouts =
             Timeouts { head: PASS_THROUGH_TIMEOUT, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
-        let request = Request { method: client_request.method, url: client_request.url, headers, body, timeouts };
+        let request = Request { body, timeouts, ..Request::new(client_request.method, client_request.url, headers) };
         Ok(self.pass_through_response(self.components().upstreams.send(request).await?))
     }
 

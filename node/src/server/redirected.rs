@@ -109,7 +109,7 @@ impl ClientService {
         let probe = tasks::spawn("probe whether a host is a node", async move {
             let (host, headers) = (probe_url.host().to_owned(), HeaderMap::new());
             let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
-            let request = Request { method: Method::GET, url: probe_url, headers, body: None, timeouts };
+            let request = Request { timeouts, ..Request::new(Method::GET, probe_url, headers) };
             let is_node = is_node_health_response(upstreams.send(request).await.ok()?).await?;
             hosts.0.insert(host, (clock.now(), is_node));
             Some(is_node)

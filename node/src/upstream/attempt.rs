@@ -41,7 +41,7 @@ impl UpstreamClient {
         request: Request,
         permit: Option<ConnectionPermit>,
     ) -> Result<UpstreamResponse, Fault> {
-        let Request { method, url, mut headers, body, timeouts } = request;
+        let Request { method, url, mut headers, body, timeouts, .. } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }

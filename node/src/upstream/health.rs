@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 
 use super::attempt::detach_headers_from_read_buffer;
 use super::records::{HEALTH_RECORD_TTL, HealthRecordKey, HealthRecordScope, ServerHealth};
-use super::{Request, Timeouts, UpstreamClient, UpstreamResponse, headers, parent};
+use super::{Request, UpstreamClient, UpstreamResponse, headers, parent};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
@@ -69,14 +69,7 @@ impl UpstreamClient {
         {
             return true;
         }
-        let headers = HeaderMap::new();
-        let request = Request {
-            method: Method::HEAD,
-            url: url.clone(),
-            headers,
-            body: None,
-            timeouts: Timeouts::PACKAGE_MANAGER_DEFAULTS,
-        };
+        let request = Request::new(Method::HEAD, url.clone(), HeaderMap::new());
         let upstreams = self.clone();
         let probe = tasks::spawn("reach", async move { upstreams.send(request).await.is_ok() });
         match tokio::time::timeout(REACHABILITY_TIMEOUT, probe).await {
@@ -118,8 +111,7 @@ impl UpstreamClient {
                 let mut headers = headers.clone();
                 headers.extend(range.map(|range| (RANGE, range)));
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
-                let request =
-                    Request { method, url, headers, body: None, timeouts: Timeouts::PACKAGE_MANAGER_DEFAULTS };
+                let request = Request::new(method, url, headers);
                 let _permit = CONCURRENT_PROBE_PERMITS.acquire().await;
                 if let Err(fault) = self.send_and_record_health(request, None, true).await {
                     tracing::debug!(host = host.1, %fault, "the upstream host is still unreachable");

@@ -23,6 +23,7 @@ mod pool;
 mod records;
 mod redirect;
 mod registries;
+mod requester;
 mod resolve;
 mod stream;
 mod tls;
@@ -43,10 +44,12 @@ pub use headers::package_manager_user_agent;
 pub use imirror_common::headers::strip_hop_by_hop;
 pub use redirect::{is_same_origin, resolve_reference};
 pub use registries::registry_key;
+pub use requester::Requester;
 pub use stream::UpstreamStream;
 
 use crate::config;
 use crate::content::Url;
+use crate::family::ExpectedChecksum;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
@@ -95,18 +98,23 @@ pub struct Request {
     pub headers: HeaderMap,
     pub body: Option<RequestBody>,
     pub timeouts: Timeouts,
+    pub requester: Requester,
+    /// The digest and size of the requested file, if they are known. Only such a file can be pipelined.
+    pub checksum: Option<ExpectedChecksum>,
 }
 
 impl Request {
-    /// Creates a request with no body and the same timeouts as a package manager.
+    /// Creates a request of the node itself, with no body and the same timeouts as a package manager.
     pub fn new(method: Method, url: Url, headers: HeaderMap) -> Self {
-        Self { method, url, headers, body: None, timeouts: Timeouts::PACKAGE_MANAGER_DEFAULTS }
+        let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
+        Self { method, url, headers, body: None, timeouts, requester: Requester::default(), checksum: None }
     }
 
     /// Copies the request for another attempt. The body cannot be replayed and is omitted.
     fn clone_without_body(&self) -> Self {
         let (method, url, headers) = (self.method.clone(), self.url.clone(), self.headers.clone());
-        Self { method, url, headers, body: None, timeouts: self.timeouts }
+        let (requester, checksum) = (self.requester.clone(), self.checksum.clone());
+        Self { method, url, headers, body: None, timeouts: self.timeouts, requester, checksum }
     }
 }
 
@@ -289,7 +297,10 @@ impl UpstreamClient {
         // Requests through a parent proxy all count towards one connection limit, the proxy's, regardless of their
         // destination.
         let host = self.parent_proxy_health_key(&request.url).unwrap_or_else(|| host_and_port(&request.url));
+        let requester = request.requester.clone();
+        let (_unanswered, queued) = (requester.count_unanswered(), requester.count_queued());
         let permit = self.0.host_limit.acquire(host, purpose, request.timeouts.connect).await?;
+        drop(queued);
         self.send_and_record_health(request, Some(permit), true).await
     }
 

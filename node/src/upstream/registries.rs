@@ -214,7 +214,7 @@ impl UpstreamClient {
         let fetch_token = async {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static("application/json"))]);
             let url = server.token_url_for_repository(&scope.repository);
-            let request = Request { method: Method::GET, url, headers, body: None, timeouts };
+            let request = Request { timeouts, ..Request::new(Method::GET, url, headers) };
             let response = self.fetch_boxed(request).await.map_err(Some)?;
             match response.status.as_u16() {
                 200 => read_token_response(response, now).await.map(Arc::new).map_err(Some),

@@ -107,11 +107,8 @@ impl TestNode {
         let url = origin.url();
         let timeout = upstream::Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
         let request = upstream::Request {
-            method: Method::GET,
-            url: url.clone(),
-            headers: HeaderMap::new(),
-            body: None,
             timeouts: timeout,
+            ..upstream::Request::new(Method::GET, url.clone(), HeaderMap::new())
         };
         let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.accept_and_send_headers(total));
         let metadata = NewObjectMetadata { digest, ..example_object_metadata(url.as_str(), total) };

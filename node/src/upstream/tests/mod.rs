@@ -184,7 +184,7 @@ const TEST_TIMEOUTS: Timeouts =
     Timeouts { connect: Duration::from_secs(20), head: Duration::from_secs(20), stall: Duration::from_secs(20) };
 
 fn get_request(url: Url) -> Request {
-    Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: TEST_TIMEOUTS }
+    Request { timeouts: TEST_TIMEOUTS, ..Request::new(Method::GET, url, HeaderMap::new()) }
 }
 
 async fn read_body(mut response: UpstreamResponse) -> Result<String, Fault> {
