@@ -15,9 +15,9 @@ use http::{HeaderMap, HeaderValue, Method};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::state_file::replace_state_file;
 use crate::content::{KeyHash, Url};
 use crate::os::clock::{Clock, Timestamp};
+use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 use crate::upstream::{Request, Timeouts, UpstreamClient};
 
@@ -98,7 +98,7 @@ impl CountmeReporter {
             let save = move || {
                 let file = file.lock();
                 let text = serialise_counted_clients(&clients.lock());
-                replace_state_file(&file, text.as_bytes())
+                replace_file(&file, text.as_bytes(), FileMode::Default, Durability::Synced)
             };
             if let Ok(Err(error)) = tasks::run_blocking("countme", save).await {
                 tracing::warn!(%error, "cannot save which clients were counted for dnf's countme statistics");

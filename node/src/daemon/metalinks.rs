@@ -17,10 +17,10 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::state_file::replace_state_file;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
+use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
 use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
 use crate::repository::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
@@ -247,7 +247,7 @@ impl MirrorListRefresher {
             .collect();
         let written = tasks::run_blocking("save mirrors", move || {
             std::fs::create_dir_all(&dir)?;
-            replace_state_file(&dir.join(name), text.as_bytes())?;
+            replace_file(&dir.join(name), text.as_bytes(), FileMode::Default, Durability::Unsynced)?;
             remove_unused_lists(&dir, &names_in_use)
         });
         if let Ok(Err(error)) = written.await {
@@ -300,7 +300,11 @@ fn read_saved_mirror_lists(dir: &Path) -> Vec<SavedMirrorList> {
 /// Deletes the saved mirror lists in `dir` whose file names are not in `names_in_use`.
 fn remove_unused_lists(dir: &Path, names_in_use: &BTreeSet<String>) -> io::Result<()> {
     for file in std::fs::read_dir(dir)?.flatten() {
-        if !file.file_name().to_str().is_some_and(|name| names_in_use.contains(name) || name.ends_with(".new")) {
+        if !file
+            .file_name()
+            .to_str()
+            .is_some_and(|name| names_in_use.contains(name) || name.ends_with(TEMPORARY_FILE_SUFFIX))
+        {
             std::fs::remove_file(file.path())?;
         }
     }

@@ -10,9 +10,9 @@ use tokio::sync::watch;
 
 use super::Components;
 use super::site_reports::PEER_STATUS_REPORT_TIMEOUT;
-use super::state_file::replace_state_file;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
+use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 use crate::server::pages;
 use crate::telemetry::history::{
@@ -147,7 +147,8 @@ impl TrafficHistoryFiles {
     fn write(&mut self, changes: HistoryChanges, site: &SiteTrafficTotals) -> std::io::Result<()> {
         // The history comes first, because it is overwritten in place, which works even on a full disk.
         self.history.as_mut().map_or(Ok(()), |file| file.write(changes))?;
-        replace_state_file(&self.site, &serde_json::to_vec(site)?)
+        // The totals change every few seconds, and the peers have copies of them.
+        replace_file(&self.site, &serde_json::to_vec(site)?, FileMode::Default, Durability::Unsynced)
     }
 }
 

@@ -12,10 +12,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::roster::{NodeProfile, Roster, RosterUpdate};
-use super::state_file::{read_state_file, replace_state_file};
+use super::state_file::read_state_file;
 use super::{Components, peers};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
+use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 use crate::telemetry::history::{TotalsByNode, TrafficHistoryReplica, TrafficTotals};
 use crate::telemetry::status::{ClientStatistics, DailyAndAllTimeTraffic, RemovedNode, UpstreamServerTraffic};
@@ -245,7 +246,7 @@ impl Components {
     async fn write_roster_or_statistics<T: Serialize + Send + 'static>(&self, name: &str, nodes: Vec<T>) {
         let (path, file) =
             (self.config.state_dir.join(name), RosterOrStatisticsFile { site: self.identity.site.to_string(), nodes });
-        let write = move || replace_state_file(&path, &serde_json::to_vec(&file)?);
+        let write = move || replace_file(&path, &serde_json::to_vec(&file)?, FileMode::Default, Durability::Synced);
         if let Ok(Err(error)) = tasks::run_blocking("write the site's records", write).await {
             tracing::warn!(%error, file = name, "cannot save the list of known nodes or their statistics");
         }

@@ -8,8 +8,9 @@ use imirror_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::Components;
-use super::state_file::{read_state_file, replace_state_file};
+use super::state_file::read_state_file;
 use crate::content::KeyHash;
+use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 use crate::telemetry::status::UpstreamServerTraffic;
 
@@ -64,12 +65,11 @@ impl Components {
             latest_objects: self.site.last_requested_package_keys(),
         };
         let write = move || {
-            replace_state_file(
-                &dir.join(PACKAGE_POPULARITY_FILE),
-                &postcard::to_allocvec(&request_counts).map_err(io::Error::other)?,
-            )?;
-            replace_state_file(&dir.join(CLIENT_STATISTICS_FILE), &serde_json::to_vec(&clients)?)?;
-            replace_state_file(&dir.join(SERVER_STATISTICS_FILE), &serde_json::to_vec(&server_statistics)?)
+            let save =
+                |name, bytes: Vec<u8>| replace_file(&dir.join(name), &bytes, FileMode::Default, Durability::Synced);
+            save(PACKAGE_POPULARITY_FILE, postcard::to_allocvec(&request_counts).map_err(io::Error::other)?)?;
+            save(CLIENT_STATISTICS_FILE, serde_json::to_vec(&clients)?)?;
+            save(SERVER_STATISTICS_FILE, serde_json::to_vec(&server_statistics)?)
         };
         if let Ok(Err(error)) = tasks::run_blocking("write the statistics", write).await {
             tracing::warn!(%error, "cannot save the package and client statistics");
