@@ -25,6 +25,8 @@ pub mod cluster;
 
 pub mod upstream;
 
+pub mod mirror_lists;
+
 pub mod fetch;
 
 pub mod snapshots;

@@ -72,8 +72,12 @@ fn strip_span_selectors(filter: &str) -> String {
 const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("classify", &["family"]),
     ("cluster::noise", &["cluster::packet_filter"]),
+    ("daemon::countme", &["mirror_lists::countme"]),
+    ("daemon::metalinks", &["mirror_lists::refresh"]),
     ("daemon::names", &["daemon::statistics"]),
     ("daemon::parts", &["daemon::components"]),
+    // This line must follow the lines for the modules in `daemon`, because the first match applies.
+    ("daemon", &["daemon", "mirror_lists"]),
     ("door", &["server"]),
     ("download", &["fetch"]),
     ("fetch::answer", &["fetch::response"]),

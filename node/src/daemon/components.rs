@@ -11,10 +11,8 @@ use anyhow::Context;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 
-use super::countme::CountmeReporter;
 use super::drain::DrainState;
 use super::host_names::ClientHostNames;
-use super::metalinks::MirrorListRefresher;
 use super::operations::RecentIndexScans;
 use super::recorder::TrafficRecorder;
 use super::service;
@@ -27,6 +25,7 @@ use crate::cluster::site_keys::SiteSigningKeys;
 use crate::config::{self, Config};
 use crate::fault::Fault;
 use crate::fetch::{FetchOptions, SharedComponents};
+use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{net, tasks};
 use crate::prefetch::{ImportHandle, Prefetcher};

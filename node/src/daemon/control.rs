@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::Components;
 use crate::os::{net, tasks};
-use crate::server::pages::{self, RequestSender};
+use crate::server::api::{self, RequestSender};
 
 /// The maximum number of connections to the control socket, and separately to the public socket. The limit keeps local
 /// users from using up the node's file descriptors.
@@ -97,7 +97,7 @@ pub(super) async fn serve(
                 let components = components.clone();
                 async move {
                     let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
-                    let response = pages::serve_page_or_api(&*components, request.method(), path, request_sender).await;
+                    let response = api::serve_page_or_api(&*components, request.method(), path, request_sender).await;
                     Ok::<_, std::convert::Infallible>(response.map(Full::new))
                 }
             });

@@ -3,14 +3,11 @@
 
 mod components;
 mod control;
-mod countme;
 mod drain;
 mod host_names;
-mod metalinks;
 mod operations;
 mod peers;
 mod recorder;
-mod roster;
 mod service;
 mod site_records;
 mod site_reports;
@@ -30,9 +27,9 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::config::Config;
 use crate::os::{net, tasks};
+use crate::server::api::RequestSender;
 use crate::server::client::{CONNECT_TUNNELS_MAX, ClientService};
 use crate::server::front::CentralProxyFrontEnd;
-use crate::server::pages::RequestSender;
 use crate::server::redirected::HostIsNodeCache;
 use crate::squid::responder;
 use components::Components;

@@ -14,7 +14,7 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
-use crate::server::pages;
+use crate::server::api;
 use crate::telemetry::history::{
     ChartTimeSpan, HistoryChanges, HistoryFile, SiteTrafficTotals, TotalsByNode, TrafficHistory, TrafficRateSeries,
     TrafficTotals,
@@ -185,7 +185,7 @@ pub(super) async fn record_traffic_periodically(components: Arc<Components>, mut
         components.update_roster();
         if components.events.connected_browser_count() > 0 {
             components.refresh_peer_status_reports().await;
-            components.events.broadcast(|| pages::live_update_json(&*components));
+            components.events.broadcast(|| api::live_update_json(&*components));
         }
         let losses = components.proxy.components().store.index_replacement_count();
         if std::mem::replace(&mut index_losses, losses) != losses {

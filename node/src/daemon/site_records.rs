@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::roster::{NodeProfile, Roster, RosterUpdate};
 use super::state_file::read_state_file;
 use super::{Components, peers};
+use crate::cluster::roster::{NodeProfile, Roster, RosterUpdate};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::files::{Durability, FileMode, replace_file};

@@ -15,7 +15,7 @@ use super::site_records::ROSTER_EXCHANGE_QUERY_PREFIX;
 use super::{Components, peers};
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
-use crate::server::pages::WebApiBackend;
+use crate::server::api::WebApiBackend;
 use crate::snapshots::CHECKSUM_QUERY_PREFIX;
 use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::PeerStatusReport;

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::OnceCell;
 
-use super::pages::text_response;
+use super::api::text_response;
 use crate::fault::Fault;
 use crate::os::mapping::FileMapping;
 use crate::os::tasks;

@@ -23,15 +23,15 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::coop;
 
+use super::api::{self, WebApiBackend};
 use super::body::ResponseBody;
 use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT};
 use super::fast_path::{FastPathConnection, FastPathExit};
 use super::head_timer::HeaderTimeoutTimer;
 use super::meter::{RequestTarget, ResponseRecorder};
-use super::pages::{self, WebApiBackend};
+use super::peeking_stream::RequestPeekingStream;
 use super::pipeline::RequestPipeline;
 use super::redirected::HostIsNodeCache;
-use super::tap::RequestPeekingStream;
 use crate::config;
 use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
@@ -324,7 +324,7 @@ impl ClientConnectionState {
 fn extract_url_credentials(uri: &Uri) -> Option<(Uri, HeaderValue)> {
     let (userinfo, host) = uri.authority()?.as_str().rsplit_once('@')?;
     let colon = if userinfo.contains(':') { "" } else { ":" };
-    let credentials = BASE64.encode(pages::percent_decode(userinfo) + colon);
+    let credentials = BASE64.encode(api::percent_decode(userinfo) + colon);
     let mut parts = uri.clone().into_parts();
     parts.authority = Some(host.parse().ok()?);
     Some((Uri::from_parts(parts).ok()?, HeaderValue::try_from(format!("Basic {credentials}")).ok()?))

@@ -1,6 +1,7 @@
 //! The servers for clients and peers. They parse requests and write responses, and leave caching decisions to other
 //! modules.
 
+pub mod api;
 mod assets;
 pub mod binary;
 mod body;
@@ -13,12 +14,11 @@ mod head_timer;
 pub mod lists;
 mod meter;
 pub mod page;
-pub mod pages;
+mod peeking_stream;
 pub mod peer;
 mod pipeline;
 pub mod queries;
 pub mod redirected;
 mod routes;
 pub mod setup;
-mod tap;
 mod upload;

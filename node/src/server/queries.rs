@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-use super::pages::{percent_decode, percent_encode};
+use super::api::{percent_decode, percent_encode};
 use crate::fault::Fault;
 use crate::telemetry::status::{FileListQuery, FileSortOrder};
 

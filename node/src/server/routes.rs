@@ -9,12 +9,12 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 
+use super::api::{self, RequestSender};
 use super::assets;
 use super::binary;
 use super::client::{ClientConnectionState, ClientService};
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::meter::{RequestTarget, ResponseRecorder};
-use super::pages::{self, RequestSender};
 use super::redirected::IntendedServer;
 use super::setup;
 use super::upload::MinimumRateRequestBody;
@@ -105,7 +105,7 @@ impl ClientService {
                 None => self.forward_path_outside_repository(request, client, &path, recorder).await,
             },
             ParsedTarget::ByDigest(_) if method != Method::GET && method != Method::HEAD => Ok(into_proxy_response(
-                pages::method_not_allowed("GET, HEAD", "Digest URLs support only GET and HEAD.\n"),
+                api::method_not_allowed("GET, HEAD", "Digest URLs support only GET and HEAD.\n"),
             )),
             ParsedTarget::ByDigest(cache_url) => {
                 let resolved = self.repos.resolve(&cache_url);
@@ -164,11 +164,11 @@ impl ClientService {
                 .filter(|_| is_read)
         {
             (binary_response, None)
-        } else if path == pages::EVENT_STREAM_URL_PATH {
-            pages::subscribe_to_events(&*self.operations, method)
+        } else if path == api::EVENT_STREAM_URL_PATH {
+            api::subscribe_to_events(&*self.operations, method)
         } else {
             let sender = RequestSender::Client(&requester.node_address_used_by_client());
-            (pages::serve_page_or_api(&*self.operations, method, path, sender).await, None)
+            (api::serve_page_or_api(&*self.operations, method, path, sender).await, None)
         };
         let response = into_proxy_response(page);
         Ok(ProxyResponse { content: live.map_or(response.content, ResponseContent::Live), ..response })
@@ -184,7 +184,7 @@ impl ClientService {
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            return Ok(into_proxy_response(pages::method_not_allowed(
+            return Ok(into_proxy_response(api::method_not_allowed(
                 "GET, HEAD",
                 "Repositories support only GET and HEAD.\n",
             )));
@@ -195,7 +195,7 @@ impl ClientService {
             let mut mirrors = repo.mirrors();
             mirrors.sort_by_cached_key(|mirror| self.proxy.components().upstreams.known_outage_error(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
-            return Ok(into_proxy_response(pages::text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
+            return Ok(into_proxy_response(api::text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
         if rest == metalink::REPOMD_PATH {
             self.operations.count_client(list, recorder.client().address, request.headers().get(USER_AGENT));

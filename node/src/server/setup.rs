@@ -4,8 +4,8 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 pub use imirror_client::scripts::setup_script as script;
 
+use super::api::text_response;
 use super::binary::{self, BinaryInfo};
-use super::pages::text_response;
 use crate::family::PackageManagerInfo;
 
 /// Returns instructions for configuring a package manager manually to use the node as its proxy. They end by

@@ -13,7 +13,7 @@ use crate::family::{SearchPattern, package_name_from_path};
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::repository::{MetadataGenerations, package_request_url};
-use crate::server::pages::WebApiBackend;
+use crate::server::api::WebApiBackend;
 use crate::store::Store;
 use crate::telemetry::redaction::{RedactSecrets, redact_secrets_in_urls};
 use crate::telemetry::status::{FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};

@@ -15,7 +15,7 @@ use http::{HeaderMap, Method, Response, StatusCode};
 use imirror_common::node_list::{self, NodeListRequest};
 use imirror_protocol::NodeId;
 
-use super::pages::{WebApiBackend, method_not_allowed, text_response};
+use super::api::{WebApiBackend, method_not_allowed, text_response};
 use crate::content::Url;
 use crate::family::classify_url;
 use crate::fault::Fault;

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use super::NodeListRequester;
 use super::render::reachable_address;
 use crate::fault::Fault;
-use crate::server::pages::WebApiBackend;
+use crate::server::api::WebApiBackend;
 
 /// The nodes of the site that clients may use, from which the signed node list is built.
 #[derive(Debug, Default)]

@@ -57,7 +57,7 @@ const FIRST_LIST_FETCH_RETRY_DELAY: Duration = Duration::from_secs(5);
 const LIST_URL_LINE_PREFIX: &str = "#list ";
 const REPOMD_LINE_PREFIX: &str = "#root ";
 
-pub(super) struct MirrorListRefresher {
+pub struct MirrorListRefresher {
     repos: Arc<KnownRepositories>,
     upstreams: UpstreamClient,
     /// The directory for saved mirror lists, with one file per list.
@@ -68,18 +68,13 @@ pub(super) struct MirrorListRefresher {
 }
 
 impl MirrorListRefresher {
-    pub(super) fn new(
-        repos: Arc<KnownRepositories>,
-        upstreams: UpstreamClient,
-        dir: PathBuf,
-        clock: Clock,
-    ) -> Arc<Self> {
+    pub fn new(repos: Arc<KnownRepositories>, upstreams: UpstreamClient, dir: PathBuf, clock: Clock) -> Arc<Self> {
         Arc::new(Self { repos, upstreams, dir, refresh_trigger: watch::Sender::default(), clock })
     }
 
     /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `STARTUP_FETCH_TIMEOUT`
     /// for configured repositories that have no mirrors yet.
-    pub(super) async fn start(self: &Arc<Self>) {
+    pub async fn start(self: &Arc<Self>) {
         self.load_saved_lists().await;
         let now = self.clock.now();
         let refreshes =
@@ -90,7 +85,7 @@ impl MirrorListRefresher {
     }
 
     /// Triggers an immediate refresh of all mirror lists.
-    pub(super) fn trigger_refresh_of_all_lists(&self) {
+    pub fn trigger_refresh_of_all_lists(&self) {
         self.refresh_trigger.send_replace(());
     }
 
@@ -135,10 +130,7 @@ impl MirrorListRefresher {
     /// # Errors
     /// Fails if the repository's files would be cached under the same keys as those of a repository with another mirror
     /// list.
-    pub(super) async fn repository_for_mirror_list(
-        self: &Arc<Self>,
-        list: &Url,
-    ) -> Result<Arc<KnownRepository>, Fault> {
+    pub async fn repository_for_mirror_list(self: &Arc<Self>, list: &Url) -> Result<Arc<KnownRepository>, Fault> {
         let repo = self.repos.find_or_register_mirror_list(list, self.clock.now())?;
         if repo.mirrors().is_empty() {
             self.refresh_with_timeout(&repo, FIRST_LIST_FETCH_RETRY_DELAY, FIRST_LIST_FETCH_TIMEOUT).await;
@@ -148,7 +140,7 @@ impl MirrorListRefresher {
 
     /// Refreshes a mirror list unless that was attempted within `REPOMD_DIGESTS_AGE_MAX`. If the refresh takes longer
     /// than `REPOMD_DIGESTS_REFRESH_TIMEOUT`, the caller continues with the previous list.
-    pub(super) async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
+    pub async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
         if repo.mirror_list_url().is_some_and(|list| self.upstreams.known_outage_error(list).is_none()) {
             self.refresh_with_timeout(repo, REPOMD_DIGESTS_AGE_MAX, REPOMD_DIGESTS_REFRESH_TIMEOUT).await;
         }

@@ -25,7 +25,7 @@ const LISTED_AS_GONE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
 /// The last known state of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RosterEntry {
+pub(crate) struct RosterEntry {
     node: NodeId,
     profile: NodeProfile,
     last_seen: Timestamp,
@@ -40,23 +40,23 @@ pub(super) struct RosterEntry {
 /// down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct NodeProfile {
-    pub(super) name: String,
-    pub(super) address: String,
-    pub(super) version: Option<String>,
-    pub(super) zone: String,
+pub(crate) struct NodeProfile {
+    pub(crate) name: String,
+    pub(crate) address: String,
+    pub(crate) version: Option<String>,
+    pub(crate) zone: String,
 }
 
 /// A message with which a node tells a peer which nodes are down or have been removed from the list of known nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct RosterUpdate {
+pub(crate) struct RosterUpdate {
     /// The sender's current time. The receiver uses it to convert `last_seen` to its own clock.
     sent_at: Timestamp,
     records: Vec<RosterEntry>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Roster {
+pub(crate) struct Roster {
     records: BTreeMap<NodeId, RosterEntry>,
     /// The nodes that the cluster protocol listed as members at the last call of `observe_members`. `connected` holds
     /// the members that had a connection at that time.
@@ -74,21 +74,21 @@ impl RosterEntry {
 
 impl Roster {
     /// Restores the list of known nodes (the roster) from the entries that were saved before the last restart.
-    pub(super) fn from_records(records: Vec<RosterEntry>) -> Self {
+    pub(crate) fn from_records(records: Vec<RosterEntry>) -> Self {
         let records = records.into_iter().take(ROSTER_ENTRIES_MAX).map(|record| (record.node, record)).collect();
         Self { records, ..Self::default() }
     }
 
     /// Returns the entries of all known nodes if there are unsaved changes, and marks the changes as saved. Newer
     /// `last_seen` times count as a change only if `include_times` is set.
-    pub(super) fn take_entries_to_save(&mut self, include_times: bool) -> Option<Vec<RosterEntry>> {
+    pub(crate) fn take_entries_to_save(&mut self, include_times: bool) -> Option<Vec<RosterEntry>> {
         let is_due = std::mem::take(&mut self.has_unsaved_change) || include_times && self.records.len() > 1;
         is_due.then(|| self.records.values().cloned().collect())
     }
 
     /// Updates the list of known nodes (the roster) from the cluster's current members, including this node. The
     /// profile of a member that is not connected is `None`. `has_left` returns whether a node announced its shutdown.
-    pub(super) fn observe_members(
+    pub(crate) fn observe_members(
         &mut self,
         members: Vec<(NodeId, Option<NodeProfile>)>,
         has_left: impl Fn(NodeId) -> bool,
@@ -124,12 +124,12 @@ impl Roster {
 
     /// Returns the entries to send to peers: those of nodes that are down or have ever been removed from the list of
     /// known nodes. Other nodes are omitted, because peers see running nodes directly.
-    pub(super) fn build_update_for_peers(&self, now: Timestamp) -> RosterUpdate {
+    pub(crate) fn build_update_for_peers(&self, now: Timestamp) -> RosterUpdate {
         let records = self.records.values().filter(|it| !self.members.contains(&it.node) || it.revision > 0);
         RosterUpdate { sent_at: now, records: records.cloned().collect() }
     }
 
-    pub(super) fn merge(&mut self, update: RosterUpdate, now: Timestamp) {
+    pub(crate) fn merge(&mut self, update: RosterUpdate, now: Timestamp) {
         for mut record in update.records.into_iter().take(ROSTER_ENTRIES_MAX) {
             record.last_seen = now.earlier_by(update.sent_at.since(record.last_seen));
             let Some(known) = self.records.get(&record.node) else {
@@ -151,7 +151,7 @@ impl Roster {
     }
 
     /// Marks `node` as removed, so that it is not listed until it next connects.
-    pub(super) fn remove(&mut self, node: NodeId) {
+    pub(crate) fn remove(&mut self, node: NodeId) {
         if let Some(known) = self.records.get(&node) {
             self.insert_entry(RosterEntry { revision: known.revision | 1, ..known.clone() });
         }
@@ -159,7 +159,7 @@ impl Roster {
 
     /// Returns the nodes that are down, sorted by name. Their traffic fields are left empty, because this module has no
     /// traffic statistics.
-    pub(super) fn down_nodes(&self, now: Timestamp) -> Vec<(NodeId, DownNode)> {
+    pub(crate) fn down_nodes(&self, now: Timestamp) -> Vec<(NodeId, DownNode)> {
         let describe = |record: &RosterEntry| {
             let NodeProfile { name, address, version, zone } = record.profile.clone();
             let down = DownNode {
@@ -181,7 +181,7 @@ impl Roster {
 
     /// Returns the nodes that disappeared without announcing a shutdown, within the last day and while this process was
     /// running. The status JSON lists these nodes in its `gone` field.
-    pub(super) fn recently_missing_nodes(&self, now: Timestamp) -> Vec<MissingNode> {
+    pub(crate) fn recently_missing_nodes(&self, now: Timestamp) -> Vec<MissingNode> {
         let is_recent = |(node, down): &(NodeId, DownNode)| {
             down.state == NodeDownReason::Missing
                 && down.seconds < LISTED_AS_GONE_PERIOD.as_secs()
@@ -194,7 +194,7 @@ impl Roster {
     }
 
     /// Returns the last known name of a node, even if it has been removed.
-    pub(super) fn name_of(&self, node: NodeId) -> String {
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
         self.records.get(&node).map_or_else(|| node.to_string(), |record| record.profile.name.clone())
     }
 

@@ -46,7 +46,7 @@ struct FirstAndLastCountedWeek {
 
 type CountedClients = BTreeMap<(IpAddr, KeyHash), FirstAndLastCountedWeek>;
 
-pub(super) struct CountmeReporter {
+pub struct CountmeReporter {
     upstreams: UpstreamClient,
     clock: Clock,
     clients: Arc<Mutex<CountedClients>>,
@@ -58,7 +58,7 @@ pub(super) struct CountmeReporter {
 impl CountmeReporter {
     /// Loads the file that records the weeks in which the node sent dnf's `countme` request for each client. Does
     /// blocking disk I/O.
-    pub(super) fn open(upstreams: UpstreamClient, file: PathBuf, clock: Clock) -> Self {
+    pub fn open(upstreams: UpstreamClient, file: PathBuf, clock: Clock) -> Self {
         let clients = parse_counted_clients(&std::fs::read_to_string(&file).unwrap_or_default());
         Self {
             upstreams,
@@ -72,7 +72,7 @@ impl CountmeReporter {
     /// Sends a `countme` request to the mirror list URL `list` for a dnf client that has requested the repository's
     /// `repomd.xml`. Each client is counted at most once per week. The request runs in the background, so the client is
     /// not delayed.
-    pub(super) fn send_weekly_countme(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
+    pub fn send_weekly_countme(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf_user_agent(agent)) else { return };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };
         if self.upstreams.known_outage_error(list).is_some() {
