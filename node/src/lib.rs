@@ -41,6 +41,10 @@ pub mod prefetch;
 
 pub mod squid;
 
+pub mod statistics;
+
+pub mod search;
+
 pub mod server;
 
 pub mod daemon;

@@ -10,6 +10,7 @@ pub mod endpoint;
 pub mod identity;
 pub mod links;
 mod packet_filter;
+pub(crate) mod queries;
 pub(crate) mod roster;
 pub mod site;
 pub mod site_keys;

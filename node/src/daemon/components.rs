@@ -12,12 +12,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 
 use super::drain::DrainState;
-use super::host_names::ClientHostNames;
-use super::operations::RecentIndexScans;
-use super::recorder::TrafficRecorder;
 use super::service;
-use super::site_records::{ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
-use super::site_reports::PeerStatusReports;
 use crate::cluster::discovery::{DiscoveryOptions, addresses_to_advertise};
 use crate::cluster::identity::{self, Identity};
 use crate::cluster::site::{NodeSettings, Site};
@@ -31,8 +26,10 @@ use crate::os::{net, tasks};
 use crate::prefetch::{ImportHandle, Prefetcher};
 use crate::proxy::Proxy;
 use crate::repository::{KnownRepositories, MetadataGenerations};
+use crate::search::FileSearch;
 use crate::server::events::EventBroadcaster;
 use crate::squid::responder::IcpResponder;
+use crate::statistics::{ClientHostNames, SiteStatistics};
 use crate::store::{self, Store};
 use crate::telemetry::status::CacheVerificationProgress;
 use crate::telemetry::{AccessLog, Telemetry};
@@ -55,16 +52,12 @@ pub(super) struct Components {
     pub(super) site_keys: SiteSigningKeys,
     pub(super) site: Site,
     pub(super) drain: DrainState,
-    pub(super) site_records: RosterAndPeerStatistics,
+    pub(super) statistics: SiteStatistics,
     pub(super) host_names: ClientHostNames,
-    pub(super) recent_scans: RecentIndexScans,
+    pub(super) search: FileSearch,
     pub(super) prefetcher: Prefetcher,
     pub(super) import: ImportHandle,
-    pub(super) recorder: TrafficRecorder,
-    pub(super) site_reports: PeerStatusReports,
     pub(super) events: EventBroadcaster,
-    /// Ensures that only one `imirror why` search runs at a time.
-    pub(super) why_queries: tokio::sync::Mutex<()>,
     /// The progress or result of the most recent `imirror verify`.
     pub(super) verification: Arc<Mutex<Option<CacheVerificationProgress>>>,
     _state_lock: File,
@@ -101,10 +94,6 @@ impl Components {
         };
         let store = tasks::run_blocking("open the store", move || Store::open(options)).await??;
         let state_lock = lock_state_dir(&config.state_dir)?;
-        let (dir, now) = (config.state_dir.clone(), clock.wall_time());
-        let (site_id, own_id) = (identity.site.to_string(), identity.node.to_string());
-        let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
-        let recorder = tasks::run_blocking("open the history", open).await?;
         let log = AccessLog::open(config.log.access, &config.state_dir.join("access.log"))?;
         let telemetry = Telemetry::new(log);
         let listen_address =
@@ -118,7 +107,7 @@ impl Components {
             clock.clone(),
         );
         let countme_args = (upstreams.clone(), config.state_dir.join("countme"), clock.clone());
-        let countme = tasks::run_blocking("open the census", move || {
+        let countme = tasks::run_blocking("load the countme state", move || {
             CountmeReporter::open(countme_args.0, countme_args.1, countme_args.2)
         })
         .await?;
@@ -137,6 +126,15 @@ impl Components {
             SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
         let proxy = Proxy::new(services);
         let prefetcher = Prefetcher::new(config.helper.clone(), proxy.snapshots.clone(), site.clone(), clock.clone());
+        let statistics = SiteStatistics::open(
+            config.name.clone(),
+            &config.state_dir,
+            site.clone(),
+            telemetry.clone(),
+            clock.clone(),
+        )
+        .await?;
+        let search = FileSearch::new(proxy.clone(), config.listen);
         let (started, verification) = (clock.now(), Arc::default());
         Ok(Arc::new(Self {
             started,
@@ -152,15 +150,12 @@ impl Components {
             site_keys,
             site,
             drain: DrainState::default(),
-            site_records: RosterAndPeerStatistics::default(),
+            statistics,
             host_names: ClientHostNames::with_system_resolver(),
-            recent_scans: RecentIndexScans::default(),
+            search,
             prefetcher,
             import: ImportHandle::default(),
-            recorder,
-            site_reports: PeerStatusReports::default(),
             events: EventBroadcaster::default(),
-            why_queries: tokio::sync::Mutex::default(),
             verification,
             _state_lock: state_lock,
         }))
@@ -232,15 +227,9 @@ impl Components {
     /// notifies the peers and closes the store.
     pub(super) async fn shut_down(self: &Arc<Self>) {
         self.proxy.components().downloads.suspend_all().await;
-        self.save_statistics().await;
-        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic_since_start());
-        tokio::join!(
-            self.exchange_traffic_totals(usize::MAX),
-            self.exchange_roster_and_statistics(usize::MAX, ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, true)
-        );
-        self.save_roster_and_peer_statistics(true).await;
+        self.statistics.share_and_save_before_leaving().await;
         self.site.leave().await;
-        self.recorder.save().await;
+        self.statistics.save_traffic_history().await;
         let store = self.proxy.components().store.clone();
         let _ = tasks::run_blocking("close the store", move || store.close()).await;
         if let Some(log) = self.telemetry.access_log() {

@@ -122,7 +122,7 @@ impl DrainState {
     fn stream_cached_keys(&self, store: Store) -> mpsc::Receiver<KeyHash> {
         let (key_sender, keys) = mpsc::channel(CONCURRENT_HANDOVERS_MAX);
         let drain = self.clone();
-        tasks::run_blocking("what is stored", move || {
+        tasks::run_blocking("list the files to drain", move || {
             let scan_result = store.for_each_entry(|entry| {
                 if entry.class.is_repository_content() && !drain.was_cached_during_drain(&entry.key) {
                     // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not

@@ -4,15 +4,10 @@
 mod components;
 mod control;
 mod drain;
-mod host_names;
 mod operations;
 mod peers;
-mod recorder;
+mod sampling;
 mod service;
-mod site_records;
-mod site_reports;
-mod state_file;
-mod statistics;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -59,8 +54,6 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     ensure_parent_proxy_is_not_this_node(&config)?;
     let components = Components::assemble(config, listener.local_addr()?, file_limit).await?;
     let socket = control::bind_control_socket(&components.config.socket)?;
-    components.restore_statistics().await;
-    components.restore_roster_and_peer_statistics().await;
     let (stop, stopping) = watch::channel(false);
     let client_service = Arc::new(ClientService {
         proxy: components.proxy.clone(),
@@ -77,11 +70,14 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     let front = front.zip(CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));
     let (metalinks, clients_stopping) = (components.metalinks.clone(), stopping.clone());
-    let clients = tasks::spawn("clients", async move {
+    let clients = tasks::spawn("accept clients", async move {
         metalinks.start().await;
         tokio::join!(client_service.serve(listener, clients_stopping), OptionFuture::from(front));
     });
-    tasks::spawn("control", control::serve(socket, RequestSender::Operator, components.clone(), stopping.clone()));
+    tasks::spawn(
+        "control socket",
+        control::serve(socket, RequestSender::Operator, components.clone(), stopping.clone()),
+    );
     if let Some(socket) = control::bind_public_socket(&components) {
         tasks::spawn(
             "public socket",
@@ -92,12 +88,15 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
     }
-    tasks::spawn("idle", components.proxy.components().upstreams.clone().run_idle_connection_cleanup());
+    tasks::spawn(
+        "close idle upstream connections",
+        components.proxy.components().upstreams.clone().run_idle_connection_cleanup(),
+    );
     let store = components.proxy.components().store.clone();
     let (site, generations, drain) =
         (components.site.clone(), components.generations.clone(), components.drain.clone());
     store.set_observer(Arc::new(peers::StoreWatcher { site, generations, drain }));
-    tasks::run_blocking("reconcile", move || {
+    tasks::run_blocking("reconcile the cache index", move || {
         if let Err(fault) = store.report_all_entries_to_observer() {
             tracing::warn!(%fault, "cannot announce all cached files to the other nodes, so they may download some \
                 of these files from upstream");
@@ -108,14 +107,14 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         tracing::warn!("downloads over HTTPS will fail: {error}");
     }
     components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.peer_discovery_options());
-    tasks::spawn("recorder", recorder::record_traffic_periodically(components.clone(), stopping));
-    let prefetcher = tasks::spawn("helper", components.prefetcher.clone().run());
+    tasks::spawn("sample statistics", sampling::sample_periodically(components.clone(), stopping));
+    let prefetcher = tasks::spawn("prefetcher", components.prefetcher.clone().run());
     if !components.log_startup_instructions() {
-        tasks::spawn("greeting", components.clone().log_instructions_when_network_is_up());
+        tasks::spawn("log the setup command", components.clone().log_instructions_when_network_is_up());
     }
     service::notify_ready();
     let notifier = components.clone();
-    tasks::spawn("service manager", service::notify_systemd_periodically(move || notifier.systemd_status_line()));
+    tasks::spawn("notify systemd", service::notify_systemd_periodically(move || notifier.systemd_status_line()));
 
     signals.wait_for_stop_signal(&components).await;
     service::notify_stopping();

@@ -1,41 +1,33 @@
 //! Implements the queries and commands that the command line and the web UI send to the running node.
 
-mod list;
-mod why;
-
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use http::{HeaderMap, HeaderValue, Method, Uri};
+use http::HeaderValue;
 use imirror_protocol::{NodeId, NodeNetworkInfo};
 
-use super::{Components, peers};
+use super::Components;
 use crate::cluster::site_keys::SiteSigningKeys;
-use crate::content::{KeyHash, Url};
-use crate::family::package_name_with_arch;
+use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
-use crate::os::{net, tasks};
-use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
+use crate::os::tasks;
 use crate::repository::KnownRepository;
 use crate::repository::metalink::RepomdVersion;
 use crate::server::api::WebApiBackend;
 use crate::server::events::EventBroadcaster;
 use crate::server::lists::{NodeListCandidate, NodeListCandidates};
 use crate::squid::store_id;
-use crate::store::{CacheEntry, VerifyReport};
+use crate::store::VerifyReport;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::metrics;
 use crate::telemetry::redaction::RedactSecrets;
 use crate::telemetry::status::{
     self, CacheUsage, CacheVerificationProgress, DrainProgress, FileListQuery, FileListing, Health, NodeIdentity,
-    PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, StoredObject, UrlLookupResult,
-    WhyCommandResult,
+    PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, UrlLookupResult, WhyCommandResult,
 };
-pub(super) use list::RecentIndexScans;
-pub(super) use why::FileRequestHistory;
 
 /// When clients were refused, the node suggests a `[clients] allow` line that would admit them. At most this many
 /// client addresses are added to that line.
@@ -52,7 +44,7 @@ impl WebApiBackend for Components {
         let (clients, traffic) = (self.telemetry.client_statistics(), self.telemetry.traffic_since_start());
         // Update this node's traffic history first, because the site-wide totals that are read below include this
         // node's traffic.
-        let history = self.recorder.sample_and_get_totals(self.clock.wall_time(), &traffic);
+        let history = self.statistics.own_totals_including(&traffic);
         let refused = self.telemetry.refused_clients();
         let refused_addresses: Vec<IpAddr> =
             refused.iter().take(CLIENTS_IN_ALLOW_HINT_MAX).filter_map(|it| it.name.parse().ok()).collect();
@@ -88,7 +80,7 @@ impl WebApiBackend for Components {
                 started: self.started,
                 address: address.clone(),
             },
-            site: peers::site_status(self, &usage, &address),
+            site: self.statistics.site_status(&usage, &address),
             cache: CacheUsage {
                 objects: usage.objects,
                 bytes: usage.bytes,
@@ -142,19 +134,24 @@ impl WebApiBackend for Components {
     }
 
     fn refresh_peer_status_reports(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.refresh_peer_status_reports())
+        Box::pin(async {
+            if self.statistics.refresh_peer_status_reports().await {
+                let clients = self.status().site_clients().iter().filter_map(|(_, it)| it.name.parse().ok()).collect();
+                self.host_names.refresh(clients).await;
+            }
+        })
     }
 
     fn series(&self, span: ChartTimeSpan) -> BoxFuture<'_, TrafficRateSeries> {
-        Box::pin(self.site_transfer_rates(span))
+        Box::pin(self.statistics.site_transfer_rates(span))
     }
 
     fn latest_traffic_rates(&self) -> TrafficRateSeries {
-        self.site_recent_transfer_rates()
+        self.statistics.site_recent_transfer_rates()
     }
 
     fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
-        self.site_hourly_traffic()
+        self.statistics.site_hourly_traffic()
     }
 
     fn events(&self) -> &EventBroadcaster {
@@ -216,67 +213,19 @@ impl WebApiBackend for Components {
     }
 
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
-        Box::pin(async move {
-            let url = self.upstream_url_from_user_input(&url).await?;
-            let resolved = self.repos.resolve(&url);
-            let (classified, entry, next_action) = self.proxy.explain_cache_decision(&resolved.key).await;
-            let in_memory = |entry: &CacheEntry| {
-                self.proxy
-                    .components()
-                    .store
-                    .lookup_open_object(&entry.key)
-                    .is_some_and(|hot| hot.blob.is_held_in_memory())
-            };
-            let stored = entry.map(|entry| StoredObject {
-                object: entry.object.to_string(),
-                bytes: entry.size,
-                stored_at: entry.stored_at,
-                confirmed_at: entry.revalidated_at(),
-                in_memory: in_memory(&entry),
-                digest: entry.digest.as_ref().map(ToString::to_string),
-            });
-            let listed = self.checksum_from_metadata(&resolved.key, stored.as_ref());
-            let name = package_name_with_arch(&resolved.key);
-            let popularity = name.and_then(|name| self.site.package_request_count(&name));
-            let nodes = self.names_of_peers_with_file(&resolved.key);
-            let next_action = match (&stored, nodes.first()) {
-                (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
-                _ => next_action.into(),
-            };
-            let download = self
-                .proxy
-                .components()
-                .downloads
-                .status(self.clock.now())
-                .into_iter()
-                .find(|download| download.url == resolved.key.as_str());
-            Ok(UrlLookupResult {
-                url: url.to_string(),
-                key: resolved.key.to_string(),
-                class: crate::telemetry::RequestedContentKind::from(classified.class).label().into(),
-                stored,
-                copies_elsewhere: self.count_peers_with_file(&resolved.key),
-                nodes,
-                download,
-                would: next_action,
-                sources: resolved.sources.iter().map(ToString::to_string).collect(),
-                said: listed,
-                popularity,
-            }
-            .hidden())
-        })
+        Box::pin(async move { self.search.look_up_url(&url).await })
     }
 
     fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
-        Box::pin(async move { self.explain_matching_files(&name).await })
+        Box::pin(async move { self.search.explain_matching_files(&name).await })
     }
 
     fn list_files(&self, query: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
-        Box::pin(self.list_site_files(query))
+        Box::pin(self.search.list_site_files(query))
     }
 
     fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
-        Box::pin(self.remove_from_roster(node))
+        Box::pin(self.statistics.remove_from_roster(node))
     }
 
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
@@ -289,7 +238,9 @@ impl WebApiBackend for Components {
     }
 
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {
-        Box::pin(async move { self.proxy.purge(self.upstream_url_from_user_input(&url).await?.as_str(), prefix).await })
+        Box::pin(async move {
+            self.proxy.purge(self.search.upstream_url_from_user_input(&url).await?.as_str(), prefix).await
+        })
     }
 
     fn start_cache_verification(&self) -> CacheVerificationProgress {
@@ -302,7 +253,7 @@ impl WebApiBackend for Components {
             CacheVerificationProgress { objects_total: store.usage().objects, ..CacheVerificationProgress::default() };
         *verification = Some(initial_progress);
         let shared = self.verification.clone();
-        tasks::spawn("verify", async move {
+        tasks::spawn("verify the cache", async move {
             let publish = move |verify| *shared.lock() = Some(verify);
             let progress_from_report = move |report: &VerifyReport| CacheVerificationProgress {
                 objects: report.checked,
@@ -379,54 +330,6 @@ impl Components {
             || self.generations.repository_statuses().iter().any(|(base, _)| base.host() == name)
     }
 
-    /// Returns how many peers have the file, looking it up both by URL and by its expected digest.
-    fn count_peers_with_file(&self, url: &Url) -> u64 {
-        self.cache_keys_for_url(url).map(|key| self.site.copies_on_other_nodes(&key) as u64).max().unwrap_or(0)
-    }
-
-    /// Returns the names of the peers that have cached the file at `url`, in the order in which this node would try
-    /// them.
-    fn names_of_peers_with_file(&self, url: &Url) -> Vec<String> {
-        let plans = self
-            .cache_keys_for_url(url)
-            .map(|key| self.site.peers_to_fetch_from(&key).into_all_sources().collect::<Vec<_>>());
-        let sources = plans.max_by_key(Vec::len).unwrap_or_default();
-        sources.into_iter().map(|source| self.site.node_display_name(source.peer)).collect()
-    }
-
-    fn cache_keys_for_url(&self, url: &Url) -> impl Iterator<Item = KeyHash> {
-        let checksum = self.generations.metadata_about_file(url).and_then(|listed| listed.checksum);
-        let keys = [Some(url.key_hash()), checksum.and_then(|checksum| checksum.digest.content_cache_key())];
-        keys.into_iter().flatten()
-    }
-
-    /// Parses a URL that an administrator entered, and returns the upstream URL that it refers to. For example,
-    /// `http://NODE:3142/HOST/PATH` becomes `http://HOST/PATH` if `NODE` is a node of this site.
-    async fn upstream_url_from_user_input(&self, text: &str) -> Result<Url, Fault> {
-        let bad_request = |reason: String| Fault::bad_request(format!("{text}: {reason}"));
-        if !text.contains("://") {
-            return Err(bad_request(format!(
-                "a URL must start with http:// or https://. To search by name, run `imirror why {text}`."
-            )));
-        }
-        Url::parse(text).map_err(|e| bad_request(e.to_string()))?;
-        let is_repo = |name: &str| self.repos.has_configured_repository(name);
-        let to_upstream_url = |uri: &str| {
-            let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad_request(e.to_string()))?;
-            match parse_target(&Method::GET, &uri, &HeaderMap::new(), is_repo, |_| false, None)? {
-                ParsedTarget::Resource(url) | ParsedTarget::ByDigest(url) => Ok(url),
-                ParsedTarget::Repo { name, rest } => Ok(self.repos.resolve_path(&name, &rest)?.key),
-                ParsedTarget::MirrorList { list, rest } => {
-                    Ok(self.repos.find_or_register_mirror_list(&list, self.clock.now())?.resolve_path(&rest)?.key)
-                }
-                ParsedTarget::AboveRepo(path) => Err(unknown_path_error(&path)),
-                _ => Err(bad_request("this URL refers to the node itself, not to a cached file".into())),
-            }
-        };
-        let url = to_upstream_url(text)?;
-        if self.url_points_at_site_node(&url).await { to_upstream_url(url.path_and_query()) } else { Ok(url) }
-    }
-
     /// Returns the address at which each of `nodes` serves clients, with `None` for this node. Peers that do not serve
     /// clients are omitted.
     fn node_addresses_for_clients(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
@@ -436,48 +339,5 @@ impl Components {
             false => address.map(Some),
         };
         nodes.into_iter().filter_map(list_entry).collect()
-    }
-
-    async fn url_points_at_site_node(&self, url: &Url) -> bool {
-        let (listen, port) = (self.config.listen, url.port());
-        let peer_addresses: Vec<_> =
-            self.site.nodes_for_mirror_list(0).into_iter().filter_map(|(_, address)| address).collect();
-        // If no node of the site listens on the URL's port, the URL cannot point at a node, so its host name need not
-        // be resolved.
-        if port != listen.port() && peer_addresses.iter().all(|other| other.port() != port) {
-            return false;
-        }
-        if port == listen.port() && url.host().eq_ignore_ascii_case(&self.config.name) {
-            return true;
-        }
-        let Ok(mut addresses) = tokio::net::lookup_host((url.host(), port)).await else { return false };
-        addresses.any(|address| {
-            let ip = address.ip().to_canonical();
-            let is_this_node =
-                port == listen.port() && (ip == listen.ip() || listen.ip().is_unspecified() && net::is_own_address(ip));
-            is_this_node || peer_addresses.contains(&SocketAddr::new(ip, port))
-        })
-    }
-
-    /// Returns the expected checksum of a URL according to repository metadata, and whether the cached object matches
-    /// it.
-    fn checksum_from_metadata(
-        &self,
-        url: &Url,
-        stored: Option<&StoredObject>,
-    ) -> Option<status::ChecksumInRepositoryMetadata> {
-        let Some(listed) = self.generations.metadata_about_file(url) else {
-            let generation = "superseded".into();
-            let superseded =
-                status::ChecksumInRepositoryMetadata { root: String::new(), generation, digest: None, verified: None };
-            return self.generations.is_package_superseded(url).then_some(superseded);
-        };
-        let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
-        Some(status::ChecksumInRepositoryMetadata {
-            root: listed.top_level.to_string(),
-            generation: if listed.is_current { "current" } else { "earlier" }.into(),
-            verified: stored.filter(|_| digest.is_some()).map(|stored| stored.digest == digest),
-            digest,
-        })
     }
 }

@@ -81,7 +81,7 @@ impl MirrorListRefresher {
             self.refresh_mirror_lists_where(|repo, attempts| repo.name().is_some() || is_refresh_due(attempts, now));
         let waited_for = refreshes.into_iter().filter(|(repo, _)| repo.name().is_some() && repo.mirrors().is_empty());
         let _ = tokio::time::timeout(STARTUP_FETCH_TIMEOUT, join_all(waited_for.map(|(_, refresh)| refresh))).await;
-        tasks::spawn("lists of mirrors", self.clone().refresh_periodically());
+        tasks::spawn("refresh mirror lists", self.clone().refresh_periodically());
     }
 
     /// Triggers an immediate refresh of all mirror lists.
@@ -116,7 +116,7 @@ impl MirrorListRefresher {
             let (refresher, task_repo) = (self.clone(), repo.clone());
             (
                 repo,
-                tasks::spawn("list of mirrors", async move {
+                tasks::spawn("refresh a mirror list", async move {
                     refresher.refresh_mirror_list(&task_repo, Duration::ZERO).await
                 }),
             )
@@ -156,7 +156,7 @@ impl MirrorListRefresher {
         let refresh = async move { refresher.refresh_mirror_list(&repo, min_interval).await };
         // The download of the mirror list continues after this client stops waiting, because other clients need the
         // list too.
-        let _ = tokio::time::timeout(timeout, tasks::run_to_completion("list of mirrors", refresh)).await;
+        let _ = tokio::time::timeout(timeout, tasks::run_to_completion("refresh a mirror list", refresh)).await;
     }
 
     /// Fetches a repository's mirror list, unless the last attempt was less than `min_interval` ago.
@@ -209,7 +209,7 @@ impl MirrorListRefresher {
     /// Loads the mirror lists that an earlier run saved.
     async fn load_saved_lists(&self) {
         let dir = self.dir.clone();
-        let Ok(saved_lists) = tasks::run_blocking("load lists of mirrors", move || read_saved_mirror_lists(&dir)).await
+        let Ok(saved_lists) = tasks::run_blocking("load mirror lists", move || read_saved_mirror_lists(&dir)).await
         else {
             return;
         };
@@ -237,7 +237,7 @@ impl MirrorListRefresher {
             .iter()
             .filter_map(|repo| Some(saved_list_file_name(repo.mirror_list_url()?)))
             .collect();
-        let written = tasks::run_blocking("save mirrors", move || {
+        let written = tasks::run_blocking("save a mirror list", move || {
             std::fs::create_dir_all(&dir)?;
             replace_file(&dir.join(name), text.as_bytes(), FileMode::Default, Durability::Unsynced)?;
             remove_unused_lists(&dir, &names_in_use)

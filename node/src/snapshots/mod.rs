@@ -34,7 +34,6 @@ use signatures::read_metadata_into_memory;
 
 pub(crate) use checksums::{ChecksumMismatchDecision, ServedMetadata};
 pub use client_roots::ClientConnection;
-pub use previous_node::CHECKSUM_QUERY_PREFIX;
 pub(crate) use previous_node::PreviousNodeChecksum;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.

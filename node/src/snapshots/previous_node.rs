@@ -15,13 +15,11 @@ use quick_cache::sync::Cache;
 use serde::{Deserialize, Serialize};
 
 use super::{ClientConnection, RepositorySnapshots};
+use crate::cluster::queries::{ChecksumQuery, PeerQuery};
 use crate::content::Url;
 use crate::family::{ContentClass, UrlClassification, classify_url};
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
-
-/// The prefix of a peer's query for a checksum. A `ChecksumQuery` in JSON follows.
-pub const CHECKSUM_QUERY_PREFIX: &str = "checksum ";
 
 /// Maximum number of clients whose previous node is remembered.
 const REMEMBERED_CLIENTS_MAX: usize = 16 * 1024;
@@ -49,16 +47,9 @@ struct PreviouslyUsedNode {
     has_failed: AtomicBool,
 }
 
-#[derive(Serialize, Deserialize)]
-struct ChecksumQuery {
-    url: String,
-    client: IpAddr,
-    forwards: u8,
-}
-
 /// The response to a [`ChecksumQuery`].
 #[derive(Serialize, Deserialize)]
-struct ChecksumQueryResponse {
+pub(crate) struct ChecksumQueryResponse {
     checksum: Option<ExpectedChecksum>,
     /// How long ago the client received the metadata that lists the package, or `None` if the client did not. A
     /// duration is sent instead of a timestamp, because the nodes' clocks may differ.
@@ -136,28 +127,22 @@ impl RepositorySnapshots {
         if previous.has_failed.load(Ordering::Relaxed) {
             return PreviousNodeChecksum::Unavailable;
         }
-        let query =
-            serde_json::to_string(&ChecksumQuery { url: url.to_string(), client, forwards }).unwrap_or_default();
-        let site = &self.components().site;
-        let response = site
-            .request_report_from_peer(previous.node, &format!("{CHECKSUM_QUERY_PREFIX}{query}"), CHECKSUM_QUERY_TIMEOUT)
-            .await;
-        match response.and_then(|response| serde_json::from_slice(&response).ok()) {
-            Some(report) => {
+        let query = PeerQuery::Checksum(ChecksumQuery { url: url.to_string(), client, forwards });
+        match self.components().site.query_peer(previous.node, &query, CHECKSUM_QUERY_TIMEOUT).await {
+            Ok(report) => {
                 let is_listed_locally = self.components().options.generations.top_level_url_for_file(url).is_some();
                 choose_applicable_checksum(report, is_listed_locally, updated_at.map(|at| now.since(at)))
             }
-            None => {
+            Err(_) => {
                 previous.has_failed.store(true, Ordering::Relaxed);
                 PreviousNodeChecksum::Unavailable
             }
         }
     }
 
-    /// Responds to a peer's query for the checksum that a client expects. `query` is the text after
-    /// [`CHECKSUM_QUERY_PREFIX`]. Returns `None` if the query is not valid.
-    pub async fn answer_checksum_query(&self, query: &str) -> Option<String> {
-        let ChecksumQuery { url, client, forwards } = serde_json::from_str(query).ok()?;
+    /// Responds to a peer's query for the checksum that a client expects. Returns `None` if the query is not valid.
+    pub(crate) async fn respond_to_checksum_query(&self, query: ChecksumQuery) -> Option<ChecksumQueryResponse> {
+        let ChecksumQuery { url, client, forwards } = query;
         let url = Url::parse(&url).ok()?;
         let classification = Some(classify_url(&url)).filter(checksum_depends_on_metadata)?;
         let report = match self.query_previous_node(&url, client, forwards.saturating_add(1)).await {
@@ -174,7 +159,7 @@ impl RepositorySnapshots {
                 ChecksumQueryResponse { checksum, updated_ago }
             }
         };
-        serde_json::to_string(&report).ok()
+        Some(report)
     }
 
     /// Returns when this node last served the client the top-level metadata that lists `url`.

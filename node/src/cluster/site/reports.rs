@@ -1,5 +1,5 @@
-//! Reports that one node requests from another to show to a user. The request is a text query, and the response is text
-//! that runs to the end of the stream. `SiteCallbacks::report` interprets the query.
+//! Carries the queries between nodes that `cluster::queries` defines. Both the query and the response (the report) are
+//! text that runs to the end of the stream.
 
 use std::io;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const REPORT_IO_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Site {
     /// Requests a text report, such as the peer's status, from `peer`. Returns `None` if the peer does not respond
-    /// within `time_limit` or does not support the query.
+    /// within `time_limit`. The report is empty if the peer does not support the query or has no result.
     pub async fn request_report_from_peer(&self, peer: NodeId, query: &str, time_limit: Duration) -> Option<Vec<u8>> {
         let exchange = async {
             let mut stream = self.open_stream(peer, StreamKind::Report).await?;
@@ -34,7 +34,7 @@ impl Site {
             io::Result::Ok(response)
         };
         let response = timeout(time_limit, exchange).await.ok()?.ok()?;
-        (!response.is_empty() && response.len() as u64 <= PEER_REPORT_BYTES_MAX).then_some(response)
+        (response.len() as u64 <= PEER_REPORT_BYTES_MAX).then_some(response)
     }
 }
 

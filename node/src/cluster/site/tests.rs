@@ -257,7 +257,8 @@ async fn peer_responds_only_to_known_report_queries() {
     );
     let too_long = longest + "?";
     let too_long = a.site.request_report_from_peer(b.site.own_node_id(), &too_long, EXPECTED_EVENT_TIMEOUT);
-    assert_eq!((request_report("who are you").await, request_report("").await, too_long.await), (None, None, None));
+    assert_eq!((request_report("who are you").await, request_report("").await), (Some(Vec::new()), Some(Vec::new())));
+    assert!(too_long.await.is_none_or(|report| report.is_empty()));
     let report_from_self = a.site.request_report_from_peer(a.site.own_node_id(), "how are you", EXPECTED_EVENT_TIMEOUT);
     assert_eq!(report_from_self.await, None);
     assert_eq!(request_report("how are you").await.as_deref(), Some(&b"well"[..]));

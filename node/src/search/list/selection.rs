@@ -36,14 +36,14 @@ pub(super) struct MatchedFile {
 /// One node's result for `imirror list`: its matching files, sorted and cut to the query's limit, and the total number
 /// of its matching files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct NodeSearchResult {
+pub(crate) struct NodeSearchResult {
     files: Vec<MatchedFile>,
     total: u64,
 }
 
 /// The hit count and last use of one cache key on one node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct HitsAndLastUse {
+pub(crate) struct HitsAndLastUse {
     object: ShortObjectId,
     hits: u64,
     used_at: Timestamp,

@@ -29,7 +29,7 @@ const HOST_NAME_LEN_MAX: usize = 253;
 
 type NamesByAddress = HashMap<IpAddr, (Option<String>, Instant)>;
 
-pub(super) struct ClientHostNames {
+pub(crate) struct ClientHostNames {
     names: Arc<Mutex<NamesByAddress>>,
     /// Limits the number of threads for reverse DNS lookups. Each running thread holds one permit.
     threads: Arc<Semaphore>,
@@ -38,7 +38,7 @@ pub(super) struct ClientHostNames {
 
 impl ClientHostNames {
     /// Uses the system's resolver, which also covers `/etc/hosts` and multicast DNS where they are configured.
-    pub(super) fn with_system_resolver() -> Self {
+    pub(crate) fn with_system_resolver() -> Self {
         Self::with_resolver(|address| dns_lookup::lookup_addr(&address).ok())
     }
 
@@ -47,13 +47,13 @@ impl ClientHostNames {
     }
 
     /// Returns the host name of the client with this IP address, if a reverse DNS lookup has already found one.
-    pub(super) fn name_of(&self, address: &str) -> Option<String> {
+    pub(crate) fn name_of(&self, address: &str) -> Option<String> {
         self.names.lock().get(&address.parse().ok()?)?.0.clone()
     }
 
     /// Starts reverse DNS lookups for the `addresses` whose host names are unknown or expired, and waits briefly for
     /// the results. Does nothing while earlier lookups are still running.
-    pub(super) async fn refresh(&self, addresses: Vec<IpAddr>) {
+    pub(crate) async fn refresh(&self, addresses: Vec<IpAddr>) {
         let Ok(mut permits) = self.threads.clone().try_acquire_many_owned(REVERSE_DNS_THREADS_MAX) else { return };
         let queue = Arc::new(Mutex::new(self.prune_cache_and_list_unresolved(addresses)));
         let threads = queue.lock().len().min(REVERSE_DNS_THREADS_MAX as usize);

@@ -12,23 +12,17 @@ use std::time::Duration;
 use imirror_protocol::MemberStatus;
 use tokio::time::Instant;
 
+use super::FileSearch;
+use crate::cluster::queries::PeerQuery;
 use crate::content::KeyHash;
-use crate::daemon::{Components, peers};
 use crate::family::SearchPattern;
 use crate::fault::Fault;
+use crate::statistics::member_name;
 use crate::store::{EntrySummary, run_blocking};
 use crate::telemetry::status::{FileListQuery, FileListing, FileSortOrder};
 use selection::{
     HitsAndLastUse, NodeSearchResult, TopNFilesCollector, merge_node_search_results, with_site_wide_hit_counts,
 };
-
-/// The prefix of the message that asks a peer for its cached files that match an `imirror list` pattern, sorted and cut
-/// to the limit. A [`FileListQuery`] follows as JSON.
-const MATCHING_FILES_QUERY_PREFIX: &str = "list ";
-
-/// The prefix of the message that asks a peer how often and when it last served the files that `imirror list` will
-/// show. The files' cache keys follow as JSON.
-const FILE_HITS_QUERY_PREFIX: &str = "use ";
 
 /// How long a peer can take to scan its cache index for `imirror list`.
 const PEER_INDEX_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,22 +42,20 @@ const SCAN_RESULT_TTL: Duration = Duration::from_secs(60);
 /// The results of recent cache index scans, newest first. The lock is held during a scan, so that only one scan runs at
 /// a time.
 #[derive(Default)]
-pub(in crate::daemon) struct RecentIndexScans(
-    Arc<tokio::sync::Mutex<VecDeque<(FileListQuery, Instant, NodeSearchResult)>>>,
-);
+pub(super) struct RecentIndexScans(Arc<tokio::sync::Mutex<VecDeque<(FileListQuery, Instant, NodeSearchResult)>>>);
 
-impl Components {
+impl FileSearch {
     /// Lists the packages and repository metadata that the nodes of the site have cached.
     ///
     /// # Errors
     /// Fails if the pattern is too long, or if this node's index cannot be read.
-    pub(super) async fn list_site_files(&self, query: FileListQuery) -> Result<FileListing, Fault> {
+    pub(crate) async fn list_site_files(&self, query: FileListQuery) -> Result<FileListing, Fault> {
         let query = validate_query(query)?;
-        let members = self.site.status().members;
-        let text = format!("{MATCHING_FILES_QUERY_PREFIX}{}", serde_json::to_string(&query).unwrap_or_default());
+        let site = &self.components().site;
+        let (members, peer_query) = (site.status().members, PeerQuery::MatchingFiles(query.clone()));
         let (own, others) = tokio::join!(
             self.scan_cache_index(query.clone()),
-            self.query_peers::<NodeSearchResult>(members.clone(), &text, PEER_INDEX_SCAN_TIMEOUT)
+            site.query_peers::<NodeSearchResult>(&members, &peer_query, PEER_INDEX_SCAN_TIMEOUT)
         );
         let (responding, unanswered): (Vec<MemberStatus>, Vec<MemberStatus>) =
             members.into_iter().partition(|member| others.iter().any(|(node, _)| *node == member.node));
@@ -71,38 +63,29 @@ impl Components {
         let (files, total, is_total_exact) = merge_node_search_results(matches, &query);
 
         let keys: Vec<KeyHash> = files.iter().flat_map(|file| file.keys.iter().copied()).collect();
-        let text = format!("{FILE_HITS_QUERY_PREFIX}{}", serde_json::to_string(&keys).unwrap_or_default());
+        let peer_query = PeerQuery::FileHits(keys.clone());
         let (own, others) = tokio::join!(
             self.look_up_file_usage(keys),
-            self.query_peers::<Vec<HitsAndLastUse>>(responding.clone(), &text, FILE_HITS_QUERY_TIMEOUT)
+            site.query_peers::<Vec<HitsAndLastUse>>(&responding, &peer_query, FILE_HITS_QUERY_TIMEOUT)
         );
         let timed_out = responding.iter().filter(|member| others.iter().all(|(node, _)| *node != member.node));
-        let unanswered: Vec<String> = unanswered.iter().chain(timed_out).map(peers::member_name).collect();
+        let unanswered: Vec<String> = unanswered.iter().chain(timed_out).map(member_name).collect();
         let uses: Vec<Vec<HitsAndLastUse>> =
             std::iter::once(own?).chain(others.into_iter().map(|(_, uses)| uses)).collect();
         let files = with_site_wide_hit_counts(files, &uses, unanswered.is_empty(), &query);
         Ok(FileListing { files, total, is_total_exact, unanswered })
     }
 
-    /// Responds to a peer that is running `imirror list` and asks for this node's matching files or their hit counts.
-    /// Returns `None` for other queries and on failure.
-    pub(in crate::daemon) async fn respond_to_list_query(&self, query: &str) -> Option<String> {
-        if let Some(json) = query.strip_prefix(FILE_HITS_QUERY_PREFIX) {
-            return serde_json::to_string(&self.look_up_file_usage(serde_json::from_str(json).ok()?).await.ok()?).ok();
-        }
-        let query =
-            validate_query(serde_json::from_str(query.strip_prefix(MATCHING_FILES_QUERY_PREFIX)?).ok()?).ok()?;
-        serde_json::to_string(&self.scan_cache_index(query).await.ok()?).ok()
-    }
-
-    async fn scan_cache_index(&self, query: FileListQuery) -> Result<NodeSearchResult, Fault> {
+    /// Returns this node's cached files that match `query`.
+    pub(crate) async fn scan_cache_index(&self, query: FileListQuery) -> Result<NodeSearchResult, Fault> {
+        let query = validate_query(query)?;
         // The scan task takes ownership of the lock guard, because the scan keeps running if the requester disconnects.
         let mut recent = self.recent_scans.0.clone().lock_owned().await;
         recent.retain(|(_, at, _)| at.elapsed() < SCAN_RESULT_TTL);
         if let Some((.., matches)) = recent.iter().find(|(cached_query, ..)| *cached_query == query) {
             return Ok(matches.clone());
         }
-        let (store, site) = (self.proxy.components().store.clone(), self.site.clone());
+        let (store, site) = (self.components().store.clone(), self.components().site.clone());
         run_blocking("list the cached files", move || {
             let copies_of = |key: &KeyHash| 1 + site.copies_on_other_nodes(key) as u64;
             let (pattern, mut collector) = (SearchPattern::new(&query.pattern), TopNFilesCollector::new(&query));
@@ -124,8 +107,9 @@ impl Components {
         .await
     }
 
-    async fn look_up_file_usage(&self, keys: Vec<KeyHash>) -> Result<Vec<HitsAndLastUse>, Fault> {
-        let store = self.proxy.components().store.clone();
+    /// Returns the hits and the last use of those `keys` that this node has cached.
+    pub(crate) async fn look_up_file_usage(&self, keys: Vec<KeyHash>) -> Result<Vec<HitsAndLastUse>, Fault> {
+        let store = self.components().store.clone();
         run_blocking("look up the listed files", move || {
             let mut uses = Vec::new();
             store.summarise_entries_for_keys(&keys, |entry| uses.push(HitsAndLastUse::from_entry(&entry)));

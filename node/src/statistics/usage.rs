@@ -7,7 +7,7 @@ use std::io;
 use imirror_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::Components;
+use super::SiteStatistics;
 use super::state_file::read_state_file;
 use crate::content::KeyHash;
 use crate::os::files::{Durability, FileMode, replace_file};
@@ -30,11 +30,11 @@ struct SavedServerStatistics {
     latest_objects: Vec<(String, KeyHash)>,
 }
 
-impl Components {
+impl SiteStatistics {
     /// Restores the statistics that an earlier run saved.
-    pub(super) async fn restore_statistics(&self) {
-        let dir = self.config.state_dir.clone();
-        let read_task = tasks::run_blocking("read the statistics", move || {
+    pub(super) async fn restore_usage_statistics(&self) {
+        let dir = self.state_dir.clone();
+        let read_task = tasks::run_blocking("load usage statistics", move || {
             let read = |name: &str| read_state_file(&dir.join(name)).unwrap_or_default();
             let request_counts = postcard::from_bytes(&read(PACKAGE_POPULARITY_FILE)).unwrap_or_default();
             let clients = serde_json::from_slice(&read(CLIENT_STATISTICS_FILE)).unwrap_or_default();
@@ -47,20 +47,17 @@ impl Components {
         let Ok((request_counts, clients, server_statistics)) = read_task.await else { return };
         self.site.restore_package_request_counts(request_counts);
         self.telemetry.restore_client_statistics(clients);
-        if let Some(server_statistics) = server_statistics.filter(|it| it.node == self.identity.node) {
+        if let Some(server_statistics) = server_statistics.filter(|it| it.node == self.site.own_node_id()) {
             self.telemetry.restore_upstream_server_totals(server_statistics.servers);
             self.site.restore_last_requested_package_keys(server_statistics.latest_objects);
         }
     }
 
-    pub(super) async fn save_statistics(&self) {
-        let (dir, request_counts, clients) = (
-            self.config.state_dir.clone(),
-            self.site.local_package_request_counts(),
-            self.telemetry.client_statistics(),
-        );
+    pub(super) async fn save_usage_statistics(&self) {
+        let (dir, request_counts, clients) =
+            (self.state_dir.clone(), self.site.local_package_request_counts(), self.telemetry.client_statistics());
         let server_statistics = SavedServerStatistics {
-            node: self.identity.node,
+            node: self.site.own_node_id(),
             servers: self.telemetry.all_time_server_totals(),
             latest_objects: self.site.last_requested_package_keys(),
         };
@@ -71,7 +68,7 @@ impl Components {
             save(CLIENT_STATISTICS_FILE, serde_json::to_vec(&clients)?)?;
             save(SERVER_STATISTICS_FILE, serde_json::to_vec(&server_statistics)?)
         };
-        if let Ok(Err(error)) = tasks::run_blocking("write the statistics", write).await {
+        if let Ok(Err(error)) = tasks::run_blocking("save usage statistics", write).await {
             tracing::warn!(%error, "cannot save the package and client statistics");
         }
     }

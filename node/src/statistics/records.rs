@@ -11,19 +11,17 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::site_status::{member_address_for_clients, member_name};
 use super::state_file::read_state_file;
-use super::{Components, peers};
+use super::{PeerReport, SiteStatistics};
+use crate::cluster::queries::{NodeStatistics, PeerQuery, RosterAndStatisticsMessage};
 use crate::cluster::roster::{NodeProfile, Roster, RosterUpdate};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
-use crate::telemetry::history::{TotalsByNode, TrafficHistoryReplica, TrafficTotals};
-use crate::telemetry::status::{ClientStatistics, DailyAndAllTimeTraffic, RemovedNode, UpstreamServerTraffic};
-
-/// The prefix of the query with which a node sends its list of known nodes (the roster) and its statistics to a peer.
-/// Both the rest of the query and the response are a [`RosterAndStatisticsMessage`] in JSON.
-pub(super) const ROSTER_EXCHANGE_QUERY_PREFIX: &str = "records ";
+use crate::telemetry::history::TrafficTotals;
+use crate::telemetry::status::RemovedNode;
 
 /// How long to wait for peers when sending them the list of known nodes and the statistics outside the periodic
 /// exchange: before this node shuts down, or after `imirror nodes remove`.
@@ -46,31 +44,6 @@ pub(super) struct RosterAndPeerStatistics {
     saved_totals: tokio::sync::Mutex<Vec<TrafficTotals>>,
 }
 
-/// One node's traffic history and its statistics by upstream server and by client. Peers keep a copy, so that they can
-/// show the statistics while the node is down.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct NodeStatistics {
-    node: NodeId,
-    /// When the statistics were collected, by the clock of the node that they describe.
-    taken_at: Timestamp,
-    totals: DailyAndAllTimeTraffic,
-    pub(super) traffic: TrafficHistoryReplica,
-    pub(super) servers: Vec<UpstreamServerTraffic>,
-    pub(super) clients: Vec<ClientStatistics>,
-}
-
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-struct RosterAndStatisticsMessage {
-    roster: RosterUpdate,
-    /// The sender's statistics. In a response, they are omitted if the requester's copy is up to date. In a request,
-    /// they are included only when the sender is shutting down.
-    statistics: Option<NodeStatistics>,
-    /// If the requesting node already has a copy of the responding node's statistics, the `taken_at` time and the
-    /// traffic totals of that copy. The response then contains only the newer traffic history.
-    known: Option<(Timestamp, TrafficTotals)>,
-}
-
 /// The content of `ROSTER_FILE` or `PEER_STATISTICS_FILE`. The file is ignored if `site` differs from this node's site
 /// ID, which happens after the node has joined another site.
 #[derive(Serialize, Deserialize)]
@@ -79,22 +52,21 @@ struct RosterOrStatisticsFile<T> {
     nodes: Vec<T>,
 }
 
-impl Components {
+impl SiteStatistics {
     /// Updates the roster, which also lists nodes that are down, from the site's current members.
     pub(super) fn update_roster(&self) {
         let profile = |node: NodeId, name: String, address: String| {
-            let details = peers::member_details(self, node);
+            let details = self.member_details(node);
             NodeProfile { name, address, version: details.version, zone: details.zone }
         };
         // Leave the address in this node's own roster entry empty. Only peers display that entry, and they already know
         // this node's address.
-        let own = (self.identity.node, Some(profile(self.identity.node, self.config.name.clone(), String::new())));
+        let own = (self.site.own_node_id(), Some(profile(self.site.own_node_id(), self.name.clone(), String::new())));
         // Lock the roster before reading the members, so that a concurrent call cannot overwrite a newer member list
         // with an older one.
-        let mut roster = self.site_records.roster.lock();
+        let mut roster = self.records.roster.lock();
         let others = self.site.status().members.into_iter().map(|member| {
-            let connected =
-                member.connected.then(|| (peers::member_name(&member), peers::member_address_for_clients(&member)));
+            let connected = member.connected.then(|| (member_name(&member), member_address_for_clients(&member)));
             (member.node, connected.map(|(name, address)| profile(member.node, name, address)))
         });
         roster.observe_members(
@@ -110,38 +82,36 @@ impl Components {
         self.update_roster();
         let statistics = is_stopping.then(|| self.own_statistics(Timestamp::default()));
         let exchanges = self.random_peers(peers_max).into_iter().map(|member| {
-            let known = self.site_records.statistics.lock().get(&member.node).map(|it| (it.taken_at, it.totals.total));
+            let known = self.records.statistics.lock().get(&member.node).map(|it| (it.taken_at, it.totals.total));
             let exchange = RosterAndStatisticsMessage {
                 roster: self.roster_update_for_peers(),
                 statistics: statistics.clone(),
                 known,
             };
             async move {
-                let query = format!("{ROSTER_EXCHANGE_QUERY_PREFIX}{}", serde_json::to_string(&exchange).ok()?);
-                let response = self.site.request_report_from_peer(member.node, &query, timeout).await?;
-                serde_json::from_slice(&response).ok().map(|response| self.merge_roster_and_statistics(response))
+                let query = PeerQuery::RosterAndStatistics(Box::new(exchange));
+                if let Ok(response) = self.site.query_peer(member.node, &query, timeout).await {
+                    self.merge_peer_report(PeerReport::RosterAndStatistics(response));
+                }
             }
         });
         join_all(exchanges).await;
     }
 
-    /// Merges the list of known nodes (the roster) and the statistics that a peer sent as `json`, and returns this
-    /// node's roster and statistics as JSON. Returns `None` if the peer's JSON is invalid.
-    pub(super) fn respond_to_roster_exchange(&self, json: &str) -> Option<String> {
-        let exchange: RosterAndStatisticsMessage = serde_json::from_str(json).ok()?;
+    /// Merges the list of known nodes (the roster) and the statistics that a peer sent, and returns this node's roster
+    /// and statistics.
+    pub(crate) fn respond_to_roster_exchange(
+        &self,
+        exchange: Box<RosterAndStatisticsMessage>,
+    ) -> RosterAndStatisticsMessage {
         let (known_at, known_total) = exchange.known.unwrap_or_default();
         self.update_roster();
-        self.merge_roster_and_statistics(exchange);
+        self.merge_peer_report(PeerReport::RosterAndStatistics(exchange));
         // If the peer's copy of this node's statistics is dated in the future, this node's clock has been set back.
         // Send the complete traffic history in that case.
         let since = if known_at > self.clock.wall_time() { Timestamp::default() } else { known_at };
         let statistics = Some(self.own_statistics(since)).filter(|own| own.totals.total != known_total);
-        serde_json::to_string(&RosterAndStatisticsMessage {
-            roster: self.roster_update_for_peers(),
-            statistics,
-            known: None,
-        })
-        .ok()
+        RosterAndStatisticsMessage { roster: self.roster_update_for_peers(), statistics, known: None }
     }
 
     /// Implements `imirror nodes remove`, which removes a node from the list of known nodes. `name` is the name, ID or
@@ -149,11 +119,11 @@ impl Components {
     ///
     /// # Errors
     /// Fails unless `name` identifies exactly one node that is down.
-    pub(super) async fn remove_from_roster(&self, name: Option<String>) -> Result<RemovedNode, Fault> {
+    pub(crate) async fn remove_from_roster(&self, name: Option<String>) -> Result<RemovedNode, Fault> {
         self.exchange_roster_and_statistics(usize::MAX, ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, false).await;
-        let node = name.map_or(Ok(self.identity.node), |name| self.find_down_node(&name))?;
+        let node = name.map_or(Ok(self.site.own_node_id()), |name| self.find_down_node(&name))?;
         let name = {
-            let mut roster = self.site_records.roster.lock();
+            let mut roster = self.records.roster.lock();
             roster.remove(node);
             roster.name_of(node)
         };
@@ -163,11 +133,11 @@ impl Components {
     }
 
     fn find_down_node(&self, name: &str) -> Result<NodeId, Fault> {
-        let mut down = self.site_records.roster.lock().down_nodes(self.clock.now());
+        let mut down = self.records.roster.lock().down_nodes(self.clock.now());
         down.retain(|(_, it)| [&it.name, &it.id, &it.address].iter().any(|known| known.eq_ignore_ascii_case(name)));
         let problem = match &down[..] {
             [(node, _)] => return Ok(*node),
-            [] if name == self.config.name || self.site.has_peer_named(name) => {
+            [] if name == self.name || self.site.has_peer_named(name) => {
                 format!(
                     "{name} is running, and only a node that is down can be removed. Stop it first, or uninstall \
                     it"
@@ -182,18 +152,18 @@ impl Components {
     /// Loads the list of known nodes and the copies of the peers' statistics that were saved before the last restart.
     pub(super) async fn restore_roster_and_peer_statistics(&self) {
         let records = self.read_roster_or_statistics(ROSTER_FILE).await;
-        *self.site_records.roster.lock() = Roster::from_records(records);
+        *self.records.roster.lock() = Roster::from_records(records);
         let statistics: Vec<NodeStatistics> = self.read_roster_or_statistics(PEER_STATISTICS_FILE).await;
-        *self.site_records.statistics.lock() = statistics.into_iter().map(|it| (it.node, it)).collect();
+        *self.records.statistics.lock() = statistics.into_iter().map(|it| (it.node, it)).collect();
     }
 
     /// Saves the list of known nodes and the copies of the peers' statistics if a node has joined, stopped or changed
     /// its details. If `is_due` is set, a change of only timestamps or traffic totals is saved too.
     pub(super) async fn save_roster_and_peer_statistics(&self, is_due: bool) {
-        let mut saved_totals = self.site_records.saved_totals.lock().await;
-        let Some(records) = self.site_records.roster.lock().take_entries_to_save(is_due) else { return };
+        let mut saved_totals = self.records.saved_totals.lock().await;
+        let Some(records) = self.records.roster.lock().take_entries_to_save(is_due) else { return };
         self.write_roster_or_statistics(ROSTER_FILE, records).await;
-        let statistics: Vec<NodeStatistics> = self.site_records.statistics.lock().values().cloned().collect();
+        let statistics: Vec<NodeStatistics> = self.records.statistics.lock().values().cloned().collect();
         let totals: Vec<TrafficTotals> = statistics.iter().map(|it| it.totals.total).collect();
         if totals != *saved_totals {
             *saved_totals = totals;
@@ -202,7 +172,7 @@ impl Components {
     }
 
     fn roster_update_for_peers(&self) -> RosterUpdate {
-        self.site_records.roster.lock().build_update_for_peers(self.clock.now())
+        self.records.roster.lock().build_update_for_peers(self.clock.now())
     }
 
     fn own_statistics(&self, since: Timestamp) -> NodeStatistics {
@@ -217,15 +187,12 @@ impl Components {
             .recorder
             .with_history(|history| history.replica_update_since(since.earlier_by(Duration::from_secs(10))));
         let totals = self.recorder.own_traffic_totals(now);
-        NodeStatistics { node: self.identity.node, taken_at: now, totals, traffic, servers, clients }
+        NodeStatistics { node: self.site.own_node_id(), taken_at: now, totals, traffic, servers, clients }
     }
 
-    fn merge_roster_and_statistics(&self, exchange: RosterAndStatisticsMessage) {
-        self.site_records.roster.lock().merge(exchange.roster, self.clock.now());
-        let Some(mut update) = exchange.statistics.filter(|it| it.node != self.identity.node) else { return };
-        let now = self.clock.wall_time();
-        self.recorder.merge_peer_totals(&TotalsByNode::from([(update.node.to_string(), update.totals)]), now);
-        let mut statistics_by_node = self.site_records.statistics.lock();
+    /// Updates this node's copy of a peer's statistics.
+    pub(super) fn update_statistics_copy(&self, mut update: NodeStatistics, now: Timestamp) {
+        let mut statistics_by_node = self.records.statistics.lock();
         let mut traffic = statistics_by_node.remove(&update.node).map(|known| known.traffic).unwrap_or_default();
         traffic.merge(std::mem::take(&mut update.traffic), now);
         statistics_by_node.insert(update.node, NodeStatistics { traffic, ..update });
@@ -237,17 +204,17 @@ impl Components {
     }
 
     async fn read_roster_or_statistics<T: DeserializeOwned + Send + 'static>(&self, name: &str) -> Vec<T> {
-        let path = self.config.state_dir.join(name);
+        let path = self.state_dir.join(name);
         let read = move || serde_json::from_slice::<RosterOrStatisticsFile<T>>(&read_state_file(&path)?).ok();
-        let file = tasks::run_blocking("read the site's records", read).await.ok().flatten();
-        file.filter(|file| file.site == self.identity.site.to_string()).map_or_else(Vec::new, |file| file.nodes)
+        let file = tasks::run_blocking("load the roster or peer statistics", read).await.ok().flatten();
+        file.filter(|file| file.site == self.site.site_id().to_string()).map_or_else(Vec::new, |file| file.nodes)
     }
 
     async fn write_roster_or_statistics<T: Serialize + Send + 'static>(&self, name: &str, nodes: Vec<T>) {
         let (path, file) =
-            (self.config.state_dir.join(name), RosterOrStatisticsFile { site: self.identity.site.to_string(), nodes });
+            (self.state_dir.join(name), RosterOrStatisticsFile { site: self.site.site_id().to_string(), nodes });
         let write = move || replace_file(&path, &serde_json::to_vec(&file)?, FileMode::Default, Durability::Synced);
-        if let Ok(Err(error)) = tasks::run_blocking("write the site's records", write).await {
+        if let Ok(Err(error)) = tasks::run_blocking("save the roster or peer statistics", write).await {
             tracing::warn!(%error, file = name, "cannot save the list of known nodes or their statistics");
         }
     }

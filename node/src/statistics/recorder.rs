@@ -1,40 +1,17 @@
-//! Samples the traffic counters every two seconds to update the saved traffic history and to send live updates to the
-//! web UI.
+//! Turns samples of the traffic counters into this node's traffic history, and saves the history.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
-use super::Components;
-use super::site_reports::PEER_STATUS_REPORT_TIMEOUT;
-use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
-use crate::server::api;
 use crate::telemetry::history::{
-    ChartTimeSpan, HistoryChanges, HistoryFile, SiteTrafficTotals, TotalsByNode, TrafficHistory, TrafficRateSeries,
-    TrafficTotals,
+    HistoryChanges, HistoryFile, SiteTrafficTotals, TotalsByNode, TrafficHistory, TrafficTotals,
 };
 use crate::telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart};
-
-/// The interval at which the traffic counters are sampled, which is also the update interval of the web UI.
-const TRAFFIC_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The number of traffic samples after which the traffic history is saved even if there was no traffic. The saved
-/// samples let the chart distinguish an idle node from a stopped node.
-const SAMPLES_BETWEEN_IDLE_SAVES: u32 = 150;
-
-/// The number of traffic samples after which this node next exchanges its traffic totals, its statistics and its list
-/// of known nodes with peers.
-const SAMPLES_BETWEEN_STATISTICS_EXCHANGES: u32 = 30;
-
-/// The number of randomly chosen peers whose statistics this node copies in each periodic exchange. The copies keep a
-/// peer's traffic in the charts while that peer is down, except for any traffic after the last copy.
-const PEERS_PER_STATISTICS_EXCHANGE: usize = 8;
 
 /// This node's traffic history and the traffic totals of all nodes in the site, together with the files in which both
 /// are saved.
@@ -136,7 +113,7 @@ impl TrafficRecorder {
         let saved = (totals, site.clone());
         let files = self.files.clone();
         let write = move || files.lock().write(changes, &site);
-        if let Ok(Err(error)) = tasks::run_blocking("write the history", write).await {
+        if let Ok(Err(error)) = tasks::run_blocking("save the traffic history", write).await {
             tracing::warn!(%error, "cannot save the traffic history");
         }
         *last_saved = saved;
@@ -155,64 +132,4 @@ impl TrafficHistoryFiles {
 fn today_and_all_time_totals(history: &TrafficHistory, now: Timestamp) -> DailyAndAllTimeTraffic {
     let midnight = now.start_of_local_day();
     DailyAndAllTimeTraffic { today: history.traffic_since(midnight, now), total: history.all_time_totals(), midnight }
-}
-
-impl Components {
-    pub(super) fn own_transfer_rates(&self, span: ChartTimeSpan) -> TrafficRateSeries {
-        self.recorder.with_history(|history| history.rate_series(span, self.clock.wall_time()))
-    }
-
-    pub(super) fn own_recent_transfer_rates(&self) -> TrafficRateSeries {
-        self.recorder.with_history(|history| history.latest_two_intervals(ChartTimeSpan::Hour, self.clock.wall_time()))
-    }
-
-    pub(super) fn own_hourly_traffic(&self, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
-        self.recorder.with_history(|history| history.hourly_totals(self.clock.wall_time(), hours))
-    }
-}
-
-/// Samples the traffic counters, updates the web UI, exchanges statistics with peers and saves them, until the node
-/// stops.
-pub(super) async fn record_traffic_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
-    let mut tick = tokio::time::interval(TRAFFIC_SAMPLE_INTERVAL);
-    let (mut sample_count, mut index_losses) = (0u32, 0);
-    loop {
-        tokio::select! {
-            _ = tick.tick() => {}
-            _ = stopping.wait_for(|stop| *stop) => return,
-        }
-        components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic_since_start());
-        components.update_roster();
-        if components.events.connected_browser_count() > 0 {
-            components.refresh_peer_status_reports().await;
-            components.events.broadcast(|| api::live_update_json(&*components));
-        }
-        let losses = components.proxy.components().store.index_replacement_count();
-        if std::mem::replace(&mut index_losses, losses) != losses {
-            let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
-            components.telemetry.count_and_record_failure(
-                components.clock.now(),
-                "index.redb",
-                &Fault::new(Cause::Disk { detail }),
-            );
-        }
-        sample_count += 1;
-        if sample_count.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) {
-            tokio::join!(
-                components.exchange_traffic_totals(1),
-                components.exchange_roster_and_statistics(
-                    PEERS_PER_STATISTICS_EXCHANGE,
-                    PEER_STATUS_REPORT_TIMEOUT,
-                    false
-                )
-            );
-        }
-        components.save_roster_and_peer_statistics(sample_count.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES)).await;
-        if sample_count.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES) {
-            components.recorder.save().await;
-            components.save_statistics().await;
-        } else {
-            components.recorder.save_if_changed().await;
-        }
-    }
 }

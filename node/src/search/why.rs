@@ -3,17 +3,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 
+use super::FileSearch;
+use crate::cluster::queries::PeerQuery;
 use crate::content::Url;
-use crate::daemon::Components;
 use crate::family::{SearchPattern, package_name_from_path};
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::repository::{MetadataGenerations, package_request_url};
-use crate::server::api::WebApiBackend;
+use crate::statistics::member_name;
 use crate::store::Store;
 use crate::telemetry::redaction::{RedactSecrets, redact_secrets_in_urls};
 use crate::telemetry::status::{FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
@@ -32,21 +34,24 @@ const SEARCH_NAME_LEN_MAX: usize = 1000;
 /// The maximum number of matching files that one node reports for an `imirror why` query.
 const MATCHING_FILES_PER_NODE_MAX: usize = 100;
 
+/// How long `imirror why` waits for peers, which have to search their logs.
+const FILE_HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The client requests and log events that one node has recorded for a file, as shown by `imirror why`.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(in crate::daemon) struct FileRequestHistory {
+pub(crate) struct FileRequestHistory {
     url: String,
     /// Past requests for the file, newest first.
     requests: Vec<LoggedRequest>,
     reasons: Vec<UrlLogEvent>,
 }
 
-impl Components {
+impl FileSearch {
     /// Explains how the package, file or URL `name` was served, using data from all nodes.
     ///
     /// # Errors
     /// Fails if `name` is empty, too long or an invalid URL.
-    pub(super) async fn explain_matching_files(&self, name: &str) -> Result<WhyCommandResult, Fault> {
+    pub(crate) async fn explain_matching_files(&self, name: &str) -> Result<WhyCommandResult, Fault> {
         let name = name.trim();
         if name.is_empty() || name.len() > SEARCH_NAME_LEN_MAX {
             return Err(Fault::bad_request("specify a package name, a file name or a URL"));
@@ -67,18 +72,25 @@ impl Components {
         };
         for FileRequestHistory { url, requests, reasons } in files.into_iter().take(EXPLAINED_FILES_MAX) {
             // The lookup can fail for a file that a peer reported from a repository that this node does not know.
-            let Ok(state) = self.lookup(url).await else { continue };
+            let Ok(state) = self.look_up_url(&url).await else { continue };
             result.found.push(FileStateAndHistory { now: state, requests, reasons });
         }
         Ok(result.hidden())
     }
 
+    /// Queries all peers for their logged requests and events for the files that match `name`. Each result is paired
+    /// with the peer's name.
+    async fn peer_file_histories(&self, name: &str) -> Vec<(String, Vec<FileRequestHistory>)> {
+        let (site, query) = (&self.components().site, PeerQuery::FileHistory(name.into()));
+        let members = site.status().members;
+        let histories = site.query_peers(&members, &query, FILE_HISTORY_QUERY_TIMEOUT).await;
+        let name_of = |node| members.iter().find(|member| member.node == node).map(member_name);
+        histories.into_iter().filter_map(|(node, histories)| Some((name_of(node)?, histories))).collect()
+    }
+
     /// Returns this node's logged requests and events for each file that matches `name`, most recently requested file
     /// first.
-    pub(in crate::daemon) async fn request_histories_matching(
-        &self,
-        name: &str,
-    ) -> Result<Vec<FileRequestHistory>, Fault> {
+    pub(crate) async fn request_histories_matching(&self, name: &str) -> Result<Vec<FileRequestHistory>, Fault> {
         // Run one search at a time, because each search reads the cache index, the package indexes and the access log.
         let _guard = self.why_queries.lock().await;
         let files = match name.contains("://") {
@@ -94,28 +106,33 @@ impl Components {
 
     /// Combines the requests for a file with its recent log events and failures.
     fn file_history(&self, url: &Url, requests: Vec<LoggedRequest>) -> FileRequestHistory {
-        let names = [url_as_logged(self.repos.resolve(url).key.as_str()), url_as_logged(url.as_str())];
+        let names =
+            [url_as_logged(self.components().options.repos.resolve(url).key.as_str()), url_as_logged(url.as_str())];
         let is_same_file = |url: &str| {
             let logged = url_as_logged(url);
             names.contains(&logged) || requests.iter().any(|request| request.url == logged)
         };
-        let failures = self.telemetry.recent_failures().into_iter().filter(|failure| is_same_file(&failure.what));
+        let failures =
+            self.components().telemetry.recent_failures().into_iter().filter(|failure| is_same_file(&failure.what));
         let failures = failures.map(|failure| UrlLogEvent { at: failure.at, url: failure.what, why: failure.why });
         let reasons = reasons::recent_log_events_for_urls(is_same_file).into_iter().chain(failures).collect();
         FileRequestHistory { url: url.to_string(), requests, reasons }
     }
 
     async fn logged_requests_for_url(&self, url: Url) -> Result<Vec<(Url, Vec<LoggedRequest>)>, Fault> {
-        let (telemetry, logged) = (self.telemetry.clone(), url_as_logged(url.as_str()));
+        let (telemetry, logged) = (self.components().telemetry.clone(), url_as_logged(url.as_str()));
         let search = move || search_access_log(&telemetry, &logged, |url| url == logged);
-        Ok(vec![(url, tasks::run_blocking("what became of a URL", search).await.map_err(interrupted_search_fault)?)])
+        Ok(vec![(url, tasks::run_blocking("search for a URL", search).await.map_err(interrupted_search_fault)?)])
     }
 
     /// Returns the files named `name`, each with its past requests. If there are none, returns the files whose names
     /// contain `name`.
     async fn find_files_by_name(&self, name: String) -> Result<Vec<(Url, Vec<LoggedRequest>)>, Fault> {
-        let (store, generations, telemetry) =
-            (self.proxy.components().store.clone(), self.generations.clone(), self.telemetry.clone());
+        let (store, generations, telemetry) = (
+            self.components().store.clone(),
+            self.components().options.generations.clone(),
+            self.components().telemetry.clone(),
+        );
         let search = move || {
             let pattern = SearchPattern::new(&name);
             let find = |matches: fn(&SearchPattern, &str) -> bool| {
@@ -132,17 +149,17 @@ impl Components {
             }
         };
         let (urls, past_requests) =
-            tasks::run_blocking("files of a name", search).await.map_err(interrupted_search_fault)?;
+            tasks::run_blocking("search for a name", search).await.map_err(interrupted_search_fault)?;
         // Group by cache key, so that the same file on different mirrors appears once.
         let mut files: BTreeMap<Url, Vec<LoggedRequest>> = BTreeMap::new();
         for url in urls {
-            files.entry(self.repos.resolve(&url).key).or_default();
+            files.entry(self.components().options.repos.resolve(&url).key).or_default();
         }
         let by_logged_url: BTreeMap<String, Url> =
             files.keys().map(|file| (url_as_logged(file.as_str()), file.clone())).collect();
         for request in past_requests {
             let Ok(url) = Url::parse(&request.url) else { continue };
-            let key = self.repos.resolve(&url).key;
+            let key = self.components().options.repos.resolve(&url).key;
             // The access log omits the secrets in a URL, so also match the logged request against the redacted URLs of
             // the files found so far.
             let matching_url = if files.contains_key(&key) { None } else { by_logged_url.get(&request.url).cloned() };

@@ -1,0 +1,197 @@
+//! Everything that one node can ask another outside the cluster protocol. A query is a word, optionally followed by a
+//! space and an argument. A response is JSON. Nodes of all versions exchange these texts, so they must not change.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use imirror_protocol::{MemberStatus, NodeId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::roster::RosterUpdate;
+use super::site::Site;
+use crate::content::KeyHash;
+use crate::os::clock::Timestamp;
+use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficHistoryReplica, TrafficRateSeries, TrafficTotals};
+use crate::telemetry::status::{
+    ClientStatistics, DailyAndAllTimeTraffic, FileListQuery, PeerStatusReport, UpstreamServerTraffic,
+};
+
+/// A query from one node to another.
+#[derive(Debug)]
+pub(crate) enum PeerQuery {
+    /// Requests the peer's current status, as a [`StatusReportResponse`].
+    Status,
+    /// Requests the peer's [`TrafficRateSeries`] for a chart.
+    TransferRates(ChartTimeSpan),
+    /// Sends the traffic totals of all nodes that the sender knows. The peer responds with the totals that it knows.
+    TrafficTotals(TotalsByNode),
+    /// Sends the list of known nodes, and requests the peer's list and statistics in a message of the same type.
+    RosterAndStatistics(Box<RosterAndStatisticsMessage>),
+    /// Requests the peer's logged requests and events for the files that match a name, for `imirror why`.
+    FileHistory(String),
+    /// Requests the peer's cached files that match a pattern, for `imirror list`.
+    MatchingFiles(FileListQuery),
+    /// Asks how often and when the peer last served the files with these cache keys, for `imirror list`.
+    FileHits(Vec<KeyHash>),
+    /// Requests the checksum that a former client of the peer expects for a package.
+    Checksum(ChecksumQuery),
+}
+
+impl PeerQuery {
+    /// Returns the text that is sent to the peer.
+    fn to_text(&self) -> serde_json::Result<String> {
+        use serde_json::to_string as json;
+        Ok(match self {
+            Self::Status => "now".into(),
+            Self::TransferRates(span) => span.name().into(),
+            Self::TrafficTotals(totals) => format!("counted {}", json(totals)?),
+            Self::RosterAndStatistics(message) => format!("records {}", json(message)?),
+            Self::FileHistory(name) => format!("why {name}"),
+            Self::MatchingFiles(query) => format!("list {}", json(query)?),
+            Self::FileHits(keys) => format!("use {}", json(keys)?),
+            Self::Checksum(query) => format!("checksum {}", json(query)?),
+        })
+    }
+
+    /// Parses a peer's query. Returns `None` if the query is malformed or comes from a later version.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        use serde_json::from_str as json;
+        match text.split_once(' ') {
+            None if text == "now" => Some(Self::Status),
+            None => ChartTimeSpan::from_name(text).map(Self::TransferRates),
+            Some(("counted", totals)) => json(totals).ok().map(Self::TrafficTotals),
+            Some(("records", message)) => json(message).ok().map(Self::RosterAndStatistics),
+            Some(("why", name)) => Some(Self::FileHistory(name.into())),
+            Some(("list", query)) => json(query).ok().map(Self::MatchingFiles),
+            Some(("use", keys)) => json(keys).ok().map(Self::FileHits),
+            Some(("checksum", query)) => json(query).ok().map(Self::Checksum),
+            Some(_) => None,
+        }
+    }
+}
+
+/// The reason why a [`PeerQuery`] has no result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PeerQueryError {
+    /// The peer is unreachable, did not respond in time, or sent a malformed response.
+    NoResponse,
+    /// The peer is working, but does not know the query or has no result for it.
+    Declined,
+}
+
+impl Site {
+    /// Sends `query` to `peer`, and decodes the response if it arrives within `timeout`.
+    pub(crate) async fn query_peer<T: DeserializeOwned>(
+        &self,
+        peer: NodeId,
+        query: &PeerQuery,
+        timeout: Duration,
+    ) -> Result<T, PeerQueryError> {
+        let text = query.to_text().map_err(|_| PeerQueryError::NoResponse)?;
+        decode_response(self.request_report_from_peer(peer, &text, timeout).await)
+    }
+
+    /// Sends `query` to those `members` that are connected, and returns the results that arrive within `timeout`.
+    pub(crate) async fn query_peers<T: DeserializeOwned>(
+        &self,
+        members: &[MemberStatus],
+        query: &PeerQuery,
+        timeout: Duration,
+    ) -> Vec<(NodeId, T)> {
+        let peers: Vec<NodeId> = members.iter().filter(|member| member.connected).map(|member| member.node).collect();
+        let query_one = |peer| async move { Some((peer, self.query_peer(peer, query, timeout).await.ok()?)) };
+        join_all(peers.into_iter().map(query_one)).await.into_iter().flatten().collect()
+    }
+}
+
+fn decode_response<T: DeserializeOwned>(response: Option<Vec<u8>>) -> Result<T, PeerQueryError> {
+    match response.ok_or(PeerQueryError::NoResponse)?.as_slice() {
+        [] => Err(PeerQueryError::Declined),
+        json => serde_json::from_slice(json).map_err(|_| PeerQueryError::NoResponse),
+    }
+}
+
+/// A peer's response to [`PeerQuery::Status`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct StatusReportResponse {
+    pub(crate) report: PeerStatusReport,
+    /// Hourly traffic totals, newest first.
+    pub(crate) hours: Vec<(Timestamp, TrafficTotals)>,
+    /// The peer's transfer rates for the two newest data points of the one-hour traffic chart.
+    pub(crate) recent: Option<TrafficRateSeries>,
+    /// The traffic totals of all nodes, as known to the peer.
+    pub(crate) counted: TotalsByNode,
+}
+
+/// One node's traffic history and its statistics by upstream server and by client. Peers keep a copy, so that they can
+/// show the statistics while the node is down.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct NodeStatistics {
+    pub(crate) node: NodeId,
+    /// When the statistics were collected, by the clock of the node that they describe.
+    pub(crate) taken_at: Timestamp,
+    pub(crate) totals: DailyAndAllTimeTraffic,
+    pub(crate) traffic: TrafficHistoryReplica,
+    pub(crate) servers: Vec<UpstreamServerTraffic>,
+    pub(crate) clients: Vec<ClientStatistics>,
+}
+
+/// The argument of [`PeerQuery::RosterAndStatistics`], and also the response.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RosterAndStatisticsMessage {
+    pub(crate) roster: RosterUpdate,
+    /// The sender's statistics. In a response, they are omitted if the requester's copy is up to date. In a request,
+    /// they are included only when the sender is shutting down.
+    pub(crate) statistics: Option<NodeStatistics>,
+    /// If the requesting node already has a copy of the responding node's statistics, the `taken_at` time and the
+    /// traffic totals of that copy. The response then contains only the newer traffic history.
+    pub(crate) known: Option<(Timestamp, TrafficTotals)>,
+}
+
+/// The argument of [`PeerQuery::Checksum`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ChecksumQuery {
+    pub(crate) url: String,
+    pub(crate) client: IpAddr,
+    /// The number of nodes that have already forwarded the query.
+    pub(crate) forwards: u8,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_query_texts_are_parsed_and_printed_unchanged() {
+        for text in [
+            "now",
+            "hour",
+            "days",
+            "month",
+            "counted {}",
+            "why g++ 12",
+            "use [[0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15]]",
+            r#"checksum {"url":"http://example.org/a.deb","client":"192.0.2.7","forwards":1}"#,
+        ] {
+            assert_eq!(PeerQuery::parse(text).unwrap().to_text().unwrap(), text);
+        }
+        for word in ["records", "list"] {
+            let text = PeerQuery::parse(&format!("{word} {{}}")).unwrap().to_text().unwrap();
+            assert!(text.starts_with(&format!("{word} {{\"")) && PeerQuery::parse(&text).is_some(), "{text}");
+        }
+        for text in ["", "why", "now ", "year", "list [", "unknown {}"] {
+            assert!(PeerQuery::parse(text).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn empty_response_differs_from_a_missing_or_malformed_response() {
+        let decode = |text: Option<&str>| decode_response::<u8>(text.map(Into::into));
+        assert_eq!((decode(Some("7")), decode(Some(""))), (Ok(7), Err(PeerQueryError::Declined)));
+        assert_eq!([decode(None), decode(Some("x"))], [Err(PeerQueryError::NoResponse); 2]);
+    }
+}

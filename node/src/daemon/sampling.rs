@@ -1,0 +1,37 @@
+//! Samples the running node every two seconds, for the statistics and for the live updates of the web UI.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use super::Components;
+use crate::fault::{Cause, Fault};
+use crate::server::api::{self, WebApiBackend};
+
+/// The interval at which the traffic counters are sampled, which is also the update interval of the web UI.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Updates the statistics, the web UI and the list of recent errors until the node stops.
+pub(super) async fn sample_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
+    let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
+    let mut index_losses = 0;
+    for sample_count in 1.. {
+        tokio::select! {
+            _ = tick.tick() => {}
+            _ = stopping.wait_for(|stop| *stop) => return,
+        }
+        components.statistics.sample();
+        if components.events.connected_browser_count() > 0 {
+            components.refresh_peer_status_reports().await;
+            components.events.broadcast(|| api::live_update_json(&*components));
+        }
+        let losses = components.proxy.components().store.index_replacement_count();
+        if std::mem::replace(&mut index_losses, losses) != losses {
+            let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
+            let fault = Fault::new(Cause::Disk { detail });
+            components.telemetry.count_and_record_failure(components.clock.now(), "index.redb", &fault);
+        }
+        components.statistics.exchange_and_save_if_due(sample_count).await;
+    }
+}

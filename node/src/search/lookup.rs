@@ -1,0 +1,107 @@
+//! Implements `imirror lookup`, which reports the cache state of one URL.
+
+use super::FileSearch;
+use crate::content::{KeyHash, Url};
+use crate::family::package_name_with_arch;
+use crate::fault::Fault;
+use crate::store::CacheEntry;
+use crate::telemetry::redaction::RedactSecrets;
+use crate::telemetry::status::{self, StoredObject, UrlLookupResult};
+
+impl FileSearch {
+    /// Reports which nodes have cached `url`, and how the next request for it would be served.
+    ///
+    /// # Errors
+    /// Fails if `url` is not the URL of an upstream file.
+    pub(crate) async fn look_up_url(&self, url: &str) -> Result<UrlLookupResult, Fault> {
+        let url = self.upstream_url_from_user_input(url).await?;
+        let resolved = self.components().options.repos.resolve(&url);
+        let (classified, entry, next_action) = self.proxy.explain_cache_decision(&resolved.key).await;
+        let in_memory = |entry: &CacheEntry| {
+            self.components().store.lookup_open_object(&entry.key).is_some_and(|hot| hot.blob.is_held_in_memory())
+        };
+        let stored = entry.map(|entry| StoredObject {
+            object: entry.object.to_string(),
+            bytes: entry.size,
+            stored_at: entry.stored_at,
+            confirmed_at: entry.revalidated_at(),
+            in_memory: in_memory(&entry),
+            digest: entry.digest.as_ref().map(ToString::to_string),
+        });
+        let listed = self.checksum_from_metadata(&resolved.key, stored.as_ref());
+        let name = package_name_with_arch(&resolved.key);
+        let popularity = name.and_then(|name| self.components().site.package_request_count(&name));
+        let nodes = self.names_of_peers_with_file(&resolved.key);
+        let next_action = match (&stored, nodes.first()) {
+            (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
+            _ => next_action.into(),
+        };
+        let download = self
+            .components()
+            .downloads
+            .status(self.components().clock.now())
+            .into_iter()
+            .find(|download| download.url == resolved.key.as_str());
+        Ok(UrlLookupResult {
+            url: url.to_string(),
+            key: resolved.key.to_string(),
+            class: crate::telemetry::RequestedContentKind::from(classified.class).label().into(),
+            stored,
+            copies_elsewhere: self.count_peers_with_file(&resolved.key),
+            nodes,
+            download,
+            would: next_action,
+            sources: resolved.sources.iter().map(ToString::to_string).collect(),
+            said: listed,
+            popularity,
+        }
+        .hidden())
+    }
+
+    /// Returns how many peers have the file, looking it up both by URL and by its expected digest.
+    fn count_peers_with_file(&self, url: &Url) -> u64 {
+        self.cache_keys_for_url(url)
+            .map(|key| self.components().site.copies_on_other_nodes(&key) as u64)
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// Returns the names of the peers that have cached the file at `url`, in the order in which this node would try
+    /// them.
+    fn names_of_peers_with_file(&self, url: &Url) -> Vec<String> {
+        let plans = self
+            .cache_keys_for_url(url)
+            .map(|key| self.components().site.peers_to_fetch_from(&key).into_all_sources().collect::<Vec<_>>());
+        let sources = plans.max_by_key(Vec::len).unwrap_or_default();
+        sources.into_iter().map(|source| self.components().site.node_display_name(source.peer)).collect()
+    }
+
+    fn cache_keys_for_url(&self, url: &Url) -> impl Iterator<Item = KeyHash> {
+        let checksum =
+            self.components().options.generations.metadata_about_file(url).and_then(|listed| listed.checksum);
+        let keys = [Some(url.key_hash()), checksum.and_then(|checksum| checksum.digest.content_cache_key())];
+        keys.into_iter().flatten()
+    }
+
+    /// Returns the expected checksum of a URL according to repository metadata, and whether the cached object matches
+    /// it.
+    fn checksum_from_metadata(
+        &self,
+        url: &Url,
+        stored: Option<&StoredObject>,
+    ) -> Option<status::ChecksumInRepositoryMetadata> {
+        let Some(listed) = self.components().options.generations.metadata_about_file(url) else {
+            let generation = "superseded".into();
+            let superseded =
+                status::ChecksumInRepositoryMetadata { root: String::new(), generation, digest: None, verified: None };
+            return self.components().options.generations.is_package_superseded(url).then_some(superseded);
+        };
+        let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
+        Some(status::ChecksumInRepositoryMetadata {
+            root: listed.top_level.to_string(),
+            generation: if listed.is_current { "current" } else { "earlier" }.into(),
+            verified: stored.filter(|_| digest.is_some()).map(|stored| stored.digest == digest),
+            digest,
+        })
+    }
+}

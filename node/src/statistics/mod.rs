@@ -1,0 +1,188 @@
+//! The statistics of the whole site: this node's traffic history, the list of all known nodes, and the reports of the
+//! peers. This module exchanges them with the peers, and saves them in the state directory.
+
+mod host_names;
+mod recorder;
+mod records;
+mod reports;
+mod site_status;
+mod state_file;
+mod usage;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use imirror_protocol::NodeId;
+use tokio::task::JoinError;
+
+use crate::cluster::queries::{RosterAndStatisticsMessage, StatusReportResponse};
+use crate::cluster::site::Site;
+use crate::os::clock::Clock;
+use crate::os::tasks;
+use crate::telemetry::Telemetry;
+use crate::telemetry::history::TotalsByNode;
+use crate::telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart};
+pub(crate) use host_names::ClientHostNames;
+use recorder::TrafficRecorder;
+use records::{ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
+use reports::{PEER_STATUS_REPORT_TIMEOUT, PeerStatusReports};
+pub(crate) use site_status::member_name;
+
+/// The number of traffic samples after which the traffic history is saved even if there was no traffic. The saved
+/// samples let the chart distinguish an idle node from a stopped node.
+const SAMPLES_BETWEEN_IDLE_SAVES: u32 = 150;
+
+/// The number of traffic samples after which this node next exchanges its traffic totals, its statistics and its list
+/// of known nodes with peers.
+const SAMPLES_BETWEEN_STATISTICS_EXCHANGES: u32 = 30;
+
+/// The number of randomly chosen peers whose statistics this node copies in each periodic exchange. The copies keep a
+/// peer's traffic in the charts while that peer is down, except for any traffic after the last copy.
+const PEERS_PER_STATISTICS_EXCHANGE: usize = 8;
+
+/// The statistics of all nodes of the site, as far as this node knows them.
+pub(crate) struct SiteStatistics {
+    /// The name of this node.
+    name: String,
+    state_dir: PathBuf,
+    site: Site,
+    telemetry: Arc<Telemetry>,
+    clock: Clock,
+    recorder: TrafficRecorder,
+    records: RosterAndPeerStatistics,
+    reports: PeerStatusReports,
+}
+
+/// Statistics that a peer has sent, in a query or in a response.
+enum PeerReport {
+    Status(NodeId, StatusReportResponse),
+    TrafficTotals(TotalsByNode),
+    RosterAndStatistics(Box<RosterAndStatisticsMessage>),
+}
+
+impl SiteStatistics {
+    /// Loads the statistics that an earlier run of the node `name` saved in `state_dir`. The statistics in a missing or
+    /// damaged file start again from zero.
+    pub(crate) async fn open(
+        name: String,
+        state_dir: &Path,
+        site: Site,
+        telemetry: Arc<Telemetry>,
+        clock: Clock,
+    ) -> Result<Self, JoinError> {
+        let (dir, site_id, own_id, now) =
+            (state_dir.to_owned(), site.site_id().to_string(), site.own_node_id().to_string(), clock.wall_time());
+        let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
+        let recorder = tasks::run_blocking("load the traffic history", open).await?;
+        let (state_dir, records, reports) = (state_dir.to_owned(), Default::default(), Default::default());
+        let statistics = Self { name, state_dir, site, telemetry, clock, recorder, records, reports };
+        statistics.restore_usage_statistics().await;
+        statistics.restore_roster_and_peer_statistics().await;
+        Ok(statistics)
+    }
+
+    /// Adds a sample of the traffic counters to the history, and updates the list of known nodes.
+    pub(crate) fn sample(&self) {
+        self.record_traffic_sample();
+        self.update_roster();
+    }
+
+    /// Adds `traffic` to the history as a sample, and returns this node's traffic totals.
+    pub(crate) fn own_totals_including(&self, traffic: &TrafficSinceStart) -> DailyAndAllTimeTraffic {
+        self.recorder.sample_and_get_totals(self.clock.wall_time(), traffic)
+    }
+
+    /// Exchanges statistics with peers and saves them, as far as either is due after `sample_count` periodic samples.
+    pub(crate) async fn exchange_and_save_if_due(&self, sample_count: u32) {
+        if sample_count.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) {
+            tokio::join!(
+                self.exchange_traffic_totals(1),
+                self.exchange_roster_and_statistics(PEERS_PER_STATISTICS_EXCHANGE, PEER_STATUS_REPORT_TIMEOUT, false)
+            );
+        }
+        let is_full_save_due = sample_count.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES);
+        self.save_roster_and_peer_statistics(is_full_save_due).await;
+        if is_full_save_due {
+            self.recorder.save().await;
+            self.save_usage_statistics().await;
+        } else {
+            self.recorder.save_if_changed().await;
+        }
+    }
+
+    /// Sends this node's final statistics to all peers, and saves everything except the traffic history. Call this
+    /// before the node leaves the site, and [`Self::save_traffic_history`] afterwards.
+    pub(crate) async fn share_and_save_before_leaving(&self) {
+        self.save_usage_statistics().await;
+        self.record_traffic_sample();
+        tokio::join!(
+            self.exchange_traffic_totals(usize::MAX),
+            self.exchange_roster_and_statistics(usize::MAX, ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, true)
+        );
+        self.save_roster_and_peer_statistics(true).await;
+    }
+
+    /// Saves this node's traffic history and the traffic totals of all nodes.
+    pub(crate) async fn save_traffic_history(&self) {
+        self.recorder.save().await;
+    }
+
+    fn record_traffic_sample(&self) {
+        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic_since_start());
+    }
+
+    /// Merges what a peer has reported into this node's statistics. All statistics from peers pass through here.
+    fn merge_peer_report(&self, report: PeerReport) {
+        let now = self.clock.wall_time();
+        let merge_totals_of = |node: NodeId, totals| {
+            self.recorder.merge_peer_totals(&TotalsByNode::from([(node.to_string(), totals)]), now)
+        };
+        match report {
+            PeerReport::TrafficTotals(totals) => self.recorder.merge_peer_totals(&totals, now),
+            PeerReport::Status(node, response) => {
+                self.recorder.merge_peer_totals(&response.counted, now);
+                // Peers that run older imirror versions leave `counted` empty, and report only their own totals.
+                merge_totals_of(node, response.report.history);
+                self.reports.insert(node, response);
+            }
+            PeerReport::RosterAndStatistics(message) => {
+                self.records.roster.lock().merge(message.roster, self.clock.now());
+                if let Some(update) = message.statistics.filter(|it| it.node != self.site.own_node_id()) {
+                    merge_totals_of(update.node, update.totals);
+                    self.update_statistics_copy(update, now);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::os::clock::Timestamp;
+    use crate::telemetry::history::TrafficTotals;
+
+    #[tokio::test]
+    async fn totals_that_a_peer_reports_by_two_routes_count_once_and_survive_a_restart() {
+        let (dir, site) = (tempfile::tempdir().unwrap(), Site::standalone());
+        let clock = Clock::manual(Timestamp(1_793_526_185_007));
+        let open =
+            || SiteStatistics::open("lab1".into(), dir.path(), site.clone(), Telemetry::new(None), clock.clone());
+        let site_hits = |statistics: &SiteStatistics| statistics.recorder.site_traffic_totals(clock.now()).total.hits;
+        let peer = NodeId([2; 16]);
+        let total = TrafficTotals { hits: 7, ..TrafficTotals::default() };
+        let totals = DailyAndAllTimeTraffic { total, ..DailyAndAllTimeTraffic::default() };
+
+        let statistics = open().await.unwrap();
+        statistics.respond_to_traffic_totals(TotalsByNode::from([(peer.to_string(), totals)]));
+        let mut status = StatusReportResponse::default();
+        status.report.history = totals;
+        statistics.merge_peer_report(PeerReport::Status(peer, status));
+        assert_eq!(site_hits(&statistics), 7);
+        assert!(statistics.reports.report_of(peer).is_some());
+
+        statistics.save_traffic_history().await;
+        drop(statistics);
+        assert_eq!(site_hits(&open().await.unwrap()), 7);
+    }
+}

@@ -1,0 +1,135 @@
+//! Builds the part of the status report that describes all nodes of the site.
+
+use imirror_protocol::{MemberStatus, NodeId};
+
+use super::SiteStatistics;
+use crate::store::StoreUsage;
+use crate::telemetry::status::{
+    ClientWithLastNode, DownNode, NodeOfOtherSite, NodeVersionAndNetwork, SiteMemberStatus, SiteStatus,
+    UpstreamServerTraffic,
+};
+
+/// Returns a node's name, or its ID if it has not announced a name yet.
+pub(crate) fn member_name(member: &MemberStatus) -> String {
+    if member.name.is_empty() { member.node.to_string() } else { member.name.clone() }
+}
+
+/// Returns the `ADDRESS:PORT` at which a member serves clients, or an empty string if it is unknown.
+pub(super) fn member_address_for_clients(member: &MemberStatus) -> String {
+    member.client_address.map_or_else(String::new, |address| address.to_string())
+}
+
+impl SiteStatistics {
+    /// Returns the details that `imirror nodes` shows for a peer or for this node: its imirror version, its zone (group of
+    /// nearby nodes), its weight (share of the zone's clients) and its link speeds.
+    pub(super) fn member_details(&self, node: NodeId) -> NodeVersionAndNetwork {
+        let details = self.site.node_details(node);
+        NodeVersionAndNetwork {
+            version: details.version,
+            zone: details.zone,
+            weight: Some(details.weight),
+            interface_rate: details.interface_speed.map(|megabits| u64::from(megabits) * 1_000_000 / 8),
+            upstream_rate: details.upstream_rate,
+            link_rate: details.link_rate,
+            is_parent: details.is_parent,
+        }
+    }
+
+    /// Builds the part of the status report that describes the whole cluster. This node is listed first, followed by its
+    /// peers in order of their IDs.
+    pub(crate) fn site_status(&self, usage: &StoreUsage, address: &str) -> SiteStatus {
+        self.update_roster();
+        let status = self.site.status();
+        let load = |load: u8| f64::from(load) / 255.0;
+        let own = SiteMemberStatus {
+            name: self.name.clone(),
+            id: self.site.own_node_id().to_string(),
+            address: address.to_owned(),
+            state: if status.head.draining { "draining" } else { "alive" }.into(),
+            objects: usage.objects,
+            bytes: usage.bytes,
+            load: load(status.head.load),
+            round_trip_ms: None,
+            details: self.member_details(self.site.own_node_id()),
+            today: None,
+            report: None,
+        };
+        let member = |member: &MemberStatus| {
+            let head = member.head;
+            let report = self.reports.report_of(member.node);
+            // There are two object counts for a peer, and both can be too high, so use the smaller one. `head.count` counts
+            // cache keys, and an object can have several keys. The peer's status report counts each object once, but can
+            // include objects that other nodes cannot request.
+            let reported =
+                report.as_ref().and_then(|report| report.cache.as_ref()).map_or(u64::MAX, |cache| cache.objects);
+            let state = match head {
+                _ if !member.connected => "suspect",
+                Some(head) if head.draining => "draining",
+                _ => "alive",
+            };
+            SiteMemberStatus {
+                name: member_name(member),
+                id: member.node.to_string(),
+                address: member_address_for_clients(member),
+                details: self.member_details(member.node),
+                today: None,
+                state: state.into(),
+                objects: head.map_or(0, |head| head.count).min(reported),
+                bytes: head.map_or(0, |head| head.bytes),
+                load: head.map_or(0.0, |head| load(head.load)),
+                round_trip_ms: self.site.round_trip_time_to(member.node).map(|time| time.as_secs_f64() * 1e3),
+                report,
+            }
+        };
+        let mut nodes: Vec<SiteMemberStatus> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
+        let (servers, clients_of_absent_nodes) = self.upstream_totals_and_saved_clients(&nodes);
+        // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the two
+        // reads, so the opposite order could make those statistics add up to more than the totals.
+        self.record_traffic_sample();
+        let history = self.recorder.site_traffic_totals(self.clock.wall_time());
+        let (down, gone) = {
+            let (roster, now) = (self.records.roster.lock(), self.clock.now());
+            (roster.down_nodes(now), roster.recently_missing_nodes(now))
+        };
+        let totals = self.recorder.traffic_totals_by_node();
+        let today_of = |id: &str| totals.get(id).filter(|it| it.is_for_day(history.midnight)).map(|it| it.today);
+        nodes.iter_mut().for_each(|node| node.today = today_of(&node.id));
+        let with_traffic =
+            |(_, node): (NodeId, DownNode)| DownNode { today: today_of(&node.id).unwrap_or_default(), ..node };
+        let neighbours =
+            self.site.nodes_of_other_sites().into_iter().map(|it| NodeOfOtherSite { site: it.site, name: it.name });
+        SiteStatus {
+            id: self.site.site_id().to_string(),
+            nodes,
+            history,
+            neighbours: neighbours.collect(),
+            gone,
+            down: down.into_iter().map(with_traffic).collect(),
+            servers,
+            clients_of_absent_nodes,
+        }
+    }
+
+    /// Returns two lists. The first is the traffic by upstream server, summed over all nodes. The second has the clients of
+    /// the peers that have no current status report in `nodes`, such as peers that are down, taken from this node's saved
+    /// copy of their statistics.
+    fn upstream_totals_and_saved_clients(
+        &self,
+        nodes: &[SiteMemberStatus],
+    ) -> (Vec<UpstreamServerTraffic>, Vec<ClientWithLastNode>) {
+        let own_servers = self.telemetry.all_time_server_totals();
+        let (roster, copies) = (self.records.roster.lock(), self.records.statistics.lock());
+        let servers =
+            UpstreamServerTraffic::sum_by_name(own_servers.iter().chain(copies.values().flat_map(|it| &it.servers)));
+        let has_report = |id: String| nodes.iter().any(|node| node.id == id && node.report.is_some());
+        let absent = copies.iter().filter(|(node, _)| !has_report(node.to_string()));
+        let clients = absent.flat_map(|(node, statistics)| {
+            let node = roster.name_of(*node);
+            statistics
+                .clients
+                .iter()
+                .map(move |client| ClientWithLastNode { client: client.clone(), node: node.clone() })
+        });
+        (servers, clients.collect())
+    }
+}
