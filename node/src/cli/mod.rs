@@ -35,7 +35,7 @@ use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, OutputForm
 use crate::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
 use crate::daemon;
 use crate::os::clock::Clock;
-use crate::server::api::percent_encode;
+use crate::server::queries::percent_encode;
 use crate::telemetry::status::{
     CacheVerificationProgress, DrainProgress, Health, PurgeSummary, Status, UrlLookupResult,
 };

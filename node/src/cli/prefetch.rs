@@ -12,7 +12,7 @@ use clap::Subcommand;
 use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
 use super::{OutputFormat, print_text_or_json, request_node_api};
-use crate::server::api::percent_encode;
+use crate::server::queries::percent_encode;
 use crate::telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
 
 #[derive(Debug, Subcommand)]

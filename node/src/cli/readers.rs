@@ -11,8 +11,8 @@ use clap::{Args, Subcommand};
 use super::{OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_node_api, screen, tables};
 use crate::config::public_socket_path;
 use crate::os::clock::Clock;
-use crate::server::api::percent_encode;
 use crate::server::queries::file_list_query_string;
+use crate::server::queries::percent_encode;
 use crate::telemetry::status::{
     ClientsCommandOutput, FileListQuery, FileListing, FileSortOrder, RemovedNode, Status, WhyCommandResult,
 };

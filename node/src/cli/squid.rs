@@ -19,7 +19,7 @@ use super::{OutputFormat, UsageError};
 use crate::config::{ClientAddressForwarding, Config, units};
 use crate::content::Url;
 use crate::os::clock::{Clock, Timestamp};
-use crate::server::api::percent_encode;
+use crate::server::queries::percent_encode;
 use crate::squid::lines::{self, HelperResponse, LineSplitter, ParsedHelperRequest, SplitLine};
 use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
 use crate::squid::snippet::{NodeRoleInSquid, RequestMatchMode, Snippet, SnippetOptions, generate_snippet};

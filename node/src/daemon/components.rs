@@ -45,7 +45,7 @@ pub(super) struct Components {
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) repos: Arc<KnownRepositories>,
     pub(super) generations: Arc<MetadataGenerations>,
-    pub(super) metalinks: Arc<MirrorListRefresher>,
+    pub(super) mirror_lists: Arc<MirrorListRefresher>,
     pub(super) countme: CountmeReporter,
     pub(super) proxy: Proxy,
     pub(super) identity: Identity,
@@ -100,7 +100,7 @@ impl Components {
             ListenAddress { port: config.listen.port(), addresses: net::primary_own_address().into_iter().collect() };
         let upstreams = UpstreamClient::new(&config.upstream, listen_address, clock.clone());
         let repos = Arc::new(KnownRepositories::new(&config.repos)?);
-        let metalinks = MirrorListRefresher::new(
+        let mirror_lists = MirrorListRefresher::new(
             repos.clone(),
             upstreams.clone(),
             config.state_dir.join("metalinks"),
@@ -143,7 +143,7 @@ impl Components {
             telemetry,
             repos,
             generations,
-            metalinks,
+            mirror_lists,
             countme,
             proxy,
             identity,

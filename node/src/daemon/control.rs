@@ -25,6 +25,13 @@ use crate::server::api::{self, RequestSender};
 /// users from using up the node's file descriptors.
 const CONNECTIONS_PER_SOCKET_MAX: usize = 128;
 
+/// Which of the two Unix sockets a listener is.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SocketKind {
+    Control,
+    Public,
+}
+
 pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).with_context(|| {
@@ -72,7 +79,7 @@ pub(super) fn bind_public_socket(components: &Components) -> Option<UnixListener
 
 pub(super) async fn serve(
     listener: UnixListener,
-    request_sender: RequestSender<'static>,
+    kind: SocketKind,
     components: Arc<Components>,
     mut stopping: watch::Receiver<bool>,
 ) {
@@ -97,7 +104,11 @@ pub(super) async fn serve(
                 let components = components.clone();
                 async move {
                     let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
-                    let response = api::serve_page_or_api(&*components, request.method(), path, request_sender).await;
+                    let sender = match kind {
+                        SocketKind::Control => RequestSender::Operator(&*components),
+                        SocketKind::Public => RequestSender::LocalUser,
+                    };
+                    let response = api::serve_page_or_api(&*components, request.method(), path, sender).await;
                     Ok::<_, std::convert::Infallible>(response.map(Full::new))
                 }
             });

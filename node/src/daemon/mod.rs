@@ -22,12 +22,12 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::config::Config;
 use crate::os::{net, tasks};
-use crate::server::api::RequestSender;
 use crate::server::client::{CONNECT_TUNNELS_MAX, ClientService};
 use crate::server::front::CentralProxyFrontEnd;
 use crate::server::redirected::HostIsNodeCache;
 use crate::squid::responder;
 use components::Components;
+use control::SocketKind;
 use peers::ClusterCallbacks;
 
 /// The grace period for responses that are in progress when the node is told to stop.
@@ -60,7 +60,9 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         repos: components.repos.clone(),
         clients: components.config.clients.clone(),
         telemetry: components.telemetry.clone(),
-        operations: components.clone(),
+        queries: components.clone(),
+        mirror_lists: components.mirror_lists.clone(),
+        countme: components.countme.clone(),
         name: components.config.name.clone(),
         clock: components.clock.clone(),
         hosts: HostIsNodeCache::default(),
@@ -69,20 +71,14 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     });
     let front = front.zip(CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));
-    let (metalinks, clients_stopping) = (components.metalinks.clone(), stopping.clone());
+    let (mirror_lists, clients_stopping) = (components.mirror_lists.clone(), stopping.clone());
     let clients = tasks::spawn("accept clients", async move {
-        metalinks.start().await;
+        mirror_lists.start().await;
         tokio::join!(client_service.serve(listener, clients_stopping), OptionFuture::from(front));
     });
-    tasks::spawn(
-        "control socket",
-        control::serve(socket, RequestSender::Operator, components.clone(), stopping.clone()),
-    );
+    tasks::spawn("control socket", control::serve(socket, SocketKind::Control, components.clone(), stopping.clone()));
     if let Some(socket) = control::bind_public_socket(&components) {
-        tasks::spawn(
-            "public socket",
-            control::serve(socket, RequestSender::LocalUser, components.clone(), stopping.clone()),
-        );
+        tasks::spawn("public socket", control::serve(socket, SocketKind::Public, components.clone(), stopping.clone()));
     }
     if let Some((address, socket)) = icp {
         tracing::info!("listening for ICP queries on {address}");
@@ -215,7 +211,7 @@ impl Signals {
                     if let Some(log) = components.telemetry.access_log() {
                         log.reopen();
                     }
-                    components.metalinks.trigger_refresh_of_all_lists();
+                    components.mirror_lists.trigger_refresh_of_all_lists();
                 }
             }
         }

@@ -1,12 +1,8 @@
 //! Implements the queries and commands that the command line and the web UI send to the running node.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::net::IpAddr;
 
 use futures_util::future::BoxFuture;
-use http::HeaderValue;
-use imirror_protocol::{NodeId, NodeNetworkInfo};
 
 use super::Components;
 use crate::cluster::site_keys::SiteSigningKeys;
@@ -14,11 +10,8 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::repository::KnownRepository;
-use crate::repository::metalink::RepomdVersion;
-use crate::server::api::WebApiBackend;
+use crate::server::backend::{NodeQueries, OperatorCommands};
 use crate::server::events::EventBroadcaster;
-use crate::server::lists::{NodeListCandidate, NodeListCandidates};
 use crate::squid::store_id;
 use crate::store::VerifyReport;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
@@ -36,7 +29,7 @@ const CLIENTS_IN_ALLOW_HINT_MAX: usize = 8;
 /// The maximum number of popular packages that the status response lists.
 const POPULAR_PACKAGES_SHOWN_MAX: usize = 20;
 
-impl WebApiBackend for Components {
+impl NodeQueries for Components {
     fn status(&self) -> Status {
         let usage = self.proxy.components().store.usage();
         let shares = self.proxy.components().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
@@ -158,58 +151,8 @@ impl WebApiBackend for Components {
         &self.events
     }
 
-    fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>> {
-        self.node_addresses_for_clients(self.site.nodes_for_mirror_list(client))
-    }
-
-    fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>> {
-        self.node_addresses_for_clients(self.site.nodes_for_new_client(client))
-    }
-
-    fn site_nodes(&self) -> NodeListCandidates {
-        // List the address at which this node reaches the peer before the addresses that the peer announces. A peer
-        // behind NAT does not know its external address, so it cannot announce it.
-        let reached_at: HashMap<NodeId, Option<SocketAddr>> = self.site.nodes_for_mirror_list(0).into_iter().collect();
-        let site_node = |details: NodeNetworkInfo| NodeListCandidate {
-            id: details.node.to_string(),
-            name: self.site.node_display_name(details.node),
-            addresses: reached_at
-                .get(&details.node)
-                .into_iter()
-                .flatten()
-                .copied()
-                .chain(details.client_addresses)
-                .collect(),
-            zone: details.zone,
-            weight: details.weight,
-            signs: details.version.is_some(),
-        };
-        let nodes = self.site.nodes_accepting_clients().into_iter().map(site_node).collect();
-        NodeListCandidates { own_id: self.site.own_node_id().to_string(), nodes }
-    }
-
     fn site_keys(&self) -> &SiteSigningKeys {
         &self.site_keys
-    }
-
-    fn is_reachable<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool> {
-        Box::pin(self.proxy.components().upstreams.is_reachable(url))
-    }
-
-    fn load_mirror_list_repository<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<KnownRepository>, Fault>> {
-        Box::pin(self.metalinks.repository_for_mirror_list(list))
-    }
-
-    fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<KnownRepository>) -> BoxFuture<'a, ()> {
-        Box::pin(self.metalinks.refresh_if_stale(repo))
-    }
-
-    fn metalink_version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>> {
-        Box::pin(self.proxy.snapshots.digest_and_size_for_metalink(key))
-    }
-
-    fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
-        self.countme.send_weekly_countme(list, client, agent);
     }
 
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
@@ -224,10 +167,6 @@ impl WebApiBackend for Components {
         Box::pin(self.search.list_site_files(query))
     }
 
-    fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
-        Box::pin(self.statistics.remove_from_roster(node))
-    }
-
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
         let name = |url: String| {
             let url = Url::parse(&url).ok()?;
@@ -235,6 +174,12 @@ impl WebApiBackend for Components {
             store_id::store_id(&self.repos, &self.generations, &url)
         };
         urls.into_iter().map(name).collect()
+    }
+}
+
+impl OperatorCommands for Components {
+    fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
+        Box::pin(self.statistics.remove_from_roster(node))
     }
 
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {
@@ -328,16 +273,5 @@ impl Components {
         self.telemetry.has_served_from_upstream_server(name)
             || configured.into_iter().any(|mirror| mirror.host() == name)
             || self.generations.repository_statuses().iter().any(|(base, _)| base.host() == name)
-    }
-
-    /// Returns the address at which each of `nodes` serves clients, with `None` for this node. Peers that do not serve
-    /// clients are omitted.
-    fn node_addresses_for_clients(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
-        let own = self.site.own_node_id();
-        let list_entry = |(node, address): (_, Option<SocketAddr>)| match node == own {
-            true => Some(None),
-            false => address.map(Some),
-        };
-        nodes.into_iter().filter_map(list_entry).collect()
     }
 }

@@ -19,7 +19,7 @@ use crate::family::ContentClass;
 use crate::os::load::CpuLoad;
 use crate::proxy::Proxy;
 use crate::repository::MetadataGenerations;
-use crate::server::api::WebApiBackend;
+use crate::server::backend::NodeQueries;
 use crate::server::peer::{PeerTransferService, TransferLimits};
 use crate::store::{CacheEntry, ReplicationStatus, StoreObserver};
 use crate::telemetry::status::PeerStatusReport;

@@ -46,6 +46,8 @@ struct FirstAndLastCountedWeek {
 
 type CountedClients = BTreeMap<(IpAddr, KeyHash), FirstAndLastCountedWeek>;
 
+/// Sends the `countme` requests, and remembers which clients were counted in which week. Cheap to clone.
+#[derive(Clone)]
 pub struct CountmeReporter {
     upstreams: UpstreamClient,
     clock: Clock,

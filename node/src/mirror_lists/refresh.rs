@@ -57,6 +57,7 @@ const FIRST_LIST_FETCH_RETRY_DELAY: Duration = Duration::from_secs(5);
 const LIST_URL_LINE_PREFIX: &str = "#list ";
 const REPOMD_LINE_PREFIX: &str = "#root ";
 
+/// Keeps the mirrors of all repositories that have a mirror list up to date.
 pub struct MirrorListRefresher {
     repos: Arc<KnownRepositories>,
     upstreams: UpstreamClient,

@@ -31,11 +31,9 @@ pub enum ParsedTarget {
     ByDigest(Url),
     /// `CONNECT host:port`.
     Tunnel { host: String, port: u16 },
-    /// One of the node's own pages, with its path.
-    Own(String),
-    /// One of the node's own pages, requested under an unrecognised host name. To prevent DNS rebinding, such a page is
-    /// shown only at the node's own address.
-    Foreign(String),
+    /// One of the node's own endpoints, with its path and query. `is_own_host` is false if the `Host` header names
+    /// neither an IP address nor this node, which may be an attempt at DNS rebinding.
+    Own { path: String, is_own_host: bool },
     /// `OPTIONS *`: the node itself.
     Server,
 }
@@ -77,8 +75,8 @@ pub fn parse_target(
         return target;
     }
     if first.is_empty() && !rest.starts_with('/') || first == "-" {
-        let own = is_machine_endpoint(path) || host.is_none_or(|host| is_ip_or_own_hostname(host, &is_own_name));
-        return Ok(if own { ParsedTarget::Own(path.to_owned()) } else { ParsedTarget::Foreign(path.to_owned()) });
+        let is_own_host = host.is_none_or(|host| is_ip_or_own_hostname(host, &is_own_name));
+        return Ok(ParsedTarget::Own { path: path.to_owned(), is_own_host });
     }
     if host.is_some_and(|host| Url::from_parts(false, host, "/").is_err()) {
         return Err(Fault::bad_request("the Host header is malformed"));
@@ -203,17 +201,6 @@ fn parse_connect_target(uri: &Uri) -> Result<ParsedTarget, Fault> {
     Ok(ParsedTarget::Tunnel { host: url.host().to_owned(), port })
 }
 
-/// Returns whether a page is meant for programs such as clients, load balancers and Prometheus. All other pages under
-/// `/-/` show details of the cluster and must be protected against DNS rebinding.
-fn is_machine_endpoint(path: &str) -> bool {
-    const MACHINE_ENDPOINT_PATHS: [&str; 7] =
-        ["/-/nodes", "/-/health", "/-/metrics", "/-/clients", "/-/proxy.pac", "/-/setup", "/-/setup.sh"];
-    const MACHINE_ENDPOINT_PREFIXES: [&str; 5] =
-        ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
-    let path = path.split('?').next().unwrap_or_default();
-    MACHINE_ENDPOINT_PATHS.contains(&path) || MACHINE_ENDPOINT_PREFIXES.iter().any(|dir| path.starts_with(dir))
-}
-
 fn is_ip_or_own_hostname(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
     match Url::from_parts(false, host, "/") {
         Ok(url) => url.host().parse::<IpAddr>().is_ok() || is_own_name(url.host()),
@@ -277,7 +264,7 @@ mod tests {
     #[test]
     fn every_supported_target_form_is_parsed() {
         let resource = |url: &str| Ok(ParsedTarget::Resource(Url::parse(url).unwrap()));
-        let own = |path: &str| Ok(ParsedTarget::Own(path.to_owned()));
+        let own = |path: &str| Ok(ParsedTarget::Own { path: path.to_owned(), is_own_host: true });
         let list = |url: &str, rest: &str| {
             Ok(ParsedTarget::MirrorList { list: Url::parse(url).unwrap(), rest: rest.to_owned() })
         };
@@ -335,14 +322,9 @@ mod tests {
     }
 
     #[test]
-    fn unknown_host_header_reaches_only_machine_endpoints() {
-        let by_name = |path: &str| parse("GET", path, &["lab1.example.org:3142"]);
-        for path in ["/-/health", "/-/metrics?x", "/-/clients", "/-/proxy.pac", "/-/mirrors/example.org/debian.txt"] {
-            assert_eq!(by_name(path), Ok(ParsedTarget::Own(path.to_owned())));
-        }
-        for path in ["/", "/-/", "/-/api/status", "/-/api/events", "/-/healthy", "/-/assets"] {
-            assert_eq!(by_name(path), Ok(ParsedTarget::Foreign(path.to_owned())));
-        }
+    fn own_path_under_an_unknown_host_name_is_marked() {
+        let expected = ParsedTarget::Own { path: "/-/metrics?x".into(), is_own_host: false };
+        assert_eq!(parse("GET", "/-/metrics?x", &["lab1.example.org:3142"]), Ok(expected));
     }
 
     #[test]

@@ -1,120 +1,25 @@
-//! Serves the node's web UI and API under `/-/`. The same routes are served on the control socket, the Unix socket that
-//! `imirror` subcommands use. Only that socket offers the administrative routes.
-
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+//! Serves the pages of the web UI and the HTTP API, to network clients and on the two Unix sockets that `imirror`
+//! subcommands use. `endpoint.rs` decides who can use each endpoint.
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use http::header::{
-    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
-};
-use http::{HeaderValue, Method, Response, StatusCode};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use http::{Method, Response, StatusCode};
 
-use super::events::EventBroadcaster;
-use super::lists::NodeListCandidates;
+use super::backend::{NodeQueries, OperatorCommands};
+use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
 use super::page::{self, AutoUpdatingPage, SiteSnapshot};
-use super::queries::{form_parameter, parse_file_list_query};
+use super::queries::{form_parameter, parse_file_list_query, percent_decode};
+use super::response::{html_response, json_or_error_response, json_response, text_response};
 use super::{binary, setup};
-use crate::cluster::site_keys::SiteSigningKeys;
-use crate::content::Url;
 use crate::fault::Fault;
-use crate::os::clock::Timestamp;
-use crate::repository::KnownRepository;
-use crate::repository::metalink::RepomdVersion;
-use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
-use crate::telemetry::status::{
-    CacheVerificationProgress, DrainProgress, FileListQuery, FileListing, Health, ImportProgress,
-    PrefetchPackageStatus, PurgeSummary, RemovedNode, Status, UrlLookupResult, WhyCommandResult,
-};
-use imirror_common::site_key::SiteKey;
+use crate::telemetry::history::ChartTimeSpan;
+use crate::telemetry::status::{FileListing, Health, WhyCommandResult};
 
-/// The queries and administrative actions that the web UI and the HTTP API can invoke on the running node.
-pub trait WebApiBackend: Send + Sync {
-    fn status(&self) -> Status;
-    fn health(&self) -> Health;
-    fn metrics(&self) -> String;
-    fn now(&self) -> Timestamp;
-    /// Requests a current status report from each of the other nodes. Takes at most a fraction of a second.
-    fn refresh_peer_status_reports(&self) -> BoxFuture<'_, ()>;
-    /// Returns the site's traffic rates over a time span that ends now.
-    fn series(&self, span: ChartTimeSpan) -> BoxFuture<'_, TrafficRateSeries>;
-    /// Returns the latest data points for the chart of the last hour's traffic.
-    fn latest_traffic_rates(&self) -> TrafficRateSeries;
-    /// Returns the site's traffic in each hour of the last month, newest first.
-    fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)>;
-    /// Returns the event broadcaster for the web UI.
-    fn events(&self) -> &EventBroadcaster;
-    /// Returns the client-facing addresses of the running nodes, least loaded first. `None` means this node. `client`
-    /// is a hash of the client's address, and varies the order of nodes with similar loads.
-    fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>>;
-    /// Returns the client-facing addresses of the running nodes, in the order in which the setup script should
-    /// configure them on this client. For a given `client`, which is a hash of the client's address, the order stays
-    /// the same until the site's membership changes. Clients are spread evenly over the nodes.
-    fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>>;
-    /// Returns the nodes that clients may use, for the signed node list.
-    fn site_nodes(&self) -> NodeListCandidates;
-    /// Returns the keys that sign the node list.
-    fn site_keys(&self) -> &SiteSigningKeys;
-    /// Returns the site's public key. Clients save this key and verify the signed node list with it.
-    fn site_key(&self) -> SiteKey {
-        self.site_keys().current.public_key()
-    }
-    /// Returns whether this node can reach the URL's host.
-    fn is_reachable<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool>;
-    /// Returns the repository whose mirrors are named in the metalink or mirror list at the URL `list`. Downloads that
-    /// list if necessary and possible.
-    fn load_mirror_list_repository<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<KnownRepository>, Fault>>;
-    /// Downloads a repository's upstream metalink or mirror list again if the node's copy is outdated. Returns after a
-    /// short time even if the update has not finished.
-    fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<KnownRepository>) -> BoxFuture<'a, ()>;
-    /// Returns the checksums, size and timestamp of the file that clients currently receive for `key`, for use in a
-    /// metalink. Returns `None` if they cannot be determined quickly.
-    fn metalink_version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>>;
-    /// Sends dnf's weekly `countme` request, with which distributions count their users, to the mirror list server. The
-    /// node sends it on behalf of a client that has requested `repomd.xml`.
-    fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>);
-    fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>>;
-    /// Finds the files that match a package name, file name or URL, and reports how they were served.
-    fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>>;
-    /// Lists the repository content that the nodes of the site have cached.
-    fn list_files(&self, query: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>>;
-    /// Removes the node with this name, address or ID from the site's list of nodes. `None` stands for this node.
-    fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>>;
-    /// Returns the Squid store ID for each URL, or `None` where Squid should use the URL itself.
-    fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
-    /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
-    fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
-    /// Starts verifying all cached objects, unless a verification is already running. Returns the progress.
-    fn start_cache_verification(&self) -> CacheVerificationProgress;
-    /// Returns the progress of `imirror verify`, which checks all cached files, or `None` if no such check was started.
-    fn verify_progress(&self) -> Option<CacheVerificationProgress>;
-    /// Makes the prefetcher check the repository metadata and download the selected packages now. Returns the number of
-    /// this run. The run has finished when `rounds` in the prefetcher's status reaches that number.
-    fn trigger_prefetch(&self) -> u64;
-    /// Returns the packages that are selected for downloading before clients request them, most important first.
-    fn prefetches(&self) -> Vec<PrefetchPackageStatus>;
-    /// Starts importing packages from a local directory, unless an import is already running. Returns the progress.
-    fn begin_import(&self, dir: String) -> ImportProgress;
-    /// Returns the progress of importing local package files into the cache, or `None` if no import was started.
-    fn import_progress(&self) -> Option<ImportProgress>;
-    /// Starts copying the objects that only this node has to its peers, unless a drain is already running. Returns the
-    /// progress.
-    fn begin_drain(&self) -> DrainProgress;
-    /// Returns the progress of the drain, or `None` if the node is not draining.
-    fn drain_progress(&self) -> Option<DrainProgress>;
-    /// Cancels a drain that is in progress.
-    fn cancel_drain(&self);
-}
-
-/// Who sent a request for a page or an API endpoint. The sender determines which endpoints are allowed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Who sent a request for a page or an API endpoint.
+#[derive(Clone, Copy)]
 pub enum RequestSender<'a> {
-    /// An administrator who is connected through the node's privileged Unix socket, the control socket. Only these
-    /// requests can make changes.
-    Operator,
+    /// An administrator who is connected through the node's privileged Unix socket, the control socket.
+    Operator(&'a dyn OperatorCommands),
     /// Any user of this machine, connected through the public Unix socket. Such a user can read only the information
     /// that the web UI shows.
     LocalUser,
@@ -122,37 +27,51 @@ pub enum RequestSender<'a> {
     Client(&'a str),
 }
 
-/// Serves a page or an API endpoint.
+/// Serves a request for a page or an API endpoint, if `sender` may make it. `target` is the path and the query string.
 pub async fn serve_page_or_api(
-    backend: &dyn WebApiBackend,
+    backend: &dyn NodeQueries,
     method: &Method,
-    path: &str,
+    target: &str,
     sender: RequestSender<'_>,
 ) -> Response<Bytes> {
-    let (path, query) = path.split_once('?').unwrap_or((path, ""));
-    let is_read = method == Method::GET || method == Method::HEAD;
-    let trusted = sender == RequestSender::Operator;
-    let is_local = trusted || sender == RequestSender::LocalUser;
-    if let Some(page) = AutoUpdatingPage::at_path(path) {
-        if !is_read {
-            return method_not_allowed("GET, HEAD", METHOD_NOT_ALLOWED_MESSAGE);
-        }
-        backend.refresh_peer_status_reports().await;
-        return html_response(with_site_snapshot(backend, |snapshot| page.render(snapshot)));
+    let caller = match sender {
+        RequestSender::Operator(_) => Caller::Operator,
+        RequestSender::LocalUser => Caller::LocalUser,
+        RequestSender::Client(_) => Caller::Network,
+    };
+    match EndpointTarget::parse(target).ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, caller)) {
+        Ok(target) => serve_authorised_request(backend, method, target, sender).await,
+        Err(refusal) => refusal.into_response(),
     }
-    match path {
-        "/-/clients" if is_read => {
+}
+
+/// Serves a request that has passed [`EndpointTarget::authorise`].
+pub(super) async fn serve_authorised_request(
+    backend: &dyn NodeQueries,
+    method: &Method,
+    target: EndpointTarget<'_>,
+    sender: RequestSender<'_>,
+) -> Response<Bytes> {
+    let query = target.query.unwrap_or_default();
+    match target.endpoint {
+        Endpoint::LivePage => {
+            let Some(page) = AutoUpdatingPage::at_path(target.path) else { return Refusal::NotFound.into_response() };
+            backend.refresh_peer_status_reports().await;
+            html_response(with_site_snapshot(backend, |snapshot| page.render(snapshot)))
+        }
+        Endpoint::SetupPage => {
             let status = backend.status();
             let address = match sender {
-                RequestSender::Operator | RequestSender::LocalUser => &status.node.address,
+                RequestSender::Operator(_) | RequestSender::LocalUser => &status.node.address,
                 RequestSender::Client(address) => address,
             };
-            let (binaries, site_key) = (binary::describe_served_binaries().await.ok(), backend.site_key().to_string());
+            let binaries = binary::describe_served_binaries().await.ok();
+            let site_key = backend.site_keys().current.public_key().to_string();
             let checked_command =
                 |address: &str| setup::command_with_checksum_check(address, binaries.as_ref(), &site_key);
             html_response(page::setup_page(&status, address, checked_command, backend.now()))
         }
-        "/-/why" if is_read => {
+        Endpoint::WhyPage => {
             let name = form_parameter(query, "name").unwrap_or_default();
             let explanation = match name.as_str() {
                 "" => Ok(WhyCommandResult::default()),
@@ -163,12 +82,12 @@ pub async fn serve_page_or_api(
             };
             html_response(page::render_why_page(&backend.status(), &name, &explanation, backend.now()))
         }
-        "/-/files" if is_read => {
+        Endpoint::FilesPage => {
             let (listing, query) = (list_files(backend, query).await, parse_file_list_query(query).unwrap_or_default());
             html_response(page::files_page(&backend.status(), &query, &listing, backend.now()))
         }
-        "/-/api/list" if is_read => json_or_error_response(list_files(backend, query).await),
-        "/-/api/history" if is_read => match query.strip_prefix("span=").and_then(ChartTimeSpan::from_name) {
+        Endpoint::FileList => json_or_error_response(list_files(backend, query).await),
+        Endpoint::History => match query.strip_prefix("span=").and_then(ChartTimeSpan::from_name) {
             Some(span) => json_response(&backend.series(span).await),
             None => text_response(
                 StatusCode::BAD_REQUEST,
@@ -176,80 +95,70 @@ pub async fn serve_page_or_api(
                 "Invalid time span. Use span=hour, days or month.\n",
             ),
         },
-        "/-/api/status" if is_read => {
+        Endpoint::Status => {
             backend.refresh_peer_status_reports().await;
             json_response(&backend.status())
         }
-        "/-/api/health" if is_read => json_response(&backend.health()),
-        "/-/metrics" if is_read => text_response(StatusCode::OK, "text/plain; version=0.0.4", backend.metrics()),
-        "/-/health" if is_read => health_response(&backend.health()),
-        "/-/api/program" if is_read && trusted => json_or_error_response(binary::describe_served_binaries().await),
-        "/-/api/lookup" if is_read && is_local => json_or_error_response(backend.lookup(percent_decode(query)).await),
-        "/-/api/why" if is_read && is_local => {
+        Endpoint::HealthReport => json_response(&backend.health()),
+        Endpoint::HealthCheck => health_response(&backend.health()),
+        Endpoint::Metrics => text_response(StatusCode::OK, "text/plain; version=0.0.4", backend.metrics()),
+        Endpoint::StoreIds => json_response(&backend.store_ids(query.split('&').map(percent_decode).collect())),
+        Endpoint::Lookup => json_or_error_response(backend.lookup(percent_decode(query)).await),
+        Endpoint::Why => {
             let explanation = backend.explain_how_files_were_served(percent_decode(query)).await;
-            json_or_error_response(if trusted {
-                explanation
-            } else {
-                explanation.map(WhyCommandResult::without_private_details)
+            json_or_error_response(match sender {
+                RequestSender::Operator(_) => explanation,
+                _ => explanation.map(WhyCommandResult::without_private_details),
             })
         }
-        "/-/api/remove-node" if method == Method::POST && trusted => {
-            let node = (query != "self").then(|| form_parameter(query, "node").unwrap_or_default());
-            json_or_error_response(backend.remove_node(node).await)
-        }
-        "/-/api/store-ids" if is_read => {
-            json_response(&backend.store_ids(query.split('&').map(percent_decode).collect()))
-        }
-        "/-/api/purge" if method == Method::POST && trusted => {
-            let (url, prefix) = query.strip_prefix("prefix=").map_or((query, false), |rest| (rest, true));
-            json_or_error_response(backend.purge(percent_decode(url), prefix).await)
-        }
-        "/-/api/verify" if method == Method::POST && trusted => json_response(&backend.start_cache_verification()),
-        "/-/api/verify" if is_read && trusted => match backend.verify_progress() {
-            Some(verify) => json_response(&verify),
-            None => text_response(StatusCode::NOT_FOUND, "text/plain", "No verification has been started.\n"),
+        endpoint => match sender {
+            RequestSender::Operator(commands) => run_operator_command(commands, endpoint, method, query).await,
+            _ => Refusal::NotFound.into_response(),
         },
-        "/-/api/prefetch" if method == Method::POST && trusted => json_response(&backend.trigger_prefetch()),
-        "/-/api/prefetch" if is_read && trusted => json_response(&backend.prefetches()),
-        "/-/api/import" if method == Method::POST && trusted => {
-            json_response(&backend.begin_import(percent_decode(query)))
-        }
-        "/-/api/import" if is_read && trusted => match backend.import_progress() {
-            Some(import) => json_response(&import),
-            None => text_response(StatusCode::NOT_FOUND, "text/plain", "No import has been started.\n"),
-        },
-        "/-/api/drain" if method == Method::POST && trusted => json_response(&backend.begin_drain()),
-        "/-/api/drain" if method == Method::DELETE && trusted => json_response(&backend.cancel_drain()),
-        "/-/api/drain" if is_read && trusted => match backend.drain_progress() {
-            Some(drain) => json_response(&drain),
-            None => text_response(StatusCode::NOT_FOUND, "text/plain", "The node is not being drained.\n"),
-        },
-        "/-/clients" | "/-/files" | "/-/api/list" | "/-/why" | "/-/api/status" | "/-/api/store-ids"
-        | "/-/api/history" | "/-/api/health" | "/-/metrics" | "/-/health" => {
-            method_not_allowed("GET, HEAD", METHOD_NOT_ALLOWED_MESSAGE)
-        }
-        _ => text_response(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n"),
     }
 }
 
-const METHOD_NOT_ALLOWED_MESSAGE: &str = "This page supports only GET and HEAD.\n";
+async fn run_operator_command(
+    commands: &dyn OperatorCommands,
+    endpoint: Endpoint,
+    method: &Method,
+    query: &str,
+) -> Response<Bytes> {
+    match (endpoint, method) {
+        (Endpoint::BinaryInfo, _) => json_or_error_response(binary::describe_served_binaries().await),
+        (Endpoint::RemoveNode, _) => {
+            let node = (query != "self").then(|| form_parameter(query, "node").unwrap_or_default());
+            json_or_error_response(commands.remove_node(node).await)
+        }
+        (Endpoint::Purge, _) => {
+            let (url, prefix) = query.strip_prefix("prefix=").map_or((query, false), |rest| (rest, true));
+            json_or_error_response(commands.purge(percent_decode(url), prefix).await)
+        }
+        (Endpoint::Verify, &Method::POST) => json_response(&commands.start_cache_verification()),
+        (Endpoint::Verify, _) => progress_response(commands.verify_progress(), "No verification has been started.\n"),
+        (Endpoint::Prefetch, &Method::POST) => json_response(&commands.trigger_prefetch()),
+        (Endpoint::Prefetch, _) => json_response(&commands.prefetches()),
+        (Endpoint::Import, &Method::POST) => json_response(&commands.begin_import(percent_decode(query))),
+        (Endpoint::Import, _) => progress_response(commands.import_progress(), "No import has been started.\n"),
+        (Endpoint::Drain, &Method::POST) => json_response(&commands.begin_drain()),
+        (Endpoint::Drain, &Method::DELETE) => json_response(&commands.cancel_drain()),
+        (Endpoint::Drain, _) => progress_response(commands.drain_progress(), "The node is not being drained.\n"),
+        _ => Refusal::NotFound.into_response(),
+    }
+}
 
-async fn list_files(backend: &dyn WebApiBackend, query: &str) -> Result<FileListing, Fault> {
+/// Returns the progress of a command as JSON, or a 404 response with `message` if the command has not been started.
+fn progress_response(progress: Option<impl serde::Serialize>, message: &'static str) -> Response<Bytes> {
+    progress.map_or_else(|| text_response(StatusCode::NOT_FOUND, "text/plain", message), |it| json_response(&it))
+}
+
+async fn list_files(backend: &dyn NodeQueries, query: &str) -> Result<FileListing, Fault> {
     backend.list_files(parse_file_list_query(query)?).await
 }
 
-/// The URL path of the server-sent events that update the web UI.
-pub(super) const EVENT_STREAM_URL_PATH: &str = "/-/api/events";
-
 /// Subscribes a browser to the web UI's live updates. Returns the HTTP response and, unless the request is rejected,
 /// the stream of server-sent events that forms its body.
-pub(super) fn subscribe_to_events(
-    backend: &dyn WebApiBackend,
-    method: &Method,
-) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
-    if method != Method::GET {
-        return (method_not_allowed("GET", "The event stream supports only GET.\n"), None);
-    }
+pub(super) fn subscribe_to_events(backend: &dyn NodeQueries) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
     match backend.events().subscribe(|| live_update_json(backend)) {
         Some(events) => (text_response(StatusCode::OK, "text/event-stream", ""), Some(events)),
         None => (
@@ -264,32 +173,15 @@ pub(super) fn subscribe_to_events(
 }
 
 /// Returns the JSON of a live update for the web UI, with the site's current state.
-pub fn live_update_json(backend: &dyn WebApiBackend) -> String {
+pub fn live_update_json(backend: &dyn NodeQueries) -> String {
     with_site_snapshot(backend, |snapshot| page::render_live_update_json(snapshot, &backend.latest_traffic_rates()))
 }
 
-fn with_site_snapshot(backend: &dyn WebApiBackend, render: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
+fn with_site_snapshot(backend: &dyn NodeQueries, render: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {
     // Read the hourly traffic before the status. The counters keep growing, so in the opposite order the hours could
     // add up to more than the totals in the status.
     let (hours, status, health) = (backend.hourly_traffic(), backend.status(), backend.health());
     render(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: backend.now() })
-}
-
-/// The characters to percent-encode in the query string of a request to the node's API: all except letters, digits and
-/// `-._/:`.
-const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'/').remove(b':');
-
-/// Percent-encodes text for the query string of a request to the node's API.
-pub fn percent_encode(text: &str) -> String {
-    utf8_percent_encode(text, QUERY_ENCODE_SET).to_string()
-}
-
-pub(super) fn percent_decode(text: &str) -> String {
-    percent_decode_str(text).decode_utf8_lossy().into_owned()
-}
-
-fn html_response(body: String) -> Response<Bytes> {
-    text_response(StatusCode::OK, "text/html; charset=utf-8", body)
 }
 
 fn health_response(health: &Health) -> Response<Bytes> {
@@ -301,58 +193,18 @@ fn health_response(health: &Health) -> Response<Bytes> {
     }
 }
 
-fn json_or_error_response<T: serde::Serialize>(result: Result<T, Fault>) -> Response<Bytes> {
-    match result {
-        Ok(value) => json_response(&value),
-        Err(fault) => text_response(fault.http_status(), "text/plain", format!("{fault}\n")),
-    }
-}
-
-fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
-    match serde_json::to_string(value) {
-        Ok(body) => text_response(StatusCode::OK, "application/json", body),
-        Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),
-    }
-}
-
-/// Builds a response with security headers. A page can load resources only from this node and cannot be framed.
-pub(super) fn text_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
-    let mut response = Response::new(body.into());
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    let policy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                  base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
-    response
-}
-
-/// Builds a 405 response that lists the allowed methods.
-pub(super) fn method_not_allowed(methods: &'static str, body: &'static str) -> Response<Bytes> {
-    let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", body);
-    response.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
-    response
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::cluster::site_keys::SiteSigningKeys;
+    use crate::os::clock::Timestamp;
+    use crate::server::events::EventBroadcaster;
     use crate::telemetry::Outcome;
-    use crate::telemetry::history::TrafficHistory;
-    use crate::telemetry::status::{FileStateAndHistory, LoggedRequest, UrlLogEvent};
+    use crate::telemetry::history::{TrafficHistory, TrafficRateSeries, TrafficTotals};
+    use crate::telemetry::status::*;
+    use futures_util::future::BoxFuture;
+    use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
     use std::sync::atomic::{AtomicU64, Ordering};
-
-    #[test]
-    fn encoded_query_round_trips() {
-        for text in ["http://example.org/a?b=c&d#e", "é %41", ""] {
-            let encoded = percent_encode(text);
-            assert!(encoded.is_ascii() && !encoded.contains(['?', '&', '#', ' ']), "{encoded}");
-            assert_eq!(percent_decode(&encoded), text);
-        }
-    }
 
     /// A fake node that counts the requests that would change its state.
     #[derive(Default)]
@@ -363,7 +215,7 @@ pub(super) mod tests {
         events: EventBroadcaster,
     }
 
-    impl WebApiBackend for FakeNode {
+    impl NodeQueries for FakeNode {
         fn status(&self) -> Status {
             Status::example()
         }
@@ -391,37 +243,12 @@ pub(super) mod tests {
         fn events(&self) -> &EventBroadcaster {
             &self.events
         }
-        fn nodes(&self, _: u64) -> Vec<Option<SocketAddr>> {
-            vec![None]
-        }
-        fn nodes_for_new_client(&self, _: u64) -> Vec<Option<SocketAddr>> {
-            vec![None]
-        }
-        fn site_nodes(&self) -> NodeListCandidates {
-            NodeListCandidates::default()
-        }
         fn site_keys(&self) -> &SiteSigningKeys {
             static EXAMPLE_SITE_KEYS: std::sync::OnceLock<SiteSigningKeys> = std::sync::OnceLock::new();
             EXAMPLE_SITE_KEYS.get_or_init(|| {
                 SiteSigningKeys::from_token(&imirror_protocol::token::Token::from_entropy([1; 20])).unwrap()
             })
         }
-        fn is_reachable<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, bool> {
-            Box::pin(std::future::ready(true))
-        }
-        fn load_mirror_list_repository<'a>(
-            &'a self,
-            list: &'a Url,
-        ) -> BoxFuture<'a, Result<Arc<KnownRepository>, Fault>> {
-            Box::pin(async move { Err(Fault::bad_request(list.to_string())) })
-        }
-        fn metalink_version<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>> {
-            Box::pin(std::future::ready(None))
-        }
-        fn refresh_mirror_list<'a>(&'a self, _: &'a Arc<KnownRepository>) -> BoxFuture<'a, ()> {
-            Box::pin(std::future::ready(()))
-        }
-        fn count_client(&self, _: &Url, _: IpAddr, _: Option<&HeaderValue>) {}
         fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
             Box::pin(async move { Err(Fault::bad_request(url)) })
         }
@@ -456,12 +283,15 @@ pub(super) mod tests {
         fn list_files(&self, _: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
             Box::pin(std::future::ready(Ok(FileListing::default())))
         }
+        fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
+            urls.into_iter().map(|url| url.strip_prefix('+').map(ToOwned::to_owned)).collect()
+        }
+    }
+
+    impl OperatorCommands for FakeNode {
         fn remove_node(&self, _: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
             self.changes.fetch_add(1, Ordering::Relaxed);
             Box::pin(std::future::ready(Ok(RemovedNode::default())))
-        }
-        fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
-            urls.into_iter().map(|url| url.strip_prefix('+').map(ToOwned::to_owned)).collect()
         }
         fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {
             self.changes.fetch_add(1, Ordering::Relaxed);
@@ -503,7 +333,8 @@ pub(super) mod tests {
 
     async fn send_request(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
-        let sender = if trusted { RequestSender::Operator } else { RequestSender::Client("lab1.example.org:3142") };
+        let sender =
+            if trusted { RequestSender::Operator(node) } else { RequestSender::Client("lab1.example.org:3142") };
         let response = serve_page_or_api(node, &method, path, sender).await;
         assert!(response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().starts_with("default-src 'none'"));
         assert_eq!(response.headers().contains_key(ALLOW), response.status() == StatusCode::METHOD_NOT_ALLOWED);

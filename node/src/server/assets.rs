@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::header::{CACHE_CONTROL, ETAG, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
-use super::api::text_response;
+use super::response::text_response;
 
 const JAVASCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
@@ -19,9 +19,8 @@ const WEB_UI_ASSETS: [(&str, &str, &str); 6] = [
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 
-/// Serves the asset at `path`, with 304 if the client's `ETag` matches. Returns `None` for other paths.
-pub(super) fn serve_web_ui_asset(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
-    let name = path.split('?').next()?.strip_prefix("/-/assets/")?;
+/// Serves the asset `name`, with 304 if the client's `ETag` matches. Returns `None` if there is no such asset.
+pub(super) fn serve_web_ui_asset(name: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
     let (_, content_type, content) = WEB_UI_ASSETS.into_iter().find(|(asset_name, ..)| *asset_name == name)?;
     let tag = format!("\"{}\"", blake3::hash(content.as_bytes()).to_hex().get(..16)?);
     let client_etags = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
@@ -43,15 +42,15 @@ mod tests {
     #[test]
     fn matching_etag_returns_304() {
         let mut headers = HeaderMap::new();
-        let first = serve_web_ui_asset("/-/assets/page.css", &headers).unwrap();
+        let first = serve_web_ui_asset("page.css", &headers).unwrap();
         assert!(first.status() == StatusCode::OK && first.body().len() > 1000);
         for (tags, status) in [("\"other\"", 200), ("\"other\", TAG", 304)] {
             let tags = tags.replace("TAG", first.headers()[ETAG].to_str().unwrap());
             headers.insert(IF_NONE_MATCH, HeaderValue::try_from(tags).unwrap());
-            let revalidated = serve_web_ui_asset("/-/assets/page.css", &headers).unwrap();
+            let revalidated = serve_web_ui_asset("page.css", &headers).unwrap();
             assert_eq!((revalidated.status().as_u16(), revalidated.body().is_empty()), (status, status == 304));
         }
-        assert!(serve_web_ui_asset("/-/assets/../secret", &headers).is_none());
+        assert!(serve_web_ui_asset("../secret", &headers).is_none());
     }
 
     #[test]

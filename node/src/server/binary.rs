@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::OnceCell;
 
-use super::api::text_response;
+use super::endpoint::Endpoint;
+use super::response::text_response;
 use crate::fault::Fault;
 use crate::os::mapping::FileMapping;
 use crate::os::tasks;
 use other_machines::BinaryDirectory;
 pub use other_machines::binary_paths_by_architecture;
 
-const BINARIES_URL_PREFIX: &str = "/-/program/";
 const INSTALL_SCRIPT_NAME: &str = "install";
 
 /// The prefix of a binary's file name. The rest is the architecture, as printed by `uname -m`.
@@ -50,7 +50,7 @@ pub struct BinaryInfo {
 impl BinaryInfo {
     /// Describes the binary for one architecture.
     pub fn new(machine: &str, sha256: &str) -> Self {
-        let path = format!("{BINARIES_URL_PREFIX}{BINARY_NAME_PREFIX}{machine}");
+        let path = format!("{}{BINARY_NAME_PREFIX}{machine}", Endpoint::Binaries.path());
         Self { path, machine: machine.into(), sha256: sha256.into(), others: Vec::new() }
     }
 
@@ -64,29 +64,27 @@ impl BinaryInfo {
 
 /// Returns the shell script that downloads the imirror binary from `node`, which is a `HOST:PORT`, and installs it.
 pub fn install_script(binaries: &BinaryInfo, node: &str) -> String {
-    let base_url = format!("http://{node}{}", BINARIES_URL_PREFIX.trim_end_matches('/'));
+    let base_url = format!("http://{node}{}", Endpoint::Binaries.path().trim_end_matches('/'));
     let script = include_str!("../../../deploy/install.sh");
     script.replace("@FROM@", &base_url).replace("@PROGRAMS@", &binaries.checksum_lines())
 }
 
 /// Returns the URL of the install script at the node with this `HOST:PORT`.
 pub fn install_script_url(node: &str) -> String {
-    format!("http://{node}{BINARIES_URL_PREFIX}{INSTALL_SCRIPT_NAME}")
+    format!("http://{node}{}{INSTALL_SCRIPT_NAME}", Endpoint::Binaries.path())
 }
 
-/// Serves a binary or the install script. `node` is the `HOST:PORT` by which the client reached this node.
-pub(super) async fn serve_binary_or_install_script(path: &str, node: &str) -> Option<Response<Bytes>> {
-    let response = match path.strip_prefix(BINARIES_URL_PREFIX)? {
+/// Serves the binary or the install script called `file_name`. `node` is the `HOST:PORT` by which the client reached
+/// this node.
+pub(super) async fn serve_binary_or_install_script(file_name: &str, node: &str) -> Response<Bytes> {
+    let response = match file_name {
         INSTALL_SCRIPT_NAME => describe_served_binaries().await.map(|binaries| {
             text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", install_script(&binaries, node))
         }),
         file_name => serve_binary(file_name).await,
     };
-    Some(
-        response.unwrap_or_else(|fault| {
-            text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{fault}\n"))
-        }),
-    )
+    response
+        .unwrap_or_else(|fault| text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{fault}\n")))
 }
 
 async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
@@ -158,7 +156,7 @@ mod tests {
     #[tokio::test]
     async fn served_binary_matches_running_executable() {
         let binary_info = describe_served_binaries().await.unwrap();
-        let served = serve_binary_or_install_script(&binary_info.path, "").await.unwrap();
+        let served = serve_binary_or_install_script(binary_info.path.strip_prefix("/-/program/").unwrap(), "").await;
         assert_eq!(served.status(), StatusCode::OK);
         assert!(served.body()[..] == std::fs::read(std::env::current_exe().unwrap()).unwrap());
         assert_eq!(binary_info.sha256, sha256_hex(served.body()));
@@ -166,7 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn install_script_contains_url_and_checksum() {
-        let script = serve_binary_or_install_script("/-/program/install", "192.0.2.1:3142").await.unwrap();
+        let script = serve_binary_or_install_script("install", "192.0.2.1:3142").await;
         let text = String::from_utf8_lossy(script.body()).into_owned();
         let BinaryInfo { machine, sha256, .. } = describe_served_binaries().await.unwrap();
         assert!(text.contains("FROM='http://192.0.2.1:3142/-/program'") && !text.contains("@FROM@"), "{text}");
@@ -175,9 +173,8 @@ mod tests {
 
     #[tokio::test]
     async fn request_for_unavailable_architecture_gets_404_that_lists_the_available_binaries() {
-        let other = serve_binary_or_install_script("/-/program/imirror-vax", "").await.unwrap();
+        let other = serve_binary_or_install_script("imirror-vax", "").await;
         assert_eq!(other.status(), StatusCode::NOT_FOUND);
         assert!(String::from_utf8_lossy(other.body()).contains(&cpu_architecture()));
-        assert!(serve_binary_or_install_script("/-/programs", "").await.is_none());
     }
 }

@@ -23,7 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::coop;
 
-use super::api::{self, WebApiBackend};
+use super::backend::NodeQueries;
 use super::body::ResponseBody;
 use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT};
 use super::fast_path::{FastPathConnection, FastPathExit};
@@ -31,10 +31,12 @@ use super::head_timer::HeaderTimeoutTimer;
 use super::meter::{RequestTarget, ResponseRecorder};
 use super::peeking_stream::RequestPeekingStream;
 use super::pipeline::RequestPipeline;
+use super::queries::percent_decode;
 use super::redirected::HostIsNodeCache;
 use crate::config;
 use crate::family::package_manager_for_user_agent;
 use crate::fault::{Cause, Fault};
+use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
 use crate::os::sendfile::{SendfileQueue, SendfileStream};
 use crate::os::{net, tasks};
@@ -93,7 +95,9 @@ pub struct ClientService {
     pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
     pub telemetry: Arc<Telemetry>,
-    pub operations: Arc<dyn WebApiBackend>,
+    pub queries: Arc<dyn NodeQueries>,
+    pub mirror_lists: Arc<MirrorListRefresher>,
+    pub countme: CountmeReporter,
     pub name: String,
     pub clock: Clock,
     pub hosts: HostIsNodeCache,
@@ -324,7 +328,7 @@ impl ClientConnectionState {
 fn extract_url_credentials(uri: &Uri) -> Option<(Uri, HeaderValue)> {
     let (userinfo, host) = uri.authority()?.as_str().rsplit_once('@')?;
     let colon = if userinfo.contains(':') { "" } else { ":" };
-    let credentials = BASE64.encode(api::percent_decode(userinfo) + colon);
+    let credentials = BASE64.encode(percent_decode(userinfo) + colon);
     let mut parts = uri.clone().into_parts();
     parts.authority = Some(host.parse().ok()?);
     Some((Uri::from_parts(parts).ok()?, HeaderValue::try_from(format!("Basic {credentials}")).ok()?))

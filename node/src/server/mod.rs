@@ -3,10 +3,12 @@
 
 pub mod api;
 mod assets;
+pub mod backend;
 pub mod binary;
 mod body;
 pub mod client;
 mod connection_limit;
+pub mod endpoint;
 pub mod events;
 mod fast_path;
 pub mod front;
@@ -19,6 +21,7 @@ pub mod peer;
 mod pipeline;
 pub mod queries;
 pub mod redirected;
+mod response;
 mod routes;
 pub mod setup;
 mod upload;

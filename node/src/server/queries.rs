@@ -1,10 +1,23 @@
 //! Reads and writes the query strings of the web UI and the API.
 
 use clap::ValueEnum;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-use super::api::{percent_decode, percent_encode};
 use crate::fault::Fault;
 use crate::telemetry::status::{FileListQuery, FileSortOrder};
+
+/// The characters to percent-encode in the query string of a request to the node's API: all except letters, digits and
+/// `-._/:`.
+const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'/').remove(b':');
+
+/// Percent-encodes text for the query string of a request to the node's API.
+pub fn percent_encode(text: &str) -> String {
+    utf8_percent_encode(text, QUERY_ENCODE_SET).to_string()
+}
+
+pub(super) fn percent_decode(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
+}
 
 /// Returns the value of the parameter `name` in a query string, as an HTML form encodes it.
 pub(super) fn form_parameter(query: &str, name: &str) -> Option<String> {
@@ -39,6 +52,15 @@ pub(super) fn parse_file_list_query(query: &str) -> Result<FileListQuery, Fault>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn encoded_query_round_trips() {
+        for text in ["http://example.org/a?b=c&d#e", "é %41", ""] {
+            let encoded = percent_encode(text);
+            assert!(encoded.is_ascii() && !encoded.contains(['?', '&', '#', ' ']), "{encoded}");
+            assert_eq!(percent_decode(&encoded), text);
+        }
+    }
 
     #[test]
     fn file_list_query_round_trips_and_invalid_values_are_rejected() {

@@ -12,15 +12,12 @@ use quick_cache::sync::Cache;
 use tokio::time::timeout;
 
 use super::client::{ClientConnectionState, ClientService};
+use super::endpoint::Endpoint;
 use crate::content::Url;
 use crate::fetch::read_small_response;
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
 use crate::upstream::{NextHop, Request, Timeouts, UpstreamResponse};
-
-/// The path that the node requests from a host to find out whether that host is an imirror node. An incoming request
-/// for this path never triggers such a probe, because two nodes would otherwise probe each other forever.
-const HEALTH_ENDPOINT_PATH: &str = "/-/health";
 
 /// Maximum time that a client's request waits while the node probes whether the requested host is an imirror node.
 const HOST_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,7 +61,7 @@ impl ClientService {
         if client.destination.is_some_and(|address| !net::is_own_address(address)) {
             return IntendedServer::Server(url);
         }
-        if url.path() == HEALTH_ENDPOINT_PATH {
+        if url.path() == Endpoint::HealthCheck.path() {
             return IntendedServer::Node;
         }
         match self.resolves_to_node(&url, client.address).await {
@@ -100,7 +97,7 @@ impl ClientService {
         if upstreams.resolved_addresses(url.host()).await.iter().any(is_node_or_client) {
             return Some(true);
         }
-        let probe_url = url.with_path_and_query(HEALTH_ENDPOINT_PATH).ok()?;
+        let probe_url = url.with_path_and_query(Endpoint::HealthCheck.path()).ok()?;
         if upstreams.known_outage_error(&probe_url).is_some() {
             return None;
         }

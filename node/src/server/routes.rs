@@ -13,9 +13,11 @@ use super::api::{self, RequestSender};
 use super::assets;
 use super::binary;
 use super::client::{ClientConnectionState, ClientService};
+use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::meter::{RequestTarget, ResponseRecorder};
 use super::redirected::IntendedServer;
+use super::response::{method_not_allowed, text_response};
 use super::setup;
 use super::upload::MinimumRateRequestBody;
 use crate::content::Url;
@@ -104,9 +106,9 @@ impl ClientService {
                 }
                 None => self.forward_path_outside_repository(request, client, &path, recorder).await,
             },
-            ParsedTarget::ByDigest(_) if method != Method::GET && method != Method::HEAD => Ok(into_proxy_response(
-                api::method_not_allowed("GET, HEAD", "Digest URLs support only GET and HEAD.\n"),
-            )),
+            ParsedTarget::ByDigest(_) if method != Method::GET && method != Method::HEAD => {
+                Ok(into_proxy_response(method_not_allowed("GET, HEAD", "Digest URLs support only GET and HEAD.\n")))
+            }
             ParsedTarget::ByDigest(cache_url) => {
                 let resolved = self.repos.resolve(&cache_url);
                 Ok(self.proxy.handle_by_digest(into_client_request(request, cache_url, resolved, recorder).0).await)
@@ -119,13 +121,16 @@ impl ClientService {
                 recorder.set_request_target(RequestTarget::Text(format!("{host}:{port}")), RequestedContentKind::Other);
                 self.open_connect_tunnel(request, &host, port).await
             }
-            ParsedTarget::Own(path) => {
+            ParsedTarget::Own { path, is_own_host } => {
                 recorder.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
-                self.serve_node_endpoint(&path, method, headers, client).await
-            }
-            ParsedTarget::Foreign(path) => {
-                recorder.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
-                redirect_to_own_address(&path, client.local)
+                let target = EndpointTarget::parse(&path);
+                if !is_own_host && !target.is_some_and(|target| target.endpoint.is_served_under_any_host_name()) {
+                    return redirect_to_own_address(&path, client.local);
+                }
+                match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
+                    Ok(target) => self.serve_node_endpoint(target, method, headers, client).await,
+                    Err(refusal) => Ok(into_proxy_response(refusal.into_response())),
+                }
             }
             ParsedTarget::Server => Ok(ProxyResponse::text(StatusCode::OK, "", Outcome::Own)),
         }
@@ -133,45 +138,45 @@ impl ClientService {
 
     async fn serve_node_endpoint(
         &self,
-        path: &str,
+        target: EndpointTarget<'_>,
         method: &Method,
         headers: &HeaderMap,
         client: &ClientConnectionState,
     ) -> Result<ProxyResponse, Fault> {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
         let requester = NodeListRequester { address: client.address, local: client.local, host };
-        let is_read = method == Method::GET || method == Method::HEAD;
-        let site_for_client = || setup::SetupScriptVariables {
-            nodes: lists::nodes_for_setup_script(&requester, &*self.operations),
-            source: requester.node_address_used_by_client(),
-            key: self.operations.site_key().to_string(),
-        };
-        let (page, live) = if let Some(list) = NodeListKind::from_path(path) {
+        let own_address = requester.node_address_used_by_client();
+        if let Some(list) = NodeListKind::from_target(target) {
             if let Some(setup) = list.infer_node_discovery_method(headers) {
                 self.telemetry.record_node_discovery_method(self.clock.now(), client.address, setup);
             }
             if let Some(node) = list.node_last_used_by_client() {
                 self.proxy.snapshots.record_previous_node(client.address, node);
             }
-            (lists::serve_node_list(list, method, &requester, &*self.operations, &self.repos).await?, None)
-        } else if let Some(asset) = assets::serve_web_ui_asset(path, headers).filter(|_| is_read) {
-            (asset, None)
-        } else if let Some(script) = setup::serve_setup_script(path, site_for_client).await.filter(|_| is_read) {
-            (script, None)
-        } else if let Some(binary_response) =
-            binary::serve_binary_or_install_script(path, &requester.node_address_used_by_client())
-                .await
-                .filter(|_| is_read)
-        {
-            (binary_response, None)
-        } else if path == api::EVENT_STREAM_URL_PATH {
-            api::subscribe_to_events(&*self.operations, method)
-        } else {
-            let sender = RequestSender::Client(&requester.node_address_used_by_client());
-            (api::serve_page_or_api(&*self.operations, method, path, sender).await, None)
-        };
-        let response = into_proxy_response(page);
-        Ok(ProxyResponse { content: live.map_or(response.content, ResponseContent::Live), ..response })
+            return lists::serve_node_list(list, &requester, self).await.map(into_proxy_response);
+        }
+        Ok(into_proxy_response(match target.endpoint {
+            Endpoint::Events => {
+                let (head, events) = api::subscribe_to_events(&*self.queries);
+                let response = into_proxy_response(head);
+                return Ok(ProxyResponse {
+                    content: events.map_or(response.content, ResponseContent::Live),
+                    ..response
+                });
+            }
+            Endpoint::Assets => assets::serve_web_ui_asset(target.subpath(), headers)
+                .unwrap_or_else(|| Refusal::NotFound.into_response()),
+            Endpoint::SetupScript => {
+                let nodes = lists::nodes_for_setup_script(&requester, &self.proxy.components().site);
+                let key = self.queries.site_keys().current.public_key().to_string();
+                setup::serve_setup_script(Some(setup::SetupScriptVariables { nodes, source: own_address, key })).await
+            }
+            Endpoint::BareSetupScript => setup::serve_setup_script(None).await,
+            Endpoint::Binaries => binary::serve_binary_or_install_script(target.subpath(), &own_address).await,
+            _ => {
+                api::serve_authorised_request(&*self.queries, method, target, RequestSender::Client(&own_address)).await
+            }
+        }))
     }
 
     /// Serves the file at the path `rest` from the mirrors in the mirror list `list`. For the path `/`, returns the
@@ -184,21 +189,21 @@ impl ClientService {
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
-            return Ok(into_proxy_response(api::method_not_allowed(
+            return Ok(into_proxy_response(method_not_allowed(
                 "GET, HEAD",
                 "Repositories support only GET and HEAD.\n",
             )));
         }
-        let repo = self.operations.load_mirror_list_repository(list).await?;
+        let repo = self.mirror_lists.repository_for_mirror_list(list).await?;
         let resolved = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
             mirrors.sort_by_cached_key(|mirror| self.proxy.components().upstreams.known_outage_error(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
-            return Ok(into_proxy_response(api::text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
+            return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
         if rest == metalink::REPOMD_PATH {
-            self.operations.count_client(list, recorder.client().address, request.headers().get(USER_AGENT));
+            self.countme.send_weekly_countme(list, recorder.client().address, request.headers().get(USER_AGENT));
         }
         Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await)
     }
@@ -232,7 +237,7 @@ impl ClientService {
         recorder: &mut ResponseRecorder,
     ) -> ProxyResponse {
         if let Some(repo) = self.repos.find_by_repomd_url(&resolved.key) {
-            self.operations.refresh_mirror_list(&repo).await;
+            self.mirror_lists.refresh_if_stale(&repo).await;
         }
         let (client_request, body) = into_client_request(request, url, resolved, recorder);
         let body = body.filter(|body| !hyper::body::Body::is_end_stream(body));
@@ -297,9 +302,9 @@ impl ClientService {
             self.name,
             self.clients.allow_setting_with_addresses([address])
         );
-        match path {
-            "/-/setup" => ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied),
-            _ => ProxyResponse::text(StatusCode::FORBIDDEN, format!("Forbidden\n\n{text}"), Outcome::Denied),
+        match path == Endpoint::SetupScript.path() {
+            true => ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied),
+            false => ProxyResponse::text(StatusCode::FORBIDDEN, format!("Forbidden\n\n{text}"), Outcome::Denied),
         }
     }
 }

@@ -4,8 +4,9 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 pub use imirror_client::scripts::setup_script as script;
 
-use super::api::text_response;
 use super::binary::{self, BinaryInfo};
+use super::endpoint::Endpoint;
+use super::response::text_response;
 use crate::family::PackageManagerInfo;
 
 /// Returns instructions for configuring a package manager manually to use the node as its proxy. They end by
@@ -25,7 +26,7 @@ pub fn setup_command(node: &str) -> String {
 
 /// Returns the URL of the setup script on the node at this `HOST:PORT`, as one word of a shell command.
 pub(super) fn setup_url_for_shell(node: &str) -> String {
-    quote_if_ipv6(&format!("http://{node}/-/setup"))
+    quote_if_ipv6(&format!("http://{node}{}", Endpoint::SetupScript.path()))
 }
 
 /// Quotes a word that contains an IPv6 address. A shell reads its brackets as a file name pattern, and zsh refuses to
@@ -40,7 +41,7 @@ pub fn command_with_checksum_check(node: &str, binaries: Option<&BinaryInfo>, si
     format!(
         "curl -fsS --connect-timeout 5 {} -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
          sudo sh setup.sh --site {} --site-key {site_key}",
-        quote_if_ipv6(&format!("http://{node}/-/setup.sh")),
+        quote_if_ipv6(&format!("http://{node}{}", Endpoint::BareSetupScript.path())),
         binary::sha256_hex(script_with_checksums(binaries).as_bytes()),
         quote_if_ipv6(node)
     )
@@ -66,32 +67,22 @@ pub(super) struct SetupScriptVariables {
     pub(super) key: String,
 }
 
-/// Serves the client setup script, or returns `None` for other paths. If the node cannot read its own binary, the
-/// script contains no checksums for it, and configures the package managers without installing `imirror` on the client.
-pub(super) async fn serve_setup_script(
-    path: &str,
-    site: impl FnOnce() -> SetupScriptVariables,
-) -> Option<Response<Bytes>> {
-    let header = match path.split('?').next()? {
-        "/-/setup.sh" => String::new(),
-        "/-/setup" => {
-            let SetupScriptVariables { nodes, source, key } = site();
-            let nodes = nodes.join(" ");
-            // The node addresses can come from the request's `Host` header, and are the only request data in the
-            // script. Reject shell metacharacters in them.
-            if !is_shell_safe(&nodes) || !is_shell_safe(&source) {
-                return Some(text_response(
-                    StatusCode::BAD_REQUEST,
-                    "text/plain",
-                    "The Host header is not a valid host name.\n",
-                ));
-            }
-            format!("IMIRROR_SITE='{nodes}'\nIMIRROR_SITE_KEY='{key}'\nIMIRROR_SOURCE='{source}'\n")
+/// Serves the client setup script, with the variables of `site` if there are any. If the node cannot read its own
+/// binary, the script contains no checksums for it, and configures the package managers without installing `imirror` on
+/// the client.
+pub(super) async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Response<Bytes> {
+    let mut header = String::new();
+    if let Some(SetupScriptVariables { nodes, source, key }) = site {
+        let nodes = nodes.join(" ");
+        // The node addresses can come from the request's `Host` header, and are the only request data in the script.
+        // Reject shell metacharacters in them.
+        if !is_shell_safe(&nodes) || !is_shell_safe(&source) {
+            return text_response(StatusCode::BAD_REQUEST, "text/plain", "The Host header is not a valid host name.\n");
         }
-        _ => return None,
-    };
+        header = format!("IMIRROR_SITE='{nodes}'\nIMIRROR_SITE_KEY='{key}'\nIMIRROR_SOURCE='{source}'\n");
+    }
     let script = header + &script_with_checksums(binary::describe_served_binaries().await.ok().as_ref());
-    Some(text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script))
+    text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script)
 }
 
 /// Returns a shell script that prints the error `message` and exits with status 1. The scripts on clients recognise

@@ -15,6 +15,7 @@ use crate::config::{self, ClientNetwork, FreshnessWindow};
 use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
 use crate::fetch::tests::components_caching_in;
+use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, Proxy};
@@ -62,13 +63,17 @@ impl TestNode {
         let proxy = Proxy::new(components);
         let allow = vec![ClientNetwork::Net("127.0.0.0/8".parse().unwrap())];
         let clients = config::Clients { allow, connect_ports: Vec::new() };
-        let operations = Arc::new(FakeNode::default());
+        let upstreams = proxy.components().upstreams.clone();
+        let mirror_lists =
+            MirrorListRefresher::new(repos.clone(), upstreams.clone(), dir.path().join("lists"), clock.clone());
         let service = Arc::new(ClientService {
             proxy,
             repos,
             clients,
             telemetry,
-            operations,
+            queries: Arc::new(FakeNode::default()),
+            mirror_lists,
+            countme: CountmeReporter::open(upstreams, dir.path().join("countme"), clock.clone()),
             name: "lab1".into(),
             clock: clock.clone(),
             hosts: HostIsNodeCache::default(),

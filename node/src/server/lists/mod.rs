@@ -15,7 +15,10 @@ use http::{HeaderMap, Method, Response, StatusCode};
 use imirror_common::node_list::{self, NodeListRequest};
 use imirror_protocol::NodeId;
 
-use super::api::{WebApiBackend, method_not_allowed, text_response};
+use super::client::ClientService;
+use super::endpoint::{Endpoint, EndpointTarget};
+use super::response::text_response;
+use crate::cluster::site::Site;
 use crate::content::Url;
 use crate::family::classify_url;
 use crate::fault::Fault;
@@ -23,8 +26,6 @@ use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
 use crate::repository::KnownRepositories;
 use crate::repository::metalink::{REPOMD_PATH, RepomdVersions};
 use crate::telemetry::NodeDiscoveryMethod;
-
-pub use signed::{NodeListCandidate, NodeListCandidates};
 
 /// The maximum length of the imirror version that a client reports in its `User-Agent` header. A longer version is not
 /// recorded.
@@ -54,22 +55,16 @@ pub(super) struct NodeListRequester<'a> {
 }
 
 impl<'a> NodeListKind<'a> {
-    /// Parses the request path of a node list. The query string of a mirror list is ignored, because dnf adds one to
-    /// count its users.
-    pub(super) fn from_path(path: &'a str) -> Option<Self> {
-        let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
-        if path == node_list::NODE_LIST_PATH {
-            return Some(Self::Signed(query.unwrap_or_default()));
-        }
-        let path = path.strip_prefix("/-/")?;
-        if path == "proxy.pac" {
-            return Some(Self::ProxyPac(query));
-        }
-        let (kind, path) = path.split_once('/')?;
-        match kind {
-            "mirrorlist" => Some(Self::Mirrorlist(path.trim_matches('/'))),
-            "metalink" => Some(Self::Metalink(path.trim_matches('/'))),
-            "mirrors" => Some(Self::AptMirrors(path.strip_suffix(".txt")?.trim_matches('/'))),
+    /// Returns the node list that `target` requests, if any. The query string of a mirror list is ignored, because dnf
+    /// adds one to count its users.
+    pub(super) fn from_target(target: EndpointTarget<'a>) -> Option<Self> {
+        let path = target.subpath();
+        match target.endpoint {
+            Endpoint::SignedNodeList => Some(Self::Signed(target.query.unwrap_or_default())),
+            Endpoint::ProxyPac => Some(Self::ProxyPac(target.query)),
+            Endpoint::Mirrorlist => Some(Self::Mirrorlist(path.trim_matches('/'))),
+            Endpoint::Metalink => Some(Self::Metalink(path.trim_matches('/'))),
+            Endpoint::AptMirrors => Some(Self::AptMirrors(path.strip_suffix(".txt")?.trim_matches('/'))),
             _ => None,
         }
     }
@@ -103,17 +98,13 @@ impl<'a> NodeListKind<'a> {
 /// Builds the response with the requested node list for this client.
 pub(super) async fn serve_node_list(
     list: NodeListKind<'_>,
-    method: &Method,
     requester: &NodeListRequester<'_>,
-    backend: &dyn WebApiBackend,
-    repos: &KnownRepositories,
+    service: &ClientService,
 ) -> Result<Response<Bytes>, Fault> {
-    if method != Method::GET && method != Method::HEAD {
-        return Ok(method_not_allowed("GET, HEAD", "Mirror lists support only GET and HEAD.\n"));
-    }
+    let (site, repos) = (&service.proxy.components().site, &*service.repos);
     if let NodeListKind::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
-        && !backend.is_reachable(&url).await
+        && !service.proxy.components().upstreams.is_reachable(&url).await
     {
         let message = format!("this node cannot currently reach {}\n", url.host());
         // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
@@ -121,15 +112,16 @@ pub(super) async fn serve_node_list(
     }
     let nodes = || {
         render::reachable_nodes(
-            &backend.nodes(requester.client_address_hash()),
+            &client_addresses(site, site.nodes_for_mirror_list(requester.client_address_hash())),
             &requester.node_address_used_by_client(),
             requester.address,
         )
     };
     let (content_type, body) = match list {
-        NodeListKind::Signed(query) => {
-            ("text/plain; charset=utf-8", signed::render_signed_node_list(query, requester, backend)?)
-        }
+        NodeListKind::Signed(query) => (
+            "text/plain; charset=utf-8",
+            signed::render_signed_node_list(query, requester, site, service.queries.site_keys())?,
+        ),
         NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes())),
         NodeListKind::Mirrorlist(path) => {
             ResolvedRepositoryPath::parse(path, repos)?;
@@ -144,12 +136,14 @@ pub(super) async fn serve_node_list(
             let resolved = ResolvedRepositoryPath::parse(&path, repos)?;
             let repo = repos.find_by_repomd_url(&resolved.key);
             if let Some(repo) = &repo {
-                backend.refresh_mirror_list(repo).await;
+                service.mirror_lists.refresh_if_stale(repo).await;
             }
             let repomd = match repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
                 Some(permitted) => Some(permitted),
-                None => backend
-                    .metalink_version(&resolved.key)
+                None => service
+                    .proxy
+                    .snapshots
+                    .digest_and_size_for_metalink(&resolved.key)
                     .await
                     .map(|current| RepomdVersions { current, older: Vec::new() }.into()),
             };
@@ -163,10 +157,10 @@ pub(super) async fn serve_node_list(
 /// client's own machine, or else a node that is chosen so that clients are spread evenly. The node that serves the
 /// script is always included, because the host name that the user typed probably stays valid longer than the IP
 /// addresses of other nodes.
-pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, backend: &dyn WebApiBackend) -> Vec<String> {
+pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, site: &Site) -> Vec<String> {
     let own_address = requester.node_address_used_by_client();
     let mut nodes = render::reachable_nodes(
-        &backend.nodes_for_new_client(requester.client_address_hash()),
+        &client_addresses(site, site.nodes_for_new_client(requester.client_address_hash())),
         &own_address,
         requester.address,
     );
@@ -184,6 +178,17 @@ pub(super) fn nodes_for_setup_script(requester: &NodeListRequester<'_>, backend:
     }
     nodes.truncate(2);
     nodes
+}
+
+/// Returns the address at which each of `nodes` serves clients, with `None` for this node. Peers that do not serve
+/// clients are omitted.
+fn client_addresses(site: &Site, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
+    let own = site.own_node_id();
+    let list_entry = |(node, address): (_, Option<SocketAddr>)| match node == own {
+        true => Some(None),
+        false => address.map(Some),
+    };
+    nodes.into_iter().filter_map(list_entry).collect()
 }
 
 impl NodeListRequester<'_> {
@@ -241,9 +246,8 @@ impl ResolvedRepositoryPath {
                 Ok(Self { upstreams: resolved.sources, key: resolved.key })
             }
             ParsedTarget::AboveRepo(path) | ParsedTarget::Registry(path) => Err(unknown_path_error(&path)),
-            ParsedTarget::Own(_)
+            ParsedTarget::Own { .. }
             | ParsedTarget::ByDigest(_)
-            | ParsedTarget::Foreign(_)
             | ParsedTarget::MirrorList { .. }
             | ParsedTarget::Tunnel { .. }
             | ParsedTarget::Server => Err(Fault::bad_request(

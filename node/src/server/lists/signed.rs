@@ -1,53 +1,78 @@
 //! Builds the signed node list, from which clients learn the site's current nodes. `imirror_common::node_list` defines
 //! the format.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use imirror_common::node_list::{ListedNode, NODES_PER_LIST_MAX, NodeList, NodeListRequest};
+use imirror_protocol::{NodeId, NodeNetworkInfo};
 use ipnet::IpNet;
 
 use super::NodeListRequester;
 use super::render::reachable_address;
+use crate::cluster::site::Site;
+use crate::cluster::site_keys::SiteSigningKeys;
 use crate::fault::Fault;
-use crate::server::api::WebApiBackend;
 
 /// The nodes of the site that clients may use, from which the signed node list is built.
 #[derive(Debug, Default)]
-pub struct NodeListCandidates {
+struct NodeListCandidates {
     /// The ID of this node. While this node is being drained before its removal, it is left out of `nodes`, so that
     /// clients stop using it.
-    pub own_id: String,
+    own_id: String,
     /// The nodes, ordered by ID.
-    pub nodes: Vec<NodeListCandidate>,
+    nodes: Vec<NodeListCandidate>,
 }
 
 /// A node with all its addresses. It becomes a [`ListedNode`] once the best address for the requesting client is
 /// chosen.
 #[derive(Debug)]
-pub struct NodeListCandidate {
-    pub id: String,
-    pub name: String,
+struct NodeListCandidate {
+    id: String,
+    name: String,
     /// The addresses at which the node serves clients, best first.
-    pub addresses: Vec<SocketAddr>,
-    pub zone: String,
-    pub weight: u32,
-    pub signs: bool,
+    addresses: Vec<SocketAddr>,
+    zone: String,
+    weight: u32,
+    signs: bool,
 }
 
 /// Returns the signed node list for a request with this query string.
 pub(super) fn render_signed_node_list(
     query: &str,
     requester: &NodeListRequester<'_>,
-    backend: &dyn WebApiBackend,
+    site: &Site,
+    keys: &SiteSigningKeys,
 ) -> Result<String, Fault> {
     let request = NodeListRequest::parse(query)
         .ok_or_else(|| Fault::bad_request("the node list request has a malformed nonce or site key"))?;
-    let (site, keys) = (backend.site_nodes(), backend.site_keys());
+    let site = node_list_candidates(site);
     let (signer, client) = (site.own_id.clone(), requester.address);
     let nodes = node_list_entries(site, requester.local, client);
     let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, nodes };
     Ok(list.sign(&keys.current, request.key.and_then(|key| keys.find_former_signing_key(key))))
+}
+
+fn node_list_candidates(site: &Site) -> NodeListCandidates {
+    // List the address at which this node reaches the peer before the addresses that the peer announces. A peer
+    // behind NAT does not know its external address, so it cannot announce it.
+    let reached_at: HashMap<NodeId, Option<SocketAddr>> = site.nodes_for_mirror_list(0).into_iter().collect();
+    let site_node = |details: NodeNetworkInfo| NodeListCandidate {
+        id: details.node.to_string(),
+        name: site.node_display_name(details.node),
+        addresses: reached_at
+            .get(&details.node)
+            .into_iter()
+            .flatten()
+            .copied()
+            .chain(details.client_addresses)
+            .collect(),
+        zone: details.zone,
+        weight: details.weight,
+        signs: details.version.is_some(),
+    };
+    let nodes = site.nodes_accepting_clients().into_iter().map(site_node).collect();
+    NodeListCandidates { own_id: site.own_node_id().to_string(), nodes }
 }
 
 /// Returns the node list entries for a client that has connected to the address `local`. This node is listed at `local`

@@ -29,7 +29,7 @@ fn request_path_selects_the_kind_of_node_list() {
         ("/", None),
         ("/mirrorlist/lab", None),
     ] {
-        assert_eq!(NodeListKind::from_path(path), list, "{path}");
+        assert_eq!(EndpointTarget::parse(path).and_then(NodeListKind::from_target), list, "{path}");
     }
 }
 

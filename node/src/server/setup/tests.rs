@@ -1,17 +1,21 @@
 use super::*;
 use crate::family::package_managers;
 
-async fn request_setup_script(path: &str, node: &str) -> Option<(u16, String)> {
-    let nodes = vec!["192.0.2.7:3142".into(), node.into()];
-    let response =
-        serve_setup_script(path, || SetupScriptVariables { nodes, source: node.into(), key: "abc".into() }).await?;
-    Some((response.status().as_u16(), String::from_utf8(response.body().to_vec()).unwrap()))
+/// Requests the script that has the address `node` filled in, or the script without variables for `None`.
+async fn request_setup_script(node: Option<&str>) -> (u16, String) {
+    let variables = |node: &str| SetupScriptVariables {
+        nodes: vec!["192.0.2.7:3142".into(), node.into()],
+        source: node.into(),
+        key: "abc".into(),
+    };
+    let response = serve_setup_script(node.map(variables)).await;
+    (response.status().as_u16(), String::from_utf8(response.body().to_vec()).unwrap())
 }
 
 #[tokio::test]
 async fn command_with_checksum_check_verifies_the_script_the_binary_and_the_site_key() {
     let binaries = binary::describe_served_binaries().await.unwrap();
-    let (status, script) = request_setup_script("/-/setup.sh?x", "lab1:3142").await.unwrap();
+    let (status, script) = request_setup_script(None).await;
     assert!(status == 200 && script.starts_with(&format!("#!/bin/sh\nIMIRROR_BINARIES='{}", binaries.sha256)));
     let command = command_with_checksum_check("lab1:3142", Some(&binaries), "abc");
     assert!(command.contains(&binary::sha256_hex(script.as_bytes())), "{command}");
@@ -20,11 +24,10 @@ async fn command_with_checksum_check_verifies_the_script_the_binary_and_the_site
 
 #[tokio::test]
 async fn script_contains_the_node_addresses_and_shell_code_in_the_host_header_is_rejected() {
-    let (_, script) = request_setup_script("/-/setup.sh", "").await.unwrap();
+    let (_, script) = request_setup_script(None).await;
     let header = "IMIRROR_SITE='192.0.2.7:3142 [::1]:3142'\nIMIRROR_SITE_KEY='abc'\nIMIRROR_SOURCE='[::1]:3142'\n";
-    assert!(request_setup_script("/-/setup", "[::1]:3142").await.unwrap() == (200, format!("{header}{script}")));
-    assert_eq!(request_setup_script("/-/setup", "lab1'$(x)").await.unwrap().0, 400);
-    assert_eq!(request_setup_script("/-/setup/x", "lab1:3142").await, None);
+    assert!(request_setup_script(Some("[::1]:3142")).await == (200, format!("{header}{script}")));
+    assert_eq!(request_setup_script(Some("lab1'$(x)")).await.0, 400);
 }
 
 #[test]

@@ -1,0 +1,70 @@
+//! The operations of the running node that the web UI and the HTTP API use. The server for network clients receives only
+//! [`NodeQueries`], so it cannot run an operator's command even if an access rule were wrong.
+
+use futures_util::future::BoxFuture;
+
+use super::events::EventBroadcaster;
+use crate::cluster::site_keys::SiteSigningKeys;
+use crate::fault::Fault;
+use crate::os::clock::Timestamp;
+use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
+use crate::telemetry::status::{
+    CacheVerificationProgress, DrainProgress, FileListQuery, FileListing, Health, ImportProgress,
+    PrefetchPackageStatus, PurgeSummary, RemovedNode, Status, UrlLookupResult, WhyCommandResult,
+};
+
+/// Reads the state of the node and its site.
+pub trait NodeQueries: Send + Sync {
+    fn status(&self) -> Status;
+    fn health(&self) -> Health;
+    fn metrics(&self) -> String;
+    fn now(&self) -> Timestamp;
+    /// Requests a current status report from each of the other nodes. Takes at most a fraction of a second.
+    fn refresh_peer_status_reports(&self) -> BoxFuture<'_, ()>;
+    /// Returns the site's traffic rates over a time span that ends now.
+    fn series(&self, span: ChartTimeSpan) -> BoxFuture<'_, TrafficRateSeries>;
+    /// Returns the latest data points for the chart of the last hour's traffic.
+    fn latest_traffic_rates(&self) -> TrafficRateSeries;
+    /// Returns the site's traffic in each hour of the last month, newest first.
+    fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)>;
+    /// Returns the event broadcaster for the web UI.
+    fn events(&self) -> &EventBroadcaster;
+    /// Returns the keys that sign the node list.
+    fn site_keys(&self) -> &SiteSigningKeys;
+    /// Reports the cache state of one URL.
+    fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>>;
+    /// Finds the files that match a package name, file name or URL, and reports how they were served.
+    fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>>;
+    /// Lists the repository content that the nodes of the site have cached.
+    fn list_files(&self, query: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>>;
+    /// Returns the Squid store ID for each URL, or `None` where Squid should use the URL itself.
+    fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
+}
+
+/// The commands that only root and the node's user can run.
+pub trait OperatorCommands: Send + Sync {
+    /// Removes the node with this name, address or ID from the site's list of nodes. `None` stands for this node.
+    fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>>;
+    /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
+    fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
+    /// Starts verifying all cached objects, unless a verification is already running. Returns the progress.
+    fn start_cache_verification(&self) -> CacheVerificationProgress;
+    /// Returns the progress of `imirror verify`, which checks all cached files, or `None` if no such check was started.
+    fn verify_progress(&self) -> Option<CacheVerificationProgress>;
+    /// Makes the prefetcher check the repository metadata and download the selected packages now. Returns the number of
+    /// this run. The run has finished when `rounds` in the prefetcher's status reaches that number.
+    fn trigger_prefetch(&self) -> u64;
+    /// Returns the packages that are selected for downloading before clients request them, most important first.
+    fn prefetches(&self) -> Vec<PrefetchPackageStatus>;
+    /// Starts importing packages from a local directory, unless an import is already running. Returns the progress.
+    fn begin_import(&self, dir: String) -> ImportProgress;
+    /// Returns the progress of importing local package files into the cache, or `None` if no import was started.
+    fn import_progress(&self) -> Option<ImportProgress>;
+    /// Starts copying the objects that only this node has to its peers, unless a drain is already running. Returns the
+    /// progress.
+    fn begin_drain(&self) -> DrainProgress;
+    /// Returns the progress of the drain, or `None` if the node is not draining.
+    fn drain_progress(&self) -> Option<DrainProgress>;
+    /// Cancels a drain that is in progress.
+    fn cancel_drain(&self);
+}
