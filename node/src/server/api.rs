@@ -7,9 +7,9 @@ use http::{Method, Response, StatusCode};
 
 use super::backend::{NodeQueries, OperatorCommands};
 use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
-use super::page::{self, AutoUpdatingPage, SiteSnapshot};
 use super::queries::{form_parameter, parse_file_list_query, percent_decode};
 use super::response::{html_response, json_or_error_response, json_response, text_response};
+use super::web_ui::{self, AutoUpdatingPage, SiteSnapshot};
 use super::{binary, setup};
 use crate::fault::Fault;
 use crate::telemetry::history::ChartTimeSpan;
@@ -69,7 +69,7 @@ pub(super) async fn serve_authorised_request(
             let site_key = backend.site_keys().current.public_key().to_string();
             let checked_command =
                 |address: &str| setup::command_with_checksum_check(address, binaries.as_ref(), &site_key);
-            html_response(page::setup_page(&status, address, checked_command, backend.now()))
+            html_response(web_ui::setup_page(&status, address, checked_command, backend.now()))
         }
         Endpoint::WhyPage => {
             let name = form_parameter(query, "name").unwrap_or_default();
@@ -80,11 +80,11 @@ pub(super) async fn serve_authorised_request(
                     .await
                     .map(WhyCommandResult::without_private_details),
             };
-            html_response(page::render_why_page(&backend.status(), &name, &explanation, backend.now()))
+            html_response(web_ui::render_why_page(&backend.status(), &name, &explanation, backend.now()))
         }
         Endpoint::FilesPage => {
             let (listing, query) = (list_files(backend, query).await, parse_file_list_query(query).unwrap_or_default());
-            html_response(page::files_page(&backend.status(), &query, &listing, backend.now()))
+            html_response(web_ui::files_page(&backend.status(), &query, &listing, backend.now()))
         }
         Endpoint::FileList => json_or_error_response(list_files(backend, query).await),
         Endpoint::History => match query.strip_prefix("span=").and_then(ChartTimeSpan::from_name) {
@@ -174,7 +174,7 @@ pub(super) fn subscribe_to_events(backend: &dyn NodeQueries) -> (Response<Bytes>
 
 /// Returns the JSON of a live update for the web UI, with the site's current state.
 pub fn live_update_json(backend: &dyn NodeQueries) -> String {
-    with_site_snapshot(backend, |snapshot| page::render_live_update_json(snapshot, &backend.latest_traffic_rates()))
+    with_site_snapshot(backend, |snapshot| web_ui::render_live_update_json(snapshot, &backend.latest_traffic_rates()))
 }
 
 fn with_site_snapshot(backend: &dyn NodeQueries, render: impl FnOnce(&SiteSnapshot<'_>) -> String) -> String {

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 
-use super::page::AutoUpdatingPage;
 use super::response::{method_not_allowed, text_response};
+use super::web_ui::AutoUpdatingPage;
 
 macro_rules! endpoints {
     ($($name:ident $path:literal, $methods:expr, $callers:ident, $hosts:ident;)*) => {
