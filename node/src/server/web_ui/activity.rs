@@ -1,7 +1,7 @@
 //! Renders the site's current activity: recent requests, downloads in progress and recent errors. For privacy, these
 //! tables never identify a client.
 
-use super::markup::{HtmlEscaped, Markup, format_bytes, render_small_print};
+use super::markup::{Markup, format_bytes, html, render_small_print};
 use super::table::Column::{Minor, Number, Prose, Text};
 use super::table::{Cell, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
@@ -37,10 +37,10 @@ pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
             snapshot.status.site_recent_requests().iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row),
         );
     table.render()
-        + &render_small_print(
+        + render_small_print(html!(
             "Requests for packages, images and metadata appear here as they finish. For privacy, the list omits who \
-             made them, and everything that bypassed the cache.",
-        )
+             made them, and everything that bypassed the cache."
+        ))
 }
 
 fn request_row(snapshot: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
@@ -57,22 +57,23 @@ fn request_row(snapshot: &SiteSnapshot<'_>, request: &RecentRequest, file: Cell)
 pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |(node, download): &(&str, &DownloadProgress)| {
         let progress = match download.total.filter(|total| *total > 0) {
-            Some(total) => format!(
-                "<progress max={total} value={} aria-label=Progress></progress>{} of {}",
+            Some(total) => html!(
+                "<progress max={} value={} aria-label=Progress></progress>{} of {}",
+                total,
                 download.bytes,
                 format_bytes(download.bytes),
                 format_bytes(total)
             ),
-            None => format_bytes(download.bytes),
+            None => html!("{}", format_bytes(download.bytes)),
         };
         let source = match download.source_host_and_role() {
             (host, "upstream") => Cell::text(host),
-            (host, role) => Cell::from_html(format!("{}<small>{role}</small>", HtmlEscaped(host))),
+            (host, role) => Cell::from_html(html!("{}<small>{}</small>", host, role)),
         };
         vec![
             Cell::file_name_and_directory(&download.url),
             Cell::from_html(progress).with_sort_value(download.bytes),
-            Cell::from_html(format!("{}/s", format_bytes(download.rate))).with_sort_value(download.rate),
+            Cell::from_html(html!("{}/s", format_bytes(download.rate))).with_sort_value(download.rate),
             Cell::formatted_number(download.readers),
             source,
             Cell::text(node),
@@ -89,8 +90,8 @@ pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Mar
 
 pub(super) fn render_recent_errors(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |(node, failure): &(&str, &RecentFailure)| {
-        let node = snapshot.status.has_peers().then(|| format!("<small>at {}</small>", HtmlEscaped(node)));
-        let reason = Cell::from_html(format!("{}{}", HtmlEscaped(&failure.why), node.unwrap_or_default()));
+        let node = snapshot.status.has_peers().then(|| html!("<small>at {}</small>", node));
+        let reason = Cell::from_html(html!("{}{}", failure.why, node));
         vec![
             Cell::file_name_and_directory(&failure.what),
             reason,

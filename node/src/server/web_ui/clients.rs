@@ -3,15 +3,13 @@
 
 use std::time::Duration;
 
-use super::markup::{HtmlEscaped, Markup, render_copyable_command, render_small_print};
+use super::markup::{Markup, html, render_copyable_command, render_small_print};
 use super::savings::{TrafficRow, with_remainder_and_total_rows};
 use super::table::Column::{Minor, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{ClientStatistics, RefusedClient};
-
-const NO_CLIENTS_MESSAGE: &str = "No clients have used this site yet. <a href=/-/clients>Set up a client</a>.";
 
 pub(super) fn render_top_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
     let mut clients = snapshot.status.site_clients();
@@ -27,7 +25,9 @@ pub(super) fn render_top_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
 pub(super) fn render_client_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     let clients = snapshot.status.site_clients();
     if clients.is_empty() {
-        return render_small_print(NO_CLIENTS_MESSAGE);
+        return render_small_print(html!(
+            "No clients have used this site yet. <a href=/-/clients>Set up a client</a>."
+        ));
     }
     let amounts = |client: &ClientStatistics| TrafficRow {
         requests: client.requests,
@@ -36,7 +36,7 @@ pub(super) fn render_client_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     };
     let row = |(node, client): &(&str, ClientStatistics)| {
         let name = match &client.host_name {
-            Some(host) => Cell::from_html(format!("{}<small>{}</small>", HtmlEscaped(host), HtmlEscaped(&client.name))),
+            Some(host) => Cell::from_html(html!("{}<small>{}</small>", host, client.name)),
             None => Cell::text(&client.name),
         };
         let style = if client.follows_site == Some(false) { "warn" } else { "" };
@@ -61,14 +61,14 @@ pub(super) fn render_client_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     ];
     let table = Table::new("Clients", &columns).with_column_if(snapshot.status.has_peers(), Text("Last node"));
     let listed = clients.iter().take(TABLE_ROWS_MAX).map(|(_, client)| amounts(client));
-    let remainder = "Other<small>Refused and unfinished requests, and clients that are no longer listed</small>";
+    let remainder = html!("Other<small>Refused and unfinished requests, and clients that are no longer listed</small>");
     let table = table.with_rows(TABLE_ROWS_MAX, clients.iter().map(row));
     let mut out = with_remainder_and_total_rows(table, listed, &snapshot.status.site.history.total, remainder).render();
     if clients.iter().any(|(_, client)| client.follows_site == Some(false)) {
-        out += &render_small_print(
+        out += render_small_print(html!(
             "A client with a fixed list of nodes does not find new nodes. Run the <a href=/-/clients>setup command</a> \
-             on that client, so that it updates its node list automatically.",
-        );
+             on that client, so that it updates its node list automatically."
+        ));
     }
     out
 }
@@ -96,9 +96,10 @@ pub(super) fn render_refused_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
         .with_rows(TABLE_ROWS_MAX, snapshot.status.site_refused_clients().iter().map(row))
         .render();
     if !snapshot.status.permit.is_empty() {
-        out +=
-            "<p>To allow the clients that this node refused, add these lines to its configuration and restart it:</p>";
-        out += &render_copyable_command(&format!("[clients]\n{}", snapshot.status.permit));
+        out += html!(
+            "<p>To allow the clients that this node refused, add these lines to its configuration and restart it:</p>"
+        );
+        out += render_copyable_command(&format!("[clients]\n{}", snapshot.status.permit));
     }
     out
 }

@@ -1,6 +1,7 @@
-//! Helpers for generating HTML: escaping, commands and human-readable units.
+//! Builds HTML in which text is escaped by default, and formats human-readable units.
 
 use std::fmt::{self, Display, Write};
+use std::ops::{Add, AddAssign};
 
 use crate::telemetry::text::replace_control_character;
 
@@ -8,20 +9,131 @@ use crate::telemetry::text::replace_control_character;
 /// is truncated.
 const UNTRUSTED_TEXT_CHARS_MAX: usize = 300;
 
-/// HTML source. Untrusted text must be inserted only through [`HtmlEscaped`].
-pub(super) type Markup = String;
+/// HTML source in which all text is escaped. Build it with `html!`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
+pub(super) struct Markup(String);
 
-/// Truncates one line of text and escapes it for use in an HTML element or a quoted attribute.
-pub(super) struct HtmlEscaped<'a>(pub(super) &'a str);
+/// Builds [`Markup`] from a template in the syntax of `format!`. Strings among the arguments are truncated and escaped,
+/// [`Markup`] is inserted unchanged, and `None` inserts nothing. Untrusted text in an attribute must be in quotes.
+///
+/// The arguments are either all positional or all named. A template cannot capture variables, which would bypass the
+/// escaping: `format_args!` refuses to capture if its template comes from `concat!`.
+macro_rules! html {
+    ($template:literal $(, $name:ident = $value:expr)+ $(,)?) => {
+        $crate::server::web_ui::markup::Markup::from_escaped_template(format_args!(
+            concat!($template) $(, $name = $crate::server::web_ui::markup::Escaped(&$value))+
+        ))
+    };
+    ($template:literal $(, $value:expr)* $(,)?) => {
+        $crate::server::web_ui::markup::Markup::from_escaped_template(format_args!(
+            concat!($template) $(, $crate::server::web_ui::markup::Escaped(&$value))*
+        ))
+    };
+}
+pub(super) use html;
 
-impl Display for HtmlEscaped<'_> {
+impl Markup {
+    /// The implementation of `html!`, which is the only caller.
+    pub(super) fn from_escaped_template(template: fmt::Arguments<'_>) -> Self {
+        Self(fmt::format(template))
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn into_string(self) -> String {
+        self.0
+    }
+}
+
+impl AddAssign for Markup {
+    fn add_assign(&mut self, other: Self) {
+        self.0.push_str(&other.0);
+    }
+}
+
+impl Add for Markup {
+    type Output = Self;
+
+    fn add(mut self, other: Self) -> Self {
+        self += other;
+        self
+    }
+}
+
+impl FromIterator<Self> for Markup {
+    fn from_iter<I: IntoIterator<Item = Self>>(parts: I) -> Self {
+        Self(parts.into_iter().map(|part| part.0).collect())
+    }
+}
+
+/// A value that `html!` can insert into a template.
+pub(super) trait HtmlContent {
+    fn write_html(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result;
+}
+
+/// Displays an argument of `html!` as HTML.
+pub(super) struct Escaped<'a, T: ?Sized>(pub(super) &'a T);
+
+impl<T: HtmlContent + ?Sized> Display for Escaped<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut chars = self.0.chars();
+        self.0.write_html(f)
+    }
+}
+
+impl HtmlContent for Markup {
+    fn write_html(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl HtmlContent for str {
+    fn write_html(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut chars = self.chars();
         chars
             .by_ref()
             .take(UNTRUSTED_TEXT_CHARS_MAX)
             .try_for_each(|c| write_escaped(f, replace_control_character(c)))?;
         if chars.next().is_some() { f.write_char('…') } else { Ok(()) }
+    }
+}
+
+impl HtmlContent for String {
+    fn write_html(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.as_str().write_html(f)
+    }
+}
+
+impl<T: HtmlContent + ?Sized> HtmlContent for &T {
+    fn write_html(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        T::write_html(self, f)
+    }
+}
+
+impl<T: HtmlContent> HtmlContent for Option<T> {
+    fn write_html(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.as_ref().map_or(Ok(()), |content| content.write_html(f))
+    }
+}
+
+macro_rules! numbers_need_no_escaping {
+    ($($number:ty),+) => {$(
+        impl HtmlContent for $number {
+            fn write_html(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                Display::fmt(self, f)
+            }
+        }
+    )+};
+}
+numbers_need_no_escaping!(u64, usize, f64);
+
+/// The query string of a link. It is escaped but never truncated, because part of a link is useless.
+pub(super) struct QueryString(pub(super) String);
+
+impl HtmlContent for QueryString {
+    fn write_html(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.chars().try_for_each(|c| write_escaped(f, c))
     }
 }
 
@@ -36,32 +148,28 @@ fn write_escaped(out: &mut impl Write, c: char) -> fmt::Result {
     }
 }
 
-pub(super) fn escape(text: &str) -> Markup {
-    HtmlEscaped(text).to_string()
-}
-
 /// Turns a command-line message into an HTML sentence. Text in backticks is rendered as code.
 pub(super) fn message_to_html_sentence(message: &str) -> Markup {
-    let message = escape(message);
+    let message = Escaped(message).to_string();
     let mut parts = message.split('`');
     let first = parts.next().unwrap_or_default();
-    let first_char_len = first.chars().next().map_or(0, char::len_utf8);
+    let (initial, first) = first.split_at(first.chars().next().map_or(0, char::len_utf8));
     let rest = parts.enumerate().map(|(i, part)| if i % 2 == 0 { format!("<code>{part}</code>") } else { part.into() });
-    format!("{}{}{}.", first[..first_char_len].to_uppercase(), &first[first_char_len..], rest.collect::<Markup>())
+    Markup(format!("{}{first}{}.", initial.to_uppercase(), rest.collect::<String>()))
 }
 
 /// Renders plain text as a command with a copy button, which stays hidden without JavaScript. The text is never
 /// truncated, because part of a command is useless.
 pub(super) fn render_copyable_command(command: &str) -> Markup {
-    let mut out = Markup::from("<div class=command><pre><code>");
+    let mut escaped = Markup::default();
     // Writing to a `String` cannot fail.
-    let _ = command.chars().try_for_each(|c| write_escaped(&mut out, c));
-    out + "</code></pre><button type=button hidden>Copy</button></div>"
+    let _ = command.chars().try_for_each(|c| write_escaped(&mut escaped.0, c));
+    html!("<div class=command><pre><code>{}</code></pre><button type=button hidden>Copy</button></div>", escaped)
 }
 
-/// Renders an explanation in small print. `markup` must be escaped already.
-pub(super) fn render_small_print(markup: &str) -> Markup {
-    format!("<p class=note>{markup}</p>")
+/// Renders an explanation in small print.
+pub(super) fn render_small_print(explanation: Markup) -> Markup {
+    html!("<p class=note>{}</p>", explanation)
 }
 
 pub(super) fn format_bytes(bytes: u64) -> String {
@@ -115,9 +223,17 @@ mod tests {
 
     #[test]
     fn text_is_escaped_and_truncated_but_commands_stay_complete() {
-        assert_eq!(escape("<a b='\"'>&\u{202e}"), "&lt;a b=&#39;&quot;&#39;&gt;&amp;\u{fffd}");
-        assert_eq!(escape(&"é".repeat(5000)).chars().count(), UNTRUSTED_TEXT_CHARS_MAX + 1);
-        assert_eq!(message_to_html_sentence("a <b>: type `c d` there"), "A &lt;b&gt;: type <code>c d</code> there.");
-        assert!(render_copyable_command(&"<\n".repeat(5000)).contains(&"&lt;\n".repeat(5000)));
+        assert_eq!(html!("<p>{}", "<a b='\"'>&\u{202e}").0, "<p>&lt;a b=&#39;&quot;&#39;&gt;&amp;\u{fffd}");
+        assert_eq!(html!("{}", "é".repeat(5000)).0.chars().count(), UNTRUSTED_TEXT_CHARS_MAX + 1);
+        assert_eq!(message_to_html_sentence("a <b>: type `c d` there").0, "A &lt;b&gt;: type <code>c d</code> there.");
+        assert!(render_copyable_command(&"<\n".repeat(5000)).0.contains(&"&lt;\n".repeat(5000)));
+        assert_eq!(html!("{}", QueryString("&".repeat(5000))).0, "&amp;".repeat(5000));
+    }
+
+    #[test]
+    fn nested_markup_is_escaped_only_once() {
+        let nested =
+            html!("{inner}{absent}{share:.1}", inner = html!("<b>{}</b>", "&"), absent = None::<&str>, share = 0.5);
+        assert_eq!(nested.0, "<b>&amp;</b>0.5");
     }
 }

@@ -21,7 +21,7 @@ use crate::telemetry::history::{TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{Health, Status};
 use crate::telemetry::text::format_rough_duration;
 pub(super) use files::{files_page, render_why_page};
-use markup::{HtmlEscaped, Markup};
+use markup::{Markup, html};
 pub(super) use setup::setup_page;
 use table::TABLE_ROWS_MAX;
 
@@ -164,15 +164,18 @@ const NAVIGATION_LINKS: [(&str, &str); 8] = [
     ("/-/clients", "Set up a client"),
 ];
 
-/// The HTML of the live traffic chart, which stays hidden without JavaScript.
-const TRAFFIC_CHART_HTML: &str = "\
-<link rel=stylesheet href=/-/assets/uplot.css><script src=/-/assets/uplot.js defer></script>\
-<section id=chart aria-labelledby=chart-heading hidden><div class=head><h2 id=chart-heading>Traffic by source</h2>\
-<div class=spans role=group aria-label=\"Time span\">\
-<button type=button data-span=hour aria-pressed=true>Hour</button>\
-<button type=button data-span=days aria-pressed=false>Two days</button>\
-<button type=button data-span=month aria-pressed=false>Month</button></div></div>\
-<div id=plot></div><p class=unseen>The Savings page shows the traffic as tables.</p></section>\n";
+/// Renders the frame of the live traffic chart, which stays hidden without JavaScript.
+fn render_traffic_chart() -> Markup {
+    html!(
+        "<link rel=stylesheet href=/-/assets/uplot.css><script src=/-/assets/uplot.js defer></script>\
+         <section id=chart aria-labelledby=chart-heading hidden><div class=head><h2 id=chart-heading>Traffic by source</h2>\
+         <div class=spans role=group aria-label=\"Time span\">\
+         <button type=button data-span=hour aria-pressed=true>Hour</button>\
+         <button type=button data-span=days aria-pressed=false>Two days</button>\
+         <button type=button data-span=month aria-pressed=false>Month</button></div></div>\
+         <div id=plot></div><p class=unseen>The Savings page shows the traffic as tables.</p></section>\n"
+    )
+}
 
 impl AutoUpdatingPage {
     /// Returns the automatically updating page at the URL path `path`, which must not have a query string.
@@ -182,11 +185,13 @@ impl AutoUpdatingPage {
             .find(|page| page.path == path || page.path == OVERVIEW_PAGE.path && matches!(path, "/" | "/-"))
     }
 
-    pub(super) fn render(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
-        let chart = if self.path == ACTIVITY_PAGE.path { TRAFFIC_CHART_HTML } else { "" };
-        let sections: Markup = self.sections.iter().map(|section| section.render_with_heading(snapshot)).collect();
-        let no_script = "<noscript><p class=note>Reload the page to update the numbers.</p></noscript>";
-        render_page(snapshot.status, snapshot.now, self.path, self.title, &[chart, &sections, no_script].concat())
+    pub(super) fn render(&self, snapshot: &SiteSnapshot<'_>) -> String {
+        let content = html!(
+            "{}{}<noscript><p class=note>Reload the page to update the numbers.</p></noscript>",
+            (self.path == ACTIVITY_PAGE.path).then(render_traffic_chart),
+            self.sections.iter().map(|section| section.render_with_heading(snapshot)).collect::<Markup>()
+        );
+        render_page(snapshot.status, snapshot.now, self.path, self.title, content)
     }
 }
 
@@ -194,15 +199,18 @@ impl Section {
     fn render_with_heading(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
         let (id, body) = (self.id, (self.render)(snapshot));
         let heading = match self.heading {
-            Plain(text) => format!("<div class=head><h2 id={id}-heading>{text}</h2></div>"),
-            Unseen(text) => format!("<h2 id={id}-heading class=unseen>{text}</h2>"),
+            Plain(text) => html!("<div class=head><h2 id={}-heading>{}</h2></div>", id, text),
+            Unseen(text) => html!("<h2 id={}-heading class=unseen>{}</h2>", id, text),
             Linked(text, path, link) => {
-                format!("<div class=head><h2 id={id}-heading>{text}</h2><a href={path}>{link}</a></div>")
+                html!("<div class=head><h2 id={}-heading>{}</h2><a href={}>{}</a></div>", id, text, path, link)
             }
         };
-        let hidden = if body.is_empty() { " hidden" } else { "" };
-        format!(
-            "<section id={id} aria-labelledby={id}-heading{hidden}>{heading}<div class=body>{body}</div></section>\n"
+        html!(
+            "<section id={id} aria-labelledby={id}-heading{hidden}>{heading}<div class=body>{body}</div></section>\n",
+            id = id,
+            hidden = body.is_empty().then_some(" hidden"),
+            heading = heading,
+            body = body,
         )
     }
 }
@@ -227,19 +235,13 @@ pub fn render_live_update_json(snapshot: &SiteSnapshot<'_>, recent: &TrafficRate
 
 /// Renders a complete HTML page, with the page header and footer around `content`. `path` selects the navigation link
 /// that is marked as current.
-fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content: &str) -> Markup {
+fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content: Markup) -> String {
     let link = |(target, text): (&str, &str)| {
-        format!("<a href={target}{}>{text}</a>", if target == path { " aria-current=page" } else { "" })
+        html!("<a href={}{}>{}</a>", target, (target == path).then_some(" aria-current=page"), text)
     };
-    let navigation = NAVIGATION_LINKS.map(link).concat();
-    let live = if AutoUpdatingPage::at_path(path).is_some() { "<span id=live role=status></span>" } else { "" };
-    let (main_class, heading_class) =
-        if path == OVERVIEW_PAGE.path { (" class=overview", " class=unseen") } else { ("", "") };
-    let node = &status.node;
-    let [name, version, address] = [&node.name, &node.version, &node.address].map(|text| HtmlEscaped(text));
-    let up = format_rough_duration(now.since(node.started));
+    let is_overview = path == OVERVIEW_PAGE.path;
     // `page.js` comes last, because deferred scripts run in document order and it needs the chart library.
-    format!(
+    html!(
         "<!doctype html>\n<html lang=en><head><meta charset=utf-8>\
          <meta name=viewport content=\"width=device-width, initial-scale=1\">\
          <meta name=color-scheme content=\"light dark\"><title>{title}, {name}: imirror</title>\
@@ -251,8 +253,19 @@ fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content
          <footer><p>Figures cover the whole site. Shown by {name} at {address}, imirror {version}, \
          up <span id=up>{up}</span>.</p>\
          <p>For scripts: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p></footer>\
-         <script src=/-/assets/page.js defer></script></body></html>\n"
+         <script src=/-/assets/page.js defer></script></body></html>\n",
+        title = title,
+        navigation = NAVIGATION_LINKS.into_iter().map(link).collect::<Markup>(),
+        live = AutoUpdatingPage::at_path(path).map(|_| html!("<span id=live role=status></span>")),
+        main_class = is_overview.then_some(" class=overview"),
+        heading_class = is_overview.then_some(" class=unseen"),
+        content = content,
+        name = status.node.name,
+        address = status.node.address,
+        version = status.node.version,
+        up = format_rough_duration(now.since(status.node.started)),
     )
+    .into_string()
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use super::SiteSnapshot;
-use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, render_small_print};
+use super::markup::{Markup, format_bytes, html, render_small_print};
 use super::table::Column::{Number, Prose, Text};
-use super::table::{Cell, TABLE_ROWS_MAX, Table};
+use super::table::{Cell, TABLE_ROWS_MAX, Table, render_omitted_count};
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{
     CacheUsage, DownNode, DownloadProgress, NodeDownReason, NodeVersionAndNetwork, SiteMemberStatus,
@@ -67,13 +67,13 @@ impl<'a> DisplayedNode<'a> {
     /// Renders the node's name. The name of a running peer links to its web UI.
     fn name_with_web_ui_link(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
         match self.member.is_some_and(|member| member.id != snapshot.status.node.id) && !self.address.is_empty() {
-            true => format!("<a href=\"http://{}/-/\">{}</a>", HtmlEscaped(self.address), HtmlEscaped(self.name)),
-            false => escape(self.name),
+            true => html!("<a href=\"http://{}/-/\">{}</a>", self.address, self.name),
+            false => html!("{}", self.name),
         }
     }
 
-    fn with_state_indicator(&self, markup: &str) -> Markup {
-        format!("<span class=\"state {}\">{markup}</span>", HtmlEscaped(self.state.0))
+    fn with_state_indicator(&self, label: Markup) -> Markup {
+        html!("<span class=\"state {}\">{}</span>", self.state.0, label)
     }
 }
 
@@ -86,12 +86,8 @@ pub(super) fn node_table(snapshot: &SiteSnapshot<'_>) -> Markup {
         };
         let round_trip = |ms: f64| Cell::text(&format!("{ms:.1} ms")).with_sort_value((ms * 1e3) as u64);
         vec![
-            Cell::from_html(format!(
-                "{}<small>{}{suffix}</small>",
-                node.name_with_web_ui_link(snapshot),
-                HtmlEscaped(node.address)
-            )),
-            Cell::from_html(node.with_state_indicator(&escape(&node.state.1))),
+            Cell::from_html(html!("{}<small>{}{}</small>", node.name_with_web_ui_link(snapshot), node.address, suffix)),
+            Cell::from_html(node.with_state_indicator(html!("{}", node.state.1))),
             Cell::text(node.details.version_label()),
             Cell::text(&node.details.zone),
             measured(&|member| member.details.weight.map(|weight| Cell::formatted_number(weight.into()))),
@@ -118,14 +114,14 @@ pub(super) fn node_table(snapshot: &SiteSnapshot<'_>) -> Markup {
         .status
         .cache
         .describe_usage_by_content_kind(format_bytes)
-        .map(|shares| format!(" This node's cache contains: {}.", escape(&shares)));
+        .map(|shares| html!(" This node's cache contains: {}.", shares));
     Table::new("Nodes of the site", &columns)
         .with_rows(TABLE_ROWS_MAX, DisplayedNode::all(snapshot).iter().map(row))
         .render()
-        + &render_small_print(&format!(
+        + render_small_print(html!(
             "A node's weight is its estimated capacity in Mbit/s. Clients choose among the nearby nodes in proportion \
              to these weights. Round-trip times are measured from this node.{}",
-            shares.unwrap_or_default()
+            shares
         ))
 }
 
@@ -135,8 +131,8 @@ fn link_speed_cell(bytes_per_second: u64) -> Cell {
 
 fn cache_usage_cell(bytes: u64, cache: Option<&CacheUsage>) -> Cell {
     let Some(limit) = cache.map(|cache| cache.limit_bytes.max(1)) else { return Cell::formatted_size(bytes) };
-    let meter = format!("<meter max={limit} value={bytes} aria-label=\"Cache usage\"></meter>");
-    Cell::from_html(format!("{meter}{}<small>of {}</small>", format_bytes(bytes), format_bytes(limit)))
+    let meter = html!("<meter max={} value={} aria-label=\"Cache usage\"></meter>", limit, bytes);
+    Cell::from_html(html!("{}{}<small>of {}</small>", meter, format_bytes(bytes), format_bytes(limit)))
         .with_sort_value(bytes)
 }
 
@@ -163,9 +159,9 @@ pub(super) fn zone_table(snapshot: &SiteSnapshot<'_>) -> Markup {
         [Text("Zone"), Number("Nodes"), Number("From upstream"), Number("To this node's zone"), Prose("Role")];
     let nodes = DisplayedNode::all(snapshot);
     Table::new("Zones", &columns).with_rows(TABLE_ROWS_MAX, group_nodes_by_zone(&nodes).into_iter().map(row)).render()
-        + &render_small_print(
-            "A zone is a group of nodes that are near each other. Speeds are the highest recently measured.",
-        )
+        + render_small_print(html!(
+            "A zone is a group of nodes that are near each other. Speeds are the highest recently measured."
+        ))
 }
 
 pub(super) fn render_site_diagram_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
@@ -186,37 +182,41 @@ fn render_site_diagram(snapshot: &SiteSnapshot<'_>, nodes_max: usize) -> Markup 
     let busiest = nodes.iter().map(|node| node.today.bytes_from_upstream.max(peer_bytes(&node.today))).max();
     let link = |kind: &str, bytes: u64, is_active: bool, labels: Markup| {
         let width = (bytes as f64 / busiest.unwrap_or(0).max(1) as f64 * 4.0).ceil();
-        format!("<div class=\"link {kind} w{width}{}\">{labels}</div>", if is_active { " active" } else { "" })
+        html!("<div class=\"link {} w{}{}\">{}</div>", kind, width, is_active.then_some(" active"), labels)
     };
-    let label = |meaning: &str, text: String| format!("<span><span class=unseen>{meaning} </span>{text}</span>");
+    let label = |meaning: &str, text: String| html!("<span><span class=unseen>{} </span>{}</span>", meaning, text);
     let draw_node = |node: &&DisplayedNode<'_>| {
         let TrafficTotals { bytes_from_upstream, bytes_from_peers, bytes_to_peers, bytes_to_clients, .. } = node.today;
         let is_downloading = |from_peer: bool| node.downloads.iter().any(|it| it.is_from_peer() == from_peer);
         let upstream = label("From upstream:", format!("{} →", format_bytes(bytes_from_upstream)));
         let upstream = link("upstream", bytes_from_upstream, is_downloading(false), upstream);
         let peers = label("From other nodes:", format!("← {}", format_bytes(bytes_from_peers)))
-            + &label("To other nodes:", format!("{} →", format_bytes(bytes_to_peers)));
+            + label("To other nodes:", format!("{} →", format_bytes(bytes_to_peers)));
         let peers = has_peers.then(|| link("peers", peer_bytes(&node.today), is_downloading(true), peers));
-        let state = (node.state.0 != "alive").then(|| format!("<small>{}</small>", escape(&node.state.1)));
-        format!(
-            "<li>{upstream}<div class=node>{}{}<small>{} to clients</small></div>{}</li>",
-            node.with_state_indicator(&node.name_with_web_ui_link(snapshot)),
-            state.unwrap_or_default(),
+        html!(
+            "<li>{}<div class=node>{}{}<small>{} to clients</small></div>{}</li>",
+            upstream,
+            node.with_state_indicator(node.name_with_web_ui_link(snapshot)),
+            (node.state.0 != "alive").then(|| html!("<small>{}</small>", node.state.1)),
             format_bytes(bytes_to_clients),
-            peers.unwrap_or_default(),
+            peers,
         )
     };
     let draw_zone = |(zone, nodes): (&str, Vec<&DisplayedNode<'_>>)| {
         let link_rate = nodes.iter().filter_map(|node| node.details.link_rate).max();
-        let link_rate = link_rate.map(|rate| format!(", link {}", format_link_speed(rate))).unwrap_or_default();
-        let heading = if has_peers { format!("<h3>Zone {}{link_rate}</h3>", HtmlEscaped(zone)) } else { Markup::new() };
-        format!("<div class=zone>{heading}<ul>{}</ul></div>", nodes.iter().map(draw_node).collect::<Markup>())
+        let link_rate = link_rate.map(|rate| html!(", link {}", format_link_speed(rate)));
+        let heading = has_peers.then(|| html!("<h3>Zone {}{}</h3>", zone, link_rate));
+        html!("<div class=zone>{}<ul>{}</ul></div>", heading, nodes.iter().map(draw_node).collect::<Markup>())
     };
-    let zones: Markup = group_nodes_by_zone(&nodes).into_iter().map(draw_zone).collect();
-    let upstream =
-        format!("<p class=\"rail upstream\">Upstream <b>{}</b></p>", format_bytes(today.bytes_from_upstream));
-    let peers = format!("<p class=\"rail peers\">Between nodes <b>{}</b></p>", format_bytes(today.bytes_from_peers));
-    let (class, peers) = if has_peers { ("map", peers.as_str()) } else { ("map alone", "") };
-    let more = (omitted > 0).then(|| format!("<p class=more>and {} more</p>", format_number(omitted as u64)));
-    format!("<div class=\"{class}\">{upstream}<div class=zones>{zones}</div>{peers}</div>{}", more.unwrap_or_default())
+    let rail = |class: &str, label: &str, bytes: u64| {
+        html!("<p class=\"rail {}\">{} <b>{}</b></p>", class, label, format_bytes(bytes))
+    };
+    html!(
+        "<div class=\"map{}\">{}<div class=zones>{}</div>{}</div>{}",
+        (!has_peers).then_some(" alone"),
+        rail("upstream", "Upstream", today.bytes_from_upstream),
+        group_nodes_by_zone(&nodes).into_iter().map(draw_zone).collect::<Markup>(),
+        has_peers.then(|| rail("peers", "Between nodes", today.bytes_from_peers)),
+        render_omitted_count(omitted)
+    )
 }

@@ -3,7 +3,7 @@
 
 use super::SiteSnapshot;
 use super::markup::{
-    HtmlEscaped, Markup, format_bytes, format_count_with_noun, format_number, format_percent, message_to_html_sentence,
+    Markup, format_bytes, format_count_with_noun, format_number, format_percent, html, message_to_html_sentence,
     render_copyable_command, render_small_print,
 };
 use super::setup::loopback_address_warning;
@@ -13,33 +13,37 @@ use crate::telemetry::status::NodeDownReason;
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
 const LISTED_PROBLEMS_MAX: usize = 6;
 
-const CHECK_MARK_ICON_SVG: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true><circle cx=12 cy=12 r=10></circle>\
-    <path d=\"M7.5 12.5l3 3 6-7\"></path></svg>";
-const WARNING_ICON_SVG: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true>\
-    <path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path></svg>";
-
 /// Renders "Healthy" or "Needs attention" for the whole site, followed by any problems.
 pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
     let site = &snapshot.status.site;
     let summary = match (site.running_node_count(), site.nodes.len() + site.down.len()) {
-        (1, 1) => format!("{} is running.", HtmlEscaped(&snapshot.status.node.name)),
+        (1, 1) => format!("{} is running.", snapshot.status.node.name),
         (running, all) if running == all => format!("All {all} nodes are running."),
         (1, all) => format!("1 of {all} nodes is running."),
         (running, all) => format!("{running} of {all} nodes are running."),
     };
     let mut items = problem_messages(snapshot);
     let (class, icon, verdict) = match items.is_empty() {
-        true => ("healthy", CHECK_MARK_ICON_SVG, "Healthy"),
-        false => ("attention", WARNING_ICON_SVG, "Needs attention"),
+        true => {
+            ("healthy", html!("<circle cx=12 cy=12 r=10></circle><path d=\"M7.5 12.5l3 3 6-7\"></path>"), "Healthy")
+        }
+        false => ("attention", html!("<path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path>"), "Needs attention"),
     };
     items.extend(informational_messages(snapshot));
     if items.len() > LISTED_PROBLEMS_MAX {
         let more = items.drain(LISTED_PROBLEMS_MAX..).count();
-        items.push(format!("And {more} more. Run <code>imirror doctor</code> on a node to see them."));
+        items.push(html!("And {} more. Run <code>imirror doctor</code> on a node to see them.", more));
     }
-    let items: Markup = items.iter().map(|item| format!("<li>{item}</li>")).collect();
-    let list = if items.is_empty() { items } else { format!("<ul>{items}</ul>") };
-    format!("<div class=\"verdict {class}\"><p><strong>{icon}{verdict}</strong><span>{summary}</span></p>{list}</div>")
+    let items: Markup = items.iter().map(|item| html!("<li>{}</li>", item)).collect();
+    html!(
+        "<div class=\"verdict {class}\"><p><strong><svg viewBox=\"0 0 24 24\" aria-hidden=true>{icon}</svg>{verdict}\
+         </strong><span>{summary}</span></p>{list}</div>",
+        class = class,
+        icon = icon,
+        verdict = verdict,
+        summary = summary,
+        list = (!items.is_empty()).then(|| html!("<ul>{}</ul>", items)),
+    )
 }
 
 /// Returns a message for each problem that an administrator should fix, such as a stopped node or an unreachable
@@ -47,35 +51,33 @@ pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
 fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
     let site = &snapshot.status.site;
     let down = site.down.iter().map(|node| {
-        let (name, state) = (HtmlEscaped(&node.name), node.describe_state());
         let (verb, advice) = match node.state {
             NodeDownReason::Stopped => ("", "Start it again"),
             NodeDownReason::Missing => ("has been ", "Check that the node's machine is up and reachable"),
         };
-        format!("<strong>{name} {verb}{state}.</strong> {advice}, or run <code>imirror nodes remove {name}</code>.")
+        html!(
+            "<strong>{name} {verb}{state}.</strong> {advice}, or run <code>imirror nodes remove {name}</code>.",
+            name = node.name,
+            verb = verb,
+            state = node.describe_state(),
+            advice = advice,
+        )
     });
     let unconnected = site.nodes.iter().filter(|node| node.state == "suspect").map(|node| {
-        let name = HtmlEscaped(&node.name);
-        format!("<strong>{name} does not respond.</strong> If it is running, allow UDP on its port in both directions.")
+        html!(
+            "<strong>{} does not respond.</strong> If it is running, allow UDP on its port in both directions.",
+            node.name
+        )
     });
-    let degraded = snapshot.status.site_health_problems(snapshot.health, |health| &health.degraded).into_iter().map(
-        |(node, reason)| {
-            let (node, reason) = (HtmlEscaped(node), message_to_html_sentence(reason));
-            format!("<strong>{node} is degraded.</strong> {reason} Run <code>imirror doctor</code> on that machine.")
-        },
-    );
-    let unreachable =
-        snapshot.status.site_health_problems(snapshot.health, |health| &health.unreachable).into_iter().map(
-            |(node, entry)| {
-                let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
-                format!(
-                    "<strong>{} cannot reach {}.</strong> {}.",
-                    HtmlEscaped(node),
-                    HtmlEscaped(server),
-                    HtmlEscaped(reason)
-                )
-            },
-        );
+    let problems = |list| snapshot.status.site_health_problems(snapshot.health, list).into_iter();
+    let degraded = problems(|health| &health.degraded).map(|(node, reason)| {
+        let reason = message_to_html_sentence(reason);
+        html!("<strong>{} is degraded.</strong> {} Run <code>imirror doctor</code> on that machine.", node, reason)
+    });
+    let unreachable = problems(|health| &health.unreachable).map(|(node, entry)| {
+        let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
+        html!("<strong>{} cannot reach {}.</strong> {}.", node, server, reason)
+    });
     down.chain(unconnected).chain(degraded).chain(unreachable).collect()
 }
 
@@ -84,19 +86,19 @@ fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
 fn informational_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
     let mismatches = snapshot.status.site_health_problems(snapshot.health, |health| &health.checksum_mismatches);
     let mismatches = mismatches.into_iter().map(|(node, entry)| {
-        let (server, node) = (HtmlEscaped(entry.split(": ").next().unwrap_or(entry)), HtmlEscaped(node));
-        format!(
-            "<strong>Checksum mismatch at {server}.</strong> {node} rejected a file from that server, and \
-             now tries other mirrors first."
+        html!(
+            "<strong>Checksum mismatch at {}.</strong> {} rejected a file from that server, and now tries other \
+             mirrors first.",
+            entry.split(": ").next().unwrap_or(entry),
+            node
         )
     });
     let mut notices: Vec<Markup> = mismatches.collect();
     if !snapshot.status.site_refused_clients().is_empty() {
-        notices.push(
+        notices.push(html!(
             "<a href=/-/machines>Some clients were refused</a>, because <code>[clients] allow</code> does not \
              include their addresses."
-                .into(),
-        );
+        ));
     }
     // Separate sites can deliberately share a network. Mention other sites only if this node has no peers, because its
     // administrator may then have meant to join one of those sites.
@@ -111,23 +113,23 @@ fn informational_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
 /// Renders setup instructions for a new site. They disappear after the first client request.
 pub(super) fn render_initial_setup_instructions(snapshot: &SiteSnapshot<'_>) -> Markup {
     if snapshot.status.site.history.total.requests > 0 {
-        return Markup::new();
+        return Markup::default();
     }
     let address = &snapshot.status.node.address;
-    format!(
+    html!(
         "<p>No clients have used this site yet. Run this command on each client:</p>{}{}{}",
         render_copyable_command(&setup::setup_command(address)),
         loopback_address_warning(address),
-        render_small_print(
+        render_small_print(html!(
             "To add another node, run <code>imirror site show</code> on this machine and follow the instructions."
-        ),
+        )),
     )
 }
 
 pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
     let (site, today) = (&snapshot.status.site, &snapshot.status.site.history.today);
     let tile = |name: &str, value: String, note: String| {
-        format!("<div><dt>{name}</dt><dd>{value}</dd><dd class=note>{note}</dd></div>")
+        html!("<div><dt>{}</dt><dd>{}</dd><dd class=note>{}</dd></div>", name, value, note)
     };
     let clients = snapshot.status.site_clients();
     let clients_today = clients.iter().filter(|(_, client)| client.last_seen >= site.history.midnight).count();
@@ -153,5 +155,5 @@ pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
         tile("Clients today", format_number(clients_today as u64), format!("of {} known", clients.len())),
         tile("Cached", format_bytes(bytes), cached_files),
     ];
-    format!("<dl class=tiles>{}</dl>", tiles.concat())
+    html!("<dl class=tiles>{}</dl>", Markup::from_iter(tiles))
 }

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use super::SiteSnapshot;
 use super::files::link_to_why_page;
-use super::markup::{
-    HtmlEscaped, Markup, escape, format_bytes, format_count_with_noun, format_number, render_small_print,
-};
+use super::markup::{Markup, format_bytes, format_count_with_noun, format_number, html, render_small_print};
 use super::table::Column::{Number, Prose, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::family::display_name;
@@ -22,10 +20,8 @@ pub(super) fn repository_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     let row = |repo: &&RepositoryStatus| {
         // A repository without a `[repos.NAME]` section is named by its URL, and the node has no `/NAME/` path for it.
         let name = match repo.name.contains('/') {
-            true => escape(&repo.name),
-            false => {
-                format!("{0}<small>http://{1}/{0}/</small>", escape(&repo.name), escape(&snapshot.status.node.address))
-            }
+            true => html!("{}", repo.name),
+            false => html!("{0}<small>http://{1}/{0}/</small>", repo.name, snapshot.status.node.address),
         };
         let upstream = match (&repo.metalink, repo.upstreams.as_slice()) {
             (Some(metalink), all) => {
@@ -49,7 +45,7 @@ pub(super) fn repository_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     };
     let repos = snapshot.status.site_repos();
     if repos.is_empty() {
-        return render_small_print("A repository appears here when a client first requests its metadata.");
+        return render_small_print(html!("A repository appears here when a client first requests its metadata."));
     }
     let columns = [Text("Repository"), Number("Published"), Number("Packages"), Prose("Upstream")];
     Table::new("Repositories", &columns).with_rows(TABLE_ROWS_MAX, repos.iter().map(row)).render()
@@ -67,35 +63,30 @@ pub(super) fn render_popular_packages(snapshot: &SiteSnapshot<'_>, limit: usize)
 
 pub(super) fn render_prefetcher_progress(snapshot: &SiteSnapshot<'_>) -> Markup {
     let describe = |(node, prefetcher): (&str, &PrefetcherStatus)| {
-        let heading = snapshot.status.has_peers().then(|| format!("<p><strong>{}</strong></p>", HtmlEscaped(node)));
-        heading.unwrap_or_default() + &describe_prefetcher(prefetcher)
+        let heading = snapshot.status.has_peers().then(|| html!("<p><strong>{}</strong></p>", node));
+        heading.unwrap_or_default() + describe_prefetcher(prefetcher)
     };
     snapshot.status.site_prefetchers().into_iter().map(describe).collect()
 }
 
 fn describe_prefetcher(prefetcher: &PrefetcherStatus) -> Markup {
-    let mut out = format!(
+    let mut out = html!(
         "<p><progress max={} value={} aria-label=\"Packages present\"></progress>\
          {} of {} selected packages are cached; {}.</p>",
         prefetcher.wanted.max(1),
         prefetcher.present,
         format_number(prefetcher.present),
         format_number(prefetcher.wanted),
-        HtmlEscaped(&prefetcher.doing)
+        prefetcher.doing
     );
     if let Some(current) = &prefetcher.current {
         let left =
             prefetcher.seconds_left.map(|left| format!(", {} left", format_rough_duration(Duration::from_secs(left))));
-        let (name, rate) = (escape(&display_name(&current.url)), format_bytes(current.rate));
-        out += &format!("<p>Downloading {name} at {rate}/s{}.</p>", left.unwrap_or_default());
+        out += html!("<p>Downloading {} at {}/s{}.</p>", display_name(&current.url), format_bytes(current.rate), left);
     }
     if !prefetcher.missing.is_empty() {
-        let items = prefetcher
-            .missing
-            .iter()
-            .take(SHOWN_NOT_FOUND_PACKAGES_MAX)
-            .map(|name| format!("<li>{}</li>", escape(name)));
-        out += &format!("<p>Not found in any repository that clients use:</p><ul>{}</ul>", items.collect::<Markup>());
+        let items = prefetcher.missing.iter().take(SHOWN_NOT_FOUND_PACKAGES_MAX).map(|name| html!("<li>{}</li>", name));
+        out += html!("<p>Not found in any repository that clients use:</p><ul>{}</ul>", items.collect::<Markup>());
     }
     out
 }

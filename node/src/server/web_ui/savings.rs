@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::SiteSnapshot;
-use super::markup::{Markup, format_bytes, format_percent, render_small_print};
+use super::markup::{Markup, format_bytes, format_percent, html, render_small_print};
 use super::table::Column::{Minor, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::os::clock::Timestamp;
@@ -62,11 +62,11 @@ pub(super) fn with_remainder_and_total_rows<'a>(
     mut table: Table<'a>,
     rows: impl Iterator<Item = TrafficRow>,
     total: &TrafficTotals,
-    remainder: &str,
+    remainder: Markup,
 ) -> Table<'a> {
     let rest = rows.fold(TrafficRow::from(total), TrafficRow::minus);
     if rest != TrafficRow::default() {
-        table = table.with_footer_row("other", &rest.into_cells(Cell::from_html(remainder.into())));
+        table = table.with_footer_row("other", &rest.into_cells(Cell::from_html(remainder)));
     }
     table.with_footer_row("total", &TrafficRow::from(total).into_cells(Cell::text("Total")))
 }
@@ -76,7 +76,7 @@ fn render_savings_table(
     subject: &str,
     rows: &[(Cell, TrafficRow)],
     total: &TrafficTotals,
-    remainder: &str,
+    remainder: Markup,
 ) -> Markup {
     let columns = [Text(subject), Minor("Requests"), Number("Sent to clients"), Number("Saved"), Minor("Share saved")];
     let cells = rows.iter().map(|(subject, amounts)| amounts.into_cells(subject.clone()));
@@ -98,10 +98,12 @@ pub(super) fn render_savings_by_server(snapshot: &SiteSnapshot<'_>) -> Markup {
         )
     });
     let remainder =
-        "Other<small>Tunnels, failed and unfinished requests, and traffic whose server was not recorded</small>";
+        html!("Other<small>Tunnels, failed and unfinished requests, and traffic whose server was not recorded</small>");
     let total = &snapshot.status.site.history.total;
     render_savings_table("Savings by server", "Server", &rows.collect::<Vec<_>>(), total, remainder)
-        + &render_small_print("A byte counts as saved if a client received it without another download from upstream.")
+        + render_small_print(html!(
+            "A byte counts as saved if a client received it without another download from upstream."
+        ))
 }
 
 pub(super) fn render_savings_by_day(snapshot: &SiteSnapshot<'_>) -> Markup {
@@ -110,7 +112,7 @@ pub(super) fn render_savings_by_day(snapshot: &SiteSnapshot<'_>) -> Markup {
     };
     let days = daily_traffic_totals(snapshot);
     let rows: Vec<_> = days.iter().filter(|(_, totals)| totals.requests > 0).map(row).collect();
-    let remainder = "Earlier<small>More than 30 days ago, or on a node whose history is unavailable</small>";
+    let remainder = html!("Earlier<small>More than 30 days ago, or on a node whose history is unavailable</small>");
     render_savings_table("Savings by day", "Day", &rows, &snapshot.status.site.history.total, remainder)
 }
 
@@ -119,7 +121,7 @@ pub(super) fn render_savings_by_hour(snapshot: &SiteSnapshot<'_>) -> Markup {
     let hours = snapshot.hours.iter().filter(|(hour, totals)| *hour >= history.midnight && totals.requests > 0);
     let rows: Vec<_> =
         hours.map(|(hour, totals)| (Cell::text(&hour.format_local("%H:%M")), TrafficRow::from(totals))).collect();
-    let remainder = "Other<small>Traffic for which no hourly history is available</small>";
+    let remainder = html!("Other<small>Traffic for which no hourly history is available</small>");
     render_savings_table("Savings by hour", "From", &rows, &history.today, remainder)
 }
 
@@ -152,7 +154,7 @@ pub(super) fn render_total_savings_and_chart(snapshot: &SiteSnapshot<'_>) -> Mar
         ),
     };
     let (saved, chart) = (total.bytes_saved, render_daily_savings_chart(&daily_traffic_totals(snapshot)));
-    format!("<p class=headline data-value={saved}>{}</p><p>{explanation}</p>{chart}", format_bytes(saved))
+    html!("<p class=headline data-value={}>{}</p><p>{}</p>{}", saved, format_bytes(saved), explanation, chart)
 }
 
 /// Draws one bar per day, with the bytes from upstream below the bytes saved. `days` starts with today.
@@ -164,14 +166,14 @@ fn render_daily_savings_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
     let steps = highest.div_ceil(step);
     let height_of = |bytes: u64| bytes as f64 / (steps * step) as f64 * CHART_HEIGHT;
     let width = days.len() * CHART_DAY_WIDTH;
-    let label = |i: u64| format!("<span>{}</span>", format_bytes(i * step).replace(".0 ", " "));
-    let line = |i: u64| format!("<line x2={width} y1={0:.2} y2={0:.2}></line>", height_of(i * step));
+    let label = |i: u64| html!("<span>{}</span>", format_bytes(i * step).replace(".0 ", " "));
+    let line = |i: u64| html!("<line x2={0} y1={1:.2} y2={1:.2}></line>", width, height_of(i * step));
     let bar = |(i, (start, day)): (usize, &(Timestamp, TrafficTotals))| {
         let rectangle = |class: &str, below: u64, height: f64| {
             let (x, y) = (i * CHART_DAY_WIDTH + 1, CHART_HEIGHT - height_of(below) - height);
-            format!("<rect class={class} x={x} y={y:.2} width={} height={height:.2}></rect>", CHART_DAY_WIDTH - 2)
+            html!("<rect class={} x={} y={:.2} width={} height={:.2}></rect>", class, x, y, CHART_DAY_WIDTH - 2, height)
         };
-        format!(
+        html!(
             "<g><title>{}: {} saved, {} from upstream</title>{}{}{}</g>",
             start.format_local("%a %-d %b"),
             format_bytes(day.bytes_saved),
@@ -183,19 +185,22 @@ fn render_daily_savings_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
     };
     let date = |days_ago: usize| days.get(days_ago).map(|(start, _)| start.format_local("%-d %b")).unwrap_or_default();
     let month = days.iter().fold(TrafficTotals::default(), |sum, (_, day)| sum.plus(day));
-    format!(
-        "<figure class=days><div class=scale aria-hidden=true>{}</div><div class=bars>\
-         <svg viewBox=\"0 0 {width} {CHART_HEIGHT}\" preserveAspectRatio=none role=img \
-         aria-label=\"Bytes per day. The Savings page has a table.\">{}{}</svg></div>\
-         <div class=dates aria-hidden=true><span>{}</span><span>{}</span><span>Today</span></div></figure>\
-         <p class=legend><span>Last {CHART_DAY_COUNT} days:</span><span class=saved><b>{}</b> saved</span>\
-         <span class=upstream><b>{}</b> from upstream</span></p>",
-        (0..=steps).map(label).collect::<Markup>(),
-        (0..=steps).map(line).collect::<Markup>(),
-        days.iter().rev().enumerate().map(bar).collect::<Markup>(),
-        date(CHART_DAY_COUNT - 1),
-        date(CHART_DAY_COUNT / 2),
-        format_bytes(month.bytes_saved),
-        format_bytes(month.bytes_from_upstream),
+    html!(
+        "<figure class=days><div class=scale aria-hidden=true>{scale}</div><div class=bars>\
+         <svg viewBox=\"0 0 {width} {height}\" preserveAspectRatio=none role=img \
+         aria-label=\"Bytes per day. The Savings page has a table.\">{lines}{bars}</svg></div>\
+         <div class=dates aria-hidden=true><span>{first}</span><span>{middle}</span><span>Today</span></div></figure>\
+         <p class=legend><span>Last {count} days:</span><span class=saved><b>{saved}</b> saved</span>\
+         <span class=upstream><b>{upstream}</b> from upstream</span></p>",
+        scale = (0..=steps).map(label).collect::<Markup>(),
+        width = width,
+        height = CHART_HEIGHT,
+        lines = (0..=steps).map(line).collect::<Markup>(),
+        bars = days.iter().rev().enumerate().map(bar).collect::<Markup>(),
+        first = date(CHART_DAY_COUNT - 1),
+        middle = date(CHART_DAY_COUNT / 2),
+        count = CHART_DAY_COUNT,
+        saved = format_bytes(month.bytes_saved),
+        upstream = format_bytes(month.bytes_from_upstream),
     )
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::markup::{Markup, escape, render_copyable_command, render_small_print};
+use super::markup::{Markup, html, render_copyable_command, render_small_print};
 use super::render_page;
 use crate::family;
 use crate::os::clock::Timestamp;
@@ -17,43 +17,47 @@ pub(in crate::server) fn setup_page(
     requested_address: &str,
     checked_command: impl Fn(&str) -> String,
     now: Timestamp,
-) -> Markup {
+) -> String {
     // Avoid showing a loopback address, because any other machine would connect to itself.
     let use_node_address = is_loopback(requested_address) && !is_loopback(&status.node.address);
     let address = if use_node_address { &status.node.address } else { requested_address };
-    let section = |id: &str, title: &str, body: &str| {
-        format!("<section aria-labelledby={id}><h2 id={id}>{}</h2>{body}</section>\n", escape(title))
+    let section = |id: &str, title: &str, body: Markup| {
+        html!("<section aria-labelledby={0}><h2 id={0}>{1}</h2>{2}</section>\n", id, title, body)
     };
-    let mut out = section("automatic", "Setup command", &setup_instructions(address, &checked_command(address)));
-    out += "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
-            clients fail while the node is down.</p>";
+    let mut out = section("automatic", "Setup command", setup_instructions(address, &checked_command(address)));
+    out += html!(
+        "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
+         clients fail while the node is down.</p>"
+    );
     for client in family::package_managers() {
-        out += &section(
+        out += section(
             client.name,
             client.title,
-            &render_copyable_command(setup::manual_setup_instructions(client, address).trim_end()),
+            render_copyable_command(setup::manual_setup_instructions(client, address).trim_end()),
         );
     }
     // Skip automatically discovered repositories. Their name is a URL, and the node has no `/NAME/` path for them.
     let configured = status.repos.iter().filter(|repo| !repo.name.contains('/'));
     let urls: String = configured.map(|repo| format!("http://{address}/{}/\n", repo.name)).collect();
     if !urls.is_empty() {
-        out += &section("repos", "Repositories that this node mirrors", &render_copyable_command(urls.trim_end()));
+        out += section("repos", "Repositories that this node mirrors", render_copyable_command(urls.trim_end()));
     }
     let lists = render_copyable_command(&format!(
         "# dnf: metalink=\nhttp://{address}/-/metalink/HOST/PATH\n\n# apt: mirror+http: in place of http:\n\
          http://{address}/-/mirrors/HOST/PATH.txt\n\n# browsers and desktops: automatic proxy configuration\n\
          http://{address}/-/proxy.pac"
     ));
-    let explanation = "<p>Replace HOST/PATH with your current mirror. Each list contains the nodes that are up, least busy \
-                       first, followed by the mirror itself as a fallback.</p>";
-    out += &section("lists", "Mirror lists and proxy auto-configuration", &[explanation, &lists].concat());
-    render_page(status, now, "/-/clients", "Set up a client", &out)
+    let explanation = html!(
+        "<p>Replace HOST/PATH with your current mirror. Each list contains the nodes that are up, least busy first, \
+         followed by the mirror itself as a fallback.</p>"
+    );
+    out += section("lists", "Mirror lists and proxy auto-configuration", explanation + lists);
+    render_page(status, now, "/-/clients", "Set up a client", out)
 }
 
 fn setup_instructions(address: &str, checked_command: &str) -> Markup {
     let script_url = setup::setup_url_for_shell(address);
-    format!(
+    html!(
         "<p>Run this on a client. Its package managers then use the nodes of this site, and fall back to upstream when \
          no node is available.</p>{}{}\
          <p>The script adds hooks for the package managers and may install a dnf5 plugin. For container tools, Flatpak \
@@ -64,7 +68,7 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
          checks the script first. Copy the command from <code>imirror site show</code> on the node itself:</p>{}",
         render_copyable_command(&setup::setup_command(address)),
         loopback_address_warning(address),
-        escape(&script_url),
+        script_url,
         render_copyable_command(&format!(
             "/usr/lib/apt/apt-helper download-file {script_url} /tmp/setup && sudo sh /tmp/setup"
         )),
@@ -75,9 +79,11 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
 /// Renders a warning if `address` is a loopback address, because the setup command then works only on the node's own
 /// machine.
 pub(super) fn loopback_address_warning(address: &str) -> Markup {
-    let warning = "This command works only on the node's own machine, because the node has only a loopback address. To \
-                   serve other machines, connect it to a network and check the <code>listen</code> setting.";
-    if is_loopback(address) { render_small_print(warning) } else { Markup::new() }
+    let warning = html!(
+        "This command works only on the node's own machine, because the node has only a loopback address. To serve \
+         other machines, connect it to a network and check the <code>listen</code> setting."
+    );
+    if is_loopback(address) { render_small_print(warning) } else { Markup::default() }
 }
 
 fn is_loopback(address: &str) -> bool {

@@ -11,7 +11,7 @@ use crate::telemetry::status::{
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
-fn render_live_page(path: &str, status: &Status, health: &Health) -> Markup {
+fn render_live_page(path: &str, status: &Status, health: &Health) -> String {
     let hours = [(NOW, TrafficTotals { bytes_saved: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
     AutoUpdatingPage::at_path(path).unwrap().render(&SiteSnapshot { status, health, hours: &hours, now: NOW })
 }
@@ -66,7 +66,10 @@ fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_reque
     let page = render_live_page("/-/", &status, &Health::default());
     assert_contains(
         &page,
-        &[&markup::render_copyable_command(&crate::server::setup::setup_command("192.0.2.1:3142")), "To join it"],
+        &[
+            &markup::render_copyable_command(&crate::server::setup::setup_command("192.0.2.1:3142")).into_string(),
+            "To join it",
+        ],
     );
     status.site.history.total.requests = 1;
     let page = render_live_page("/-/", &status, &Health::default());
