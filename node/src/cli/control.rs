@@ -1,6 +1,6 @@
 //! A blocking client for the running node's control socket. Each call makes one HTTP/1.1 request.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use serde_json::Value;
 
-use super::install;
+use super::{http_client, install};
 
 /// The Unix socket on which the node that runs as the systemd service accepts administrative commands.
 pub(super) const SERVICE_CONTROL_SOCKET: &str = "/run/imirror/control.sock";
@@ -77,24 +77,20 @@ pub(super) fn request_with_timeout(
     timeout: Option<Duration>,
 ) -> anyhow::Result<Value> {
     let not_running = |error| NodeConnectionError { socket: socket.display().to_string(), error };
-    let mut stream = UnixStream::connect(socket).map_err(not_running)?;
+    let stream = UnixStream::connect(socket).map_err(not_running)?;
     stream.set_read_timeout(timeout).context("cannot set a timeout on the control socket")?;
     stream.set_write_timeout(timeout).context("cannot set a timeout on the control socket")?;
-    let request = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).map_err(no_response_error)?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).map_err(no_response_error)?;
-    let response = String::from_utf8_lossy(&response);
-    let (head, body) = response.split_once("\r\n\r\n").context("the node sent an invalid response")?;
-    let status = head.split(' ').nth(1).unwrap_or_default();
-    if status != "200" {
-        bail!("the node reported an error: {}", body.trim());
+    let response =
+        http_client::send_request(&mut BufReader::new(stream), method, path, "localhost").map_err(request_error)?;
+    if response.status != 200 {
+        bail!("the node reported an error: {}", String::from_utf8_lossy(&response.body).trim());
     }
-    serde_json::from_str(body).context("the node sent an invalid response")
+    serde_json::from_slice(&response.body).context("the node sent an invalid response")
 }
 
-fn no_response_error(error: io::Error) -> anyhow::Error {
+fn request_error(error: io::Error) -> anyhow::Error {
     match error.kind() {
+        ErrorKind::InvalidData | ErrorKind::UnexpectedEof => anyhow!("the node sent an invalid response"),
         ErrorKind::WouldBlock | ErrorKind::TimedOut => {
             anyhow!("the node is running but does not respond on its control socket")
         }

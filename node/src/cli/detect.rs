@@ -1,10 +1,11 @@
 //! Finds a proxy for apt's `Acquire::http::Proxy-Auto-Detect`, so that a laptop uses a node where one is available and
 //! connects directly elsewhere.
 
-use std::io::{Read, Write};
+use std::io::BufReader;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
+use super::http_client::{self, NodeResponse};
 use crate::cluster::discovery;
 
 /// The timeout for connecting, writing and reading when checking a node's health. The timeout is short, because apt
@@ -47,25 +48,22 @@ pub(super) fn node_responds_to_health_check(node: &str) -> bool {
     addresses.any(|address| request_health(address, node).is_ok_and(|response| is_health_response(&response)))
 }
 
-fn request_health(address: SocketAddr, node: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, NODE_HEALTH_CHECK_TIMEOUT)?;
+fn request_health(address: SocketAddr, node: &str) -> std::io::Result<NodeResponse> {
+    let stream = TcpStream::connect_timeout(&address, NODE_HEALTH_CHECK_TIMEOUT)?;
     stream.set_read_timeout(Some(NODE_HEALTH_CHECK_TIMEOUT))?;
     stream.set_write_timeout(Some(NODE_HEALTH_CHECK_TIMEOUT))?;
-    stream.write_all(format!("GET /-/health HTTP/1.1\r\nHost: {node}\r\nConnection: close\r\n\r\n").as_bytes())?;
-    let mut response = String::new();
-    stream.take(4096).read_to_string(&mut response)?;
-    Ok(response)
+    http_client::send_request(&mut BufReader::new(stream), "GET", "/-/health", node)
 }
 
-fn is_health_response(response: &str) -> bool {
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
-    let status = head.split(' ').nth(1);
-    matches!((status, body.lines().next()), (Some("200"), Some("ok")) | (Some("503"), Some("degraded")))
+fn is_health_response(response: &NodeResponse) -> bool {
+    let body = String::from_utf8_lossy(&response.body);
+    matches!((response.status, body.lines().next()), (200, Some("ok")) | (503, Some("degraded")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::{Read, Write};
     use std::net::TcpListener;
 
     /// Starts a loopback server that sends `response` to the first connection.
@@ -94,8 +92,7 @@ mod tests {
 
     #[test]
     fn node_with_degraded_health_is_still_a_usable_proxy() {
-        assert!(is_health_response("HTTP/1.1 503 Service Unavailable\r\n\r\ndegraded\nread-only\n"));
-        assert!(!is_health_response("HTTP/1.1 503 Service Unavailable\r\n\r\nbusy\n"));
-        assert!(!is_health_response("220 mail.example.org ESMTP\r\n"));
+        assert!(is_health_response(&NodeResponse { status: 503, body: b"degraded\nread-only\n".into() }));
+        assert!(!is_health_response(&NodeResponse { status: 503, body: b"busy\n".into() }));
     }
 }

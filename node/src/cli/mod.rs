@@ -8,6 +8,7 @@ mod detect;
 mod doctor;
 mod help;
 mod hints;
+mod http_client;
 mod install;
 mod log;
 mod prefetch;

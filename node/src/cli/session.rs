@@ -1,7 +1,7 @@
-//! A blocking HTTP client with a persistent connection to a node's client port. It is meant for the Squid helpers,
-//! which send many requests, must not hang, and cannot use the control socket because they run as another user.
+//! A persistent connection to a node's client port. It is meant for the Squid helpers, which send many requests, must
+//! not hang, and cannot use the control socket because they run as another user.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
@@ -9,11 +9,7 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use serde_json::Value;
 
-/// The maximum size of a response body, in bytes.
-const RESPONSE_BODY_BYTES_MAX: u64 = 64 << 20;
-
-/// The maximum length of a status or header line, in bytes.
-const HEADER_LINE_BYTES_MAX: u64 = 16 * 1024;
+use super::http_client;
 
 /// A persistent HTTP connection to a node, with a timeout on every operation.
 pub(super) struct NodeConnection {
@@ -49,30 +45,10 @@ impl NodeConnection {
     /// error.
     pub(super) fn get(&mut self, path: &str) -> io::Result<Value> {
         self.stream.get_ref().set_read_timeout(Some(self.timeout))?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
-        self.stream.get_mut().write_all(request.as_bytes())?;
-        let is_status_ok = self.read_line()?.split(' ').nth(1) == Some("200");
-        let mut length = None;
-        loop {
-            let line = self.read_line()?;
-            match line.split_once(':') {
-                Some((name, value)) if name.eq_ignore_ascii_case("content-length") => {
-                    length = value.trim().parse::<u64>().ok();
-                }
-                None if line.is_empty() => break,
-                _ => {}
-            }
+        match http_client::send_request(&mut self.stream, "GET", path, &self.host)? {
+            response if response.status == 200 => Ok(serde_json::from_slice(&response.body)?),
+            _ => Err(io::ErrorKind::InvalidData.into()),
         }
-        let length = length.filter(|length| is_status_ok && *length <= RESPONSE_BODY_BYTES_MAX);
-        let mut body = vec![0; length.and_then(|it| usize::try_from(it).ok()).ok_or(io::ErrorKind::InvalidData)?];
-        self.stream.read_exact(&mut body)?;
-        Ok(serde_json::from_slice(&body)?)
-    }
-
-    fn read_line(&mut self) -> io::Result<String> {
-        let mut line = String::new();
-        self.stream.by_ref().take(HEADER_LINE_BYTES_MAX).read_line(&mut line)?;
-        Ok(line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
     }
 
     /// Blocks for the duration `wait` and then returns true if the node is still connected. Returns false as soon as
@@ -106,6 +82,7 @@ impl ConnectionLivenessProbe {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::{Read, Write};
     use std::net::TcpListener;
 
     const TEST_TIMEOUT: Duration = Duration::from_millis(200);
@@ -125,22 +102,13 @@ mod tests {
     }
 
     #[test]
-    fn only_complete_200_responses_are_accepted() {
+    fn only_200_responses_are_accepted() {
         let get = |response| {
             NodeConnection::open(&start_test_server(response), TEST_TIMEOUT)
                 .and_then(|mut connection| connection.get("/x"))
         };
         assert_eq!(get("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n[1]").unwrap(), serde_json::json!([1]));
-        for invalid in [
-            "HTTP/1.1 404 Not Found\r\nContent-Length: 3\r\n\r\n[1]",
-            "HTTP/1.1 200 OK\r\n\r\n[1]",
-            "HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n[1]",
-            "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n[1]",
-            "220 mail.example.org ESMTP\r\n",
-            "",
-        ] {
-            assert!(get(invalid).is_err(), "{invalid:?}");
-        }
+        assert!(get("HTTP/1.1 404 Not Found\r\nContent-Length: 3\r\n\r\n[1]").is_err());
     }
 
     #[test]

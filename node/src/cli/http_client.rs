@@ -1,0 +1,86 @@
+//! The blocking HTTP/1.1 client with which the command line queries a node, over TCP or a Unix socket. The caller opens
+//! the stream and sets its timeouts.
+
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+
+/// The maximum size of a response's status line and headers, in bytes.
+const RESPONSE_HEADERS_BYTES_MAX: u64 = 16 * 1024;
+
+/// The maximum number of headers in a response.
+const RESPONSE_HEADER_COUNT_MAX: usize = 64;
+
+/// The maximum size of a response body, in bytes.
+const RESPONSE_BODY_BYTES_MAX: u64 = 64 << 20;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct NodeResponse {
+    pub(super) status: u16,
+    pub(super) body: Vec<u8>,
+}
+
+/// Sends a request without a body, and reads the response. The stream can then be used for another request.
+///
+/// # Errors
+/// Fails with `UnexpectedEof` if the response is incomplete, and with `InvalidData` if it is malformed, is too large or
+/// has no `Content-Length`, which a node always sends. The stream is unusable after an error.
+pub(super) fn send_request<S: Read + Write>(
+    stream: &mut BufReader<S>,
+    method: &str,
+    path: &str,
+    host: &str,
+) -> io::Result<NodeResponse> {
+    stream.get_mut().write_all(format!("{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes())?;
+    read_response(stream)
+}
+
+fn read_response(stream: &mut impl BufRead) -> io::Result<NodeResponse> {
+    let (status, length) = read_status_and_length(&mut stream.by_ref().take(RESPONSE_HEADERS_BYTES_MAX))?;
+    let mut body = Vec::new();
+    if stream.take(length).read_to_end(&mut body)? as u64 != length {
+        return Err(ErrorKind::UnexpectedEof.into());
+    }
+    Ok(NodeResponse { status, body })
+}
+
+fn read_status_and_length(stream: &mut impl BufRead) -> io::Result<(u16, u64)> {
+    let mut received = Vec::new();
+    while stream.read_until(b'\n', &mut received)? > 0 {
+        let mut headers = [httparse::EMPTY_HEADER; RESPONSE_HEADER_COUNT_MAX];
+        let mut response = httparse::Response::new(&mut headers);
+        if response.parse(&received).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?.is_complete() {
+            let length = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
+            let length = length.and_then(|header| str::from_utf8(header.value).ok()?.parse().ok());
+            let length = length.filter(|length| *length <= RESPONSE_BODY_BYTES_MAX);
+            return response.code.zip(length).ok_or_else(|| ErrorKind::InvalidData.into());
+        }
+    }
+    Err(ErrorKind::UnexpectedEof.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consecutive_responses_are_read_from_one_stream() {
+        let mut stream: &[u8] =
+            b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nokHTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n";
+        assert_eq!(read_response(&mut stream).unwrap(), NodeResponse { status: 200, body: b"ok".into() });
+        assert_eq!(read_response(&mut stream).unwrap(), NodeResponse { status: 404, body: Vec::new() });
+    }
+
+    #[test]
+    fn incomplete_malformed_and_oversized_responses_are_rejected() {
+        let endless_header = format!("HTTP/1.1 200 OK\r\nX: {}\r\nContent-Length: 0\r\n\r\n", "x".repeat(20_000));
+        for (response, kind) in [
+            ("", ErrorKind::UnexpectedEof),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n[1]", ErrorKind::UnexpectedEof),
+            (&endless_header, ErrorKind::UnexpectedEof),
+            ("HTTP/1.1 200 OK\r\n\r\n[1]", ErrorKind::InvalidData),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 99999999999\r\n\r\n[1]", ErrorKind::InvalidData),
+            ("220 mail.example.org ESMTP\r\n", ErrorKind::InvalidData),
+        ] {
+            assert_eq!(read_response(&mut response.as_bytes()).unwrap_err().kind(), kind, "{response:?}");
+        }
+    }
+}
