@@ -64,7 +64,10 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     let dirs = process_env.default_dirs();
     set_machine_dependent_defaults(&mut raw, process_env, &dirs);
     let files = match &overrides.file {
-        Some(path) => vec![path.clone()],
+        Some(path) => {
+            raw.warnings.extend(mistakes::drop_ins_beside_named_file_warnings(path));
+            vec![path.clone()]
+        }
         None => {
             raw.warnings
                 .extend(process_env.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_in_warnings(dir)));

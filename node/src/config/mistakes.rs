@@ -1,9 +1,10 @@
 //! Detects settings that are valid but probably do not do what the administrator intends.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::Config;
 use super::raw::RawSettings;
+use super::surroundings::drop_in_files;
 
 /// File name suffixes of the backups that editors and package managers leave behind, and of files that were disabled on
 /// purpose.
@@ -28,6 +29,19 @@ pub(super) fn ignored_drop_in_warnings(dir: &Path) -> Vec<String> {
         })
     };
     paths.iter().filter_map(|path| warning(path)).collect()
+}
+
+/// Returns a warning for each `conf.d/*.toml` beside `file`, a configuration file that the user has named. Such a file
+/// replaces all default files.
+pub(super) fn drop_ins_beside_named_file_warnings(file: &Path) -> Vec<String> {
+    let warning = |drop_in: &PathBuf| {
+        let (drop_in, file) = (drop_in.display(), file.display());
+        format!(
+            "{drop_in} is ignored, because only {file} is read if you name a configuration file. Move the settings to \
+             that file, or use the default files."
+        )
+    };
+    file.parent().map(drop_in_files).unwrap_or_default().iter().map(warning).collect()
 }
 
 /// Returns warnings if `[helper] prepopulate` has several package names in one string, or is set while the prefetcher

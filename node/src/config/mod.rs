@@ -82,13 +82,14 @@ section! {
         /// The name of this node's zone, such as a building (default: found by measuring). Nodes with the same name are
         /// treated as near each other, and nodes with different names as far apart.
         zone: Option<String> = unset like "annex",
-            |key| key.parse_optional(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
+            |key| key.parse_optional(units::parse_zone_name, "a name of 1 to 63 bytes, such as \"Main building\"");
         /// Discover other nodes with multicast DNS.
         mdns: bool = true, ConfigKeyReader::parse_bool;
-        /// Addresses of nodes that multicast DNS cannot discover, for example ["10.0.0.12:3142"].
+        /// Addresses of nodes that multicast DNS cannot discover, for example ["lab1", "10.0.0.12:3142"]. The default
+        /// port is 3142.
         seeds: Vec<String> = [], |key| key.parse_text_list(
-            |text| units::parse_seed_address(text).map(|_| text.to_owned()),
-            "another node's host and port such as \"lab2.example.org:3142\" or \"[2001:db8::2]:3142\"",
+            units::parse_seed,
+            "another node's host, with an optional port, such as \"lab2.example.org\" or \"[2001:db8::2]:3142\"",
         );
     }
 }

@@ -90,11 +90,16 @@ impl ProcessEnvironment {
 
 /// Returns `imirror.toml` and the sorted `conf.d/*.toml` files in a directory, omitting those that do not exist.
 fn config_files_in(dir: &Path) -> Vec<PathBuf> {
+    std::iter::once(dir.join("imirror.toml")).chain(drop_in_files(dir)).filter(|path| path.exists()).collect()
+}
+
+/// Returns the files `conf.d/*.toml` in a directory, sorted by name.
+pub(super) fn drop_in_files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir.join("conf.d"));
     let mut drop_ins: Vec<PathBuf> = entries.map(|all| all.flatten().map(|e| e.path()).collect()).unwrap_or_default();
     drop_ins.retain(|path| path.extension().is_some_and(|extension| extension == "toml"));
     drop_ins.sort();
-    std::iter::once(dir.join("imirror.toml")).chain(drop_ins).filter(|path| path.exists()).collect()
+    drop_ins
 }
 
 fn is_writable(path: &Path) -> bool {

@@ -163,6 +163,13 @@ pub fn parse_node_name(text: &str) -> Option<String> {
     is_valid.then(|| text.to_owned())
 }
 
+/// Parses the name of a zone, which is any text that fits into the messages between nodes. Surrounding spaces are
+/// removed, because nodes compare zone names exactly.
+pub fn parse_zone_name(text: &str) -> Option<String> {
+    let name = text.trim();
+    ((1..=63).contains(&name.len()) && !name.contains(char::is_control)).then(|| name.to_owned())
+}
+
 /// Returns whether `text` is a valid repository name. The name is the first segment in `http://NODE/NAME/PATH`, where a
 /// segment with a dot or a colon is taken as a host name, so both are excluded. The names `-` and `HTTPS` are reserved
 /// in the node's URLs.
@@ -256,7 +263,13 @@ fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8().map_or_else(|_| text.to_owned(), Cow::into_owned)
 }
 
-/// Parses an entry of `[site] seeds`, which is the `HOST:PORT` of another node to contact. An IPv6 address needs
+/// Validates an entry of `[site] seeds`, and returns it as `HOST:PORT`. The port is optional, and defaults to 3142.
+pub fn parse_seed(text: &str) -> Option<String> {
+    let text = text.trim();
+    [text.to_owned(), format!("{text}:3142")].into_iter().find(|seed| parse_seed_address(seed).is_some())
+}
+
+/// Splits an entry of `[site] seeds`, which is the `HOST:PORT` of another node to contact. An IPv6 address needs
 /// brackets and can have a zone: `[fe80::1%eth0]:3142`.
 pub fn parse_seed_address(text: &str) -> Option<(String, u16)> {
     let zoned = text.strip_prefix('[').and_then(|rest| rest.split_once("]:")).and_then(|(host, port)| {
@@ -303,7 +316,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn seed_needs_a_valid_host_and_port() {
+    fn seed_needs_a_valid_host_and_has_a_default_port() {
         for (text, seed) in [
             ("lab2.example.org:3142", Some("lab2.example.org 3142")),
             ("192.0.2.2:1", Some("192.0.2.2 1")),
@@ -312,7 +325,9 @@ mod tests {
             ("[fe80::2%]:3142", None),
             ("[fe80::2%e/0]:3142", None),
             ("[lab2%eth0]:3142", None),
-            ("lab2", None),
+            ("lab2", Some("lab2 3142")),
+            ("[2001:db8::2]", Some("2001:db8::2 3142")),
+            ("lab2:", None),
             ("lab2:0", None),
             ("2001:db8::2", None),
             ("2001:db8::2:3142", None),
@@ -325,7 +340,17 @@ mod tests {
     }
 
     fn seed_host_and_port(text: &str) -> Option<String> {
-        parse_seed_address(text).map(|(host, port)| format!("{host} {port}"))
+        parse_seed_address(&parse_seed(text)?).map(|(host, port)| format!("{host} {port}"))
+    }
+
+    #[test]
+    fn zone_name_is_any_short_printable_text() {
+        for (text, name) in [("Main building", "Main building"), (" Süd ", "Süd"), ("本館", "本館")] {
+            assert_eq!(parse_zone_name(text).as_deref(), Some(name));
+        }
+        for text in ["", " ", "a\x1b[2J", &"ü".repeat(32)] {
+            assert_eq!(parse_zone_name(text), None, "{text}");
+        }
     }
 
     #[test]

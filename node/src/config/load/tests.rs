@@ -238,8 +238,8 @@ fn invalid_values_are_reported_with_file_and_line() {
         ),
         (
             "[site]\nseeds = [\"2001:db8::2\"]",
-            "2: `site.seeds` = \"2001:db8::2\": expected another node's host and port such as \
-             \"lab2.example.org:3142\" or \"[2001:db8::2]:3142\"",
+            "2: `site.seeds` = \"2001:db8::2\": expected another node's host, with an optional port, such as \
+             \"lab2.example.org\" or \"[2001:db8::2]:3142\"",
         ),
         (
             "[helper]\ninterval = \"0s\"",
@@ -420,4 +420,27 @@ fn config_error_points_out_a_no_break_space() {
         let error = load_from_text(text).unwrap_err();
         assert!(error.contains("has a no-break space"), "{error}");
     }
+}
+
+#[test]
+fn zone_with_spaces_and_seed_without_a_port_are_accepted() {
+    let site = load_from_text("[site]\nzone = \"Gebäude Süd\"\nseeds = [\"lab1\", \"lab2:80\"]").unwrap().config.site;
+    assert_eq!(site.zone.as_deref(), Some("Gebäude Süd"));
+    assert_eq!(site.seeds, ["lab1:3142", "lab2:80"]);
+}
+
+#[test]
+fn drop_ins_beside_a_named_file_are_ignored_with_a_warning() {
+    let machine = Machine::new();
+    let (file, drop_ins) = (machine.0.path().join("own.toml"), machine.0.path().join("conf.d"));
+    std::fs::write(&file, "name = \"own\"").unwrap();
+    std::fs::create_dir(&drop_ins).unwrap();
+    let overrides = CommandLineOverrides { file: Some(file), ..CommandLineOverrides::default() };
+    let load_named_file = || load(&overrides, &machine.environment(true, &[])).unwrap();
+    assert_eq!(load_named_file().warnings, [""; 0]);
+    std::fs::write(drop_ins.join("name.toml"), "name = \"drop-in\"").unwrap();
+    let loaded = load_named_file();
+    assert_eq!(loaded.config.name, "own");
+    let warnings = machine.strip_temp_dir_prefix(&loaded.warnings.concat());
+    assert!(warnings.starts_with("conf.d/name.toml is ignored, because only own.toml is read"), "{warnings}");
 }
