@@ -41,6 +41,7 @@ mod registries;
 mod repositories;
 mod republished;
 mod server;
+mod service_users;
 mod setup;
 mod setup_dnf;
 mod setup_hooks;

@@ -42,7 +42,7 @@ pub(super) struct Arguments {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Configuration")]
 pub(super) struct ConfigFlags {
-    /// Read this configuration file instead of the default files.
+    /// Read this configuration file instead of the default files, including those in conf.d.
     #[arg(long, global = true, env = "IMIRROR_CONFIG", hide_env_values = true, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
     /// Use the control socket at this path.
@@ -155,13 +155,17 @@ pub(super) enum Command {
     Install(install::InstallArgs),
     /// Remove the service and its data.
     ///
-    /// Reverts `imirror install`, and deletes the node's configuration, identity and cache unless you add --keep. If
-    /// imirror was installed from a package, use the package manager instead. Requires root.
+    /// Reverts `imirror install`, and deletes the node's configuration, identity and cache unless you add --keep. In
+    /// a terminal, asks before it deletes the token of a site's last node. If imirror was installed from a package, use
+    /// the package manager instead. Requires root.
     #[command(after_help = "Example:\n  sudo imirror uninstall --keep")]
     Uninstall {
         /// Keep the configuration, identity and cache.
         #[arg(long)]
         keep: bool,
+        /// Delete the site's token without asking.
+        #[arg(long, short, conflicts_with = "keep")]
+        yes: bool,
     },
     /// Show the cache state of a URL.
     ///
@@ -315,6 +319,11 @@ pub(super) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ConfigCommand {
+    /// Show the effective configuration.
+    ///
+    /// Prints the value of every key and the file, variable or flag that set it, as `imirror config` does.
+    #[command(after_help = "Example:\n  imirror config show")]
+    Show,
     /// Check the configuration for errors.
     ///
     /// Reports each error with its file and line. Exits with 2 if the configuration is invalid.

@@ -22,10 +22,7 @@ const MDNS_DISCOVERY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The given `nodes` are tried first, then the node on this machine. If `nodes` is empty and `mdns` is set, a node
 /// discovered on the network is the last resort.
 pub(super) fn detect_proxy_for_apt(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) -> String {
-    let local = listen.map(|listen| match listen.ip() {
-        ip if ip.is_unspecified() => SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port())).to_string(),
-        _ => listen.to_string(),
-    });
+    let local = listen.map(|listen| local_address(listen).to_string());
     let known = nodes.iter().chain(&local).find(|node| node_responds_to_health_check(node)).cloned();
     let discover = || {
         let is_healthy = |address: SocketAddr| node_responds_to_health_check(&address.to_string());
@@ -39,6 +36,11 @@ pub(super) fn detect_proxy_for_apt(nodes: &[String], listen: Option<SocketAddr>,
         Some(node) => format!("http://{node}/\n"),
         None => "DIRECT\n".into(),
     }
+}
+
+/// Returns the address at which this machine reaches its own node, which listens on `listen`.
+pub(super) fn local_address(listen: SocketAddr) -> SocketAddr {
+    if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen }
 }
 
 /// Returns whether an imirror node responds to a health check at the `HOST:PORT` in `node`. A node that reports itself

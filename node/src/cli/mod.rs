@@ -141,8 +141,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 request_node_api(&socket, "GET", "/-/api/status")?,
                 request_node_api(&socket, "GET", "/-/api/health")?,
             );
+            let is_service = socket.parent() == Path::new(control::SERVICE_CONTROL_SOCKET).parent();
             print_text_or_json(&status, output, |status| {
-                status::format_status(status, &health, Clock::system().now(), terminal_width())
+                status::format_status(status, &health, is_service, Clock::system().now(), terminal_width())
             })?;
         }
         Command::Nodes { command: None, output } => readers::show_nodes(&socket_for_read_only_command()?, output)?,
@@ -169,7 +170,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::Join { token, node } => write_stdout(&site::join_site(&load_for_site()?, &token, node)?)?,
         Command::Install(options) => write_stdout(&install::install(&Arguments::command(), &options, load)?)?,
-        Command::Uninstall { keep } => write_stdout(&install::uninstall(&Arguments::command(), keep)?)?,
+        Command::Uninstall { keep, yes } => write_stdout(&install::uninstall(&Arguments::command(), keep, yes)?)?,
         Command::Lookup { url, output } => {
             let path = format!("/-/api/lookup?{}", percent_encode(&url));
             let found: UrlLookupResult = request_node_api(&socket_for_read_only_command()?, "GET", &path)?;
@@ -200,7 +201,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::from(if report.left == 0 { 0 } else { 4 }));
         }
         Command::Prefetch { command: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
-        Command::Config { command: None, output } => {
+        Command::Config { command: None | Some(ConfigCommand::Show), output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
             print_text_or_json(&loaded.settings, output, |settings| screen::format_configuration(settings, &loaded))?;
@@ -231,10 +232,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Doctor { strict, output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
-            if let Err(error) = site::check_caller_owns_node(&loaded) {
-                let _ = writeln!(io::stderr(), "imirror: warning: {error}");
-            }
-            let findings = doctor::run_checks(&loaded.config);
+            let findings = doctor::run_checks_as_caller(&loaded);
             print_text_or_json(&findings, output, |findings| doctor::format_findings(findings))?;
             let has_warning =
                 !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.describe_problem().is_some());

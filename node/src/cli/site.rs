@@ -3,6 +3,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::{Context, bail};
@@ -249,22 +250,24 @@ fn is_systemd_service_config(loaded: &LoadedConfig) -> bool {
 /// Checks that the command is being run by the user who owns this machine's node.
 ///
 /// The check catches two mistakes: running the command without sudo on a machine with the system service, and running
-/// it as root on a machine where only a user's node is running. The check is skipped if the caller already has a node
-/// or has set `state_dir`.
+/// it as root on a machine where only a user's node is running. The check is skipped if the caller has set `state_dir`
+/// or has a node. A node that the caller once tried out does not count while the service is running in its place.
 ///
 /// # Errors
 /// Fails with a message that explains which user should run the command.
 pub(super) fn check_caller_owns_node(loaded: &LoadedConfig) -> anyhow::Result<()> {
     let has_default_state_dir =
         loaded.settings.iter().any(|setting| setting.key == "state_dir" && setting.origin == "default");
-    if !has_default_state_dir || loaded.config.state_dir.join("node.key").exists() {
+    let is_replaced_by_service =
+        Path::new(control::SERVICE_CONTROL_SOCKET).exists() && UnixStream::connect(&loaded.config.socket).is_err();
+    if !has_default_state_dir || loaded.config.state_dir.join("node.key").exists() && !is_replaced_by_service {
         return Ok(());
     }
     let has_service = Path::new(install::SYSTEMD_UNIT_PATH).exists();
     if loaded.config.state_dir != Path::new(SERVICE_STATE_DIR) {
         if has_service {
             bail!(
-                "imirror is installed as a system service, and only root can view or change its site. Run this \
+                "imirror is installed as a system service, and only root can access its site and files. Run this \
                  command with sudo. To use a node of your own, pass its directory with --state-dir."
             );
         }

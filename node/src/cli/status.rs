@@ -26,13 +26,19 @@ struct StatusScreen {
     width: usize,
 }
 
-/// Formats the status, truncating rows to `width` columns.
-pub(super) fn format_status(status: &Status, health: &Health, now: Timestamp, width: usize) -> String {
+/// Formats the status, truncating rows to `width` columns. `is_service` is whether the node is the systemd service.
+pub(super) fn format_status(
+    status: &Status,
+    health: &Health,
+    is_service: bool,
+    now: Timestamp,
+    width: usize,
+) -> String {
     let node = &status.node;
     let header = format!("{}  imirror {}  http://{}", node.name, node.version, node.address);
     let mut screen =
         StatusScreen { text: format!("{header}  up {}\n\n", format_duration(now.since(node.started))), width };
-    add_problems(&mut screen, status, health);
+    add_problems(&mut screen, status, health, is_service);
     let is_healthy = health.degraded.is_empty() && health.unreachable.is_empty();
     if is_healthy && status.site.history.total.requests == 0 {
         screen.add_row("next", "To set up a client, run this on it:");
@@ -71,7 +77,7 @@ pub(super) fn format_status(status: &Status, health: &Health, now: Timestamp, wi
 }
 
 /// Adds the node's problems, which come first in the output, followed by advice on how to fix these problems.
-fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health) {
+fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health, is_service: bool) {
     let down = |node: &DownNode| format!("{} {}", node.name, node.describe_state());
     let mismatch = |server: &String| format!("checksum mismatch at {server}");
     screen.add_list("DEGRADED", 4, &health.degraded, Clone::clone);
@@ -79,7 +85,7 @@ fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health) {
     screen.add_list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
     screen.add_list("MISMATCH", 2, &health.checksum_mismatches, mismatch);
     if *health != Health::default() || !status.site.down.is_empty() {
-        screen.add_row("", "Run `imirror doctor` for advice.");
+        screen.add_row("", &format!("Run `{}imirror doctor` for advice.", if is_service { "sudo " } else { "" }));
     }
     if !status.refused.is_empty() {
         let clients = pluralise(status.refused.len() as u64, "client");

@@ -5,6 +5,7 @@ mod network;
 mod running;
 mod service;
 
+use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -13,8 +14,8 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::screen::format_bytes;
-use super::{control, install};
-use crate::config::Config;
+use super::{control, detect, install, readers, site};
+use crate::config::{Config, LoadedConfig};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::disk::{self, DiskSpace};
@@ -77,6 +78,29 @@ impl Finding {
     pub(super) fn describe_problem(&self) -> Option<String> {
         (self.verdict != Verdict::Ok).then(|| format!("{}: {}. {}", self.what, self.found, self.advice))
     }
+}
+
+/// Runs all checks if the caller owns this machine's node. For any other user, the checks would describe the wrong
+/// directories and take the running node for a program that blocks the port. Such a user gets only the problems that
+/// the node reports on its public socket.
+pub(super) fn run_checks_as_caller(loaded: &LoadedConfig) -> Vec<Finding> {
+    let config = &loaded.config;
+    let is_denied = UnixStream::connect(&config.socket).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    let is_running = || detect::node_responds_to_health_check(&detect::local_address(config.listen).to_string());
+    let reason = match site::check_caller_owns_node(loaded) {
+        Err(error) => error.to_string(),
+        Ok(()) if is_denied && is_running() => {
+            "the node belongs to another user. Run this command with sudo, or as that user.".to_owned()
+        }
+        Ok(()) => return run_checks(config),
+    };
+    let skipped = warning_finding("user", reason, "The checks of this machine were skipped.");
+    let of_node = match readers::socket_for_read_only_command(Ok(config.socket.clone()), true) {
+        Ok(socket) if UnixStream::connect(&socket).is_ok() => running::check_running_node(&socket),
+        _ if Path::new(install::SYSTEMD_UNIT_PATH).exists() && !is_running() => vec![stopped_service_finding()],
+        _ => Vec::new(),
+    };
+    std::iter::once(skipped).chain(of_node).collect()
 }
 
 /// Runs all checks of `imirror doctor`. The findings are ordered like the steps of a node's startup, beginning with the

@@ -6,7 +6,7 @@ mod machine;
 pub(super) mod takeover;
 
 use std::fs;
-use std::io;
+use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -308,14 +308,17 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
 }
 
 /// Removes everything that [`install`] created. With `keep`, the configuration, the node's identity, the cache and the
-/// service account remain for a later installation.
-pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String> {
+/// service account remain for a later installation. With `is_confirmed`, the user is never asked.
+pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> anyhow::Result<String> {
     machine::require_root()?;
     if let Some(package_manager) = PackageManager::owner_of_installed_binary() {
         bail!("imirror was installed from a package. To remove it, run {}", package_manager.removal_command());
     }
     if !Path::new(INSTALLED_BINARY_PATH).exists() && !Path::new(SYSTEMD_UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
+    }
+    if !keep && !is_confirmed && io::stdin().is_terminal() {
+        confirm_loss_of_site_token()?;
     }
     // Tell the peers that this node is leaving for good. If the node is not running, this request fails, and the peers
     // list the node as down until somebody runs `imirror nodes remove`.
@@ -338,6 +341,33 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
         true => "imirror was removed, including its configuration, identity and cache.\n".into(),
         false => "imirror was removed. The user `imirror` remains because this system has no userdel command.\n".into(),
     })
+}
+
+/// Asks whether to delete the site's token, unless another node of the site is known to have the token too.
+///
+/// # Errors
+/// Fails unless the user agrees.
+fn confirm_loss_of_site_token() -> anyhow::Result<()> {
+    let (socket, timeout) = (Path::new(control::SERVICE_CONTROL_SOCKET), Some(std::time::Duration::from_secs(10)));
+    let status = control::request_with_timeout(socket, "GET", "/-/api/status", timeout);
+    let situation = match status.and_then(super::parse_node_response::<Status>) {
+        Ok(status) if status.site.running_node_count() > 1 => return Ok(()),
+        Ok(_) => "No other node of this site is running, so this node may have the only copy of the site's token.",
+        Err(_) if !Path::new(SERVICE_DIRS[1]).join("token").exists() => return Ok(()),
+        Err(_) => "The node is not running, and it may have the only copy of the site's token.",
+    };
+    write!(
+        io::stderr(),
+        "{situation}\nWithout the token, a new node starts a new site, and you must set up every client again.\n\
+         To keep the token, run `sudo imirror uninstall --keep`, or save the output of `sudo imirror site show`.\n\
+         Delete the token, the configuration and the cache? [y/N] "
+    )?;
+    let mut answer = String::new();
+    io::stdin().lock().take(100).read_line(&mut answer)?;
+    if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+        bail!("cancelled. Nothing was removed.");
+    }
+    Ok(())
 }
 
 /// Stops and disables the service and its socket, if they are installed.

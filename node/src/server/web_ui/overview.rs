@@ -32,7 +32,7 @@ pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
     items.extend(informational_messages(snapshot));
     if items.len() > LISTED_PROBLEMS_MAX {
         let more = items.drain(LISTED_PROBLEMS_MAX..).count();
-        items.push(html!("And {} more. Run <code>imirror doctor</code> on a node to see them.", more));
+        items.push(html!("And {} more. Run <code>sudo imirror doctor</code> on a node to see them.", more));
     }
     let items: Markup = items.iter().map(|item| html!("<li>{}</li>", item)).collect();
     html!(
@@ -72,7 +72,7 @@ fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
     let problems = |list| snapshot.status.site_health_problems(snapshot.health, list).into_iter();
     let degraded = problems(|health| &health.degraded).map(|(node, reason)| {
         let reason = message_to_html_sentence(reason);
-        html!("<strong>{} is degraded.</strong> {} Run <code>imirror doctor</code> on that machine.", node, reason)
+        html!("<strong>{} is degraded.</strong> {} Run <code>sudo imirror doctor</code> on that machine.", node, reason)
     });
     let unreachable = problems(|health| &health.unreachable).map(|(node, entry)| {
         let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
