@@ -153,7 +153,7 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     origin.release_stalled_responses();
     assert_eq!(download.read(4_500_000).len(), 4_500_000);
     browser.wait_for("document.querySelector('#downloads').hidden");
-    browser.wait_for("document.querySelector('#figures').innerText.includes('2 objects')");
+    browser.wait_for("document.querySelector('#figures').innerText.includes('2 files')");
     browser.open(&format!("{url}activity"));
     browser.wait_for("document.querySelector('#plot canvas')");
     for span in ["days", "month", "hour"] {
@@ -201,7 +201,7 @@ fn tables_are_rendered_without_javascript() {
     ] {
         assert!(browser.element_text(part).contains(text), "{part}: {}", browser.element_text(part));
     }
-    assert_eq!(browser.eval("document.querySelectorAll('.days rect.saved').length"), 30);
+    assert_eq!(browser.eval("document.querySelectorAll('.days rect.saved').length"), 24);
     browser.screenshot("overview-without-scripts");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }

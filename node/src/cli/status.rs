@@ -8,12 +8,11 @@ use super::screen::{format_bytes, format_duration, format_percent, truncate};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::server::setup;
-use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{
     ClientStatistics, DailyAndAllTimeTraffic, DownNode, DownloadProgress, Health, PopularPackage, RecentFailure,
     RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
 };
-use crate::telemetry::text::replace_control_characters;
+use crate::telemetry::text::{replace_control_characters, shorten_for_display};
 
 /// The width of the label column.
 const LABEL_COLUMN_WIDTH: usize = 12;
@@ -104,7 +103,10 @@ fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health, is_
 
 impl StatusScreen {
     fn add_row(&mut self, name: &str, text: &str) {
-        let text = truncate(&replace_control_characters(text), self.width.saturating_sub(LABEL_COLUMN_WIDTH + 2));
+        let text = truncate(
+            &replace_control_characters(&shorten_for_display(text)),
+            self.width.saturating_sub(LABEL_COLUMN_WIDTH + 2),
+        );
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.text, "  {name:<LABEL_COLUMN_WIDTH$}{text}");
     }
@@ -132,7 +134,10 @@ fn add_site_statistics(screen: &mut StatusScreen, status: &Status) {
         let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len() as f64;
         screen.add_row(
             "site",
-            &format!("{running} of {all} nodes up, {stored} cached, load {}", format_percent(Some(load))),
+            &format!(
+                "{running} of {all} nodes up, {stored} cached including copies, load {}",
+                format_percent(Some(load))
+            ),
         );
     }
     screen.add_row("saved", &format_upstream_traffic_saved(&site.history));
@@ -201,18 +206,7 @@ fn local_node_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
 }
 
 fn format_upstream_traffic_saved(history: &DailyAndAllTimeTraffic) -> String {
-    let (today, total) = (&history.today, &history.total);
-    format!(
-        "{} today{}, {} in total",
-        format_bytes(today.bytes_saved),
-        format_download_time_saved(today),
-        format_bytes(total.bytes_saved)
-    )
-}
-
-fn format_download_time_saved(totals: &TrafficTotals) -> String {
-    let time = totals.download_time_saved().filter(|time| time.as_secs() > 0);
-    time.map_or_else(String::new, |time| format!(" ({} of download time)", format_duration(time)))
+    format!("{} today, {} in total", format_bytes(history.today.bytes_saved), format_bytes(history.total.bytes_saved))
 }
 
 fn pluralise(count: u64, singular: &str) -> String {

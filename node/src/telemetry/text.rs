@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+/// A run of at least this many hexadecimal digits counts as a digest. MD5, the shortest in use, has 32.
+const DIGEST_DIGITS_MIN: usize = 32;
+
+/// The number of digits to which a digest is shortened, as in the output of `docker images`.
+const SHOWN_DIGEST_DIGITS: usize = 12;
+
 /// Returns `c`, or U+FFFD if `c` is a control character or changes the text direction. With such characters, untrusted
 /// text could forge a line, control a terminal, or reverse the text around it.
 pub fn replace_control_character(c: char) -> char {
@@ -13,6 +19,17 @@ pub fn replace_control_character(c: char) -> char {
 /// Makes untrusted text safe to print on one line of a terminal.
 pub fn replace_control_characters(text: &str) -> String {
     text.chars().map(replace_control_character).collect()
+}
+
+/// Shortens a file name or an error message for display. Digests are cut to their first digits, and the `(os error N)`
+/// that follows the description of a system error is removed.
+pub fn shorten_for_display(text: &str) -> String {
+    let mut parts = text.split(" (os error ");
+    let first = parts.next().unwrap_or_default();
+    let rest = parts.map(|part| part.split_once(')').map_or(part, |(_, rest)| rest));
+    let chars: Vec<char> = std::iter::once(first).chain(rest).flat_map(str::chars).collect();
+    let runs = chars.chunk_by(|a, b| a.is_ascii_hexdigit() && b.is_ascii_hexdigit());
+    runs.flat_map(|run| if run.len() < DIGEST_DIGITS_MIN { run } else { &run[..SHOWN_DIGEST_DIGITS] }).collect()
 }
 
 /// Formats a duration in a single unit, such as `3 min`, `2 h` or `5 d`.
@@ -43,6 +60,14 @@ mod tests {
     #[test]
     fn control_and_direction_characters_are_replaced() {
         assert_eq!(replace_control_characters("a\n\x1b[2J\u{9b}\u{202e}é"), "a\u{fffd}\u{fffd}[2J\u{fffd}\u{fffd}é");
+    }
+
+    #[test]
+    fn digests_are_shortened_and_error_numbers_are_removed() {
+        let digest = "0123456789abcdef".repeat(4);
+        assert_eq!(shorten_for_display(&format!("{digest}-primary.xml.zst")), "0123456789ab-primary.xml.zst");
+        assert_eq!(shorten_for_display("a: No route to host (os error 113); b"), "a: No route to host; b");
+        assert_eq!(shorten_for_display("é_20260101120000.abcdef123456.deb"), "é_20260101120000.abcdef123456.deb");
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::cli::screen::{format_bytes, format_duration, format_percent, truncate
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::ChartTimeSpan;
 use crate::telemetry::status::DailyAndAllTimeTraffic;
+use crate::telemetry::text::shorten_for_display;
 
 /// The minimum terminal size for a readable screen.
 const TERMINAL_WIDTH_MIN: u16 = 40;
@@ -151,7 +152,9 @@ fn problem_lines(model: &ViewState, now: Timestamp) -> Vec<String> {
         let others = snapshot.status.degraded_peers();
         lines.extend(others.into_iter().map(|(node, reason)| format!("DEGRADED: {node}: {reason}")));
         lines.extend(snapshot.status.site.down.iter().map(|it| format!("DOWN: {} {}", it.name, it.describe_state())));
-        lines.extend(snapshot.health.unreachable.iter().map(|host| format!("UNREACHABLE: {host}")));
+        lines.extend(
+            snapshot.health.unreachable.iter().map(|host| format!("UNREACHABLE: {}", shorten_for_display(host))),
+        );
         lines.extend(snapshot.health.checksum_mismatches.iter().map(|host| format!("CHECKSUM MISMATCH: {host}")));
     }
     lines.truncate(PROBLEM_LINES_MAX);
@@ -162,13 +165,11 @@ fn problem_lines(model: &ViewState, now: Timestamp) -> Vec<String> {
 fn summary_statistics_lines(snapshot: &StatusSnapshot, width: usize) -> Vec<Line<'static>> {
     let (cache, site) = (&snapshot.status.cache, &snapshot.status.site);
     let DailyAndAllTimeTraffic { today, total, .. } = snapshot.status.site.history;
-    let time = today.download_time_saved().filter(|time| time.as_secs() > 0);
-    let time = time.map_or_else(String::new, |time| format!(" ({})", format_duration(time)));
     let stored: u64 = site.nodes.iter().map(|node| node.bytes).sum();
     let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len().max(1) as f64;
     let (alive, all) = (site.running_node_count(), site.nodes.len() + site.down.len());
     let statistics = [
-        ("Saved today", format!("{}{time}", format_bytes(today.bytes_saved))),
+        ("Saved today", format_bytes(today.bytes_saved)),
         ("Hits today", format!("{} of {} requests", format_percent(today.hit_ratio()), today.hits + today.misses)),
         ("Total saved", format!("{} ({})", format_bytes(total.bytes_saved), format_percent(total.byte_hit_ratio()))),
         (

@@ -9,6 +9,7 @@ use crate::cli::screen::{format_bytes, format_duration};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{DownloadProgress, PrefetcherStatus};
+use crate::telemetry::text::shorten_for_display;
 
 /// The table that one panel of `imirror top` displays.
 #[derive(Debug, Clone, PartialEq)]
@@ -357,7 +358,7 @@ fn error_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
             Cell::count(failure.times),
             Cell::Text((*node).to_owned()),
             Cell::Text(display_name(&failure.what)),
-            Cell::Text(failure.why.clone()),
+            Cell::Text(shorten_for_display(&failure.why)),
         ];
         TableRow { cells, severity: Severity::Bad, detail: format!("at {node}: {}: {}", failure.what, failure.why) }
     });

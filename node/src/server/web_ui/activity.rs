@@ -8,13 +8,15 @@ use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::family::display_name;
 use crate::telemetry::Outcome;
 use crate::telemetry::status::{DownloadProgress, RecentFailure, RecentRequest};
+use crate::telemetry::text::shorten_for_display;
 
 /// Maximum number of recent requests on the activity page.
 const SHOWN_RECENT_REQUESTS_MAX: usize = 50;
 
 pub(super) fn render_recent_requests_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
-    let row =
-        |(_, request): &(&str, &RecentRequest)| request_row(snapshot, request, Cell::text(&display_name(&request.url)));
+    let row = |(_, request): &(&str, &RecentRequest)| {
+        request_row(snapshot, request, Cell::text(&shorten_for_display(&display_name(&request.url))))
+    };
     let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Minor("When")]);
     table
         .with_rows(
@@ -91,7 +93,7 @@ pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Mar
 pub(super) fn render_recent_errors(snapshot: &SiteSnapshot<'_>, limit: usize) -> Markup {
     let row = |(node, failure): &(&str, &RecentFailure)| {
         let node = snapshot.status.has_peers().then(|| html!("<small>at {}</small>", node));
-        let reason = Cell::from_html(html!("{}{}", failure.why, node));
+        let reason = Cell::from_html(html!("{}{}", shorten_for_display(&failure.why), node));
         vec![
             Cell::file_name_and_directory(&failure.what),
             reason,

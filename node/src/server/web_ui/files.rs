@@ -94,7 +94,10 @@ fn render_file_list_summary(query: &FileListQuery, listing: &FileListing) -> Mar
             pattern,
             link_to_why_page(pattern, "Find out why")
         )),
-        (shown, _) if omissions.is_empty() => Some(html!("{}.", format_count_with_noun(shown as u64, "file"))),
+        (shown, _) if omissions.is_empty() => Some(html!(
+            "{}. The list has each package, image and metadata file once, however many nodes have a copy.",
+            format_count_with_noun(shown as u64, "file")
+        )),
         (shown, _) => (shown >= query.limit && shown < FileListQuery::FILE_LIMIT_MAX).then(|| {
             let longer_list = FileListQuery { limit: FileListQuery::FILE_LIMIT_MAX, ..query.clone() };
             html!("<a href=\"{}\">Show more</a>", file_list_url(&longer_list))

@@ -9,6 +9,7 @@ use super::markup::{
 use super::setup::loopback_address_warning;
 use crate::server::setup;
 use crate::telemetry::status::NodeDownReason;
+use crate::telemetry::text::shorten_for_display;
 
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
 const LISTED_PROBLEMS_MAX: usize = 6;
@@ -71,12 +72,12 @@ fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
     });
     let problems = |list| snapshot.status.site_health_problems(snapshot.health, list).into_iter();
     let degraded = problems(|health| &health.degraded).map(|(node, reason)| {
-        let reason = message_to_html_sentence(reason);
+        let reason = message_to_html_sentence(&shorten_for_display(reason));
         html!("<strong>{} is degraded.</strong> {} Run <code>sudo imirror doctor</code> on that machine.", node, reason)
     });
     let unreachable = problems(|health| &health.unreachable).map(|(node, entry)| {
         let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
-        html!("<strong>{} cannot reach {}.</strong> {}.", node, server, reason)
+        html!("<strong>{} cannot reach {}.</strong> {}.", node, server, shorten_for_display(reason))
     });
     down.chain(unconnected).chain(degraded).chain(unreachable).collect()
 }
@@ -141,10 +142,10 @@ pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
         ratio => format!("{} of cacheable requests were hits", format_percent(ratio)),
     };
     let cached_files = match snapshot.status.has_peers() {
-        true => format!("{} on running nodes", format_count_with_noun(objects, "object")),
+        true => format!("{}, counting the copy on each node", format_count_with_noun(objects, "file")),
         false => format!(
             "{}, limit {}",
-            format_count_with_noun(objects, "object"),
+            format_count_with_noun(objects, "file"),
             format_bytes(snapshot.status.cache.limit_bytes)
         ),
     };
@@ -153,7 +154,7 @@ pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
         tile("Saved today", format_bytes(today.bytes_saved), sent),
         tile("Requests today", format_number(today.requests), hit_ratio),
         tile("Clients today", format_number(clients_today as u64), format!("of {} known", clients.len())),
-        tile("Cached", format_bytes(bytes), cached_files),
+        tile("Disk space used", format_bytes(bytes), cached_files),
     ];
     html!("<dl class=tiles>{}</dl>", Markup::from_iter(tiles))
 }

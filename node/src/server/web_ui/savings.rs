@@ -1,6 +1,6 @@
-//! Renders the internet traffic that the site has saved: the headline figure, the chart of the last 30 days, and the
-//! tables by server, day and hour. Every table ends with the total that the Overview page shows. An extra row holds any
-//! traffic that belongs to no other row.
+//! Renders the internet traffic that the site has saved: the headline figure, the chart of the last days or hours, and
+//! the tables by server, day and hour. Every table ends with the total that the Overview page shows. An extra row holds
+//! any traffic that belongs to no other row.
 
 use std::time::Duration;
 
@@ -15,8 +15,12 @@ use crate::telemetry::text::format_rough_duration;
 /// The number of days in the savings chart. The traffic history covers 31 days, but its oldest day is incomplete.
 const CHART_DAY_COUNT: usize = 30;
 
-/// The width of one day in the savings chart, in SVG units. The browser stretches the chart to the available space.
-const CHART_DAY_WIDTH: usize = 10;
+/// The number of hours in the savings chart of a site that has no earlier traffic.
+const CHART_HOUR_COUNT: u64 = 24;
+const HOUR_MILLIS: u64 = 3_600_000;
+
+/// The width of one bar in the savings chart, in SVG units. The browser stretches the chart to the available space.
+const CHART_BAR_WIDTH: usize = 10;
 const CHART_HEIGHT: f64 = 100.0;
 
 /// The number of requests, the bytes sent and the bytes saved for one client, upstream server, day or hour.
@@ -143,64 +147,104 @@ fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficT
 pub(super) fn render_total_savings_and_chart(snapshot: &SiteSnapshot<'_>) -> Markup {
     let total = &snapshot.status.site.history.total;
     let time = total.download_time_saved().filter(|time| time.as_secs() >= 60);
-    let time = time.map(|time| format!(", or about {} of download time", format_rough_duration(time)));
+    let time = time.map(|time| {
+        format!(
+            " Downloading the saved data would have kept the uplink busy for about {}.",
+            format_rough_duration(time)
+        )
+    });
     let explanation = match total.byte_hit_ratio() {
         None => "Savings begin when a second client requests the same file.".into(),
         share => format!(
-            "{} of the {} sent to clients so far{}.",
+            "{} of the {} sent to clients so far.{}",
             format_percent(share),
             format_bytes(total.bytes_to_clients),
             time.unwrap_or_default()
         ),
     };
-    let (saved, chart) = (total.bytes_saved, render_daily_savings_chart(&daily_traffic_totals(snapshot)));
+    let (saved, chart) = (total.bytes_saved, render_savings_chart(&ChartPeriods::of(snapshot)));
     html!("<p class=headline data-value={}>{}</p><p>{}</p>{}", saved, format_bytes(saved), explanation, chart)
 }
 
-/// Draws one bar per day, with the bytes from upstream below the bytes saved. `days` starts with today.
-fn render_daily_savings_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
-    let highest = days.iter().map(|(_, day)| day.bytes_saved.saturating_add(day.bytes_from_upstream)).max();
+/// The days or hours that the savings chart shows, and their labels.
+struct ChartPeriods {
+    /// The start and the traffic of each period, the latest first.
+    periods: Vec<(Timestamp, TrafficTotals)>,
+    unit: &'static str,
+    /// The `strftime` formats for the start of a period, on the axis and in the title of a bar.
+    axis_format: &'static str,
+    title_format: &'static str,
+    /// The label of the latest period on the axis.
+    latest: &'static str,
+}
+
+impl ChartPeriods {
+    /// Chooses hours if the site has no traffic before the last [`CHART_HOUR_COUNT`] hours, and days otherwise.
+    fn of(snapshot: &SiteSnapshot<'_>) -> Self {
+        let current_hour = snapshot.now.0 / HOUR_MILLIS;
+        let first_hour = current_hour.saturating_sub(CHART_HOUR_COUNT - 1);
+        let has_traffic = |totals: &TrafficTotals| totals.bytes_saved > 0 || totals.bytes_from_upstream > 0;
+        if snapshot.hours.iter().any(|(start, totals)| start.0 / HOUR_MILLIS < first_hour && has_traffic(totals)) {
+            let periods = daily_traffic_totals(snapshot);
+            return Self { periods, unit: "day", axis_format: "%-d %b", title_format: "%a %-d %b", latest: "Today" };
+        }
+        let traffic_in = |hour: u64| {
+            let records = snapshot.hours.iter().filter(|(start, _)| start.0 / HOUR_MILLIS == hour);
+            (Timestamp(hour * HOUR_MILLIS), records.fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals)))
+        };
+        let periods = (first_hour..=current_hour).rev().map(traffic_in).collect();
+        Self { periods, unit: "hour", axis_format: "%H:%M", title_format: "%a %H:%M", latest: "Now" }
+    }
+}
+
+/// Draws one bar per period, with the bytes from upstream below the bytes saved.
+fn render_savings_chart(ChartPeriods { periods, unit, axis_format, title_format, latest }: &ChartPeriods) -> Markup {
+    let highest = periods.iter().map(|(_, totals)| totals.bytes_saved.saturating_add(totals.bytes_from_upstream)).max();
     // Powers of two give round labels in binary units. The vertical axis covers at least 4 MiB.
     let highest = highest.unwrap_or(0).clamp(4 << 20, 1 << 60);
     let step = highest.div_ceil(4).next_power_of_two();
     let steps = highest.div_ceil(step);
     let height_of = |bytes: u64| bytes as f64 / (steps * step) as f64 * CHART_HEIGHT;
-    let width = days.len() * CHART_DAY_WIDTH;
+    let width = periods.len() * CHART_BAR_WIDTH;
     let label = |i: u64| html!("<span>{}</span>", format_bytes(i * step).replace(".0 ", " "));
     let line = |i: u64| html!("<line x2={0} y1={1:.2} y2={1:.2}></line>", width, height_of(i * step));
-    let bar = |(i, (start, day)): (usize, &(Timestamp, TrafficTotals))| {
+    let bar = |(i, (start, totals)): (usize, &(Timestamp, TrafficTotals))| {
         let rectangle = |class: &str, below: u64, height: f64| {
-            let (x, y) = (i * CHART_DAY_WIDTH + 1, CHART_HEIGHT - height_of(below) - height);
-            html!("<rect class={} x={} y={:.2} width={} height={:.2}></rect>", class, x, y, CHART_DAY_WIDTH - 2, height)
+            let (x, y) = (i * CHART_BAR_WIDTH + 1, CHART_HEIGHT - height_of(below) - height);
+            html!("<rect class={} x={} y={:.2} width={} height={:.2}></rect>", class, x, y, CHART_BAR_WIDTH - 2, height)
         };
         html!(
             "<g><title>{}: {} saved, {} from upstream</title>{}{}{}</g>",
-            start.format_local("%a %-d %b"),
-            format_bytes(day.bytes_saved),
-            format_bytes(day.bytes_from_upstream),
+            start.format_local(title_format),
+            format_bytes(totals.bytes_saved),
+            format_bytes(totals.bytes_from_upstream),
             rectangle("day", 0, CHART_HEIGHT),
-            rectangle("upstream", 0, height_of(day.bytes_from_upstream)),
-            rectangle("saved", day.bytes_from_upstream, height_of(day.bytes_saved)),
+            rectangle("upstream", 0, height_of(totals.bytes_from_upstream)),
+            rectangle("saved", totals.bytes_from_upstream, height_of(totals.bytes_saved)),
         )
     };
-    let date = |days_ago: usize| days.get(days_ago).map(|(start, _)| start.format_local("%-d %b")).unwrap_or_default();
-    let month = days.iter().fold(TrafficTotals::default(), |sum, (_, day)| sum.plus(day));
+    let date = |periods_ago: usize| {
+        periods.get(periods_ago).map(|(start, _)| start.format_local(axis_format)).unwrap_or_default()
+    };
+    let all = periods.iter().fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals));
     html!(
         "<figure class=days><div class=scale aria-hidden=true>{scale}</div><div class=bars>\
          <svg viewBox=\"0 0 {width} {height}\" preserveAspectRatio=none role=img \
-         aria-label=\"Bytes per day. The Savings page has a table.\">{lines}{bars}</svg></div>\
-         <div class=dates aria-hidden=true><span>{first}</span><span>{middle}</span><span>Today</span></div></figure>\
-         <p class=legend><span>Last {count} days:</span><span class=saved><b>{saved}</b> saved</span>\
+         aria-label=\"Bytes per {unit}. The Savings page has a table.\">{lines}{bars}</svg></div>\
+         <div class=dates aria-hidden=true><span>{first}</span><span>{middle}</span><span>{latest}</span></div>\
+         </figure><p class=legend><span>Last {count} {unit}s:</span><span class=saved><b>{saved}</b> saved</span>\
          <span class=upstream><b>{upstream}</b> from upstream</span></p>",
         scale = (0..=steps).map(label).collect::<Markup>(),
         width = width,
         height = CHART_HEIGHT,
         lines = (0..=steps).map(line).collect::<Markup>(),
-        bars = days.iter().rev().enumerate().map(bar).collect::<Markup>(),
-        first = date(CHART_DAY_COUNT - 1),
-        middle = date(CHART_DAY_COUNT / 2),
-        count = CHART_DAY_COUNT,
-        saved = format_bytes(month.bytes_saved),
-        upstream = format_bytes(month.bytes_from_upstream),
+        bars = periods.iter().rev().enumerate().map(bar).collect::<Markup>(),
+        first = date(periods.len() - 1),
+        middle = date(periods.len() / 2),
+        latest = latest,
+        unit = unit,
+        count = periods.len(),
+        saved = format_bytes(all.bytes_saved),
+        upstream = format_bytes(all.bytes_from_upstream),
     )
 }

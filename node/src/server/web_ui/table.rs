@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::markup::{Markup, format_bytes, format_number, format_percent, html};
 use crate::family::display_name;
-use crate::telemetry::text::format_rough_duration;
+use crate::telemetry::text::{format_rough_duration, shorten_for_display};
 
 /// Maximum number of rows in a full-size table of the web UI. For further rows, the table shows only their number.
 pub(super) const TABLE_ROWS_MAX: usize = 1000;
@@ -82,7 +82,7 @@ impl Cell {
 
     /// Creates a cell with the file name from `url`, followed by the URL's directory in small print.
     pub(super) fn file_name_and_directory(url: &str) -> Self {
-        Self::from_html(html!("{}{}", display_name(url), render_url_directory(url)))
+        Self::from_html(html!("{}{}", shorten_for_display(&display_name(url)), render_url_directory(url)))
     }
 
     /// Creates a cell with a short label on a coloured background. `style` is the CSS class: `good`, `warn` or empty.
@@ -94,7 +94,8 @@ impl Cell {
 /// Renders the directory of `url` in small print, or nothing if `url` has none.
 pub(super) fn render_url_directory(url: &str) -> Markup {
     let directory = url.split('?').next().and_then(|url| url.rsplit_once('/'));
-    directory.map_or_else(Markup::default, |(dir, _)| html!("<small class=directory>{}/</small>", dir))
+    directory
+        .map_or_else(Markup::default, |(dir, _)| html!("<small class=directory>{}/</small>", shorten_for_display(dir)))
 }
 
 impl<'a> Column<'a> {

@@ -77,6 +77,31 @@ fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_reque
 }
 
 #[test]
+fn chart_shows_hours_until_the_site_has_traffic_from_an_earlier_day() {
+    let (status, health) = (Status::example(), Health::default());
+    let overview = |hours_ago: u64| {
+        let traffic = TrafficTotals { bytes_saved: 5 << 20, ..TrafficTotals::default() };
+        let hours = [(Timestamp(NOW.0 - hours_ago * 3_600_000), traffic)];
+        OVERVIEW_PAGE.render(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: NOW })
+    };
+    assert_contains(&overview(23), &["Last 24 hours:</span><span class=saved><b>5.0 MiB"]);
+    assert_contains(&overview(24), &["Last 30 days:"]);
+}
+
+#[test]
+fn overview_shortens_digests_and_errors_and_says_that_it_counts_copies() {
+    let mut status = Status::example();
+    let url = format!("http://example.org/repodata/{}-primary.xml.zst", "ab".repeat(32));
+    let why = "no connection to 192.0.2.9:80: No route to host (os error 113)";
+    status.recent_requests.push(RecentRequest { at: NOW, url: url.clone(), outcome: Outcome::Hit, bytes: 1 });
+    status.errors.push(RecentFailure { at: NOW, what: url, why: why.into(), times: 1 });
+    status.site.nodes.push(SiteMemberStatus { id: "2".into(), ..status.site.nodes[0].clone() });
+    let page = render_live_page("/-/", &status, &Health { unreachable: vec![why.into()], ..Health::default() });
+    assert_contains(&page, &[">abababababab-primary.xml.zst<", "No route to host", "9,422 files, counting the copy"]);
+    assert!(!page.contains("os error") && !page.contains(&"ab".repeat(7)), "{page}");
+}
+
+#[test]
 fn savings_table_has_an_extra_row_for_traffic_without_a_known_server() {
     let mut status = Status::example();
     status.site.servers =
