@@ -42,7 +42,7 @@ pub(super) struct Arguments {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Configuration")]
 pub(super) struct ConfigFlags {
-    /// Read this configuration file instead of the default files, including those in conf.d.
+    /// Read this configuration file instead of the default files.
     #[arg(long, global = true, env = "IMIRROR_CONFIG", hide_env_values = true, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
     /// Use the control socket at this path.
