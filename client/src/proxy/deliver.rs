@@ -1,12 +1,12 @@
 //! Sends a file with a known digest to the client and verifies it on the way. The file comes from a node if possible.
 //! If the node fails, the same response continues from the origin. [`super::hold_back`] decides when bytes can be sent
-//! and how to recover from a failure.
+//! and how to recover from a failure, and [`super::resume`] decides whether the client may resume.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, USER_AGENT};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::by_digest::DigestRequest;
 use imirror_common::digest::Digest;
@@ -15,10 +15,12 @@ use imirror_common::url::Url;
 use tokio::time::Instant;
 
 use super::failure::{Failure, FailureKind};
-use super::hold_back::{DownloadRecovery, UnverifiedBodyBuffer};
+use super::hold_back::{DownloadRecovery, UNVERIFIED_BUFFER_BYTES_MAX, UnverifiedBodyBuffer};
 use super::http_client::{ResponseBody, with_timeout};
 use super::memory::MemoryReservation;
 use super::node_choice::SelectedNode;
+use super::node_watch::NodeWatch;
+use super::relay::stream_origin_response;
 use super::response::{CONTENT_SOURCE_HEADER, Response, sanitised_header_value, streaming_body};
 use super::verifier::DigestVerifier;
 use super::{Proxy, Request};
@@ -26,6 +28,12 @@ use super::{Proxy, Request};
 /// Timeout for a download that is buffered and verified completely before the response begins, such as an image
 /// manifest.
 const BUFFERED_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Timeout for a node's response headers, for a request that is not a download.
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for the request with which the origin confirms a file's length.
+const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The memory that each buffered chunk of a download takes in addition to its bytes.
 const BUFFERED_CHUNK_OVERHEAD_BYTES: usize = 64;
@@ -42,10 +50,11 @@ pub(super) struct VerifiableContent {
     /// The length of the prefix of `url` that names the repository. If that prefix seems to contain a token, the node
     /// is bypassed. The rest of the URL is not examined, because digests and commit IDs look like tokens.
     pub(super) repository_length: usize,
-    /// The file's length in bytes, if the client knows it from an earlier response. The client may consider the file
-    /// complete as soon as it has that many bytes, even before the digest is verified, so a node that announces another
-    /// length is not used.
+    /// The file's length in bytes, if the origin's metadata states it. The client may consider the file complete as
+    /// soon as it has that many bytes, even before the digest is verified, so a node must send exactly this length.
     pub(super) length: Option<u64>,
+    /// The `Authorization` header for the origin. A file that has one is never requested from a node.
+    pub(super) authorization: Option<HeaderValue>,
 }
 
 impl VerifiableContent {
@@ -60,19 +69,35 @@ impl VerifiableContent {
             url,
             node_path,
             length: None,
+            authorization: None,
         }
     }
 
-    fn url_may_contain_secret(&self) -> bool {
+    /// Describes a file that is requested from a node under `/HTTPS///`.
+    pub(super) fn requested_by_url(digest: Digest, url: &Url, repository_length: usize) -> Self {
+        let node_path = url.request_path_on_cache();
+        Self { digest, url: url.clone(), node_path, repository_length, length: None, authorization: None }
+    }
+
+    /// Returns the headers with which the file is requested on behalf of `request`.
+    fn request_headers(&self, request: &Request) -> HeaderMap {
+        let mut headers = forwardable_request_headers(request.headers());
+        headers.extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
+        headers
+    }
+
+    fn may_be_private(&self) -> bool {
         let url = self.url.as_str();
-        self.url.query().is_some() || is_private_url(url.get(..self.repository_length).unwrap_or(url))
+        self.authorization.is_some()
+            || self.url.query().is_some()
+            || is_private_url(url.get(..self.repository_length).unwrap_or(url))
     }
 }
 
 /// Responds to `request` with `content`. The client receives the last byte only if the digest matches.
 ///
-/// A request to resume (`Range: bytes=N-`) gets the whole file with status 200, because the bytes that the client
-/// already has were never verified.
+/// A request to resume (`Range: bytes=N-`) is relayed to the origin if the client got its first bytes from there. Any
+/// other request to resume gets the whole file with status 200, because the client's bytes may be forged.
 ///
 /// # Errors
 /// Fails if the response cannot begin. HEAD requests and requests for a range with an end (`bytes=N-M`) fail too,
@@ -85,12 +110,14 @@ pub(super) async fn deliver_verified(
     if !is_whole_file_or_resume_request(request) {
         return Err(Failure::declined("a HEAD or range request cannot be verified against the file's digest"));
     }
-    let mut download =
-        VerifyingDownload::start(proxy.clone(), forwardable_request_headers(request.headers()), content).await?;
-    while !download.buffer.should_begin_response(Instant::now()) && !download.is_over_budget {
-        download.receive_chunk_or_fall_back().await?;
+    let mut headers = content.request_headers(request);
+    if let Some(range) = request.headers().get(RANGE).filter(|_| proxy.unfinished_downloads.can_resume(&content.url)) {
+        headers.insert(RANGE, range.clone());
+        let response = proxy.fetch_anonymously(Method::GET, &content.url, headers).await?;
+        return Ok(stream_origin_response(response.require_whole_or_partial_content().await?));
     }
-    let (length, source) = (download.buffer.begin_response(), download.source.source_header_value());
+    let mut download = VerifyingDownload::start(proxy.clone(), headers, content).await?;
+    let (length, source) = (download.begin_response().await?, download.source.source_header_value());
     let mut response = Response::new(streaming_body(futures_util::stream::try_unfold(
         download,
         VerifyingDownload::next_chunk_for_client,
@@ -117,8 +144,7 @@ pub(super) async fn fetch_verified_into_memory(
 ) -> Result<(Bytes, HeaderValue), Failure> {
     let server = content.url.clone();
     let fetch = async {
-        let mut download =
-            VerifyingDownload::start(proxy.clone(), forwardable_request_headers(request.headers()), content).await?;
+        let mut download = VerifyingDownload::start(proxy.clone(), content.request_headers(request), content).await?;
         while !download.buffer.is_verified() {
             if download.buffer.received_bytes().max(download.body.length().unwrap_or(0)) > max_bytes {
                 download.fall_back_to_origin(download.body.size_limit_failure(max_bytes)).await?;
@@ -151,8 +177,8 @@ pub(super) fn forwardable_request_headers(headers: &HeaderMap) -> HeaderMap {
     forwarded.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Requests `path` from the node chosen for `origin`, and returns the body of a 200 response. No other response from a
-/// node is forwarded to the client: after a 401, for example, the client would send its password.
+/// Requests `path` from the node chosen for `origin`, to test the node or to open a connection. Returns the body of a
+/// 200 response.
 pub(super) async fn request_from_node(
     proxy: &Proxy,
     origin: Option<&Url>,
@@ -160,30 +186,50 @@ pub(super) async fn request_from_node(
     headers: HeaderMap,
 ) -> Result<(SelectedNode, ResponseBody), Failure> {
     let node = proxy.nodes.node_for_origin(origin).await.map_err(Failure::declined)?;
-    let url = Url::from_parts(false, node.address(), path).map_err(|error| Failure::declined(&error.to_string()))?;
+    let url = node.url_for_path(path)?;
     let request = proxy.http.get_from_lan(&url, headers);
-    match with_timeout(proxy.node_timeout, FailureKind::NoResponse, &url, request).await {
-        Ok(response) => {
-            let mut body = response.require_status(StatusCode::OK).await?.body;
-            body.set_timeout(proxy.node_timeout);
-            Ok((node, body))
-        }
-        Err(failure) => {
-            node.report_failure(&failure.kind);
-            Err(failure)
-        }
+    let response = with_timeout(NODE_RESPONSE_TIMEOUT, FailureKind::NoResponse, &url, request).await;
+    let response = response.inspect_err(|failure| node.report_failure(&failure.kind))?;
+    Ok((node, response.require_status(StatusCode::OK).await?.body))
+}
+
+/// Requests `content` from a node. Only the body of a 200 response is used, because nothing else that a node sends can
+/// be verified. After a 401, for example, the client would send its password.
+async fn start_download_from_node(
+    proxy: &Arc<Proxy>,
+    headers: &HeaderMap,
+    content: &VerifiableContent,
+) -> Result<(Box<NodeWatch>, ResponseBody), Failure> {
+    if content.may_be_private() {
+        return Err(Failure::declined("the request has a query string or a token, which is never sent to a node"));
+    }
+    let node = proxy.nodes.node_for_origin(Some(&content.url)).await.map_err(Failure::declined)?;
+    let mut watch = Box::new(NodeWatch::new(proxy.clone(), node, content.url.clone(), headers.clone()));
+    let body = watch.request(&content.node_path).await?;
+    match content.length.zip(body.length()) {
+        Some((expected, announced)) if expected != announced => Err(wrong_length_failure(&body, expected)),
+        _ => Ok((watch, body)),
     }
 }
 
+fn wrong_length_failure(body: &ResponseBody, expected: u64) -> Failure {
+    let message = format!("the content from {} does not have the expected {expected} bytes", body.server_authority());
+    Failure::new(FailureKind::WrongDigest, message)
+}
+
 enum DownloadSource {
-    Node(SelectedNode),
+    Node(Box<NodeWatch>),
     Origin { bypass_reason: Failure },
 }
 
 impl DownloadSource {
+    fn is_node(&self) -> bool {
+        matches!(self, Self::Node(_))
+    }
+
     fn source_header_value(&self) -> HeaderValue {
         sanitised_header_value(&match self {
-            Self::Node(node) => format!("node {}", node.address()),
+            Self::Node(watch) => format!("node {}", watch.node.address()),
             Self::Origin { bypass_reason } => format!("origin; {bypass_reason}"),
         })
     }
@@ -204,24 +250,14 @@ struct VerifyingDownload {
     /// client yet.
     memory: MemoryReservation,
     is_over_budget: bool,
+    /// If the response has begun before the digest was verified, whether its first bytes came from a node.
+    is_unverified_start_from_node: Option<bool>,
 }
 
 impl VerifyingDownload {
     async fn start(proxy: Arc<Proxy>, headers: HeaderMap, content: VerifiableContent) -> Result<Self, Failure> {
-        let from_node = match content.url_may_contain_secret() {
-            true => Err(Failure::declined("the URL contains a query string or a token, which is never sent to a node")),
-            false => request_from_node(&proxy, Some(&content.url), &content.node_path, headers.clone()).await,
-        };
-        let from_node = from_node.and_then(|(node, body)| match content.length {
-            Some(length) if body.length() != Some(length) => {
-                let message =
-                    format!("the Content-Length from {} is not the expected {length} bytes", body.server_authority());
-                Err(Failure::new(FailureKind::WrongDigest, message))
-            }
-            _ => Ok((node, body)),
-        });
-        let (source, body) = match from_node {
-            Ok((node, body)) => (DownloadSource::Node(node), body),
+        let (source, body) = match start_download_from_node(&proxy, &headers, &content).await {
+            Ok((watch, body)) => (DownloadSource::Node(watch), body),
             Err(bypass_reason) => {
                 bypass_reason.log(&content.url, "Bypassing the cache for");
                 let response = proxy.fetch_anonymously(Method::GET, &content.url, headers.clone()).await?;
@@ -229,8 +265,9 @@ impl VerifyingDownload {
             }
         };
         let mut buffer = UnverifiedBodyBuffer::default();
-        buffer.accept_announced_length(body.length());
-        let (verifier, memory) = (DigestVerifier::new(&content.digest), proxy.memory.empty_reservation());
+        buffer.accept_announced_length(body.length().or(content.length));
+        let (verifier, memory) =
+            (DigestVerifier::new(&content.digest, &proxy.parsed_memory), proxy.memory.empty_reservation());
         Ok(Self {
             proxy,
             content,
@@ -242,7 +279,46 @@ impl VerifyingDownload {
             buffer,
             memory,
             is_over_budget: false,
+            is_unverified_start_from_node: None,
         })
+    }
+
+    /// Receives the file until it is verified or can no longer be held back. Returns its length, if that is known.
+    async fn begin_response(&mut self) -> Result<Option<u64>, Failure> {
+        while !self.buffer.should_begin_response(Instant::now()) && !self.is_over_budget {
+            self.receive_chunk_or_fall_back().await?;
+        }
+        if !self.buffer.is_verified() {
+            if let Err(failure) = self.confirm_length_from_node().await {
+                self.fall_back_to_origin(failure).await?;
+            }
+            self.proxy.unfinished_downloads.record_start(&self.content.url, self.source.is_node());
+            self.is_unverified_start_from_node = Some(self.source.is_node());
+        }
+        Ok(self.buffer.begin_response())
+    }
+
+    /// Compares the length of a large file from a node with the origin's, unless metadata has stated the length. A
+    /// node could otherwise fill the client's disk. If the origin states no length, the node's length is the limit.
+    async fn confirm_length_from_node(&mut self) -> Result<(), Failure> {
+        let announced = self.buffer.length();
+        let is_small = announced.is_some_and(|length| length <= UNVERIFIED_BUFFER_BYTES_MAX);
+        if !self.source.is_node() || self.content.length.is_some() || is_small {
+            return Ok(());
+        }
+        let request = self.proxy.fetch_anonymously(Method::HEAD, &self.content.url, self.headers.clone());
+        let response = tokio::time::timeout(LENGTH_CHECK_TIMEOUT, request).await.ok().and_then(Result::ok);
+        let response = response.filter(|response| response.status == StatusCode::OK);
+        let stated = response.and_then(|response| response.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
+        // Some servers send a length of zero in response to every HEAD request.
+        let Some(length) = stated.filter(|length| *length > 0).or(announced) else {
+            return Err(Failure::declined("neither the node nor the origin server states the file's length"));
+        };
+        if announced.is_some_and(|announced| announced != length) || self.buffer.received_bytes() > length {
+            return Err(wrong_length_failure(&self.body, length));
+        }
+        self.buffer.accept_announced_length(Some(length));
+        Ok(())
     }
 
     /// Returns the next chunk of the body to send to the client, after the response headers have been sent.
@@ -271,7 +347,11 @@ impl VerifyingDownload {
     }
 
     async fn receive_and_hash_chunk(&mut self) -> Result<(), Failure> {
-        let is_consistent = match self.body.next_chunk().await? {
+        let chunk = match &mut self.source {
+            DownloadSource::Node(watch) => watch.next_chunk(&mut self.body).await?,
+            DownloadSource::Origin { .. } => self.body.next_chunk().await?,
+        };
+        let is_consistent = match chunk {
             Some(chunk) if chunk.len() as u64 <= self.bytes_to_skip => {
                 self.bytes_to_skip -= chunk.len() as u64;
                 true
@@ -279,7 +359,7 @@ impl VerifyingDownload {
             Some(chunk) => {
                 let chunk = chunk.slice(usize::try_from(std::mem::take(&mut self.bytes_to_skip)).unwrap_or(0)..);
                 self.is_over_budget = self.memory.grow(chunk.len() + BUFFERED_CHUNK_OVERHEAD_BYTES).is_err();
-                self.verifier.update(chunk.clone()).await;
+                self.verifier.update(chunk.clone()).await?;
                 self.buffer.push(chunk, Instant::now())
             }
             None => self.verifier.finish().await && self.buffer.mark_verified(),
@@ -287,8 +367,13 @@ impl VerifyingDownload {
         if !is_consistent {
             return Err(self.digest_mismatch_failure());
         }
-        if let (DownloadSource::Node(node), true) = (&self.source, self.buffer.is_verified()) {
-            node.report_success();
+        if self.buffer.is_verified() {
+            if let DownloadSource::Node(watch) = &self.source {
+                watch.node.report_success();
+            }
+            if let Some(is_from_node) = self.is_unverified_start_from_node {
+                self.proxy.unfinished_downloads.record_verified(&self.content.url, is_from_node);
+            }
         }
         Ok(())
     }
@@ -302,20 +387,20 @@ impl VerifyingDownload {
     /// Restarts or resumes the download from the origin after the current server, a node or the origin itself, has
     /// failed. Returns `failure` if the download cannot be recovered.
     async fn fall_back_to_origin(&mut self, failure: Failure) -> Result<(), Failure> {
-        if let DownloadSource::Node(node) = &self.source {
-            node.report_failure(&failure.kind);
+        if let DownloadSource::Node(watch) = &self.source {
+            watch.node.report_failure(&failure.kind);
         }
-        let offset = match self.buffer.decide_recovery(matches!(self.source, DownloadSource::Node(_)), &failure.kind) {
+        let offset = match self.buffer.decide_recovery(self.source.is_node(), &failure.kind) {
             DownloadRecovery::GiveUp => return Err(failure),
             DownloadRecovery::Resume { offset } => offset,
             DownloadRecovery::Restart => {
-                self.verifier = DigestVerifier::new(&self.content.digest);
+                self.verifier = DigestVerifier::new(&self.content.digest, &self.proxy.parsed_memory);
                 self.memory.release();
                 0
             }
         };
         failure.log(&self.content.url, "Retrying at the origin server for");
-        if let DownloadSource::Node(_) = self.source {
+        if self.source.is_node() {
             self.source = DownloadSource::Origin { bypass_reason: failure };
         }
         self.request_remainder_from_origin(offset).await

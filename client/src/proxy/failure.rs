@@ -25,11 +25,13 @@ pub(super) enum FailureKind {
     Status { status: StatusCode, retry_after: Option<HeaderValue> },
     /// The response stalled or ended early.
     Interrupted,
+    /// The node is working, but has kept this download waiting for almost as long as the tool allows.
+    NodeBusy,
     /// The content does not match its digest.
     WrongDigest,
     /// The content is malformed or exceeds a limit.
     InvalidContent,
-    /// The local proxy has reached its memory limit for buffered downloads.
+    /// The local proxy has reached one of its memory limits.
     Overloaded,
     /// The local proxy does not handle this kind of request, so the client must use the origin server. A declined
     /// request is routine, and is not logged.
@@ -52,7 +54,7 @@ impl Failure {
     }
 
     pub(super) fn overloaded() -> Self {
-        Self::new(FailureKind::Overloaded, "the local proxy has reached its memory limit for buffered downloads")
+        Self::new(FailureKind::Overloaded, "the local proxy has reached its memory limit")
     }
 
     /// Returns the status with which the server refused the request, if it did.

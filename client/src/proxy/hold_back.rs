@@ -17,9 +17,9 @@ use super::failure::FailureKind;
 /// the response when this time has passed since the first byte, or when more than `UNVERIFIED_BUFFER_BYTES_MAX` bytes
 /// have arrived.
 const UNVERIFIED_BUFFERING_TIME_MAX: Duration = Duration::from_secs(2);
-const UNVERIFIED_BUFFER_BYTES_MAX: u64 = 16 * 1024 * 1024;
+pub(super) const UNVERIFIED_BUFFER_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// The maximum number of times that one download is resumed after the origin has interrupted it.
+/// The maximum number of times in a row that a download is resumed at the origin without receiving anything new.
 const ORIGIN_RETRIES_MAX: u32 = 3;
 
 /// How a download continues after the server that was sending it, a node or the origin, has failed.
@@ -60,6 +60,7 @@ impl UnverifiedBodyBuffer {
     pub(super) fn push(&mut self, chunk: Bytes, now: Instant) -> bool {
         self.first_byte_at.get_or_insert(now);
         self.received += chunk.len() as u64;
+        self.origin_retries = 0;
         // Reject bytes beyond the announced length. Only the last chunk is withheld until the digest is verified. If
         // that chunk were surplus, the client would receive a complete but unverified file.
         let fits = self.length.is_none_or(|length| self.received <= length);
@@ -102,6 +103,10 @@ impl UnverifiedBodyBuffer {
         self.is_verified
     }
 
+    pub(super) fn length(&self) -> Option<u64> {
+        self.length
+    }
+
     pub(super) fn received_bytes(&self) -> u64 {
         self.received
     }
@@ -109,7 +114,7 @@ impl UnverifiedBodyBuffer {
     /// Decides whether to restart, resume or abandon a download that has failed in mid-response. `is_node` tells
     /// whether the failed server is a node or the origin.
     pub(super) fn decide_recovery(&mut self, is_node: bool, failure: &FailureKind) -> DownloadRecovery {
-        let is_interrupted = *failure == FailureKind::Interrupted;
+        let is_interrupted = matches!(failure, FailureKind::Interrupted | FailureKind::NodeBusy);
         self.origin_retries += u32::from(!is_node);
         if !is_node && (!is_interrupted || self.origin_retries > ORIGIN_RETRIES_MAX) {
             return DownloadRecovery::GiveUp;
@@ -194,13 +199,16 @@ mod tests {
     }
 
     #[test]
-    fn origin_is_retried_only_a_few_times_and_only_if_interrupted() {
-        let mut buffer = buffer_after_receiving(Some(3), &["a"], Instant::now());
-        for _ in 0..ORIGIN_RETRIES_MAX {
-            assert_eq!(
-                buffer.decide_recovery(false, &FailureKind::Interrupted),
-                DownloadRecovery::Resume { offset: 1 }
-            );
+    fn interrupted_origin_is_retried_for_as_long_as_it_makes_progress() {
+        let mut buffer = UnverifiedBodyBuffer::default();
+        for offset in 1..10 {
+            buffer.push(Bytes::from("a"), Instant::now());
+            for _ in 0..ORIGIN_RETRIES_MAX {
+                assert_eq!(
+                    buffer.decide_recovery(false, &FailureKind::Interrupted),
+                    DownloadRecovery::Resume { offset }
+                );
+            }
         }
         assert_eq!(buffer.decide_recovery(false, &FailureKind::Interrupted), DownloadRecovery::GiveUp);
         assert_eq!(

@@ -2,16 +2,16 @@
 //! contains no digest, but the local proxy needs one to verify the node's response.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::url::{KeyHash, Url};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 
-/// The maximum number of digests in each of the two hash maps. When the current map is full, it replaces the previous
-/// map, which evicts the oldest digests. Together the maps take about 13 MiB.
-const DIGESTS_PER_MAP_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
+use super::recent::RecentMap;
+
+/// The number of digests that are remembered at least. Twice as many, the maximum, take about 13 MiB.
+const REMEMBERED_DIGESTS_MIN: usize = if cfg!(test) { 100 } else { 100_000 };
 
 /// The SHA-256 of a file, or `None` if index pages have listed the file without a digest or with conflicting digests.
 type ListedDigest = Option<[u8; 32]>;
@@ -19,19 +19,7 @@ type ListedDigest = Option<[u8; 32]>;
 /// The SHA-256 digests, by URL, from the index pages and other repository metadata that the local proxy has served most
 /// recently.
 #[derive(Default)]
-pub(super) struct KnownDigests(Mutex<RotatingDigestMaps>);
-
-#[derive(Default)]
-struct RotatingDigestMaps {
-    current: HashMap<KeyHash, ListedDigest>,
-    previous: HashMap<KeyHash, ListedDigest>,
-}
-
-impl RotatingDigestMaps {
-    fn get(&self, key: &KeyHash) -> Option<ListedDigest> {
-        self.current.get(key).or_else(|| self.previous.get(key)).copied()
-    }
-}
+pub(super) struct KnownDigests(Mutex<RecentMap<ListedDigest, REMEMBERED_DIGESTS_MIN>>);
 
 impl KnownDigests {
     /// Records that metadata lists `url` with this SHA-256 digest, or without one.
@@ -40,16 +28,13 @@ impl KnownDigests {
     /// pages list different digests for a URL, neither digest is trusted, and the file bypasses the cache.
     pub(super) fn record(&self, url: &Url, sha256: Option<&Digest>) {
         let (key, listed) = (lookup_key_for_url(url), sha256.and_then(|digest| digest.bytes().try_into().ok()));
-        let mut maps = self.0.lock();
-        let is_consistent = maps.get(&key).is_none_or(|known| known == listed);
-        if maps.current.len() >= DIGESTS_PER_MAP_MAX {
-            maps.previous = std::mem::take(&mut maps.current);
-        }
-        maps.current.insert(key, listed.filter(|_| is_consistent));
+        let mut digests = self.0.lock();
+        let is_consistent = digests.get(key).is_none_or(|known| known == listed);
+        digests.insert(key, listed.filter(|_| is_consistent));
     }
 
     pub(super) fn get(&self, url: &Url) -> Option<Digest> {
-        Digest::new(Algorithm::Sha256, &self.0.lock().get(&lookup_key_for_url(url))??)
+        Digest::new(Algorithm::Sha256, &self.0.lock().get(lookup_key_for_url(url))??)
     }
 }
 
@@ -87,7 +72,7 @@ mod tests {
     #[test]
     fn oldest_digests_are_evicted() {
         let (digests, digest) = (KnownDigests::default(), Digest::new(Algorithm::Sha256, &[1; 32]));
-        (0..=2 * DIGESTS_PER_MAP_MAX).for_each(|number| digests.record(&numbered_url(number), digest.as_ref()));
-        assert_eq!([0, DIGESTS_PER_MAP_MAX].map(|number| digests.get(&numbered_url(number))), [None, digest]);
+        (0..=2 * REMEMBERED_DIGESTS_MIN).for_each(|number| digests.record(&numbered_url(number), digest.as_ref()));
+        assert_eq!([0, REMEMBERED_DIGESTS_MIN].map(|number| digests.get(&numbered_url(number))), [None, digest]);
     }
 }

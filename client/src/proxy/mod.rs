@@ -13,10 +13,14 @@ mod http_client;
 mod known_digests;
 mod memory;
 mod node_choice;
+mod node_progress;
+mod node_watch;
 mod page_cache;
+mod recent;
 mod registry_tokens;
 mod relay;
 mod response;
+mod resume;
 mod server;
 mod verifier;
 
@@ -30,20 +34,27 @@ use tokio::sync::Semaphore;
 
 pub use command::{Args, TemporaryProxy, fetch_url_blocking, run};
 
+use self::adapters::{CondaIndexes, ServedImages};
 use self::http_client::{Connector, HttpClient};
 use self::known_digests::KnownDigests;
 use self::memory::MemoryBudget;
 use self::node_choice::NodeSelector;
+use self::node_watch::WatchedDownloads;
 use self::page_cache::IndexPageCache;
 use self::registry_tokens::RegistryTokens;
+use self::resume::UnfinishedDownloads;
 use crate::nodes::NodeSettingsSource;
 
-/// How long a node can be silent before a download continues from the origin. Some tools give up after ten seconds.
-const NODE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a download that is waiting for a node checks the node's progress. The rules in [`node_progress`] assume one
+/// second; only tests use another value.
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The memory limit for all downloads that are buffered for verification, and for all index pages that are being
 /// received or sent.
 const BUFFERED_BYTES_MAX: usize = 160 * 1024 * 1024;
+
+/// The memory limit for all parsed conda indexes, and for the file lists of all Go modules that are being verified.
+const PARSED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Maximum number of background requests at one time that only open a connection to an origin before a client needs it.
 const CONCURRENT_PRECONNECTS_MAX: usize = 4;
@@ -64,7 +75,7 @@ struct Settings {
     upstream_proxies: Matcher,
     /// The TLS configuration, or `None` to build it from the machine's trust store.
     tls: Option<Arc<ClientConfig>>,
-    node_timeout: Duration,
+    progress_check_interval: Duration,
     /// The `HOST[:PORT]` of the Hugging Face Hub.
     hub_host: String,
 }
@@ -77,7 +88,7 @@ impl Settings {
             cache_dir,
             upstream_proxies: http_client::upstream_proxies_of_machine(),
             tls: None,
-            node_timeout: NODE_STALL_TIMEOUT,
+            progress_check_interval: PROGRESS_CHECK_INTERVAL,
             hub_host: HUGGINGFACE_HUB_HOST.to_owned(),
         }
     }
@@ -87,12 +98,17 @@ impl Settings {
 struct Proxy {
     http: HttpClient,
     nodes: Arc<NodeSelector>,
-    node_timeout: Duration,
+    progress_check_interval: Duration,
     hub_host: String,
     tokens: RegistryTokens,
     digests: KnownDigests,
     pages: IndexPageCache,
+    conda_indexes: CondaIndexes,
+    images: ServedImages,
+    watched_downloads: WatchedDownloads,
+    unfinished_downloads: UnfinishedDownloads,
     memory: MemoryBudget,
+    parsed_memory: MemoryBudget,
     /// A semaphore that allows only one conda or Python package index to be parsed at a time, because parsing can take
     /// several times the index's size in memory.
     parse_permits: Arc<Semaphore>,
@@ -105,12 +121,17 @@ impl Proxy {
         Arc::new(Self {
             http: HttpClient::new(Connector::new(settings.upstream_proxies, settings.tls, nodes.clone())),
             nodes,
-            node_timeout: settings.node_timeout,
+            progress_check_interval: settings.progress_check_interval,
             hub_host: settings.hub_host,
             tokens: RegistryTokens::default(),
             digests: KnownDigests::default(),
             pages: IndexPageCache::new(settings.cache_dir),
+            conda_indexes: CondaIndexes::default(),
+            images: ServedImages::default(),
+            watched_downloads: WatchedDownloads::default(),
+            unfinished_downloads: UnfinishedDownloads::default(),
             memory: MemoryBudget::new(BUFFERED_BYTES_MAX),
+            parsed_memory: MemoryBudget::new(PARSED_BYTES_MAX),
             parse_permits: Arc::new(Semaphore::new(1)),
             preconnect_permits: Arc::new(Semaphore::new(CONCURRENT_PRECONNECTS_MAX)),
         })

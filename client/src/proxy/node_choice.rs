@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::failure::FailureKind;
+use super::failure::{Failure, FailureKind};
 use super::spawn;
 use crate::nodes::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node};
 
@@ -102,11 +102,20 @@ impl SelectedNode {
         &self.address
     }
 
+    /// Returns the URL of `path`, which can have a query string, on the node.
+    pub(super) fn url_for_path(&self, path: &str) -> Result<Url, Failure> {
+        Url::from_parts(false, &self.address, path).map_err(|error| Failure::declined(&error.to_string()))
+    }
+
     pub(super) fn report_success(&self) {
         self.selector.state.lock().record_success(&self.address, self.selected_at);
     }
 
+    /// Makes later requests avoid the node, unless the failure is not the node's fault.
     pub(super) fn report_failure(&self, failure: &FailureKind) {
+        if matches!(failure, FailureKind::NodeBusy | FailureKind::Overloaded | FailureKind::Declined) {
+            return;
+        }
         let is_wrong_content = *failure == FailureKind::WrongDigest;
         self.selector.state.lock().record_failure(&self.address, self.selected_at, is_wrong_content, Instant::now());
     }

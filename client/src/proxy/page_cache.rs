@@ -1,5 +1,6 @@
-//! Keeps the pages of Python package indexes on disk, so that they can be revalidated. pip caches nothing that it gets
-//! over plain HTTP, and the proxy exits when it is idle. A cached page is never served without revalidation.
+//! Keeps the pages of Python package indexes on disk, so that they can be revalidated. The rewritten pages have no
+//! validator for pip's own cache, and the proxy exits when it is idle. A cached page is never served without
+//! revalidation.
 //!
 //! A cache file has three parts: the SHA-256 of the other two parts, a [`PageHeaders`] as one line of JSON, and the
 //! page as it was received.

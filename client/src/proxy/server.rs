@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -94,6 +94,9 @@ async fn serve_connection(proxy: Arc<Proxy>, role: ListenerRole, stream: TcpStre
         async move {
             Ok::<_, Infallible>(match is_non_browser_request(request.headers()) {
                 true => adapters::handle(proxy, role, request).await,
+                false if role == ListenerRole::HuggingFace && request.method() == Method::GET => {
+                    adapters::redirect_browser_to_hub(&proxy, &request)
+                }
                 false => response::empty(StatusCode::FORBIDDEN),
             })
         }

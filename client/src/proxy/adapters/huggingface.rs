@@ -5,18 +5,23 @@
 //! so without the token, the file is public, and the client is sent to
 //! `/-/file/SHA256/SIZE/REPOSITORY/resolve/COMMIT/FILE` instead. That path identifies the exact content, so a branch
 //! that moves during the download does no harm.
+//!
+//! A file that may be private is left to the client, unless an earlier attempt may have left the client with
+//! unverified bytes from a node. Such a file is served under `/-/private-file/`, from the Hub only.
 
 use std::sync::Arc;
 
 use http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, COOKIE, ETAG, HOST, LINK, LOCATION, RANGE, USER_AGENT,
+    ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, COOKIE, ETAG, HOST, LINK, LOCATION, RANGE, USER_AGENT,
 };
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::url::Url;
 use serde_json::{Map, Value};
 
-use super::{EcosystemAdapter, ListenerRole, deliver_or_redirect_to_origin, is_get_or_head, path_and_query};
+use super::{
+    EcosystemAdapter, ListenerRole, deliver_or_redirect_to_origin, is_get_or_head, is_resume_request, path_and_query,
+};
 use crate::proxy::deliver::{VerifiableContent, forwardable_request_headers};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::http_client::UpstreamResponse;
@@ -31,6 +36,12 @@ pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
 };
 
 const COMMIT_HEADER: HeaderName = HeaderName::from_static("x-repo-commit");
+
+/// The media type with which the Hugging Face client requests a file's Xet metadata instead of a redirect.
+const XET_FILE_INFO_MEDIA_TYPE: &str = "application/vnd.xet-fileinfo+json";
+
+const PUBLIC_FILE_PREFIX: &str = "/-/file/";
+const PRIVATE_FILE_PREFIX: &str = "/-/private-file/";
 
 /// The size of the largest cacheable file. The Hugging Face client downloads larger files only with Xet, its own
 /// protocol, so those files bypass the cache.
@@ -55,8 +66,15 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     match file {
         Some(file) if request.method() == Method::HEAD => file.head_response(),
         Some(file) => {
+            let is_private = request.uri().path().starts_with(PRIVATE_FILE_PREFIX);
+            let authorization = request.headers().get(AUTHORIZATION).filter(|_| is_private).cloned();
+            if is_private && authorization.is_none() {
+                let failure = Failure::declined("the request for a private file has no access token");
+                return failure.into_response(&url, StatusCode::UNAUTHORIZED);
+            }
             let content = VerifiableContent {
                 length: Some(file.size),
+                authorization,
                 ..VerifiableContent::requested_by_digest(file.digest, url.clone())
             };
             deliver_or_redirect_to_origin(&proxy, &request, &url, Ok(content)).await
@@ -68,23 +86,42 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     }
 }
 
+/// Redirects a browser to the Hub. The Hugging Face client prints links that begin with its `HF_ENDPOINT`.
+pub(in crate::proxy) fn redirect_browser_to_hub(proxy: &Proxy, request: &Request) -> Response {
+    match Url::from_parts(true, &proxy.hub_host, path_and_query(request)) {
+        Ok(url) => Failure::declined("the local proxy does not serve browsers").into_redirect(&url),
+        Err(_) => response::empty(StatusCode::BAD_REQUEST),
+    }
+}
+
 async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<Response, Failure> {
-    let (headers, path) = (request.headers().clone(), url.path());
-    let is_cacheable =
-        is_get_or_head(&request) && !headers.contains_key(RANGE) && client_restarts_download_after_200(&headers);
-    let is_listing =
-        is_cacheable && request.method() == Method::GET && path.starts_with("/api/") && path.contains("/tree/");
+    let is_cacheable = is_get_or_head(&request)
+        && !request.headers().contains_key(RANGE)
+        && client_restarts_download_after_200(request.headers());
+    let is_listing = is_cacheable && request.method() == Method::GET && is_repository_listing(url.path());
     if is_listing {
         request.headers_mut().remove(ACCEPT_ENCODING);
     }
+    let accepts_xet = request.headers().get(ACCEPT).is_some_and(|accept| accept == XET_FILE_INFO_MEDIA_TYPE);
+    if is_cacheable && request.method() == Method::HEAD && accepts_xet {
+        // The Hub then sends the usual redirect, from which the client can still start a Xet download.
+        request.headers_mut().remove(ACCEPT);
+    }
+    let (headers, is_resuming) = (request.headers().clone(), is_resume_request(&request));
     let mut upstream = relay_request_to_origin(proxy, request, url).await?;
-    if let Some(file) = LfsFile::from_response(&upstream).filter(|_| is_cacheable)
-        && is_file_public(proxy, &file, url, &headers).await?
+    if let Some(file) = LfsFile::from_response(&upstream)
+        && let Ok(file_url) = url.with_path_and_query(&file.path)
     {
-        upstream.body.discard().await;
-        let mut response = response::empty(StatusCode::TEMPORARY_REDIRECT);
-        response.headers_mut().insert(LOCATION, sanitised_header_value(&file.path_on_proxy()));
-        return Ok(response);
+        if is_resuming && proxy.unfinished_downloads.has_unverified_bytes(&file_url) {
+            let message = "the start of this file came from a node and is unverified; delete it and download it again";
+            return Err(Failure::new(FailureKind::WrongDigest, message));
+        }
+        if is_cacheable && let Some(prefix) = choose_path_prefix(proxy, &file, &file_url, url, &headers).await? {
+            upstream.body.discard().await;
+            let mut response = response::empty(StatusCode::TEMPORARY_REDIRECT);
+            response.headers_mut().insert(LOCATION, sanitised_header_value(&file.path_on_proxy(prefix)));
+            return Ok(response);
+        }
     }
     if let Some(local_host) = headers.get(HOST).and_then(|host| host.to_str().ok()) {
         rewrite_hub_links_to_proxy(
@@ -99,23 +136,45 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
     }
 }
 
-/// Returns whether the Hugging Face Hub also serves `file` without the credentials in `headers`. Fails if the Hub gives
-/// no clear response. Treating the file as private would then be unsafe: an earlier attempt may have left the client
-/// with unverified bytes from a node, and the client would append the rest from the Hub without any digest check.
-async fn is_file_public(proxy: &Proxy, file: &LfsFile, url: &Url, headers: &HeaderMap) -> Result<bool, Failure> {
-    if !headers.contains_key(AUTHORIZATION) && !headers.contains_key(COOKIE) && url.query().is_none() {
-        return Ok(true);
+/// Returns whether `path` lists the files of a model, dataset or Space. Storage buckets have similar listings, but the
+/// client requires their Xet hashes.
+fn is_repository_listing(path: &str) -> bool {
+    ["/api/models/", "/api/datasets/", "/api/spaces/"].iter().any(|prefix| path.starts_with(prefix))
+        && path.contains("/tree/")
+}
+
+/// Returns the prefix under which the local proxy serves `file`, or `None` to leave the download to the client. The file
+/// is public if the Hub also serves it without the credentials in `request_url` and `headers`.
+///
+/// # Errors
+/// Fails if the file can neither be left to the client nor be requested with an access token.
+async fn choose_path_prefix(
+    proxy: &Proxy,
+    file: &LfsFile,
+    file_url: &Url,
+    request_url: &Url,
+    headers: &HeaderMap,
+) -> Result<Option<&'static str>, Failure> {
+    if !headers.contains_key(AUTHORIZATION) && !headers.contains_key(COOKIE) && request_url.query().is_none() {
+        return Ok(Some(PUBLIC_FILE_PREFIX));
     }
-    let Ok(url) = url.with_path_and_query(&file.path) else { return Ok(false) };
-    let anonymous = proxy.http.send_to_origin(Method::HEAD, &url, forwardable_request_headers(headers), None).await?;
-    if anonymous.status.is_server_error() {
-        return Err(Failure::new(FailureKind::NoResponse, format!("the Hub responded with {}", anonymous.status)));
+    let anonymous = proxy.http.send_to_origin(Method::HEAD, file_url, forwardable_request_headers(headers), None).await;
+    if anonymous.as_ref().ok().and_then(LfsFile::from_response).as_ref() == Some(file) {
+        return Ok(Some(PUBLIC_FILE_PREFIX));
     }
-    Ok(LfsFile::from_response(&anonymous).as_ref() == Some(file))
+    // After a rate limit or an error, the file may well be public, and the client may have its start from a node.
+    let is_private = anonymous.is_ok_and(|response| matches!(response.status.as_u16(), 401 | 403 | 404));
+    if is_private && !proxy.unfinished_downloads.has_unverified_bytes(file_url) {
+        Ok(None)
+    } else if headers.contains_key(AUTHORIZATION) {
+        Ok(Some(PRIVATE_FILE_PREFIX))
+    } else {
+        Err(Failure::new(FailureKind::NoResponse, "the Hub does not confirm that this file is public"))
+    }
 }
 
 /// Returns whether the Hugging Face client, judged by its `User-Agent`, restarts a download when its range request gets
-/// status 200. The local proxy always responds to a resumed download with the whole file, and some versions of
+/// status 200. The local proxy responds with the whole file if the start came from a node, and some versions of
 /// `huggingface_hub` would append that to their partial file.
 fn client_restarts_download_after_200(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
@@ -180,12 +239,15 @@ impl LfsFile {
         })
     }
 
-    fn path_on_proxy(&self) -> String {
-        format!("/-/file/{}/{}{}", self.digest.hex(), self.size, self.path)
+    fn path_on_proxy(&self, prefix: &str) -> String {
+        format!("{prefix}{}/{}{}", self.digest.hex(), self.size, self.path)
     }
 
     fn from_path_on_proxy(path: &str) -> Option<Self> {
-        let (digest, rest) = path.strip_prefix("/-/file/")?.split_once('/')?;
+        let (digest, rest) = path
+            .strip_prefix(PUBLIC_FILE_PREFIX)
+            .or_else(|| path.strip_prefix(PRIVATE_FILE_PREFIX))?
+            .split_once('/')?;
         let (size, path) = rest.split_at(rest.find('/')?);
         Some(Self { digest: Digest::from_hex(Algorithm::Sha256, digest)?, size: size.parse().ok()?, path: path.into() })
     }

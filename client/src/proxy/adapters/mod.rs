@@ -18,6 +18,9 @@ use http::header::RANGE;
 use http::{HeaderMap, Method, StatusCode};
 use imirror_common::url::Url;
 
+pub(super) use self::conda::CondaIndexes;
+pub(super) use self::huggingface::redirect_browser_to_hub;
+pub(super) use self::images::ServedImages;
 use super::deliver::{VerifiableContent, deliver_verified, is_whole_file_or_resume_request};
 use super::failure::Failure;
 use super::response::{self, Response};
@@ -74,20 +77,29 @@ pub(super) async fn handle(proxy: Arc<Proxy>, role: ListenerRole, request: Reque
 }
 
 /// Responds with `content`, verified against its digest. If `content` is an error or its delivery fails, redirects the
-/// client to the origin's `url`. A client that is resuming a download gets 502 instead: the bytes that it already has
-/// may be forged, and it would keep them if it resumed from the origin.
+/// client to the origin's `url`. A client that is resuming gets 502 instead, unless its first bytes came from the
+/// origin. Those bytes may be forged, and the client would keep them.
 async fn deliver_or_redirect_to_origin(
     proxy: &Arc<Proxy>,
     request: &Request,
     url: &Url,
     content: Result<VerifiableContent, Failure>,
 ) -> Response {
-    let is_resuming = is_whole_file_or_resume_request(request) && request.headers().contains_key(RANGE);
-    match async { deliver_verified(proxy, request, content?).await }.await {
-        Ok(response) => response,
-        Err(failure) if is_resuming => failure.into_response(url, StatusCode::BAD_GATEWAY),
-        Err(failure) => failure.into_redirect(url),
+    let failure = match async { deliver_verified(proxy, request, content?).await }.await {
+        Ok(response) => return response,
+        Err(failure) => failure,
+    };
+    if is_resume_request(request) && !proxy.unfinished_downloads.can_resume(url) {
+        return failure.into_response(url, StatusCode::BAD_GATEWAY);
     }
+    if is_whole_file_or_resume_request(request) {
+        proxy.unfinished_downloads.record_start(url, false);
+    }
+    failure.into_redirect(url)
+}
+
+fn is_resume_request(request: &Request) -> bool {
+    is_whole_file_or_resume_request(request) && request.headers().contains_key(RANGE)
 }
 
 /// Downloads a file of up to `max_bytes` from its origin, without credentials.

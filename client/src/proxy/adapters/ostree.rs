@@ -60,13 +60,7 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
             Err(Failure::declined("a HEAD or range request cannot be verified against the file's digest"))
         }
         Some((digest, repository_length)) => {
-            let content = VerifiableContent {
-                digest,
-                url: url.clone(),
-                node_path: url.request_path_on_cache(),
-                repository_length,
-                length: None,
-            };
+            let content = VerifiableContent::requested_by_url(digest, &url, repository_length);
             deliver_verified(&proxy, &request, content).await
         }
         None if name == "superblock" => serve_superblock(&proxy, &request, &url).await,

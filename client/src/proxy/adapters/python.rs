@@ -22,10 +22,10 @@ use imirror_common::layout::digest_in_pypi_path;
 use imirror_common::url::{KeyHash, Url};
 
 use super::{
-    EcosystemAdapter, ListenerRole, is_get_or_head, origin_url_from_path, path_and_query, split_directories_and_file,
-    url_length_without_last_segments,
+    EcosystemAdapter, ListenerRole, deliver_or_redirect_to_origin, is_get_or_head, origin_url_from_path,
+    path_and_query, split_directories_and_file, url_length_without_last_segments,
 };
-use crate::proxy::deliver::{VerifiableContent, deliver_verified, forwardable_request_headers};
+use crate::proxy::deliver::{VerifiableContent, forwardable_request_headers};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::http_client::with_timeout;
 use crate::proxy::page_cache::{IndexPage, PageHeaders};
@@ -49,7 +49,7 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         return response::empty(StatusCode::BAD_REQUEST);
     };
     if !url.path().ends_with('/') {
-        return serve_package_file(&proxy, &request, &url).await.unwrap_or_else(|failure| failure.into_redirect(&url));
+        return serve_package_file(&proxy, &request, &url).await;
     }
     serve_index_page(&proxy, &request, &url).await.unwrap_or_else(|failure| match failure.kind {
         FailureKind::Interrupted | FailureKind::InvalidContent => failure.into_response(&url, StatusCode::BAD_GATEWAY),
@@ -58,26 +58,20 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     })
 }
 
-async fn serve_package_file(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
+async fn serve_package_file(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Response {
     // With a lock file, pip or uv requests a wheel without first loading the index page that lists its digest. So first
     // try the digest that PyPI encodes in the directories of the wheel's URL.
     let digest = digest_from_url_path(url).or_else(|| proxy.digests.get(url));
-    let digest =
-        digest.ok_or_else(|| Failure::declined("no index page has listed a digest to verify this file with"))?;
+    let digest = digest.ok_or_else(|| Failure::declined("no index page has listed a digest to verify this file with"));
     let has_digest_directories = digest_in_pypi_path(&split_directories_and_file(url).0).is_some();
     let repository_length = url_length_without_last_segments(url, if has_digest_directories { 4 } else { 1 });
-    deliver_verified(
-        proxy,
-        request,
-        VerifiableContent {
-            digest,
-            url: url.clone(),
-            node_path: url.request_path_on_cache(),
-            repository_length,
-            length: None,
-        },
-    )
-    .await
+    let content = digest.map(|digest| VerifiableContent::requested_by_url(digest, url, repository_length));
+    let mut response = deliver_or_redirect_to_origin(proxy, request, url, content).await;
+    // A URL that contains a digest always has the same content, so pip and uv can keep the file in their own caches.
+    if has_digest_directories && response.status() == StatusCode::OK {
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("public, max-age=31536000, immutable"));
+    }
+    response
 }
 
 fn digest_from_url_path(url: &Url) -> Option<Digest> {

@@ -37,9 +37,9 @@ impl ResponseBody {
         body
     }
 
-    /// Sets the timeout for receiving each chunk of the body.
-    pub(in crate::proxy) fn set_timeout(&mut self, timeout: Duration) {
-        self.timeout = timeout;
+    /// Waits for each chunk indefinitely, for a caller that decides itself when to give up.
+    pub(in crate::proxy) fn disable_timeout(&mut self) {
+        self.timeout = Duration::MAX;
     }
 
     /// Returns the body's length in bytes, if the server has announced it.

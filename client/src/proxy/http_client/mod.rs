@@ -60,6 +60,12 @@ impl UpstreamResponse {
         let kind = FailureKind::Status { status: self.status, retry_after: self.headers.get(RETRY_AFTER).cloned() };
         Err(Failure::new(kind, format!("{} responded with {}", self.url.authority(), self.status)))
     }
+
+    /// Returns the response if it has status 200 or 206, and a failure with its status otherwise.
+    pub(super) async fn require_whole_or_partial_content(self) -> Result<Self, Failure> {
+        let expected = if self.status == StatusCode::PARTIAL_CONTENT { self.status } else { StatusCode::OK };
+        self.require_status(expected).await
+    }
 }
 
 impl HttpClient {

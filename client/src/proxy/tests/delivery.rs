@@ -59,7 +59,7 @@ async fn content_comes_from_the_node_over_one_connection() {
         assert_eq!(received.header("content-length"), length.to_string());
     }
     // The node has two connections: one for the downloads, and one from the search for a node.
-    assert_eq!((mocks.node.connection_count(), mocks.origin.connection_count()), (2, 0));
+    assert_eq!((mocks.node.connection_count(), mocks.origin.downloads_containing("").len()), (2, 0));
 }
 
 #[tokio::test]
@@ -109,28 +109,60 @@ async fn response_continues_from_the_origin_after_the_node_hangs_up() {
         layer.get(&mocks, &mocks.start_local_proxy(), &[]).await.assert_body_and_source(&layer.bytes, "node");
     }
     assert!(
-        mocks.origin.requests_containing(&layer.path).iter().all(|request| request.headers().contains_key("range"))
+        mocks.origin.downloads_containing(&layer.path).iter().all(|request| request.headers().contains_key("range"))
     );
 }
 
 #[tokio::test]
-async fn download_completes_from_the_origin_if_the_node_stalls_or_disconnects() {
+async fn download_completes_from_the_origin_if_the_node_stalls_trickles_or_disconnects() {
     let mocks = MockNodeAndOrigin::new().await;
     for (length, fault) in [
         (1000, ResponseFault::Silent),
         (1000, ResponseFault::StallAfter(0)),
         (1000, ResponseFault::StallAfter(999)),
         (1000, ResponseFault::HangUpAfter(500)),
+        (1 << 20, ResponseFault::Trickle),
         (STREAMED_FILE_BYTES, ResponseFault::StallAfter(OFFSET_BEYOND_INITIAL_BUFFER)),
     ] {
         let layer = ImageLayer::new(&mocks, length);
         mocks.node.set_replies(&layer.path, [layer.correct_reply().with_fault(fault)]);
         let client = ProxyClient::start_with_settings(Settings {
-            node_timeout: Duration::from_millis(200),
+            progress_check_interval: Duration::from_millis(20),
             ..mocks.proxy_settings()
         });
         layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, "");
     }
+}
+
+#[tokio::test]
+async fn node_that_sends_more_than_the_length_that_the_origin_states_is_replaced() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let layer = ImageLayer::new(&mocks, 1000);
+    let too_long = Reply::ok(vec![0; STREAMED_FILE_BYTES]);
+    for reply in [too_long.clone(), too_long.with_fault(ResponseFault::Endless)] {
+        mocks.node.set_replies(&layer.path, [reply]);
+        layer.get(&mocks, &mocks.start_local_proxy(), &[]).await.assert_body_and_source(&layer.bytes, "origin");
+    }
+}
+
+#[tokio::test]
+async fn origin_that_keeps_hanging_up_is_resumed_until_the_file_is_complete() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let layer = ImageLayer::new(&mocks, 10_000);
+    let interrupted = layer.correct_reply().with_fault(ResponseFault::HangUpAfter(1000));
+    mocks.origin.set_replies(&layer.path, vec![interrupted; 9].into_iter().chain([layer.correct_reply()]));
+    layer.get(&mocks, &mocks.start_local_proxy(), &[]).await.assert_body_and_source(&layer.bytes, "origin");
+}
+
+#[tokio::test]
+async fn tool_resumes_a_download_whose_start_came_from_the_origin() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let (client, layer) = (mocks.start_local_proxy(), ImageLayer::new(&mocks, STREAMED_FILE_BYTES));
+    let interrupted = layer.correct_reply().with_fault(ResponseFault::HangUpAfter(OFFSET_BEYOND_INITIAL_BUFFER));
+    mocks.origin.set_replies(&layer.path, [interrupted, Reply::status(503), layer.correct_reply()]);
+    assert!(layer.get(&mocks, &client, &[]).await.body.is_none());
+    let resumed = layer.get(&mocks, &client, &[("range", "bytes=1000-")]).await;
+    assert!(resumed.status == 206 && resumed.body == Some(layer.bytes.slice(1000..)));
 }
 
 #[tokio::test]

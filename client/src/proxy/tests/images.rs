@@ -121,6 +121,24 @@ async fn layer_download_forwards_429_and_follows_a_redirect_without_the_token() 
 }
 
 #[tokio::test]
+async fn rate_limit_for_a_platform_manifest_is_forwarded_and_the_next_attempt_uses_the_registry() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let index =
+        format!(r#"{{"manifests": [{{"digest": "{}", "size": {}}}]}}"#, sha256(MANIFEST.as_bytes()), MANIFEST.len());
+    let index_path = format!("/v2/team/a/manifests/{}", sha256(index.as_bytes()));
+    mocks.node.set_replies(&index_path, [Reply::ok(index)]);
+    mocks.origin.set_replies(&manifest_path(), [Reply::status(429), Reply::ok(MANIFEST)]);
+    let client = mocks.start_local_proxy();
+    let get = async |path: &str| client.get(&podman_request_target(&mocks, path), &[]).await;
+    assert_eq!(get(&index_path).await.status, 200);
+    let limited = get(&manifest_path()).await;
+    assert!(limited.status == 429 && String::from_utf8_lossy(&limited.body.unwrap()).contains("TOOMANYREQUESTS"));
+    assert_eq!(get(&index_path).await.status, 404);
+    // Once the rate limit has ended, the index is served again.
+    assert_eq!([get(&manifest_path()).await.status, get(&index_path).await.status], [200, 200]);
+}
+
+#[tokio::test]
 async fn temporary_registry_error_is_forwarded_only_for_content_requested_by_digest() {
     let (mocks, layer_path) = (MockNodeAndOrigin::new().await, format!("/v2/team/a/blobs/{}", sha256(b"layer")));
     let (client, manifest_path) = (mocks.start_local_proxy(), manifest_path());

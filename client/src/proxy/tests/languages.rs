@@ -75,12 +75,56 @@ async fn node_that_announces_another_length_than_the_hub_is_bypassed() {
 }
 
 #[tokio::test]
-async fn resumed_download_is_never_redirected_to_the_hub() {
+async fn resumed_download_is_redirected_to_the_hub_only_if_it_began_there() {
     let mocks = MockNodeAndOrigin::new().await;
     let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
     let target = format!("/-/file/{}/7{}", sha256(b"weights").hex(), model_path_at_commit());
-    assert_eq!(client.get(&target, &[]).await.status, 307);
     assert_eq!(client.get(&target, &[("range", "bytes=3-")]).await.status, 502);
+    assert_eq!(client.get(&target, &[]).await.status, 307);
+    assert_eq!(client.get(&target, &[("range", "bytes=3-")]).await.status, 307);
+}
+
+#[tokio::test]
+async fn forged_start_of_a_model_is_replaced_even_if_the_hub_then_refuses_anonymous_requests() {
+    let (mocks, model) = (MockNodeAndOrigin::new().await, vec![1; 17 << 20]);
+    let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
+    let node_path = by_digest_path_on_node(&mocks, &sha256(&model), &model_path_at_commit());
+    mocks.node.set_replies(&node_path, [Reply::ok(vec![0; model.len()])]);
+    mocks.origin.set_replies(MODEL_PATH, [lfs_redirect_reply(&model)]);
+    let target = send_head_request(&client, MODEL_PATH, &[]).await.header("location").to_owned();
+    assert!(client.get(&target, &[]).await.body.is_none());
+    assert_eq!(client.get(MODEL_PATH, &[("range", "bytes=3-")]).await.status, 502);
+    for status in [429, 401] {
+        mocks.origin.set_replies(&model_path_at_commit(), [Reply::status(status), Reply::ok(model.clone())]);
+        let target = send_head_request(&client, MODEL_PATH, HEADERS_WITH_TOKEN).await.header("location").to_owned();
+        let resumed = client.get(&target, &[HEADERS_WITH_TOKEN[0], ("range", "bytes=3-")]).await;
+        resumed.assert_body_and_source(&model, "origin; the request has a query string or a token");
+    }
+    let downloads = mocks.origin.downloads_containing(&model_path_at_commit());
+    assert!(downloads.iter().all(|request| request.headers().contains_key("authorization")));
+}
+
+#[tokio::test]
+async fn request_for_xet_metadata_is_relayed_as_a_request_for_the_redirect() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
+    for path in [MODEL_PATH, &model_path_at_commit()] {
+        mocks.origin.set_replies(path, [lfs_redirect_reply(b"weights")]);
+    }
+    let headers = [HEADERS_WITH_TOKEN, &[("accept", "application/vnd.xet-fileinfo+json")]].concat();
+    assert_eq!(send_head_request(&client, MODEL_PATH, &headers).await.status, 307);
+    assert!(mocks.origin.requests_containing("").iter().all(|request| !request.headers().contains_key("accept")));
+}
+
+#[tokio::test]
+async fn bucket_listing_is_unchanged_and_a_browser_is_redirected_to_the_hub() {
+    let (mocks, path) = (MockNodeAndOrigin::new().await, "/api/buckets/lab/tiny/tree/data");
+    let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
+    let listing = json!([{"size": 7, "xetHash": "1"}]).to_string();
+    mocks.origin.set_replies(path, [Reply::ok(listing.clone())]);
+    assert_eq!(client.get(path, HEADERS_WITH_TOKEN).await.body.unwrap(), listing);
+    let response = client.get("/lab/tiny", &[("sec-fetch-site", "none")]).await;
+    assert_eq!(response.header("location"), mocks.origin_url("/lab/tiny"));
 }
 
 #[tokio::test]
@@ -157,6 +201,38 @@ async fn conda_package_digest_is_found_in_sharded_repodata() {
     mocks.node.set_replies(&by_digest_path_on_node(&mocks, &digest, path), [Reply::ok("package")]);
     let client = mocks.start_local_proxy();
     client.get(&format!("/conda/{}{path}", mocks.origin.address), &[]).await.assert_body_and_source(b"package", "node");
+}
+
+#[tokio::test]
+async fn silent_conda_channel_does_not_delay_another_channel() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let index = json!({"packages": {"a-1-0.conda": {"sha256": sha256(b"package").hex(), "size": 7}}}).to_string();
+    mocks.origin.set_replies("/fast/noarch/repodata.json.zst", [zstd_reply(index.as_bytes())]);
+    mocks.origin.set_replies("/fast/noarch/a-1-0.conda", [Reply::ok("package")]);
+    mocks
+        .origin
+        .set_replies("/slow/noarch/repodata_shards.msgpack.zst", [Reply::ok("").with_fault(ResponseFault::Silent)]);
+    let client = mocks.start_local_proxy();
+    let get =
+        async |channel| client.get(&format!("/conda/{}/{channel}/noarch/a-1-0.conda", mocks.origin.address), &[]).await;
+    let fast = async {
+        while mocks.origin.requests_containing("/slow/").is_empty() {
+            tokio::task::yield_now().await;
+        }
+        get("fast").await
+    };
+    tokio::select! {
+        _ = get("slow") => panic!("the request to the silent channel ended first"),
+        response = fast => response.assert_body_and_source(b"package", "origin"),
+    }
+}
+
+#[tokio::test]
+async fn conda_resumes_at_a_channel_that_the_proxy_cannot_read() {
+    let (mocks, path) = (MockNodeAndOrigin::new().await, "/forge/noarch/a-1-0.conda");
+    let target = format!("/conda/{}{path}", mocks.origin.address);
+    let response = mocks.start_local_proxy().get(&target, &[("range", "bytes=3-")]).await;
+    assert_eq!(response.header("location"), mocks.origin_url(path));
 }
 
 #[tokio::test]

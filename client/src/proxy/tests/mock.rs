@@ -51,6 +51,8 @@ pub(super) enum ResponseFault {
     HangUpAfter(usize),
     /// Sends nothing more after this many bytes of the body.
     StallAfter(usize),
+    /// Sends one byte every ten milliseconds.
+    Trickle,
     /// Repeats the body without end.
     Endless,
     /// Sends the whole body in response to a range request.
@@ -81,7 +83,7 @@ impl Reply {
         let supports_ranges = self.status == 200 && !matches!(self.fault, Some(ResponseFault::IgnoresRange));
         let Some((start, end)) = range.filter(|_| supports_ranges) else { return self };
         let (start, end, length) =
-            (start.parse().unwrap(), end.parse().unwrap_or(self.body.len() - 1), self.body.len());
+            (start.parse().unwrap(), end.parse().unwrap_or(usize::MAX).min(self.body.len() - 1), self.body.len());
         Self { status: 206, body: self.body.slice(start..=end), ..self }
             .header("content-range", format!("bytes {start}-{end}/{length}"))
     }
@@ -97,6 +99,10 @@ impl Reply {
                 Err(Failure::declined("hanging up"))
             }))),
             Some(ResponseFault::StallAfter(length)) => streaming_body(start(length).chain(stream::pending())),
+            Some(ResponseFault::Trickle) => streaming_body(stream::iter(self.body.clone()).then(|byte| async move {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                Ok(Bytes::from(vec![byte]))
+            })),
             Some(ResponseFault::Endless) => streaming_body(stream::repeat(Ok(self.body.clone()))),
             Some(ResponseFault::IgnoresRange) | None => full_body(self.body.clone()),
         };
@@ -155,6 +161,11 @@ impl MockServer {
     /// Returns the received requests whose target contains `text`.
     pub(super) fn requests_containing(&self, text: &str) -> Vec<http::Request<Bytes>> {
         self.state.lock().requests.iter().filter(|request| request.uri().to_string().contains(text)).cloned().collect()
+    }
+
+    /// Returns the received GET requests whose target contains `text`.
+    pub(super) fn downloads_containing(&self, text: &str) -> Vec<http::Request<Bytes>> {
+        self.requests_containing(text).into_iter().filter(|request| request.method() == Method::GET).collect()
     }
 
     pub(super) fn connection_count(&self) -> usize {
@@ -242,7 +253,7 @@ impl MockNodeAndOrigin {
             cache_dir: None,
             upstream_proxies: Matcher::builder().build(),
             tls: Some(self.tls.clone()),
-            node_timeout: Duration::from_secs(3600),
+            progress_check_interval: Duration::from_secs(3600),
             hub_host: self.origin.address.to_string(),
         }
     }

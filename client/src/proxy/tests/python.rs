@@ -56,7 +56,9 @@ async fn file_from_a_lock_file_is_delivered_by_the_digest_in_its_path_unless_its
     mocks.origin.set_replies(&path, [Reply::ok("wheel")]);
     mocks.origin.set_replies(&private, [Reply::ok("wheel")]);
     let client = mocks.start_local_proxy();
-    client.get(&mocks.proxied_origin_path(&path), &[]).await.assert_body_and_source(b"wheel", "node");
+    let wheel = client.get(&mocks.proxied_origin_path(&path), &[]).await;
+    wheel.assert_body_and_source(b"wheel", "node");
+    assert!(wheel.header("cache-control").contains("immutable"));
     for secret in [private, format!("{path}?key=1")] {
         client.get(&mocks.proxied_origin_path(&secret), &[]).await.assert_body_and_source(b"wheel", "origin");
     }

@@ -82,6 +82,10 @@ struct FileDecoder {
 }
 
 impl GoModuleHasher {
+    pub(super) fn file_list_bytes(&self) -> usize {
+        self.name_bytes + self.files.capacity() * size_of::<ArchivedFile>()
+    }
+
     pub(super) fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && self.consume_archive_bytes(&mut bytes).is_some() {}
         if !bytes.is_empty() {

@@ -45,6 +45,15 @@ impl DigestHasher {
         }
     }
 
+    /// Returns the memory, in bytes, that the list of a Go module's files takes so far. The state of the other
+    /// algorithms does not grow with their input, so they return zero.
+    pub fn file_list_bytes(&self) -> usize {
+        match &self.0 {
+            AlgorithmHasher::GoModule(hasher) => hasher.file_list_bytes(),
+            _ => 0,
+        }
+    }
+
     /// Returns the digest. The result is empty if the algorithm hashes unpacked content (OSTree objects and Go modules)
     /// and the input could not be unpacked.
     pub fn finish(self) -> Box<[u8]> {

@@ -5,9 +5,11 @@
 //! podman does so only for an image's first manifest, so a registry's temporary error for content that is requested by
 //! digest is forwarded instead.
 
+mod served;
+
 use std::sync::Arc;
 
-use http::header::{ACCEPT, RANGE, RETRY_AFTER};
+use http::header::{ACCEPT, CONTENT_TYPE, RANGE, RETRY_AFTER};
 use http::{HeaderValue, Method, StatusCode};
 use imirror_common::digest::Digest;
 use imirror_common::registry::{
@@ -15,7 +17,9 @@ use imirror_common::registry::{
     registry_path_on_node,
 };
 use imirror_common::url::Url;
+use tokio::time::Instant;
 
+pub(in crate::proxy) use self::served::ServedImages;
 use super::{EcosystemAdapter, ListenerRole, is_get_or_head, path_and_query};
 use crate::proxy::deliver::{
     VerifiableContent, deliver_verified, fetch_verified_into_memory, forwardable_request_headers,
@@ -23,7 +27,7 @@ use crate::proxy::deliver::{
 };
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::relay::stream_origin_response;
-use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, Response, sanitised_header_value};
+use crate::proxy::response::{self, CONTENT_SOURCE_HEADER, Response, full_body, sanitised_header_value};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
@@ -31,6 +35,11 @@ pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
     matches_request: |request| is_get_or_head(request) && request.uri().path().starts_with("/v2/"),
     handle: |proxy, request| Box::pin(handle(proxy, request)),
 };
+
+/// The body of a forwarded 429, in the format of a registry's errors. Only with such a body does podman start a new
+/// attempt after it has used up its retries for one request.
+const RATE_LIMIT_ERROR_BODY: &str =
+    r#"{"errors": [{"code": "TOOMANYREQUESTS", "message": "the registry is limiting anonymous requests"}]}"#;
 
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let url = match RegistryRequest::parse(path_and_query(&request)) {
@@ -44,9 +53,12 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         Some((ResourceKind::Blob, Some(digest))) => return serve_blob(&proxy, &request, &url, digest).await,
         Some((ResourceKind::Manifest, Some(digest))) => {
             match serve_manifest_by_digest(&proxy, &request, &url, digest).await {
-                // A 429 is not forwarded. This may be the image's first manifest, and podman would retry for 30 seconds
-                // before it contacts the registry with its own credentials, which have their own quota.
-                Err(failure) if failure.status() != Some(StatusCode::TOO_MANY_REQUESTS) => {
+                // A 429 is not forwarded for an image's first manifest, because podman would retry for 30 seconds before
+                // it contacts the registry with its own credentials, which have their own quota.
+                Err(failure)
+                    if failure.status() != Some(StatusCode::TOO_MANY_REQUESTS)
+                        || proxy.images.record_rate_limit(&url, Instant::now()) =>
+                {
                     return retryable_error_or_not_found(failure, &url);
                 }
                 result => result,
@@ -82,17 +94,23 @@ async fn serve_manifest_by_digest(
     url: &Url,
     digest: Digest,
 ) -> Result<Response, Failure> {
+    // Refuse an index whose platform manifests are rate-limited, so that the tool's next attempt goes to the registry
+    // with the user's credentials.
+    if proxy.images.is_rate_limited(url, Instant::now()) {
+        return Err(Failure::declined("the registry is limiting anonymous requests for this image"));
+    }
     let digest_header = sanitised_header_value(&digest.to_string());
     let (bytes, source) = fetch_verified_into_memory(
         proxy,
         request,
-        verifiable_registry_content(url, digest),
+        verifiable_registry_content(proxy, url, digest),
         RegistryPath::MANIFEST_BYTES_MAX,
     )
     .await?;
     // The digest does not cover a node's headers, so the media type is taken from the manifest itself.
     let media_type = manifest_media_type(&bytes)
         .ok_or_else(|| invalid_content_failure("the image manifest has an unknown format"))?;
+    proxy.images.record_manifest(url, &bytes, Instant::now());
     let mut response = response::ok_with_body(media_type, bytes);
     response.headers_mut().extend([(CONTENT_DIGEST_HEADER, digest_header), (CONTENT_SOURCE_HEADER, source)]);
     Ok(response)
@@ -101,7 +119,7 @@ async fn serve_manifest_by_digest(
 async fn serve_blob(proxy: &Arc<Proxy>, request: &Request, url: &Url, digest: Digest) -> Response {
     let digest_header = sanitised_header_value(&digest.to_string());
     let result = match is_whole_file_or_resume_request(request) {
-        true => deliver_verified(proxy, request, verifiable_registry_content(url, digest)).await,
+        true => deliver_verified(proxy, request, verifiable_registry_content(proxy, url, digest)).await,
         false => relay_blob_head_or_range(proxy, request, url).await,
     };
     match result {
@@ -120,6 +138,10 @@ fn retryable_error_or_not_found(failure: Failure, url: &Url) -> Response {
         FailureKind::Status { status, retry_after } if matches!(status.as_u16(), 429 | 502..=504) => {
             let mut response = failure.into_response(url, status);
             response.headers_mut().extend(retry_after.map(|time| (RETRY_AFTER, time)));
+            if status == StatusCode::TOO_MANY_REQUESTS {
+                response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+                *response.body_mut() = full_body(RATE_LIMIT_ERROR_BODY.into());
+            }
             response
         }
         _ => failure.into_response(url, StatusCode::NOT_FOUND),
@@ -132,11 +154,10 @@ async fn relay_blob_head_or_range(proxy: &Proxy, request: &Request, url: &Url) -
     let mut headers = forwardable_request_headers(request.headers());
     headers.extend(request.headers().get(RANGE).map(|range| (RANGE, range.clone())));
     let response = proxy.fetch_anonymously(request.method().clone(), url, headers).await?;
-    let expected = if response.status == StatusCode::PARTIAL_CONTENT { response.status } else { StatusCode::OK };
-    Ok(stream_origin_response(response.require_status(expected).await?))
+    Ok(stream_origin_response(response.require_whole_or_partial_content().await?))
 }
 
-fn verifiable_registry_content(url: &Url, digest: Digest) -> VerifiableContent {
+fn verifiable_registry_content(proxy: &Proxy, url: &Url, digest: Digest) -> VerifiableContent {
     // `repository_length: 0` turns off the check for secret tokens in the URL's path. Registries take credentials only
     // in headers.
     VerifiableContent {
@@ -144,7 +165,8 @@ fn verifiable_registry_content(url: &Url, digest: Digest) -> VerifiableContent {
         url: url.clone(),
         node_path: registry_path_on_node(url).unwrap_or_default(),
         repository_length: 0,
-        length: None,
+        length: proxy.images.size_of(url),
+        authorization: None,
     }
 }
 
