@@ -6,8 +6,12 @@ pub mod proxy;
 pub mod scripts;
 mod tools;
 
-/// The directory in which the setup script installs the binary and its own files.
+/// The directory in which the setup script installs its own files.
 const INSTALL_DIRECTORY: &str = "/usr/local/lib/imirror";
+
+/// The path of the installed binary. It is not under `lib`, because SELinux denies network access to a service whose
+/// binary is labelled as a library.
+const INSTALLED_BINARY_PATH: &str = "/usr/local/libexec/imirror/imirror";
 
 /// The address on which the local proxy listens, as the setup writes it into the settings of podman, pip and the other
 /// tools.

@@ -17,16 +17,20 @@ const SETUP_SCRIPT_START: &str = sources!("setup/frame.sh");
 /// managers are set up in the order of their files in this list.
 const SETUP_SCRIPT_DEFINITIONS: &str = sources!(
     "setup/options.sh",
+    "setup/manual.sh",
+    "setup/safety.sh",
     "setup/package.sh",
     "setup/messages.sh",
     "setup/nodes.sh",
     "setup/binary.sh",
     "setup/files.sh",
     "setup/file_list.sh",
+    "setup/recovery.sh",
     "setup/status.sh",
     "setup/earlier.sh",
     "setup/path.sh",
     "setup/services.sh",
+    "setup/proxies.sh",
     "apt/setup.sh",
     "dnf/setup.sh",
     "zypper/setup.sh",
@@ -38,9 +42,19 @@ const SETUP_SCRIPT_DEFINITIONS: &str = sources!(
 /// The name and text of each hook, plugin and wrapper script that the setup script can install. `environment.sh` and
 /// `client.sh` are the common prefix of all shell programs, and the setup script uses the functions of `client.sh` too.
 pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
-    ("client.sh", sources!("shared/client.sh", "shared/urls.sh")),
+    ("client.sh", sources!("shared/client.sh", "shared/urls.sh", "shared/freshness.sh")),
     ("environment.sh", sources!("shared/environment.sh")),
-    ("apt.pl", sources!("apt/state.pl", "apt/routing.pl", "apt/nodes.pl", "apt/processes.pl", "apt/transport.pl")),
+    (
+        "apt.pl",
+        sources!(
+            "apt/state.pl",
+            "apt/routing.pl",
+            "apt/nodes.pl",
+            "apt/processes.pl",
+            "apt/freshness.pl",
+            "apt/transport.pl"
+        ),
+    ),
     ("dnf-repositories", sources!("dnf/map_repositories.sh")),
     ("dnf4.py", sources!("dnf/dnf4_plugin.py")),
     ("dnf5", sources!("dnf/dnf5_action.sh")),

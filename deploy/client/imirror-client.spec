@@ -18,9 +18,9 @@ Requires: coreutils, findutils, grep, sed
 Recommends: (libdnf5-plugin-actions if dnf5)
 
 %description
-This package makes the package managers and container tools of this machine
-try an imirror node first, and fall back to upstream if no node responds. Name
-the site in /etc/imirror-client.conf. Removing the package undoes the setup.
+This package makes the package managers of this machine try an imirror node
+first, and fall back to upstream if no node responds. Name the site in
+/etc/imirror-client.conf. Removing the package undoes the setup.
 
 %install
 cp -a %{imirror_tree}/. %{buildroot}
@@ -36,5 +36,8 @@ cp -a %{imirror_tree}/. %{buildroot}
 %files
 %license /usr/share/licenses/imirror-client
 %config(noreplace) /etc/imirror-client.conf
+/usr/bin/imirror-exec
 /usr/lib/imirror-client
+/usr/libexec/imirror-client
 /usr/sbin/imirror-setup
+/usr/share/man/man8/imirror-setup.8.gz

@@ -21,7 +21,7 @@ const OSTREE_PULL_SCRIPT: &str = "rm -rf /tmp/repo; ostree init --repo=/tmp/repo
 const PIP_INSTALL_SCRIPT: &str =
     "rm -rf /tmp/got; pip3 install --no-cache-dir --disable-pip-version-check --retries 0 --target /tmp/got lab";
 const LIST_CONFIG_FILES_SCRIPT: &str = "find /etc/containers /etc/ostree /etc/pip.conf /etc/systemd /etc/xdg /usr/local/sbin \
-    /usr/local/lib/imirror /var/cache/imirror-proxy /var/cache/private/* /run/imirror-settings \
+    /usr/local/lib*/imirror /var/cache/imirror-proxy /var/cache/private/* /run/imirror-settings \
     -printf '%p %l\\n' 2>/dev/null | sort; cat /etc/ostree/remotes.d/os.conf";
 
 /// A client, a node, and an HTTPS server that is both an OSTree remote and the public Python index.
@@ -123,7 +123,7 @@ fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
         .shell(&format!("{OSTREE_PULL_SCRIPT}; sed -i 's|^\\(url=.*\\)/two$|\\1/one|' /etc/ostree/remotes.d/os.conf"));
 
     // If the imirror binary is damaged, OSTree falls back to upstream at once, and pip no longer uses the local proxy.
-    let binary = "/usr/local/lib/imirror/imirror";
+    let binary = "/usr/local/libexec/imirror/imirror";
     client.shell(&format!(
         "systemctl stop imirror-proxy.service; mv {binary} {binary}.good; head -c 4096 {binary}.good >{binary}
          chmod +x {binary}; {OSTREE_PULL_SCRIPT}; {PIP_INSTALL_SCRIPT}; systemctl is-active imirror-proxy.socket; mv {binary}.good {binary}"
@@ -164,6 +164,6 @@ fn upgrade_keeps_the_old_python_proxy_unless_the_new_local_proxy_works() {
     assert_eq!(lab.direct_wheel_requests(), 0, "pip stays set up");
 
     // The setup script can undo the whole setup without the imirror binary.
-    client.shell(&format!("rm /usr/local/lib/imirror/imirror; {SETUP_COMMAND_PATH} --undo"));
+    client.shell(&format!("rm /usr/local/libexec/imirror/imirror; {SETUP_COMMAND_PATH} --undo"));
     assert_eq!((client.shell(LIST_CONFIG_FILES_SCRIPT), lab.running_units()), (before, String::new()));
 }

@@ -114,16 +114,33 @@ add_repository() {
       case $#:$1 in 1:*) ;; *:v[23] | *:ndx) kind=$1 && shift ;; esac
       case $#:$1 in 1:*) ;; *:@*) tag=$1 && shift ;; esac
       expand_variables "$1"
-      if map_to_node "$expanded" "$is_signed"; then
-        shift
+      repository_url=$expanded
+      shift
+      if map_repository "$repository_url" "$@"; then
         line="${kind:+$kind }${tag:+$tag }$at${*:+ $*}"
-        add_indexes "$expanded" "$at" "$@"
       else
-        case $expanded in http*) repositories="$repositories#- $expanded: $why$newline" ;; esac
+        case $repository_url in http*) repositories="$repositories#- $repository_url: $why$newline" ;; esac
       fi
       ;;
   esac
   repositories=$repositories$line$newline
+}
+
+# Succeeds if a repository can be fetched through a node, and then lists its indexes in the generated repository list.
+# Reads $is_signed, $kind. Sets $repositories, $at, $node, and $why if it fails.
+map_repository() { # URL [COMPONENT…]
+  map_to_node "$1" "$is_signed" || return
+  other_repositories=$repositories
+  add_indexes "$@"
+  first_index=${repositories#"$other_repositories#+ "}
+  first_index=${first_index%%"$newline"*}
+  accept_server_metadata "${first_index#* }" print_first_index || { repositories=$other_repositories && return 1; }
+}
+
+# Prints the upstream URL of the current repository's first index.
+# Reads $first_index.
+print_first_index() {
+  printf '%s\n' "${first_index% *}"
 }
 
 # Substitutes each ${NAME} in TEXT, and stops at an unknown name.
@@ -150,10 +167,10 @@ set_variable() { # [-default] "set … NAME" VALUE
 }
 
 # Appends a `#+ UPSTREAM_URL NODE_URL` comment to the generated repository list for each index of a repository.
-# Reads $kind, $arch. Sets $repositories.
-add_indexes() { # URL NODE_URL [COMPONENT…]
-  upstream_url=${1%/} node_url=${2%/}
-  shift 2
+# Reads $kind, $arch, $at. Sets $repositories.
+add_indexes() { # URL [COMPONENT…]
+  upstream_url=${1%/} node_url=${at%/}
+  shift
   case $kind:$upstream_url in
     ndx:* | :*.adb | :*.tar.gz)
       repositories="$repositories#+ $upstream_url $node_url$newline"
@@ -173,7 +190,7 @@ add_indexes() { # URL NODE_URL [COMPONENT…]
 # Reads $is_signed. Sets $at (the URL to use), $repositories, $node.
 map_extra_repository() { # URL
   kind=''
-  if map_to_node "$1" "$is_signed"; then add_indexes "$1" "$at"; else at=$1; fi
+  map_repository "$1" || at=$1
 }
 
 # --- apk names a cached index after a digest of its URL: SHA-256 in apk 3, SHA-1 in earlier versions
@@ -243,6 +260,7 @@ run_with_node() { # ARGUMENT…
   list=$(mktemp 2>/dev/null) || return
   { printf %s "$repositories" >"$list"; } 2>/dev/null || { rm -f "$list" && return 1; }
   link_indexes
+  printf %s "$stale_warnings" >&2
   run_and_wait exec_with_node --repositories-file "$list" "$@"
   restore_indexes
   rm -f "$list"

@@ -2,8 +2,11 @@
 # --- Choosing and probing nodes
 
 # Timeouts in seconds. `imirror client choose` has its own timeout, so $CHOOSE_TIMEOUT only guards against a damaged
-# binary.
-my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT) = (2, 5);
+# binary. $FRESHNESS_TIMEOUT is longer than a node waits for upstream before it serves stale metadata.
+my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT, $FRESHNESS_TIMEOUT) = (2, 5, 10);
+
+# apt's timeout in seconds for a server that has failed a probe.
+my $FAILED_SERVER_TIMEOUT = 3;
 
 # Caches whether this machine can reach each upstream server directly.
 my %is_server_reachable;
@@ -78,11 +81,26 @@ sub is_node_up {
 # address may belong to a server that accepts any request.
 sub responds_as_node {
   my ($address) = @_;
+  return response_matches($address, '/-/proxy.pac', qr{\AHTTP/1[.]\d 200.*FindProxyForURL}s);
+}
+
+# Returns whether the metadata that the node has just served at this URL may be out of date. A node of an earlier
+# version responds with 404.
+sub is_stale_on_node {
+  my ($node_url) = @_;
+  my $path = '/-/freshness' . substr $node_url, length "http://$node";
+  my $probe = sub { response_matches($node, $path, qr{\AHTTP/1[.]\d (?:502|200.*\r\n\r\nupdated)}s) };
+  return probe_succeeded(start_probe($probe, $FRESHNESS_TIMEOUT));
+}
+
+# Requests a path from HOST:PORT, and returns whether the response matches the pattern.
+sub response_matches {
+  my ($address, $path, $pattern) = @_;
   my $socket = connect_to($address) or return;
-  syswrite $socket, "GET /-/proxy.pac HTTP/1.0\r\nHost: $address\r\n\r\n";
+  syswrite $socket, "GET $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: Debian APT-HTTP/1.3\r\n\r\n";
   my $response = q{};
   while (length $response < 65_536 && sysread $socket, $response, 4096, length $response) {
-    return 1 if $response =~ m{\AHTTP/1[.]\d 200.*FindProxyForURL}s;
+    return 1 if $response =~ $pattern;
   }
   return;
 }
@@ -96,6 +114,13 @@ sub can_reach_upstream {
   return $is_server_reachable{$server} //= may_use_proxy() || accepts_connections($server);
 }
 
+# Returns the settings that make apt give up soon on a server that has already failed a probe. The attempt then only
+# serves to produce apt's own error message, and apt has already waited for the node.
+sub upstream_timeout_settings {
+  return q{} if !%is_server_reachable || grep { $_ } values %is_server_reachable;
+  return join q{}, map { "Config-Item: Acquire::${_}::Timeout=$FAILED_SERVER_TIMEOUT\n" } qw(http https);
+}
+
 sub accepts_connections {
   my ($server) = @_;
   return probe_succeeded(start_probe(sub { connect_to($server) }));
@@ -104,11 +129,11 @@ sub accepts_connections {
 # Runs a function in a child process with a timeout, and returns the PID. A child process is needed because a blocking
 # DNS lookup cannot be interrupted otherwise.
 sub start_probe {
-  my ($probe) = @_;
+  my ($probe, $timeout) = @_;
   my $pid = fork // return;
   return $pid if $pid;
   local @SIG{qw(ALRM INT TERM HUP)} = ('DEFAULT') x 4;
-  alarm $PROBE_TIMEOUT;
+  alarm($timeout // $PROBE_TIMEOUT);
   exit(eval { $probe->() } ? 0 : 1);
 }
 

@@ -2,9 +2,16 @@
 # --- Deciding which requests go to the node
 
 my $UNSIGNED = 'only HTTPS protects this source, so its metadata comes from the server';
+my $STALE = 'the node has only an old copy of its metadata';
 
 # Maps the URL prefixes of servers that require authentication to the reason for bypassing the cache.
 my %authenticated_prefixes;
+
+# The hosts and URL prefixes that the administrator has excluded.
+my @exclusions;
+
+# The directories whose Release file came from upstream because the node's copy is stale.
+my @stale_directories;
 
 # The URL prefixes of the apt sources that require a signature, and of the sources that apt accepts without one.
 my (@signed_prefixes, @unsigned_prefixes);
@@ -17,6 +24,9 @@ sub route_request {
   return (undef, 'the URL already points to a node') if grep { $_ eq $server } $node, @listed_nodes;
   return (undef, 'its URL contains a user name, a query string or a token, which are never sent to a node')
     if is_private($uri);
+  return (undef, 'it is excluded with imirror-setup --exclude')
+    if grep { "$server$path/" =~ m{\A\Q$_\E[/:]} } @exclusions;
+  return (undef, $STALE) if matching_prefixes($uri, @stale_directories);
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
   return (undef, $authenticated_prefixes{$prefix}) if $prefix;
   if ($scheme eq 'http') {

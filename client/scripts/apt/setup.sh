@@ -18,6 +18,13 @@ apt_files() {
   write /etc/apt/apt.conf.d/00-imirror.conf 644 apt_defaults
 }
 
+# Prints the proxies in apt's settings.
+# Reads $root.
+apt_proxy() {
+  [ -n "$root" ] || apt-config dump Acquire 2>/dev/null |
+    sed -n -e '/"DIRECT"/d' -e 's/^Acquire::[hH][tT][tT][pP][sS]\{0,1\}::[pP]roxy[^ ]* "\(.*\)";$/\1/p'
+}
+
 # Prints the shell script that launches imirror's apt transport. The launcher falls back to apt's own transport if
 # transport.pl is damaged or Perl does not run, as can happen during an upgrade. The launcher does not fall back after
 # exit status 42 or a signal, because apt has then already sent its requests. The launcher also unsets the variables

@@ -45,3 +45,6 @@ my %has_started;
 
 # The node's error responses for requests that are being retried upstream, keyed by the original URL.
 my %node_errors;
+
+# The node's responses with stale metadata that are held back while upstream is tried, keyed by the original URL.
+my %stale_responses;

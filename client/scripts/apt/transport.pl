@@ -30,6 +30,7 @@ sub start_session {
   my $request = receive_message($apt) // end_session();
   my $uri = field($request, 'URI');
   @listed_nodes = split q{ }, read_file("$HERE/nodes");
+  @exclusions = split q{ }, read_file("$HERE/exclusions");
   $node = choose_node($uri);
   if (defined $node) {
     queue_message($node_transport, node_configuration($uri));
@@ -66,7 +67,7 @@ sub upstream {
   if (!$upstream_transport) {
     $upstream_transport = start_transport($apt_scheme);
     receive_message($upstream_transport) // die "$TRANSPORTS/$apt_scheme did not start\n";
-    queue_message($upstream_transport, upstream_configuration());
+    queue_message($upstream_transport, upstream_configuration() . upstream_timeout_settings());
   }
   return $upstream_transport;
 }
@@ -100,16 +101,18 @@ sub handle_node_message {
     : $status eq '103' ? 'the node responded with a redirect'
     : return queue_message($apt, with_uri($message, $uri));
   delete $pending{$node_url};
-  # If a request by digest fails, always retry it upstream and never show the node's error, because older nodes reject
-  # all requests by digest.
-  my $is_by_digest = $why && is_by_digest($node_url);
-  if (!$why || !$is_by_digest && !can_reach_upstream($uri)) {
+  return hold_stale_response($request, with_uri($message, $uri))
+    if !$why && is_mutable_metadata($request) && is_stale_on_node($node_url);
+  # Two errors are always retried upstream and never shown. Older nodes reject all requests by digest. A gateway error
+  # means that the node cannot reach the server, and only apt's own error names that server and the cause.
+  my $hides_error = $why && (is_by_digest($node_url) || field($message, 'FailReason') =~ /\AHttpError50[24]/);
+  if (!$why || !can_reach_upstream($uri) && !$hides_error) {
     debug("$uri: from $node") if !$why;
     return queue_message($apt, with_uri($message, $uri));
   }
   debug("$uri: $node: $why");
   unlink field($message, 'Filename') if $status eq '201';
-  $node_errors{$uri} = with_uri($message, $uri) if $status eq '400' && !$is_by_digest;
+  $node_errors{$uri} = with_uri($message, $uri) if $status eq '400' && !$hides_error;
   retry_upstream($node_url, $request);
   # If the node is down, stop using it now. Otherwise each pending request would time out in turn.
   my $is_network_error = field($message, 'FailReason') =~ /\A(?:Connection|Timeout|ResolveFailure|TmpResolve)/;
@@ -121,6 +124,7 @@ sub handle_node_message {
 # too, apt receives the node's error instead.
 sub handle_upstream_message {
   my ($message) = @_;
+  $message = settle_stale_response($message) if %stale_responses;
   my $node_error = $message =~ /\A(?:201|400)/ && delete $node_errors{field($message, 'URI')};
   my $is_unreachable = $node_error && $message =~ /\A400/ && field($message, 'FailReason') !~ /\AHttpError/;
   return queue_message($apt, $is_unreachable ? $node_error : $message);

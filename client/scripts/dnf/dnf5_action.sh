@@ -3,8 +3,8 @@
 # standard output and reads the responses from standard input.
 
 set -f
+exec 3<&0 4>&2
 [ -n "${IMIRROR_CHECK:-}" ] || exec 2>/dev/null
-exec 3<&0
 
 # Sends one JSON request to dnf5's `actions` plugin, and exits if dnf5 does not respond.
 # Sets $reply.
@@ -63,7 +63,7 @@ main=$(print_values)
 case $main in *cacheonly=none*) ;; *) exit ;; esac
 replies=''
 query_options '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' \
-  '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle'
+  '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire'
 written=$newline$(print_list_options)$newline
 for id in $(print_values | sed -n 's/\.enabled=1$//p'); do
   for list in metalink mirrorlist; do
@@ -75,7 +75,7 @@ for id in $(print_values | sed -n 's/\.enabled=1$//p'); do
     case $reply in *'"value": "'[!\"]*) break ;; esac
   done
 done
-{ printf '%s\n' "$main" && print_values | print_sections; } | "$HERE/dnf-repositories" "$PPID" | {
+{ printf '%s\n' "$main" && print_values | print_sections; } | "$HERE/dnf-repositories" "$PPID" 2>&4 | {
   kept=''
   while read -r id key new; do
     # A repository URL on dnf's command line overrides the node's URL. In that case, leave the repository's other

@@ -25,7 +25,7 @@ for_each_section() { # COMMAND
         id=${line#?}
         id=${id%?}
         baseurl='' metalink='' mirrorlist='' proxy='' has_credentials='' gpgcheck='' repo_gpgcheck=''
-        enabled=1 fastestmirror=0 max_parallel_downloads='' is_limited=''
+        enabled=1 fastestmirror=0 max_parallel_downloads='' is_limited='' metadata_expire=''
         ;;
       *=*)
         value=${line#*=}
@@ -43,6 +43,7 @@ for_each_section() { # COMMAND
       *:gpgcheck | *:pkg_gpgcheck) gpgcheck=$value ;;
       *:repo_gpgcheck) repo_gpgcheck=$value ;;
       *:fastestmirror) fastestmirror=$value ;;
+      *:metadata_expire) metadata_expire=$value ;;
       *:basearch) basearch=$value ;;
       *:cachedir) cachedir=$value ;;
       *:user_agent) user_agent=$value ;;
@@ -75,7 +76,15 @@ plan_repository() {
       fi
       ;;
   esac
-  if [ -z "$usable" ] || ! choose_node || load_result; then print_changes; else probe_and_print & fi
+  if [ -z "$usable" ] || ! choose_node; then
+    print_changes
+  elif ! load_result; then
+    probe_and_print &
+  elif [ -n "$at" ] && may_refresh; then
+    check_and_print &
+  else
+    print_changes
+  fi
 }
 
 # Checks whether the node can serve one repository, saves the result, and prints the repository's planned setting
@@ -84,7 +93,37 @@ plan_repository() {
 probe_and_print() {
   probe_repository || at=''
   save_result
+  check_and_print
+}
+
+# Succeeds if dnf is likely to download the repository's metadata in this run. Other runs do not wait for a check of the
+# node's copy: it was current when the result of the last probe was saved, which is at most an hour ago.
+# Reads $is_refreshing, $metadata_expire, $cachedir, $directory.
+may_refresh() {
+  case $metadata_expire in [0-9] | [0-9][0-9] | [0-9][0-9][0-9] | [1-3][0-9][0-9][0-9]) return 0 ;; esac
+  [ -n "$is_refreshing" ] || [ ! -e "$cachedir/$directory/repodata/repomd.xml" ]
+}
+
+# Prints the repository's planned setting changes, after checking that the node's metadata does not hide updates. Runs
+# in a background process.
+# Reads $id, $proxy, $cachedir. Sets $at, and the proxy variables in the environment.
+check_and_print() {
+  [ -z "$proxy" ] || export http_proxy="$proxy" https_proxy="$proxy"
+  place=${at%%\?*}
+  if [ -n "$at" ]; then
+    repomd_url=${place%/}/repodata/repomd.xml${at#"$place"}
+    accept_node_metadata "repository $id" "$repomd_url" print_repomd_urls "$proxy" || at=''
+    # Make the next run check again while the node's copy is stale.
+    if [ -z "$at" ] || [ -n "$stale_warnings" ]; then rm -f "$cachedir/imirror-$id" 2>/dev/null; fi
+    printf %s "$stale_warnings" >&2
+  fi
   print_changes
+}
+
+# Prints the URL of repomd.xml on each of the repository's mirrors.
+# Reads $upstream_urls.
+print_repomd_urls() {
+  for url in $upstream_urls; do printf '%s\n' "${url%/}/repodata/repomd.xml"; done
 }
 
 # Appends an `ID KEY VALUE` line to the planned setting changes of the current repository.
@@ -185,11 +224,12 @@ may_use_node() {
   why='its server requires a password or a client certificate, which is never sent to a node'
   [ -z "$has_credentials" ] || return
   case $gpgcheck$repo_gpgcheck in *1*) is_signed=yes ;; *) is_signed='' ;; esac
-  # A repository bypasses the cache if it is unsigned and has any HTTPS URL. Otherwise one cacheable URL is enough.
-  why='the repository has no URL' usable=''
+  # A repository bypasses the cache if any of its URLs is excluded, or if it is unsigned and has any HTTPS URL.
+  # Otherwise one cacheable URL is enough.
+  why='the repository has no URL' usable='' repository_name=$id
   for url in $list $upstream_urls; do
     if is_cacheable "$url" "$is_signed" ${list:+list}; then usable=${usable:-$url}; fi
-    [ "$why" != "$UNSIGNED" ] || return
+    case $why in "$UNSIGNED" | "$EXCLUDED") return 1 ;; esac
   done
   [ -n "$usable" ]
 }
@@ -203,7 +243,8 @@ choose_node() {
 # Succeeds if dnf's cache directory has a recent result of probing the node for this repository. A success is valid for
 # an hour, and a failure for ten minutes. Results are saved because most dnf runs download nothing and should not wait
 # for a probe.
-# Reads $id, $cachedir, $original, $node, $results_of_last_hour, $results_of_last_minutes. Sets $at, $upstream_urls.
+# Reads $id, $cachedir, $original, $node, $results_of_last_hour, $results_of_last_minutes. Sets $at, $upstream_urls,
+# $directory.
 load_result() {
   case $results_of_last_hour in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac
   { IFS= read -r known && IFS= read -r directory && IFS= read -r saved_url && IFS= read -r mirrors; } \
@@ -304,7 +345,7 @@ list_results_within() { # MINUTES
 
 # Succeeds if the dnf process runs a command that downloads nothing or that prints URLs. Such commands should not wait
 # for a node, and should show upstream URLs.
-# Reads $IMIRROR_CHECK.
+# Reads $IMIRROR_CHECK. Sets $is_refreshing if the command renews metadata that has not expired.
 downloads_nothing() { # PROCESS
   [ -z "${IMIRROR_CHECK:-}" ] || return
   subcommand=''
@@ -312,6 +353,7 @@ downloads_nothing() { # PROCESS
     case $word in
       installed | --installed | --url | --urls | --location | --dump-*) return 0 ;;
       *'%{location}'* | *'%{remote_location}'*) return 0 ;;
+      --refresh) is_refreshing=yes ;;
       # Only the first plain word is the subcommand. A later word such as `check` can be a package name.
       -* | *[!a-z-]*) ;;
       *) subcommand=${subcommand:-$word} ;;
@@ -319,10 +361,12 @@ downloads_nothing() { # PROCESS
   done
   case $subcommand in
     remove | erase | autoremove | clean | check | mark | repo | repolist | repoinfo | config-manager) ;;
+    makecache | mc) is_refreshing=yes && return 1 ;;
     *) return 1 ;;
   esac
 } 2>/dev/null
 
+is_refreshing=''
 ! downloads_nothing "$1" || exit 0
 results_of_last_hour='' bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")

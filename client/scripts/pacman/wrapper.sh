@@ -113,15 +113,28 @@ add_setting() {
 
 # Inserts the node before a repository's first server, or adds a `#-` comment with the reason why the repository
 # bypasses the cache.
-# Reads $section, $level, $default_level. Sets $settings, $is_first_server, $node.
+# Reads $section, $level, $default_level. Sets $settings, $is_first_server, $repository_name, $node.
 add_node_server() { # URL
-  is_first_server='' is_signed=''
+  is_first_server='' is_signed='' repository_name=$section
   ! requires_signatures "${level:-$default_level}" || is_signed=yes
-  if map_to_node "$1" "$is_signed"; then
+  if map_to_node "$1" "$is_signed" && accept_database; then
     settings="$settings#+ $section $at/$section.db${newline}Server = $at$newline"
   else
     settings="$settings#- $section: $why$newline"
   fi
+}
+
+# Succeeds unless pacman may download the current repository's database, and should not get it from the node.
+# Reads $flags, $at, $section. Sets $why if it fails.
+accept_database() {
+  case $flags in '' | *y*) accept_server_metadata "$at/$section.db" print_database_urls ;; esac
+}
+
+# Prints the URL of the current repository's database on each of its servers.
+# Reads $original_settings, $section.
+print_database_urls() {
+  printf '%s\n' "${original_settings#*"[$section]"}" | sed -n -e '/^\[/q' -e 's/^Server = //p' |
+    while IFS= read -r mirror; do printf '%s\n' "$mirror/$section.db"; done
 }
 
 # Succeeds if this SigLevel requires trusted signatures on the packages or on the database.
@@ -267,6 +280,9 @@ esac
 parse_arguments "$@"
 if may_download; then
   unset_node_proxy
-  if [ -d /dev/fd ] && generate_settings; then exec_with_settings "$@"; fi
+  if [ -d /dev/fd ] && generate_settings; then
+    printf %s "$stale_warnings" >&2
+    exec_with_settings "$@"
+  fi
 fi
 exec_as_caller "$program" "$@"

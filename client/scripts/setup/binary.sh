@@ -5,7 +5,13 @@
 # A node inserts IMIRROR_BINARIES after the first line of this script. That variable has one `SHA256 MACHINE` line for
 # each binary that the node serves, so verifying the script verifies the binary too.
 
+# The binary is not under `lib`, because SELinux denies network access to a service whose binary is labelled as a
+# library. The hooks use the link $BINARY, which is where earlier versions installed the binary.
+BINARY_FILE=/usr/local/libexec/imirror/imirror
 BINARY=$HERE/imirror
+
+# Under this name, the binary acts as `imirror client exec`.
+EXEC_LINK=/usr/local/bin/imirror-exec
 
 # The download of the binary is cut off at this size, so that a server that poses as a node cannot fill the disk.
 MAX_BINARY_BYTES=536870912
@@ -17,7 +23,7 @@ MAX_BINARY_BYTES=536870912
 provide_binary() {
   binary='' no_binary='' is_update_expected=''
   if [ -n "$package" ]; then
-    try_binary "$root$package/imirror"
+    try_binary "$root$PACKAGE_BINARY"
     return 0
   fi
   if [ -n "$given_binary" ]; then
@@ -93,8 +99,7 @@ sha256() { # FILE
 # programs can run from there.
 # Sets $download, which the exit trap deletes. Sets $no_binary on failure.
 create_download() {
-  directory=$root$HERE
-  while [ -n "$directory" ] && [ ! -d "$directory" ]; do directory=${directory%/*}; done
+  find_existing_directory "$root${BINARY_FILE%/*}"
   # A dry run does not hold the setup lock, so its file name includes the process ID to avoid a clash with another run.
   download=$directory/.imirror.download${dry_run:+.$$}
   if [ -n "$dry_run" ] && create_executable "$work/imirror" && [ -x "$work/imirror" ]; then download=$work/imirror; fi
@@ -105,7 +110,9 @@ create_download() {
 
 # Deletes the temporary copy of the imirror binary that a killed run of this script has left behind.
 remove_stale_downloads() {
-  remove "$root$HERE/.imirror.download" "$root${HERE%/*}/.imirror.download"
+  for directory in "${BINARY_FILE%/*}" "${BINARY_FILE%/*/*}" /usr/local "$HERE" "${HERE%/*}"; do
+    remove "$root$directory/.imirror.download"
+  done
 } 2>/dev/null
 
 # Replaces PATH with an empty executable file.
@@ -151,16 +158,33 @@ run_in_target() { # FILE ARGUMENT…
 # Reads $package, $binary and $download.
 stage_binary() {
   if [ -n "$package" ]; then
-    write_link "$BINARY" "$package/imirror"
+    write_link "$BINARY_FILE" "$PACKAGE_BINARY"
   elif [ -n "$binary" ] && [ "$binary" = "$download" ]; then
-    list_file "$BINARY"
-    change "$root$BINARY"
-    say "$download" >"$work/$number.source" || no_room
-    [ -e "$root$BINARY" ] || record_addition "binary $BINARY"
+    stage_binary_file "$download"
+    [ -e "$root$BINARY" ] || record_addition "binary $BINARY_FILE"
+  elif [ -h "$root$BINARY" ] && [ -e "$root$BINARY_FILE" ]; then
+    list_file "$BINARY_FILE"
   elif [ -e "$root$BINARY" ]; then
-    list_file "$BINARY"
+    stage_binary_file "$(readlink -f "$root$BINARY")"
+  else
+    return 0
   fi
+  # The links are relative, so that they also work under --root.
+  write_link "$BINARY" "../..${BINARY_FILE#/usr/local}"
+  [ -n "$package" ] || write_link "$EXEC_LINK" "..${BINARY_FILE#/usr/local}"
 }
+
+# Stages FILE as the imirror binary, without copying it into $work.
+stage_binary_file() { # FILE
+  list_file "$BINARY_FILE"
+  change "$root$BINARY_FILE"
+  say "$1" >"$work/$number.source" || no_room
+}
+
+# Gives the binary the SELinux label of its path. Until then, it has the label of the directory where it was created.
+label_binary() {
+  [ -n "$root" ] || ! command -v restorecon || restorecon -R "${BINARY_FILE%/*}"
+} >/dev/null 2>&1
 
 # If no imirror binary runs on this machine, warns which features are unavailable and explains how to get a binary.
 # Reads $binary, $no_binary and $may_download.

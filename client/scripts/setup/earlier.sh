@@ -115,9 +115,10 @@ has_paired_markers() { # FILE
 }
 
 # Sets $file to the target of a symbolic link, so that an edit does not replace the link. Fails if the target is outside
-# $root, because a link in an image can point to a file of the host.
+# $root, because a link in an image can point to a file of the host. Also fails if a user can change the file.
 follow_link() { # FILE
   file=$1
+  [ -z "$(user_controlled "$1" "${1%/*}")" ] || return
   [ -h "$1" ] || return 0
   file=$(readlink -f "$1")
   real=$(cd -P "$root/" && pwd)

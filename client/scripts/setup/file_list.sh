@@ -9,9 +9,9 @@
 
 # Reads the list of installed files that the previous run wrote.
 # Sets $known_families.
-read_file_list() {
+read_file_list() { # FILE
   known_families=''
-  [ -f "$root$HERE/files" ] || return 0
+  [ -f "$1" ] || return 0
   while read -r owner path; do
     case $owner:$path in
       '!'*) say "$owner $path" >>"$work/known_failed" ;;
@@ -21,7 +21,7 @@ read_file_list() {
         is_listed "$owner" "- $known_families" || known_families="$known_families $owner"
         ;;
     esac
-  done <"$root$HERE/files"
+  done <"$1"
 }
 
 # Adds PATH to the list of installed files, under the current package manager or tool.
@@ -108,7 +108,7 @@ remove_files() {
   while IFS= read -r dropped; do
     # bash caches the locations of commands, so an open shell may still try the deleted wrapper.
     case $dropped in
-      *bin/imirror-setup) ;;
+      *bin/imirror-*) ;;
       *bin/*) ! is_ours "$dropped" || tell "If an open shell reports that $dropped does not exist, run: hash -r" ;;
     esac
     delete_unless_needed "$dropped"

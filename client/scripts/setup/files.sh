@@ -14,6 +14,7 @@ OURS_ONCE='Written by `imirror client-config'
 make_work_directory() {
   changes=0
   for work in "${TMPDIR:-/tmp}" /var/tmp /run; do
+    [ -z "$(user_controlled "$work")" ] || continue
     work=$work/imirror-setup.$$
     (umask 077 && mkdir "$work") 2>/dev/null || continue
     for list in messages notes warnings added changed cached files known directories others failed bound \
@@ -33,7 +34,7 @@ no_room() {
 
 # Stages the output of COMMAND as the file PATH of the current package manager or tool. If the imirror-client package
 # contains an identical file, stages a symbolic link to that file instead.
-# Reads $family and $package. Sets $taken instead if PATH exists and does not belong to imirror.
+# Reads $family and $package. Sets $obstacle instead if PATH cannot be written.
 write() { # PATH MODE COMMAND…
   written=$1 mode=$2
   shift 2
@@ -50,20 +51,45 @@ write() { # PATH MODE COMMAND…
 
 # Stages a symbolic link for the current package manager or tool. TARGET must contain `imirror`, because that is how
 # `is_ours` later recognises the link.
-# Reads $family. Sets $taken to PATH instead if that exists and does not belong to imirror.
+# Reads $family. Sets $obstacle instead if PATH cannot be written.
 write_link() { # PATH TARGET
   { remove "$work/written" && ln -s "$2" "$work/written"; } || no_room
   stage_written "$1"
 }
 
 # Stages $work/written as PATH.
-# Reads $family. Sets $taken to PATH instead if that exists and does not belong to imirror.
+# Reads $family. Sets $obstacle instead if PATH cannot be written.
 stage_written() { # PATH
   if exists "$root$1" && ! is_ours "$1"; then
-    taken=$1
+    obstacle="cannot write $1 because somebody else's file already exists there"
+  elif is_read_only "$1" && differ "$root$1" "$work/written"; then
+    obstacle="cannot write $1 because its directory is read-only; $(read_only_remedy)"
   elif ! failed_last_time "$1"; then
     list_file "$1"
     change "$root$1" "$work/written"
+  fi
+}
+
+# Succeeds if root cannot write the hook PATH. /usr/local is exempt: no part of the setup works without that directory,
+# so `commit` fails instead.
+is_read_only() { # PATH
+  case $1 in /usr/local/*) return 1 ;; esac
+  find_existing_directory "$root${1%/*}"
+  [ -w "$root/etc" ] && [ ! -w "$directory/" ]
+}
+
+# Sets $directory to PATH or to its nearest ancestor that exists. That is empty for the root directory.
+find_existing_directory() { # PATH
+  directory=$1
+  while [ -n "$directory" ] && [ ! -d "$directory" ]; do directory=${directory%/*}; done
+}
+
+# Prints how to set up a system whose /usr is read-only.
+read_only_remedy() {
+  if command -v transactional-update >/dev/null; then
+    say "run this in \`transactional-update shell\`"
+  else
+    say 'on an image-based system, run the setup when the image is built'
   fi
 }
 
@@ -82,9 +108,11 @@ remove() { # PATH…
 is_ours() { # PATH
   case $1 in
     "$HERE"/settings/*) ;;
-    "$HERE"/* | /etc/ostree/imirror/* | /var/lib/flatpak/imirror/*) return 0 ;;
+    "$HERE"/* | "$BINARY_FILE" | /etc/ostree/imirror/* | /var/lib/flatpak/imirror/*) return 0 ;;
   esac
   [ ! -h "$root$1" ] || case $(readlink "$root$1") in *imirror*) return 0 ;; esac
+  # A power cut can leave a file empty, without its marker.
+  case $1 in *imirror* | /usr/local/*bin/* | /usr/sbin/*) [ ! -f "$root$1" ] || [ -s "$root$1" ] || return 0 ;; esac
   [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1" || return
   grep -q "^# $OURS.* sha256=" "$root$1" || return 0
   [ "$(sed -n '1s/.* sha256=//p' "$root$1")  -" = "$(sed 1d "$root$1" | sha256sum)" ]
@@ -141,22 +169,38 @@ fingerprint() { # PATH
 } 2>/dev/null
 
 # Applies the staged file changes. Every step that can fail for lack of disk space or permissions runs before the first
-# file is replaced. If the script exits before it calls `accept`, all applied changes are rolled back.
+# file is replaced. If the script exits before it calls `accept`, all applied changes are rolled back. The new content
+# is flushed to the disk before it replaces a file, so that a power cut leaves either the old file or the new one.
 # Sets $is_committed, and the variables of `next_change`.
 commit() {
-  is_committed=yes
-  for step in copy_into_place replace_target; do
-    number=0
-    while next_change; do
-      [ -s "$work/$number.pending" ] || continue
-      if [ $step = copy_into_place ] && ! differ "$path" "$content"; then
-        true >"$work/$number.pending"
-      else
-        "$step" 2>"$work/error" || fail_to_change
-      fi
-    done
+  is_committed=yes number=0
+  set --
+  while next_change; do
+    [ -s "$work/$number.pending" ] || continue
+    if differ "$path" "$content"; then
+      copy_into_place 2>"$work/error" || fail_to_change
+      [ ! -f "$new" ] || [ -h "$new" ] || set -- "$@" "$new"
+    else
+      true >"$work/$number.pending"
+      # Delete the temporary files that a killed run has left.
+      [ -e "$work/$number.saved" ] || remove "$new" "$old" 2>/dev/null
+    fi
   done
+  flush "$@"
+  number=0
+  set --
+  while next_change; do
+    [ -s "$work/$number.pending" ] || continue
+    replace_target 2>"$work/error" || fail_to_change
+    set -- "$@" "${path%/*}"
+  done
+  flush "$@"
 }
+
+# Writes the given files and directories to the disk, or all data if `sync` does not support them.
+flush() { # PATH…
+  [ $# = 0 ] || sync "$@" || sync
+} 2>/dev/null
 
 # Backs up the file that the current change replaces, and copies the new content to a temporary name in the same
 # directory.
@@ -186,9 +230,7 @@ replace_target() {
 fail_to_change() {
   IFS= read -r why <"$work/error" || why='permission denied'
   case $why in
-    *Read-only*)
-      ! command -v transactional-update >/dev/null || why="$why; run this in \`transactional-update shell\`"
-      ;;
+    *Read-only*) why="$why; $(read_only_remedy)" ;;
     *) [ -w "${path%/*}" ] || why="$why; run this as root" ;;
   esac
   fail "nothing was changed: cannot change $path: $why"
@@ -283,18 +325,19 @@ remove_empty_directories() {
 } 2>/dev/null
 
 # Records the staged changes instead of applying them. --dry-run prints them as a diff, except for symbolic links, this
-# script and the imirror binary.
+# script, its manual page and the imirror binary.
 # Sets $is_changed.
 show_changes() {
   number=0
   while next_change; do
     differ "$path" "$content" || continue
     record_difference "$path" "$content"
-    case $action:$path in check:* | *:"$root$SELF" | *:"$root$BINARY") continue ;; esac
+    case $action:$path in check:* | *:"$root$SELF" | *:"$root$BINARY_FILE" | *:"$root$MANUAL_PAGE") continue ;; esac
     if [ -h "$content" ]; then
       say "+++ $path: link to $(readlink "$content")"
       continue
     fi
+    [ "$path" != "$root$BINARY" ] || continue
     [ -f "$path" ] && before=$path || before=/dev/null
     [ -e "$content" ] || content=/dev/null
     if command -v diff >/dev/null; then

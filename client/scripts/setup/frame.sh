@@ -1,8 +1,9 @@
 #!/bin/sh
 # Configures this machine's package managers to try an IntelligentMirror node first, and to fall back to upstream if no
 # node responds. The script needs root. It adds hooks for the package managers and the imirror binary, and may install
-# the package libdnf5-plugin-actions. For container tools, Flatpak and OSTree, it edits their settings and adds a local
-# proxy service. Nothing runs until the last line has been read, so a truncated download changes nothing.
+# the package libdnf5-plugin-actions. For Flatpak and OSTree, and for other tools on request, it edits their settings
+# and adds a local proxy service. Nothing runs until the last line has been read, so a truncated download changes
+# nothing.
 #
 # A POSIX shell has no local variables, so the comment of each function lists the variables that it shares with others.
 # The following variables are left out of those comments, because they never change once the options have been read:
@@ -11,7 +12,8 @@
 #   $action    setup, check or status
 #   $undo      set for --undo
 #   $dry_run   set if nothing may be changed: for --dry-run, --check and --status
-#   $families  the families named with --family. A family is one package manager or tool.
+#   $families  the families that --family selects, directly or by a group. A family is one package manager or tool.
+#   $requested the names of families and groups as they were given with --family
 
 # Exit codes. docs/reference/setup-script.md explains them.
 EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=5
@@ -22,6 +24,7 @@ EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=
 #   FAMILY_files   stages the family's files
 #   FAMILY_check   tests the installed files; calls `ready` or `leave` for each repository, or fails and sets $why
 #   FAMILY_status  optional: replaces FAMILY_check for --status, and must change nothing
+#   FAMILY_proxy   optional: prints the HTTP proxy that the family's own settings name
 #   FAMILY_keys    optional: reverts the family's edits to files that imirror does not own, or fails and sets $why
 FAMILIES=''
 
@@ -36,7 +39,7 @@ main() {
   newline='
 '
   work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
-  no_binary=''
+  no_binary='' is_any_installed='' is_any_working=''
   dry_run='' json='' download='' rollback_first='' rollback_last='' accept_hooks='' chosen='' left_out=''
   use_package "$@"
   trap clean_up EXIT
@@ -45,7 +48,7 @@ main() {
   check_preconditions
   [ -n "$dry_run" ] || lock
   make_work_directory
-  read_file_list
+  read_file_list "$root$HERE/files"
   [ -n "$dry_run" ] || remove_stale_downloads
   if [ -n "$undo" ]; then
     remove_setup
@@ -63,6 +66,7 @@ check_preconditions() {
     [ "$action" != status ] || [ "$(id -u)" = 0 ] ||
       fail '--status needs root to test the package managers; run this as root'
   fi
+  check_own_directories
   # Files written under an unmounted mount point would be hidden after the transaction.
   if [ -n "${TRANSACTIONAL_UPDATE:-}" ] && is_not_mounted /usr/local; then
     fail "nothing was changed: /usr/local is not mounted in this transaction; run \`mount /usr/local\` first"
@@ -96,33 +100,26 @@ clean_up() {
   [ -z "$json" ] || print_json "$exit_code" >&8
   [ -z "$download" ] || remove "$download"
   [ -z "$work" ] || rm -rf "$work"
-  # Unlock explicitly, because child processes inherit the lock and may outlive this script.
-  [ -z "$is_locked" ] || flock -u 9
+  [ -z "$is_locked" ] || unlock
   exit "$exit_code"
-}
-
-# Locks /etc, so that a second run of this script waits. That run must read the list of installed files after this run
-# has written it.
-# Sets $is_locked.
-lock() {
-  command -v flock >/dev/null || return 0
-  exec 9<"$root/etc"
-  ! flock 9 || is_locked=yes
 }
 
 # --- Setting up
 
 # Performs the setup: stages all file changes, applies them, and tests each package manager and tool.
-# Reads $nodes, $alive and $is_changed. Sets $family and $is_any_working.
+# Reads $nodes, $alive, $known_families and $is_changed. Sets $family and $is_any_working.
 set_up() {
   choose_nodes
   provide_binary
+  recover_file_list
   pin_site
   # The list of installed files is written first and removed last, so that an interrupted setup can be undone.
   stage_file_list
   stage_shared_files
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
-  [ -n "$chosen" ] || nothing_set_up
+  # If none of the requested families is installed, an existing setup is still updated.
+  [ -n "$is_any_installed" ] || is_any_working=$known_families
+  [ -n "$chosen$is_any_working" ] || nothing_set_up
   end_earlier
   remove_obsolete_files
   stage_file_list
@@ -134,26 +131,30 @@ set_up() {
   else
     [ -e "$root$STATE" ] || on_rollback remove_state
     commit
+    label_binary
     ! command -v tools_apply >/dev/null || tools_apply
-    is_any_working=''
     for name in $chosen; do test_family "$name"; done
     [ -n "$is_any_working" ] || nothing_set_up
     learn_nodes
     accept
   fi
   describe_binary
+  describe_exclusions
+  describe_bypassed_proxies
+  suggest_tools
   finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
   [ "$action" = check ] || cat "$work/notes"
   [ "$action" != check ] || [ -n "$alive" ] || fail "no node responds at $(names "$nodes")" $EXIT_NO_NODE
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
 
-# Stages the files that all package managers and tools share: this script, the imirror binary, the site key, the node
-# list and the --base URLs.
-# Reads $nodes. Sets $family, and $bases if --base was not given.
+# Stages the files that all package managers and tools share: this script and its manual page, the imirror binary, the
+# site key, the node list, the --base URLs and the exclusions.
+# Reads $nodes and $package. Sets $family, and $bases if --base was not given.
 stage_shared_files() {
   family=-
   stage_script_copy
+  [ -n "$package" ] || write "$MANUAL_PAGE" 644 manual_page
   stage_binary
   [ ! -s "$work/site" ] || write "$HERE/site" 644 cat "$work/site"
   # shellcheck disable=SC2086
@@ -161,26 +162,43 @@ stage_shared_files() {
   [ -n "$bases" ] || bases=$(cat "$root$HERE/bases" 2>/dev/null)
   # shellcheck disable=SC2086
   [ -z "$bases" ] || write "$HERE/bases" 644 printf '%s\n' $bases
+  [ -z "$(print_exclusions)" ] || write "$HERE/exclusions" 644 print_exclusions
+}
+
+# Prints the excluded hosts and repositories, one per line: those given with --exclude, or else the installed list.
+# Reads $exclusions.
+print_exclusions() {
+  [ -n "$exclusions" ] || cat "$root$HERE/exclusions" 2>/dev/null
+  for excluded in $exclusions; do [ "$excluded" = none ] || say "$excluded"; done
+}
+
+# Lists the excluded hosts and repositories, if there are any.
+describe_exclusions() {
+  excluded=$(print_exclusions | tr '\n' ' ')
+  [ -z "$excluded" ] || tell "Excluded from the cache: $(names "${excluded% }")"
 }
 
 # Stages all files that one package manager or tool needs.
-# Sets $family, $taken and $is_kept. Appends the family to $chosen if it has files, and otherwise to $left_out.
+# Sets $family, $obstacle, $is_kept and $is_any_installed. Appends the family to $chosen if it has files, and otherwise
+# to $left_out.
 prepare() { # FAMILY
-  family=$1
+  family=$1 absence=''
   "${family}_place"
   if [ ! -e "$root$place" ]; then
-    [ -z "$families" ] || fail "$family is not installed: $root$place does not exist"
+    absence=${absence:-$root$place does not exist}
+    ! is_listed "$family" "$requested" || leave "$family is not installed: $absence" Skipped
     return 0
   fi
+  is_any_installed=yes
   ! failed_last_time - || return 0
-  changes_before=$changes taken='' is_kept=''
+  changes_before=$changes obstacle='' is_kept=''
   cp "$work/files" "$work/before"
   earlier "$family"
   "${family}_files"
-  if [ -n "$taken$is_kept" ]; then
+  if [ -n "$obstacle$is_kept" ]; then
     changes=$changes_before
     mv "$work/before" "$work/files"
-    [ -z "$taken" ] || leave "$family: cannot write $taken because somebody else's file already exists there"
+    [ -z "$obstacle" ] || leave "$family: $obstacle"
   elif grep -q "^$family " "$work/files"; then
     chosen="$chosen $family"
   else
@@ -219,7 +237,7 @@ test_family() { # FAMILY
 nothing_set_up() {
   describe_binary
   cat "$work/messages" >&2
-  fail "nothing was changed: cannot set up${families:- any package manager on this machine}"
+  fail "nothing was changed: cannot set up${requested:- any package manager on this machine}"
 }
 
 # --- Undoing
@@ -228,6 +246,7 @@ nothing_set_up() {
 # cannot be reverted, imirror's files for that tool are kept, because the settings still refer to those files.
 # Reads $known_families and $is_changed. Sets $family, $removed and $is_reverted.
 remove_setup() {
+  recover_file_list
   is_reverted=yes removed=''
   for family in ${families:-$FAMILIES}; do
     earlier "$family"

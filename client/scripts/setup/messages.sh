@@ -99,7 +99,8 @@ print_json() { # EXIT_CODE
     "$(say "$nodes" | tr ' ' '\n' | json_array)" "$(json_boolean "$is_following")" "$(json_boolean "$binary")"
   printf ',"files":%s' "$(collected changed | json_array)"
   for list in added cached warnings; do printf ',"%s":%s' $list "$(collected $list | json_array)"; done
-  printf ',"not_cached":%s}\n' "$(collected messages | sed -n 's/^Not cached: //p' | json_array)"
+  printf ',"not_cached":%s}\n' \
+    "$(collected messages | sed -n -e 's/^Not cached: //p' -e 's/^Skipped: //p' | json_array)"
 }
 
 # Prints the list file $work/NAME. Prints nothing after a usage error, when $work has not been created yet.

@@ -21,7 +21,8 @@ Nodes (default: the site of the node that served this script, or the installed s
   --force           switch to the new nodes even if none of them responds and a currently configured node does
 
 Other options:
-  --family NAME     set up only this package manager or tool, one of$FAMILIES
+  --family NAME     set up only this group, or this package manager or tool, one of$FAMILIES
+  --exclude NAME    bypass the cache for this host, URL or repository; repeatable; replaces the list; \`none\` clears it
   --base ID=URL     dnf, zypper: use this base URL for a repository that has only a mirror list
   --root DIRECTORY  set up the system under this directory, such as a mounted image
   --binary FILE     install this imirror binary instead of downloading one
@@ -30,17 +31,22 @@ Other options:
   --json            print the result as JSON on standard output, and all messages on standard error
   --help            show this help
 
+Family groups:
+  default          $DEFAULT_GROUP; without --family, also the tools that are already set up
+  containers       $CONTAINER_GROUP
+  all               every package manager and tool
+
 Exit codes: 0 success, 1 failure with nothing changed, 2 wrong usage, 3 no node responds, 4 --undo is incomplete,
 5 --check found something to change.
 END
 }
 
 # Parses the command line.
-# Sets $root, $action, $undo, $dry_run, $families, $bases, $json, $is_forced, $may_install, $may_download,
-# $given_binary, $fixed_nodes, $site_nodes, $site_key and $is_served.
+# Sets $root, $action, $undo, $dry_run, $families, $requested, $bases, $exclusions, $json, $is_forced, $may_install,
+# $may_download, $given_binary, $fixed_nodes, $site_nodes, $site_key and $is_served.
 read_options() { # ARGUMENT…
   root='' action=setup undo='' dry_run='' families='' bases='' is_forced='' may_install=yes may_download=yes
-  given_binary='' fixed_nodes='' site_nodes='' site_key='' is_served=''
+  given_binary='' fixed_nodes='' site_nodes='' site_key='' is_served='' requested='' exclusions=''
   # Look for --json first, so that a usage error is reported in JSON too.
   if is_listed --json "$*"; then
     exec 8>&1 >&2
@@ -58,7 +64,7 @@ read_options() { # ARGUMENT…
       --no-binary) may_download='' ;;
       --no-install) may_install='' ;;
       --json) ;;
-      --node | --site | --site-key | --root | --family | --base | --binary)
+      --node | --site | --site-key | --root | --family | --exclude | --base | --binary)
         [ $# -gt 1 ] || wrong_usage "$1 requires a value."
         set_option "$1" "$2"
         shift
@@ -86,7 +92,8 @@ wrong_usage() { # MESSAGE
 
 # Validates and stores one option. ORIGIN tells the user in an error message where the value came from. It defaults to
 # the option's name.
-# Sets $root, $given_binary or $site_key, or appends to $fixed_nodes, $site_nodes, $families or $bases.
+# Sets $root, $given_binary or $site_key, or appends to $fixed_nodes, $site_nodes, $families, $requested,
+# $exclusions or $bases.
 set_option() { # NAME VALUE [ORIGIN]
   origin="${3:-$1} $2"
   case $1 in
@@ -105,8 +112,24 @@ set_option() { # NAME VALUE [ORIGIN]
       given_binary=$2
       ;;
     --family)
-      is_listed "$2" "${FAMILIES# }" || wrong_value "expected one of$FAMILIES"
-      is_listed "$2" "$families" || families="$families $2"
+      case $2 in
+        default) members=$DEFAULT_GROUP ;;
+        containers) members=$CONTAINER_GROUP ;;
+        all) members=$FAMILIES ;;
+        *) is_listed "$2" "${FAMILIES# }" && members=$2 ;;
+      esac || wrong_value "expected one of default containers all$FAMILIES"
+      requested="$requested $2"
+      for member in $members; do is_listed "$member" "$families" || families="$families $member"; done
+      ;;
+    --exclude)
+      excluded=${2#*://}
+      excluded=${excluded%/}
+      case $excluded in
+        '' | [-/]* | *[!]A-Za-z0-9._~:/?\&=+%[-]*)
+          wrong_value 'expected a host, a URL or the name of a repository, for example packages.example.org'
+          ;;
+      esac
+      exclusions="$exclusions $excluded"
       ;;
     --base)
       case $2 in

@@ -3,6 +3,7 @@
 # hooks, and the setup only creates symbolic links to those files.
 
 PACKAGE_DIRECTORY=/usr/lib/imirror-client
+PACKAGE_BINARY=/usr/libexec/imirror-client/imirror
 PACKAGE_SCRIPT=/usr/sbin/imirror-setup
 PACKAGE_SETTINGS=/etc/imirror-client.conf
 
@@ -22,20 +23,25 @@ use_package() { # ARGUMENT…
 }
 
 # Reads the package's configuration file, which has `KEY = VALUE…` lines. The file is parsed and never executed.
-# Sets $fixed_nodes and $site_nodes, and $site_key and $families unless the command line has set them.
+# Sets $fixed_nodes and $site_nodes, and $site_key, $families and $exclusions unless the command line has set them.
 read_package_settings() {
   [ -e "$root$PACKAGE_SETTINGS" ] || return 0
   settings=$(sed -e 's/#.*//' -e 's/=/ /' "$root$PACKAGE_SETTINGS") || fail "cannot read $root$PACKAGE_SETTINGS"
-  given_key=$site_key given_families=$families
+  given_key=$site_key given_families=$families given_exclusions=$exclusions line_number=0
   while read -r key values; do
+    line_number=$((line_number + 1))
+    position="$PACKAGE_SETTINGS, line $line_number"
     case $key in
       '') continue ;;
       site | node) option=--$key ;;
       family) if [ -z "$given_families" ]; then option=--family; else continue; fi ;;
+      exclude) if [ -z "$given_exclusions" ]; then option=--exclude; else continue; fi ;;
       site_key) option=--site-key ;;
-      *) fail "$PACKAGE_SETTINGS: unknown key \`$key\`; expected site, site_key, node or family" $EXIT_USAGE ;;
+      *) fail "$position: unknown key \`$key\`; expected site, site_key, node, family or exclude" $EXIT_USAGE ;;
     esac
-    for value in $values; do set_option "$option" "$value" "$PACKAGE_SETTINGS: $key ="; done
+    for value in $values; do set_option "$option" "$value" "$position: $key ="; done
+    [ -z "$fixed_nodes" ] || [ -z "$site_nodes$site_key" ] ||
+      fail "$position: \`node\` sets a fixed list of nodes, so it cannot be combined with a site or its key" $EXIT_USAGE
   done <<END
 $(say "$settings" | tr '\r",' '   ')
 END

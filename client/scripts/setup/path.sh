@@ -69,8 +69,13 @@ find_paths() {
   fi
   say "you $PATH"
   if [ -n "${SUDO_USER:-}" ]; then sudo=you; else say "sudo $(path_under sudo -n sh -c)"; fi
-  say "root $(path_under env -i HOME="${HOME:-/root}" USER=root LOGNAME=root TERM=dumb sh -lc)"
+  say "root $(path_under env -i HOME="$(print_root_home)" USER=root LOGNAME=root TERM=dumb sh -lc)"
   say "services $(timeout 5 systemctl show-environment 2>/dev/null </dev/null | sed -n 's/^PATH=//p')"
+}
+
+# Prints root's home directory. Under sudo, $HOME can belong to a user, whose profile root must not run.
+print_root_home() {
+  sed -n 's/^root:.*:\([^:]*\):[^:]*$/\1/p' /etc/passwd 2>/dev/null | grep . || say /root
 }
 
 # Prints the PATH that is in effect under COMMAND, which must accept a shell command as its last argument.

@@ -12,13 +12,14 @@ show_status() {
   alive=$(find_installed_node)
   show_node
   if [ -n "$binary" ]; then
-    say "Binary: $BINARY ($("$binary" --version))"
+    say "Binary: $BINARY_FILE ($("$binary" --version))"
   else
     say "Binary: no usable imirror binary, because $no_binary"
   fi
   sed -n "s,^[^ ]* $UNITS/\\([^/]*\\)\$,Unit: \\1,p" "$work/known" | sort -u
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
   for name in $chosen; do show_family "$name"; done
+  describe_exclusions
   cat "$work/messages"
   [ -n "$alive" ] || fail 'no node responds, so this machine downloads from upstream' $EXIT_NO_NODE
 }

@@ -5,38 +5,46 @@
 
 TOOLS=''
 
-# Registers a tool that the imirror binary sets up, and defines the tool's FAMILY_* functions. The tool counts as
-# installed if any PATH exists. The paths are used only on a machine without the binary, to report which tools cannot be
-# set up. An opt-in tool has no paths.
-# Appends to $FAMILIES and $TOOLS.
-add_tool() { # NAME [PATH…]
+# The groups for --family. The default group changes only how the system updates itself. Other tools are set up only on
+# request, because settings for the whole machine can override the choices of a user or a job.
+DEFAULT_GROUP=$FAMILIES CONTAINER_GROUP=''
+
+# Registers a tool that the imirror binary sets up, and defines the tool's FAMILY_* functions. On a machine without the
+# binary, the script reports that a tool of the default group cannot be set up if PATH exists.
+# Appends to $FAMILIES, $TOOLS and the tool's group.
+add_tool() { # NAME [containers | default PATH]
   FAMILIES="$FAMILIES $1" TOOLS="$TOOLS $1"
-  eval "${1}_place() { place_tool $*; }"
+  case ${2:-} in
+    default) DEFAULT_GROUP="$DEFAULT_GROUP $1" ;;
+    containers) CONTAINER_GROUP="$CONTAINER_GROUP $1" ;;
+  esac
+  eval "${1}_place() { place_tool ${3:-/nowhere}; }"
   for hook in files check status keys; do eval "${1}_$hook() { tool_$hook; }"; done
 }
 
-add_tool podman /etc/containers
-add_tool containerd /usr/bin/containerd /usr/local/bin/containerd
-add_tool docker /usr/bin/dockerd /usr/sbin/dockerd /usr/local/bin/dockerd
+add_tool podman containers
+add_tool containerd containers
+add_tool docker containers
 add_tool pip
 add_tool uv
-add_tool conda /opt/conda/bin/conda /usr/bin/conda
-add_tool pixi /usr/bin/pixi /usr/local/bin/pixi
-add_tool go /usr/bin/go /usr/local/go/bin/go
+add_tool conda
+add_tool pixi
+add_tool go
 add_tool huggingface
-add_tool flatpak /var/lib/flatpak/repo/config
-add_tool ostree /etc/ostree/remotes.d
+add_tool flatpak default /var/lib/flatpak/repo/config
+add_tool ostree default /etc/ostree/remotes.d
 
 # Runs `imirror client SUBCOMMAND` for all tools, and saves the output as $work/tools.REPORT. If that file already
 # exists, reuses the saved result.
-# Reads $binary. Sets $report. Sets $why on failure.
+# Reads $binary and $exclusions. Sets $report. Sets $why on failure.
 run_tools() { # REPORT SUBCOMMAND [OPTION…]
   report=$work/tools.$1
   shift
   if [ ! -e "$report" ]; then
     # shellcheck disable=SC2086
-    "$binary" client "$@" --installed "$work/known" ${root:+--root "$root"} $families </dev/null >"$report" \
-      2>"$report.error" || true >"$report.failed"
+    "$binary" client "$@" --installed "$work/known" ${root:+--root "$root"} \
+      ${exclusions:+--exclusions "$(print_exclusions)"} $families </dev/null >"$report" 2>"$report.error" ||
+      true >"$report.failed"
   fi
   [ -e "$report.failed" ] || return 0
   why=$(sed -n '1s/^imirror: //p' "$report.error")
@@ -65,22 +73,30 @@ plan_tools() {
 }
 
 # Implements FAMILY_place for a tool: $place becomes `/` if the tool is to be set up, and otherwise a missing path.
-# Reads $family and $known_families. Sets $place.
-place_tool() { # NAME [PATH…]
-  shift
-  place=/nowhere
+# Reads $family and $known_families. Sets $place and $absence.
+place_tool() { # PATH
+  place=$1
   if plan_tools; then
-    if [ -n "$(reported selected)" ]; then
-      place=/
-    else
-      [ -z "$families" ] || fail "$family is not installed, or has no remote repositories configured"
-      for_reported note note_once
-    fi
-  elif is_listed "$family" "$families $known_families"; then
+    place=/nowhere absence='it was not found in a place that only root can change'
+    [ "$1" = /nowhere ] || absence='it has no remote repositories'
+    [ -z "$(reported selected)" ] || place=/
+  elif is_listed "$family" "$requested $known_families"; then
     place=/
-  else
-    for candidate; do [ ! -e "$root$candidate" ] || place=/; done
   fi
+}
+
+# After a default setup, lists the other tools that are installed, and the command that adds them.
+suggest_tools() {
+  is_listed default "${requested:-default}" && plan_tools || return 0
+  found=$(sed -n 's/ found yes$//p' "$report" | tr '\n' ' ')
+  [ -z "$found" ] || note "Also found, and set up only on request: $(names "${found% }"). To add them, run:
+  imirror-setup$(say " ${found% }" | sed 's/ / --family /g')"
+}
+
+# Queues a note with the drawbacks of the current tool.
+# Reads $family.
+note_drawback() { # TEXT
+  note "Drawbacks of caching $family: $1"
 }
 
 # Adds the files that the imirror binary is going to write to the list of installed files, so that an interrupted setup
@@ -103,6 +119,7 @@ tool_files() {
   if [ -n "$dry_run" ]; then
     for_reported failed leave_tool
     for_reported changed stage_preview
+    for_reported drawback note_drawback
   else
     sed -n "s/^$family //p" "$work/known" >>"$work/tool_files"
   fi
@@ -150,6 +167,7 @@ tools_apply() {
     fi
     for_reported changed record_change
     for_reported unit record_unit
+    for_reported drawback note_drawback
     for_reported note note_once
     if [ -s "$work/tool_files" ]; then
       for_reported failed report_kept_settings
@@ -177,6 +195,7 @@ restore_tools() {
 
 delete_tool_journal() {
   rm -f "$root$HERE/journal"
+  [ ! -d "$root$HERE" ] || flush "$root$HERE"
 }
 
 # Adds a new systemd unit to the final summary, unless the unit is already listed.
@@ -269,7 +288,7 @@ revert_ostree() {
 # Stages the output of FILTER as the new content of PATH. A file that becomes empty is deleted.
 # Sets $edited and $file. Sets $why on failure.
 revert_file() { # FILTER PATH
-  edited=$2 why='the file is a symbolic link that points outside the target system'
+  edited=$2 why='the file is a link that points outside the target system, or a user other than root can change it'
   follow_link "$root$2" || return
   [ -s "$file" ] || return 0
   { cp -p "$file" "$work/edited" && "$1" <"$file" >"$work/edited"; } || no_room

@@ -3,12 +3,14 @@
 
 UNSIGNED='its packages are not signed: only HTTPS protects them'
 PRIVATE='its URL contains a user name, a query string or a token, which are never sent to a node'
+EXCLUDED='it is excluded with imirror-setup --exclude'
 
 # Succeeds if a repository's URL may be requested from a node. IS_SIGNED is `yes` if the package manager checks
 # signatures, and empty otherwise. A node is reached over plain HTTP, so an unsigned HTTPS repository would lose its
 # only protection and must bypass the node.
-# Sets $why if it fails.
+# Reads the variables of `is_excluded`. Sets $why if it fails.
 is_cacheable() { # URL IS_SIGNED [list]
+  ! is_excluded "$1" || { why=$EXCLUDED && return 1; }
   case $2:$1 in
     :https:*) why=$UNSIGNED ;;
     *:http://?* | *:https://?*)
@@ -17,6 +19,17 @@ is_cacheable() { # URL IS_SIGNED [list]
       ;;
     *) why='unsupported URL scheme or format' ;;
   esac
+  return 1
+}
+
+# Succeeds if the administrator has excluded the repository at URL by its name, its host or a prefix of its URL.
+# Reads $HERE, and $repository_name if the package manager names its repositories.
+is_excluded() { # URL
+  [ -f "$HERE/exclusions" ] || return
+  while read -r exclusion; do
+    [ "$exclusion" != "${repository_name:-/}" ] || return 0
+    case ${1#*://}/ in "$exclusion"[/:?\&]*) return 0 ;; esac
+  done <"$HERE/exclusions"
   return 1
 }
 

@@ -102,6 +102,20 @@ map_to_node() { # URL IS_SIGNED
   return 1
 }
 
+metadata_results=' '
+# Works like `accept_node_metadata`, but checks only the first repository of each server. Each check can cost a round
+# trip from the node to upstream, and a server's repositories usually fail together.
+# Reads $server. Sets $metadata_results, which caches the results, and $why if it fails.
+accept_server_metadata() { # NODE_URL FUNCTION
+  case $metadata_results in
+    *" +$server "*) return 0 ;;
+    *" -$server "*) ;;
+    *) accept_node_metadata "$server" "$1" "$2" && metadata_results="$metadata_results +$server " && return ;;
+  esac
+  metadata_results="$metadata_results -$server " why=$STALE
+  return 1
+}
+
 # Runs the package manager with the node added to `no_proxy`, because a proxy may be unable to reach the node. Both
 # spellings are set, since programs differ in which they prefer.
 # Reads $program, $node, $no_proxy, $NO_PROXY.

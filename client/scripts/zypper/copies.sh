@@ -120,7 +120,7 @@ print_section() {
   if [ -n "$alias" ] && [ "$query" != "$selected" ]; then
     query=${query%%"$newline"*}
     decode_parameter "${query#*=}"
-    url=$text
+    url=$text repository_name=$alias
     # If package signatures are off and metadata signatures are not explicitly required, the user may have accepted
     # unsigned metadata, so treat the repository as unsigned.
     if is_off "$pkg_gpgcheck" && ! is_on "$repo_gpgcheck" && ! is_cacheable "$url" '' "${query%%=*}"; then

@@ -142,9 +142,10 @@ decode_parameter() { # TEXT
 
 # Checks one URL of the current repository. Only the first URL is requested through the node, but the repository
 # bypasses the cache if any of its URLs is not cacheable.
-# Reads $is_signed. Sets $query, or $alias and $excluded.
+# Reads $is_signed. Sets $repository_name, and $query or $alias and $excluded.
 check_url() { # url|list URL
   [ -n "$alias" ] || return 0
+  repository_name=$alias
   if ! is_cacheable "$2" "$is_signed" "$1"; then
     exclude_repository "$why"
   elif has_password "$2"; then

@@ -37,6 +37,13 @@ zypper_for_packagekit() {
 ExecStopPost=-$zypper --imirror-end"
 }
 
+# Prints the proxies in libzypp's settings.
+# Reads $root.
+zypper_proxy() {
+  ! grep -qs '^PROXY_ENABLED="\{0,1\}yes' "$root/etc/sysconfig/proxy" ||
+    sed -n 's/^HTTPS\{0,1\}_PROXY="\{0,1\}\([^"]*\).*/\1/p' "$root/etc/sysconfig/proxy"
+}
+
 # Tests that the zypper wrapper runs, and reports which repositories a node serves.
 # Sets $why if it fails.
 zypper_check() {

@@ -43,7 +43,7 @@ load_node() {
 } 2>/dev/null
 
 # Succeeds if the node serves the repository's repomd.xml.
-# Reads $node, $url, $list. Sets $at, and $why if it fails.
+# Reads $node, $url, $list. Sets $at, $index, and $why if it fails.
 node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
   index=${at%%\?*}
@@ -65,6 +65,13 @@ find_mirror() {
     sed -n '/^https\{0,1\}:/{s,repodata/repomd.xml$,,;p;q;}'
 }
 
+# Prints the upstream URL of the repository's repomd.xml.
+# Reads $url, $list.
+print_index_url() {
+  mirror=${url:-$(find_mirror)}
+  printf '%s\n' "${mirror%/}/repodata/repomd.xml"
+}
+
 # Appends `proxy=_none_` to the resolved URL, which makes libzypp bypass its proxy.
 # Sets $result.
 disable_proxy() {
@@ -81,7 +88,8 @@ use_upstream() {
 if ! load_node; then
   use_upstream
 elif ! load_result; then
-  if node_has_repository; then
+  if node_has_repository && accept_node_metadata "$url$list" "$index" print_index_url; then
+    [ -z "$stale_warnings" ] || printf %s "$stale_warnings" >>"$work/warnings"
     # Connect to the node directly, because zypper's proxy may be unable to reach it.
     result=$at
     disable_proxy
@@ -90,5 +98,10 @@ elif ! load_result; then
   fi
   printf '%s\t%s\t%s\n' "$url$list" "$result" "$why" >>"$work/results"
 fi 2>/dev/null
+# libzypp only logs a plugin's standard error, so write warnings to that of zypper. They wait in a file if the caller is
+# the wrapper, which is a shell like this program and hides its errors.
+if [ -e "$work/warnings" ] && [ "$(readlink "/proc/$PPID/exe")" != "$(readlink "/proc/$$/exe")" ]; then
+  { cat "$work/warnings" >>"/proc/$PPID/fd/2" && rm "$work/warnings"; } 2>/dev/null
+fi
 [ -z "${IMIRROR_CHECK:-}" ] || printf '%s\n' "$why" >&2
 printf 'RESOLVEDURL\n\n%s\0' "$result"

@@ -1,7 +1,7 @@
 //! The `imirror client` subcommands that point tools such as podman and pip at the local proxy, test their settings,
 //! and undo the changes.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,9 +11,11 @@ use clap::{Args, Subcommand};
 
 use super::INSTALL_DIRECTORY;
 use super::changes::FileChangeSet;
+use super::exclusions::Exclusions;
 use super::host::RealHost;
 use super::inventory::InstalledFiles;
 use super::journal::restore_from_journal;
+use super::lock::acquire_setup_lock;
 use super::machine::Machine;
 use super::refresh::regenerate_files_of_all_tools;
 use super::setup::SetupRun;
@@ -51,6 +53,9 @@ pub(crate) struct ToolSetupArguments {
     /// Read the list of files that imirror-setup has installed from this file.
     #[arg(long, value_name = "FILE")]
     installed: PathBuf,
+    /// Exclude these space-separated hosts and repositories, instead of those that the installed setup excludes.
+    #[arg(long, value_name = "LIST")]
+    exclusions: Option<String>,
     /// Change nothing, and write the new content of each file under this directory instead.
     #[arg(long, value_name = "DIR")]
     dry_run: Option<PathBuf>,
@@ -74,8 +79,12 @@ impl ToolCommand {
 
 impl ToolSetupArguments {
     fn with_setup_run<T>(&self, action: impl FnOnce(&SetupRun) -> Result<T>) -> Result<T> {
+        let mut machine = machine_at_root(self.root.clone());
+        if let Some(exclusions) = &self.exclusions {
+            machine.exclusions = Exclusions::parse(exclusions);
+        }
         action(&SetupRun {
-            machine: &machine_at_root(self.root.clone()),
+            machine: &machine,
             inventory: &read_installed_file_list(&self.installed)?,
             requested_tools: &self.families,
             is_dry_run: self.dry_run.is_some(),
@@ -96,7 +105,7 @@ impl ToolSetupArguments {
 }
 
 fn machine_at_root(root: Option<PathBuf>) -> Machine<'static> {
-    Machine { is_running_system: root.is_none(), root: root.unwrap_or_else(|| "/".into()), host: &RealHost }
+    Machine::new(root, &RealHost)
 }
 
 fn read_installed_file_list(path: &Path) -> Result<InstalledFiles> {
@@ -105,10 +114,8 @@ fn read_installed_file_list(path: &Path) -> Result<InstalledFiles> {
 }
 
 fn run_refresh_command() -> Result<ExitCode> {
-    // Wait for a running setup script, which also locks /etc. That case is common, because the script edits settings
-    // files whose changes make systemd start this command.
-    let lock = File::open("/etc")?;
-    lock.lock().context("cannot lock /etc to wait for a running imirror-setup")?;
+    // A setup script is often running, because it edits settings files whose changes make systemd start this command.
+    let _lock = acquire_setup_lock()?;
     let errors = regenerate_files_of_all_tools(
         &machine_at_root(None),
         &read_installed_file_list(&Path::new(INSTALL_DIRECTORY).join("files"))?,

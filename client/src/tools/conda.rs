@@ -27,12 +27,6 @@ const PLUGIN_FILES: [(&str, &str); 4] = [
     ("__pycache__", "This file prevents cached bytecode.\n"),
 ];
 
-/// The usual paths of conda and pixi in home directories. These installations are only read, to find the host of their
-/// default channels. A user who forges that host does no harm: its packages are merely cached too, and are verified
-/// against digests from the same host.
-const HOME_CONDA_GLOBS: [&str; 2] = ["/root/*/bin/conda", "/home/*/*/bin/conda"];
-const HOME_PIXI_GLOBS: [&str; 2] = ["/root/.pixi/bin/pixi", "/home/*/.pixi/bin/pixi"];
-
 /// The maximum number of bytes of the pixi binary that are searched for the host of its default channels.
 const PIXI_BINARY_SCAN_BYTES_MAX: u64 = 512 * 1024 * 1024;
 
@@ -44,8 +38,11 @@ impl Tool for Conda {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "conda").is_empty()
-            || !find_user_installations(machine, HOME_CONDA_GLOBS).is_empty()
+        !find_installations(machine, "conda").is_empty() || read_configured_host(machine, CONDA_SETTINGS_PATH).is_some()
+    }
+
+    fn opt_in_drawback(&self) -> Option<&'static str> {
+        Some("The setup adds a plugin to conda's base environment, and its settings apply to all users.")
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
@@ -55,17 +52,10 @@ impl Tool for Conda {
             installations.iter().flat_map(|conda| find_site_packages_directories(machine, conda)).collect();
         directories.sort_unstable();
         directories.dedup();
-        // The setup never changes a conda in a home directory, but its owner can enable imirror's plugin manually. The
-        // plugin's files are therefore installed even if that is the only conda.
-        let user_site_packages = find_user_installations(machine, HOME_CONDA_GLOBS)
-            .into_iter()
-            .flat_map(|conda| find_site_packages_directories(machine, &conda));
-        let directory = directories.iter().cloned().chain(user_site_packages).next();
-        let directory = directory.context("this conda is too old for plugins; version 23.9 or later is needed")?;
-        let constants = machine.read_lossy(&format!("{directory}/conda/base/constants.py"))?;
-        let alias = constants.lines().find(|line| line.starts_with("DEFAULT_CHANNEL_ALIAS"));
-        let host = alias.and_then(|line| line.split_once("https://")?.1.split(['"', '\'', '/']).next());
-        let host = require_plain_host_name(host.context("cannot read the host of conda's default channels")?)?;
+        let host = directories.iter().find_map(|directory| read_conda_channel_host(machine, directory));
+        let host = host.or_else(|| read_configured_host(machine, CONDA_SETTINGS_PATH));
+        let host = host.context("this conda is too old for plugins; version 23.9 or later is needed")?;
+        let host = require_plain_host_name(&host)?;
 
         let mut plan = ToolSetupPlan::default();
         let plugin_directory = format!("{INSTALL_DIRECTORY}/conda");
@@ -90,6 +80,21 @@ impl Tool for Conda {
     }
 }
 
+fn read_conda_channel_host(machine: &Machine, site_packages: &str) -> Option<String> {
+    let constants = machine.read_lossy(&format!("{site_packages}/conda/base/constants.py")).ok()?;
+    first_https_host(constants.lines().find(|line| line.starts_with("DEFAULT_CHANNEL_ALIAS"))?)
+}
+
+/// Returns the channels' host from the settings that an earlier setup has written to `path`. This keeps a tool set up
+/// whose only installations belong to users, and so cannot be read.
+fn read_configured_host(machine: &Machine, path: &str) -> Option<String> {
+    first_https_host(&machine.read_lossy(path).ok().filter(|_| !machine.has_non_imirror_file(path))?)
+}
+
+fn first_https_host(text: &str) -> Option<String> {
+    text.split_once("https://")?.1.split(['"', '\'', '/']).next().map(str::to_owned)
+}
+
 /// Returns the `site-packages` directories of a conda installation that is new enough for authentication plugins, the
 /// interface that imirror's plugin uses.
 fn find_site_packages_directories(machine: &Machine, conda: &str) -> Vec<String> {
@@ -108,7 +113,14 @@ impl Tool for Pixi {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "pixi").is_empty() || !find_user_installations(machine, HOME_PIXI_GLOBS).is_empty()
+        !find_installations(machine, "pixi").is_empty() || read_configured_host(machine, PIXI_SETTINGS_PATH).is_some()
+    }
+
+    fn opt_in_drawback(&self) -> Option<&'static str> {
+        Some(
+            "The mirror applies to all users. pixi fails for a user whose own HTTP proxy refuses requests for \
+             127.0.0.1, and ignores a user's own mirror of the whole channel host.",
+        )
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
@@ -118,8 +130,8 @@ impl Tool for Pixi {
             "{PIXI_SETTINGS_PATH} has other settings, which the setup would overwrite"
         );
         let installations = find_installations(machine, "pixi");
-        let mut binaries = installations.iter().cloned().chain(find_user_installations(machine, HOME_PIXI_GLOBS));
-        let host = binaries.find_map(|path| read_pixi_channel_host(machine, &path));
+        let host = installations.iter().find_map(|path| read_pixi_channel_host(machine, path));
+        let host = host.or_else(|| read_configured_host(machine, PIXI_SETTINGS_PATH));
         let host = host.context("cannot read the host of pixi's default channels")?;
         let host = require_plain_host_name(&host)?;
 
@@ -133,10 +145,6 @@ impl Tool for Pixi {
         add_channel_test_request(&mut plan, host);
         Ok(plan)
     }
-}
-
-fn find_user_installations(machine: &Machine, patterns: [&str; 2]) -> Vec<String> {
-    patterns.iter().flat_map(|pattern| machine.glob(pattern)).collect()
 }
 
 /// Returns the host of pixi's default channels. No command or file shows this host, so the pixi binary is searched for

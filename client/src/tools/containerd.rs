@@ -1,9 +1,10 @@
 //! Sets up containerd's CRI plugin, which Kubernetes uses to pull images. Each registry gets a `hosts.toml`, and
-//! `config_path` in config.toml names their directory.
+//! `config_path` names their directory. That key goes into a drop-in file if config.toml imports any, because a package
+//! usually owns config.toml.
 //!
-//! The TOML parser finds the place for `config_path`, but the new lines are inserted as text, each with a marker
-//! comment. Removing the marked lines restores config.toml byte for byte, which the setup script can also do without
-//! this binary.
+//! Otherwise the TOML parser finds the place for `config_path`, but the new lines are inserted as text, each with a
+//! marker comment. Removing the marked lines restores config.toml byte for byte, which the setup script can also do
+//! without this binary.
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
@@ -13,7 +14,9 @@ use super::formats::toml::{line_index_of_item, parse_document, parse_toml};
 use super::formats::{array_strings, object_entries};
 use super::machine::{Machine, split_path};
 use super::plan::{ThirdPartyFileEdit, ToolSetupPlan};
-use super::registries::{plan_hosts_toml_files, read_certs_d_restrictions, select_unrestricted_registries};
+use super::registries::{
+    has_hosts_toml, plan_hosts_toml_files, read_certs_d_restrictions, select_unrestricted_registries,
+};
 use super::service_settings::ServiceFlagsAndEnvironment;
 use super::{PROXY_ADDRESS, Tool, units};
 
@@ -44,17 +47,30 @@ impl Tool for Containerd {
         machine.find_program("containerd").is_some()
     }
 
+    fn opt_in_drawback(&self) -> Option<&'static str> {
+        Some(
+            "Unless config.toml sets config_path or imports a directory, the setup edits that file. dpkg then asks a \
+             question when the containerd package changes the file, which stops an unattended upgrade.",
+        )
+    }
+
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         let service = read_systemd_service(machine)?;
         check_https_proxy_is_not_bypassed(machine, &service.variables, "containerd.service")?;
         let path = config_file(&service);
-        let original = without_imirror_lines(machine, machine.read(path)?);
-        let configured_directory = read_config_path_setting(machine, path, original.as_deref().unwrap_or_default())?;
+        let current = machine.read(path)?;
+        let original = without_imirror_lines(machine, current.clone());
+        let ConfigFiles { configured_directory, drop_in } =
+            read_config_files(machine, path, original.as_deref().unwrap_or_default())?;
         let directory = configured_directory.as_deref().unwrap_or(REGISTRY_HOSTS_DIRECTORY);
 
         let mut plan = ToolSetupPlan::default();
-        let registries =
-            select_unrestricted_registries(self.name(), &read_certs_d_restrictions(machine, directory), &mut plan);
+        let registries = select_unrestricted_registries(
+            machine,
+            self.name(),
+            &read_certs_d_restrictions(machine, directory),
+            &mut plan,
+        );
         plan_hosts_toml_files(directory, &registries, &mut plan);
         if configured_directory.is_none() && !registries.is_empty() {
             // Without `config_path`, containerd either ignores both of these directories or reads both, depending on
@@ -66,10 +82,16 @@ impl Tool for Containerd {
                      yourself"
                 );
             }
-            plan.add_third_party_file_edit(
-                path,
-                insert_config_path_setting(path, original.as_deref().unwrap_or(CREATED_FILE_HEADER))?,
-            );
+            let was_set_up = registries.iter().any(|registry| has_hosts_toml(machine, directory, registry));
+            if let Some((drop_in_path, text)) = drop_in {
+                plan.add_imirror_file(drop_in_path, &text);
+            } else if was_set_up && current == original {
+                plan.test_requests.clear();
+                plan.record_removed_key(self.name(), format_args!("containerd, in {path}"), "config_path");
+            } else {
+                let text = insert_config_path_setting(path, original.as_deref().unwrap_or(CREATED_FILE_HEADER))?;
+                plan.add_third_party_file_edit(path, text);
+            }
         }
         for name in ["k3s", "rke2"].into_iter().filter(|name| machine.exists(&format!("/etc/rancher/{name}"))) {
             plan.notes.push(format!(
@@ -96,6 +118,10 @@ impl Tool for Containerd {
     /// Checks that `containerd config dump` shows `config_path`, because a file that config.toml imports can replace
     /// the whole table into which the setup has written that key.
     fn validate(&self, machine: &Machine) -> Result<()> {
+        if self.plan(machine)?.test_requests.is_empty() {
+            // Something else has removed the key, which the plan reports.
+            return Ok(());
+        }
         let program = machine.find_program("containerd").context("containerd is not installed")?;
         let service = read_systemd_service(machine)?;
         let dump = machine.host.run(&[&program, "--config", config_file(&service), "config", "dump"])?;
@@ -111,7 +137,7 @@ impl Tool for Containerd {
     fn watched_paths(&self) -> &'static [&'static str] {
         // systemd does not watch subdirectories. The directories of single registries are left to the daily refresh,
         // because each watched path takes one of root's inotify instances, which are scarce on Kubernetes nodes.
-        &[DEFAULT_CONFIG_PATH, REGISTRY_HOSTS_DIRECTORY, "/etc/containerd/certs.d/_default"]
+        &[DEFAULT_CONFIG_PATH, REGISTRY_HOSTS_DIRECTORY, "/etc/containerd/certs.d/_default", "/etc/containerd/conf.d"]
     }
 }
 
@@ -131,9 +157,17 @@ fn config_path_values(settings: &Value) -> impl Iterator<Item = &str> {
     cri_registry_tables(settings).filter_map(|table| table["config_path"].as_str()).filter(|path| !path.is_empty())
 }
 
-/// Returns the `config_path` that config.toml or its imports set. Fails if they have settings that conflict with
+/// The settings of config.toml and its imports that decide where `config_path` goes.
+struct ConfigFiles {
+    /// The `config_path` that the administrator has set.
+    configured_directory: Option<String>,
+    /// The path and the text of a drop-in file that would set `config_path` without affecting other settings.
+    drop_in: Option<(String, String)>,
+}
+
+/// Reads config.toml, whose text is `text`, and its imports. Fails if they have settings that conflict with
 /// `config_path`.
-fn read_config_path_setting(machine: &Machine, path: &str, text: &str) -> Result<Option<String>> {
+fn read_config_files(machine: &Machine, path: &str, text: &str) -> Result<ConfigFiles> {
     let main = parse_toml(path, text)?;
     let is_cri_disabled =
         array_strings(&main["disabled_plugins"]).any(|name| name == "cri" || CRI_PLUGIN_NAMES.contains(&name));
@@ -143,15 +177,15 @@ fn read_config_path_setting(machine: &Machine, path: &str, text: &str) -> Result
         "{path} uses containerd's old format of version 1. Convert the file to version 2 or later"
     );
     let base = split_path(path).0;
-    let patterns = array_strings(&main["imports"]).map(|import| match import.starts_with('/') {
-        true => import.to_owned(),
-        false => format!("{base}/{import}"),
-    });
-    // Since version 2.2, containerd imports this directory by default.
-    let imports: Vec<String> = patterns
-        .chain(["/etc/containerd/conf.d/*.toml".to_owned()])
-        .flat_map(|pattern| machine.glob(&pattern))
+    let patterns: Vec<String> = array_strings(&main["imports"])
+        .map(|import| if import.starts_with('/') { import.to_owned() } else { format!("{base}/{import}") })
         .collect();
+    // Since version 2.2, containerd imports this directory by default.
+    let imports: Vec<String> = (patterns.iter().map(String::as_str).chain(["/etc/containerd/conf.d/*.toml"]))
+        .flat_map(|pattern| machine.glob(pattern))
+        .filter(|import| machine.has_non_imirror_file(import))
+        .collect();
+    let version = main["version"].as_u64().unwrap_or(2);
     let mut files = vec![(path.to_owned(), main)];
     for import in imports.into_iter().filter(|import| import != path) {
         let settings = parse_toml(&import, &machine.read_lossy(&import)?)?;
@@ -173,7 +207,17 @@ fn read_config_path_setting(machine: &Machine, path: &str, text: &str) -> Result
             directory = Some(configured.trim_end_matches('/').to_owned());
         }
     }
-    Ok(directory)
+    // Before containerd 2, which introduced version 3 of the format, an import replaces a plugin's whole table.
+    let plugin = CRI_PLUGIN_NAMES[usize::from(version >= 3)];
+    let is_merged = version >= 3 || files.iter().all(|(_, settings)| settings["plugins"][plugin].is_null());
+    let drop_in =
+        patterns.iter().find_map(|pattern| pattern.strip_suffix("/*.toml")).filter(|_| is_merged).map(|directory| {
+            let text = format!(
+                "version = {version}\n[plugins.\"{plugin}\".registry]\n  config_path = \"{REGISTRY_HOSTS_DIRECTORY}\"\n"
+            );
+            (format!("{directory}/00-imirror.toml"), text)
+        });
+    Ok(ConfigFiles { configured_directory: directory, drop_in })
 }
 
 /// Returns the `text` of containerd's config.toml with `config_path` set to the directory of the `hosts.toml` files.

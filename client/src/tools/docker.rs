@@ -12,7 +12,8 @@ use super::formats::{array_strings, parse_json};
 use super::machine::Machine;
 use super::plan::{ThirdPartyFileEdit, ToolSetupPlan};
 use super::registries::{
-    DOCKER_HUB, MirrorRestriction, plan_hosts_toml_files, read_certs_d_restrictions, select_unrestricted_registries,
+    DOCKER_HUB, MirrorRestriction, has_hosts_toml, plan_hosts_toml_files, read_certs_d_restrictions,
+    select_unrestricted_registries,
 };
 use super::service_settings::ServiceFlagsAndEnvironment;
 use super::{PROXY_ADDRESS, Tool};
@@ -35,6 +36,10 @@ impl Tool for Docker {
 
     fn is_installed(&self, machine: &Machine) -> bool {
         machine.find_program("dockerd").is_some()
+    }
+
+    fn opt_in_drawback(&self) -> Option<&'static str> {
+        Some("The setup adds a key to daemon.json. Configuration management that owns that file will remove the key.")
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
@@ -66,13 +71,19 @@ impl Tool for Docker {
         }
 
         let mut plan = ToolSetupPlan::default();
-        let registries = select_unrestricted_registries(self.name(), &restrictions, &mut plan);
+        let registries = select_unrestricted_registries(machine, self.name(), &restrictions, &mut plan);
         plan_hosts_toml_files(REGISTRY_HOSTS_DIRECTORY, &registries, &mut plan);
         if registries.contains(&DOCKER_HUB) {
             // If daemon.json already has the local proxy as a mirror, keep the file unchanged, even if it has been
             // reformatted since the setup.
-            let current = machine.read(path)?.filter(|current| Some(current) != original.as_ref());
-            plan.add_third_party_file_edit(path, current.unwrap_or_else(|| with_registry_mirror(original.as_deref())));
+            match machine.read(path)?.filter(|current| Some(current) != original.as_ref()) {
+                Some(current) => plan.add_third_party_file_edit(path, current),
+                None if has_hosts_toml(machine, REGISTRY_HOSTS_DIRECTORY, DOCKER_HUB) => {
+                    let subject = format!("{DOCKER_HUB} with Docker's older image stores, in {path}");
+                    plan.record_removed_key(self.name(), subject, MIRRORS_KEY);
+                }
+                None => plan.add_third_party_file_edit(path, with_registry_mirror(original.as_deref())),
+            }
         }
         Ok(plan)
     }

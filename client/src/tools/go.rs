@@ -20,6 +20,13 @@ impl Tool for Go {
         !find_installations(machine, "go").is_empty()
     }
 
+    fn opt_in_drawback(&self) -> Option<&'static str> {
+        Some(
+            "Every login exports a GOPROXY that contains `|`. This breaks Makefiles that use the variable without \
+             quotes, and overrides `go env -w` until the next login. `unset GOPROXY` helps in both cases.",
+        )
+    }
+
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         let variables = read_login_variables(machine);
         check_https_proxy_is_not_bypassed(machine, &variables, "the login environment")?;

@@ -29,7 +29,7 @@ impl Tool for HuggingFace {
     }
 
     fn should_suggest_opt_in(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "hf").is_empty() || !machine.glob("/home/*/.cache/huggingface").is_empty()
+        !find_installations(machine, "hf").is_empty()
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {

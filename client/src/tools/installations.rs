@@ -10,10 +10,8 @@ use super::plan::ToolSetupPlan;
 const BIN_DIRECTORY_PATTERNS: [&str; 5] =
     ["/usr/bin", "/usr/local/bin", "/usr/local/*/bin", "/opt/*/bin", "/opt/*/*/bin"];
 
-/// Programs under these directories belong to users, so the setup neither changes them nor takes settings from them.
-const HOME_DIRECTORIES: [&str; 2] = ["/home/", "/root/"];
-
-/// Returns the real paths of all machine-wide installations of a program.
+/// Returns the real paths of all machine-wide installations of a program. An installation that an ordinary user can
+/// change is not one, and neither is one in root's home directory.
 pub(super) fn find_installations(machine: &Machine, program: &str) -> Vec<String> {
     let search_path = if machine.is_running_system { machine.host.search_path() } else { Vec::new() };
     let directories = search_path.iter().map(String::as_str).chain(BIN_DIRECTORY_PATTERNS);
@@ -21,7 +19,7 @@ pub(super) fn find_installations(machine: &Machine, program: &str) -> Vec<String
     let recorded = machine.read_lossy(&installation_list_path(program)).unwrap_or_default();
     found.extend(recorded.lines().filter(|line| line.starts_with('/')).map(str::to_owned));
     let mut found: Vec<_> = found.iter().filter_map(|path| machine.resolve_symlinks(path).ok()).collect();
-    found.retain(|path| machine.exists(path) && !HOME_DIRECTORIES.iter().any(|home| path.starts_with(home)));
+    found.retain(|path| machine.exists(path) && !path.starts_with("/root/"));
     found.sort_unstable();
     found.dedup();
     found

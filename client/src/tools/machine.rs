@@ -1,5 +1,6 @@
 //! The file system of the machine that is being set up. All paths are absolute paths inside that machine. Symbolic
-//! links are resolved here, so that a link in an image under `--root` never leads to the host's files.
+//! links are resolved here, so that a link in an image under `--root` never leads to the host's files, and so
+//! that root never uses a path that another user can change.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -12,7 +13,9 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::INSTALL_DIRECTORY;
+use super::exclusions::Exclusions;
 use super::host::Host;
+use super::ownership::is_controlled_by_user;
 use super::plan::is_unedited_imirror_text;
 use super::remotes::MIRROR_LIST_DIRECTORIES;
 use super::units::PROXY_DEPENDENT_SETTINGS_DIRECTORY;
@@ -44,9 +47,20 @@ pub(super) struct Machine<'a> {
     /// Whether the setup is changing the running system. False for a system image in the `--root` directory, whose
     /// programs and services cannot be run.
     pub(super) is_running_system: bool,
+    /// Whether paths that an ordinary user can change may be used. Must be false for work on behalf of all users.
+    pub(super) trusts_users: bool,
+    pub(super) exclusions: Exclusions,
 }
 
-impl Machine<'_> {
+impl<'a> Machine<'a> {
+    /// Describes the system under `root`, or the running system, with the exclusions that are installed there.
+    pub(super) fn new(root: Option<PathBuf>, host: &'a dyn Host) -> Self {
+        let (is_running_system, root) = (root.is_none(), root.unwrap_or_else(|| "/".into()));
+        let machine = Self { root, host, is_running_system, trusts_users: false, exclusions: Exclusions::default() };
+        let exclusions = machine.read_lossy(&format!("{INSTALL_DIRECTORY}/exclusions")).unwrap_or_default();
+        Self { exclusions: Exclusions::parse(&exclusions), ..machine }
+    }
+
     /// Converts a path inside the target machine to the real path under `root`. Symbolic links in `path` must already
     /// be resolved.
     fn host_path(&self, path: &str) -> PathBuf {
@@ -60,7 +74,8 @@ impl Machine<'_> {
         Ok(self.host_path(&self.resolve_symlinks(directory)?).join(name))
     }
 
-    /// Resolves all symbolic links in `path`, which does not have to exist.
+    /// Resolves all symbolic links in `path`, which does not have to exist. Unless `trusts_users` is set, fails if
+    /// an ordinary user can change any of the directories, links or files on the way.
     pub(super) fn resolve_symlinks(&self, path: &str) -> Result<String> {
         let mut pending: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
         let (mut resolved, mut links) = (String::new(), 0);
@@ -68,17 +83,26 @@ impl Machine<'_> {
             match name.as_str() {
                 "" | "." => {}
                 ".." => resolved.truncate(split_path(&resolved).0.len()),
-                name => match fs::read_link(self.host_path(&resolved).join(name)) {
-                    Ok(target) => {
-                        links += 1;
-                        ensure!(links <= SYMLINKS_PER_PATH_MAX, "{path} is a loop of symbolic links");
-                        if target.is_absolute() {
-                            resolved.clear();
-                        }
-                        pending.extend(target.to_string_lossy().rsplit('/').map(str::to_owned));
+                name => {
+                    let next = format!("{resolved}/{name}");
+                    let real_path = self.host_path(&next);
+                    let is_unsafe = |metadata| is_controlled_by_user(&self.root, &next, &metadata);
+                    ensure!(
+                        self.trusts_users || !real_path.symlink_metadata().is_ok_and(is_unsafe),
+                        "a user other than root can change {next}. Make root its owner, and remove the write \
+                         permission of other users"
+                    );
+                    let Ok(target) = fs::read_link(real_path) else {
+                        resolved = next;
+                        continue;
+                    };
+                    links += 1;
+                    ensure!(links <= SYMLINKS_PER_PATH_MAX, "{path} is a loop of symbolic links");
+                    if target.is_absolute() {
+                        resolved.clear();
                     }
-                    Err(_) => resolved = format!("{resolved}/{name}"),
-                },
+                    pending.extend(target.to_string_lossy().rsplit('/').map(str::to_owned));
+                }
             }
         }
         Ok(resolved)
@@ -94,7 +118,8 @@ impl Machine<'_> {
         directories.iter().map(|directory| format!("{directory}/{name}")).find(|path| self.exists(path))
     }
 
-    /// Returns the sorted paths that match `pattern`, in which each component can have one `*`.
+    /// Returns the sorted paths that match `pattern`, in which each component can have one `*`. A directory that
+    /// cannot be resolved yields one unreadable path, so that a caller does not mistake it for an empty directory.
     pub(super) fn glob(&self, pattern: &str) -> Vec<String> {
         let mut paths = vec![String::new()];
         for component in pattern.split('/').filter(|component| !component.is_empty()) {
@@ -106,7 +131,7 @@ impl Machine<'_> {
 
     fn glob_in_directory(&self, directory: &str, pattern: &str) -> Vec<String> {
         let Ok(real_path) = self.resolve_symlinks(directory).map(|resolved| self.host_path(&resolved)) else {
-            return Vec::new();
+            return vec![format!("{directory}/{pattern}")];
         };
         let names: Vec<String> = match pattern.split_once('*') {
             None => real_path.join(pattern).symlink_metadata().into_iter().map(|_| pattern.to_owned()).collect(),
@@ -202,7 +227,7 @@ impl Machine<'_> {
         ancestors.take_while(|directory| !directory.is_empty() && !self.exists(directory)).collect()
     }
 
-    /// Replaces or deletes `path` atomically. A replaced file keeps its owner and its extended attributes.
+    /// Replaces or deletes `path` atomically and durably. A replaced file keeps its owner and its extended attributes.
     pub(super) fn replace_or_delete(&self, path: &str, content: Option<&FileOrSymlink>) -> Result<()> {
         let target = self.host_path_no_follow(path)?;
         let temporary = target.with_file_name(format!(".{}.imirror.new", split_path(path).1));
@@ -216,6 +241,9 @@ impl Machine<'_> {
             None => none_if_missing(fs::remove_file(&target)).map(drop),
         };
         let _ = fs::remove_file(&temporary);
+        // Flush the directory, so that a power cut cannot reorder this change and the next one. Some file systems do
+        // not support that, and the directory of a deleted file may be missing.
+        let _ = target.parent().map(|directory| File::open(directory).and_then(|directory| directory.sync_all()));
         result.with_context(|| format!("cannot change {path}"))
     }
 

@@ -8,12 +8,15 @@
 mod changes;
 pub(crate) mod commands;
 mod environment;
+mod exclusions;
 mod formats;
 mod host;
 mod installations;
 mod inventory;
 mod journal;
+mod lock;
 mod machine;
+mod ownership;
 mod plan;
 mod refresh;
 mod report;
@@ -68,14 +71,14 @@ trait Tool {
 
     fn is_installed(&self, machine: &Machine) -> bool;
 
-    /// Returns the drawback of using the cache with this tool, as a sentence for the user. A tool that returns one is
-    /// set up only if `--family` names it.
+    /// Returns the drawbacks of using the cache with this tool, which the setup prints when it adds the tool. A tool
+    /// that has any is set up only if `--family` names it.
     fn opt_in_drawback(&self) -> Option<&'static str> {
         None
     }
 
-    /// For a tool that is set up only on request, returns whether the setup prints a hint that `--family` can enable
-    /// the tool.
+    /// For a tool that is set up only on request, returns whether the setup lists it among the tools that it has
+    /// found and that `--family` can add.
     fn should_suggest_opt_in(&self, machine: &Machine) -> bool {
         self.is_installed(machine)
     }

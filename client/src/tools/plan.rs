@@ -85,6 +85,16 @@ impl ToolSetupPlan {
         self.add_test_request(name, format!("/by-digest/sha256:{}/{host}/", "0".repeat(64)));
     }
 
+    /// Records that `subject` bypasses the cache because something else has removed the `key` that an earlier setup of
+    /// `tool` added. The key is not added again, because configuration management or a package would keep removing it.
+    pub(super) fn record_removed_key(&mut self, tool: &str, subject: impl Display, key: &str) {
+        let reason = format!(
+            "imirror's {key} has been removed since the setup. To add it again, run `imirror-setup --undo --family \
+             {tool}` and then `imirror-setup --family {tool}`"
+        );
+        self.record_uncached_source(subject, reason);
+    }
+
     pub(super) fn record_uncached_source(&mut self, subject: impl Display, reason: impl Display) {
         self.skipped.push(format!("{subject}: {reason:#}"));
     }

@@ -18,11 +18,9 @@ use super::{PROXY_ADDRESS, Tool};
 
 const REGISTRIES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
 
-const SYSTEM_CONFIG_DIRECTORIES: [&str; 3] = ["/etc/containers", "/usr/share/containers", "/etc/crio"];
-
-/// The directories with each user's container settings. The setup checks them too, because its system-wide registry
-/// mirrors also affect users who have their own signature policy or registry settings.
-const USER_CONFIG_DIRECTORIES: [&str; 2] = ["/root/.config/containers", "/home/*/.config/containers"];
+/// The directories with the container settings of the machine and of root.
+const CONFIG_DIRECTORIES: [&str; 4] =
+    ["/etc/containers", "/usr/share/containers", "/etc/crio", "/root/.config/containers"];
 
 /// A function that takes the path and text of a settings file, and returns the registries for which that file rules out
 /// a mirror.
@@ -48,10 +46,18 @@ impl Tool for Podman {
         machine.exists("/etc/containers")
     }
 
+    fn opt_in_drawback(&self) -> Option<&'static str> {
+        Some(
+            "The mirror also applies to users and jobs with their own settings. It overrides a ban or a redirection in \
+             CONTAINERS_REGISTRIES_CONF, and a user's own signature policy can reject its images.",
+        )
+    }
+
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         check_upstream_proxy_settings(machine)?;
         let mut plan = ToolSetupPlan::default();
-        let registries = select_unrestricted_registries(self.name(), &read_registry_restrictions(machine)?, &mut plan);
+        let registries =
+            select_unrestricted_registries(machine, self.name(), &read_registry_restrictions(machine)?, &mut plan);
         let table = |registry: &&str| {
             format!(
                 "[[registry]]\nlocation = \"{registry}\"\n\
@@ -96,8 +102,8 @@ fn check_upstream_proxy_settings(machine: &Machine) -> Result<()> {
         &ServiceFlagsAndEnvironment::read(machine, "crio.service", "crio")?.variables,
         "crio.service",
     )?;
-    for path in glob_non_imirror_files(machine, &SYSTEM_CONFIG_DIRECTORIES, "containers.conf")
-        .chain(glob_non_imirror_files(machine, &SYSTEM_CONFIG_DIRECTORIES, "containers.conf.d/*.conf"))
+    for path in glob_non_imirror_files(machine, "containers.conf")
+        .chain(glob_non_imirror_files(machine, "containers.conf.d/*.conf"))
     {
         let settings = parse_toml(&path, &machine.read_lossy(&path)?)?;
         let assignments = array_strings(&settings["engine"]["env"]).filter_map(split_assignment);
@@ -107,21 +113,17 @@ fn check_upstream_proxy_settings(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn glob_non_imirror_files(machine: &Machine, directories: &[&str], pattern: &str) -> impl Iterator<Item = String> {
-    let paths = directories.iter().flat_map(move |directory| machine.glob(&format!("{directory}/{pattern}")));
+fn glob_non_imirror_files(machine: &Machine, pattern: &str) -> impl Iterator<Item = String> {
+    let paths = CONFIG_DIRECTORIES.iter().flat_map(move |directory| machine.glob(&format!("{directory}/{pattern}")));
     paths.filter(|path| machine.has_non_imirror_file(path))
 }
 
 fn read_registry_restrictions(machine: &Machine) -> Result<Vec<MirrorRestriction>> {
     let mut restrictions = Vec::new();
     for (pattern, parse) in CONFIG_GLOBS_AND_PARSERS {
-        let read = |path: String| parse(&path, &machine.read_lossy(&path)?);
-        for path in glob_non_imirror_files(machine, &SYSTEM_CONFIG_DIRECTORIES, pattern) {
-            restrictions.extend(read(path)?);
+        for path in glob_non_imirror_files(machine, pattern) {
+            restrictions.extend(parse(&path, &machine.read_lossy(&path)?)?);
         }
-        // Ignore a user's file that cannot be parsed. It breaks podman only for that user, with or without the mirror.
-        restrictions
-            .extend(glob_non_imirror_files(machine, &USER_CONFIG_DIRECTORIES, pattern).flat_map(read).flatten());
     }
     for directory in ["/etc/containers/certs.d", "/etc/docker/certs.d"] {
         restrictions.extend(read_certs_d_restrictions(machine, directory));

@@ -2,6 +2,7 @@
 //! Docker share this module.
 
 use super::PROXY_ADDRESS;
+use super::exclusions::EXCLUDED_REASON;
 use super::machine::{Machine, split_path};
 use super::plan::ToolSetupPlan;
 
@@ -46,15 +47,18 @@ impl MirrorRestriction {
 }
 
 /// Returns the public container registries for which the local proxy can be a mirror, because none of the
-/// administrator's settings in `restrictions` rules that out. Adds the reason for each omitted registry, and a test
-/// request, to `plan`.
+/// administrator's exclusions or settings in `restrictions` rules that out. Adds the reason for each omitted registry,
+/// and a test request, to `plan`.
 pub(super) fn select_unrestricted_registries(
+    machine: &Machine,
     tool: &str,
     restrictions: &[MirrorRestriction],
     plan: &mut ToolSetupPlan,
 ) -> Vec<&'static str> {
     let mut selected = PUBLIC_REGISTRIES.to_vec();
-    for restriction in restrictions {
+    let exclusions: Vec<_> =
+        machine.exclusions.entries().map(|entry| MirrorRestriction::new(entry, EXCLUDED_REASON)).collect();
+    for restriction in exclusions.iter().chain(restrictions) {
         let covered: Vec<&str> =
             selected.extract_if(.., |registry| restriction.applies_to_registry(registry)).collect();
         if !covered.is_empty() {
@@ -91,4 +95,9 @@ pub(super) fn plan_hosts_toml_files(directory: &str, registries: &[&str], plan: 
     for registry in registries {
         plan.add_imirror_file(format!("{directory}/{registry}/hosts.toml"), &text);
     }
+}
+
+/// Returns whether an earlier setup has written the `hosts.toml` of `registry` under `directory`.
+pub(super) fn has_hosts_toml(machine: &Machine, directory: &str, registry: &str) -> bool {
+    machine.exists(&format!("{directory}/{registry}/hosts.toml"))
 }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use imirror_common::privacy::{is_private_mirror_list_url, is_private_url};
 
 use super::environment::check_login_proxy_variables;
+use super::exclusions::EXCLUDED_REASON;
 use super::formats::ini::{Line, LineKind, parse_ini};
 use super::machine::{FileOrSymlink, Machine};
 use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan, local_proxy_path_for_url, reserved_file};
@@ -84,9 +85,18 @@ impl Tool for OstreeBasedTool {
             for remote in parse_remotes(&text).iter().filter(|remote| !remote.is_disabled()) {
                 let list_path = self.mirror_list_path_for(remote);
                 match remote
-                    .check_cacheable()
+                    .check_cacheable(machine)
                     .and_then(|()| remote.content_server_urls(machine, &list_path, MirrorListRefreshMode::Reuse))
                 {
+                    // The unused mirror list stays, because later runs recognise this case by it.
+                    Ok(servers) if remote.generated_mirror_list_path().is_none() && machine.exists(&list_path) => {
+                        plan.add_imirror_file(&list_path, &remote.format_mirror_list(&servers, true));
+                        plan.record_removed_key(
+                            self.name,
+                            format_args!("[{}] in {path}", remote.name),
+                            CONTENT_URL_KEY,
+                        );
+                    }
                     Ok(servers) => {
                         plan.add_test_request(
                             remote.name,
@@ -146,7 +156,7 @@ impl Tool for OstreeBasedTool {
                 let Some(list_path) = remote.generated_mirror_list_path() else { continue };
                 let text = match remote.content_server_urls(machine, list_path, refresh_mode) {
                     Ok(servers) => {
-                        remote.format_mirror_list(&servers, can_use_proxy && remote.check_cacheable().is_ok())
+                        remote.format_mirror_list(&servers, can_use_proxy && remote.check_cacheable(machine).is_ok())
                     }
                     Err(_) => format!("{}\n", remote.url()),
                 };
@@ -204,7 +214,9 @@ impl<'a> Remote<'a> {
             .unwrap_or(self.url())
     }
 
-    fn check_cacheable(&self) -> Result<()> {
+    fn check_cacheable(&self, machine: &Machine) -> Result<()> {
+        let is_excluded = |url| machine.exclusions.covers(self.name, url);
+        ensure!(!is_excluded(self.url()) && !is_excluded(self.original_content_url()), EXCLUDED_REASON);
         let is_plain_name = self.name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
         ensure!(is_plain_name, "the remote's name has characters other than letters, digits, '.', '_' and '-'");
         if let Some(key) = UNSUPPORTED_REMOTE_KEYS.iter().find(|key| self.get(key).is_some()) {

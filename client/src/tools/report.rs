@@ -7,6 +7,8 @@ use std::fmt::{self, Display};
 pub(super) enum ReportLineKind {
     /// This run sets up the tool or removes its setup.
     Selected,
+    /// The tool is installed, but is set up only on request.
+    Found,
     /// The path of a file that imirror has installed for the tool and that remains after this run.
     File,
     /// A path that was written, linked or deleted, or would be in a dry run.
@@ -22,6 +24,8 @@ pub(super) enum ReportLineKind {
     Refused,
     /// Why the tool's setup, undo or test failed. The tool's files are as they were before this run.
     Failed,
+    /// The drawbacks of a tool that is set up only on request, and that this run adds.
+    Drawback,
     /// A hint for the administrator, such as a reminder to restart a service.
     Note,
 }

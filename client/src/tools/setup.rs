@@ -16,8 +16,8 @@ use super::{SUPPORTED_TOOLS, Tool, units};
 pub(super) struct SetupRun<'a> {
     pub(super) machine: &'a Machine<'a>,
     pub(super) inventory: &'a InstalledFiles,
-    /// The tools that were named with `--family`. If there are none, the run covers all tools except those that are set
-    /// up only on request.
+    /// The tools that were named with `--family`. If there are none, the run covers Flatpak, OSTree, and the tools that
+    /// are already set up.
     pub(super) requested_tools: &'a [String],
     pub(super) is_dry_run: bool,
 }
@@ -35,17 +35,14 @@ impl SetupRun<'_> {
         for &tool in SUPPORTED_TOOLS {
             let name = tool.name();
             let (is_installed, is_set_up) = (tool.is_installed(self.machine), self.inventory.is_tool_set_up(name));
-            let is_selected = match tool.opt_in_drawback() {
-                _ if is_set_up => self.is_tool_selected(tool) || is_migration,
-                Some(drawback) if self.requested_tools.is_empty() => {
-                    if tool.should_suggest_opt_in(self.machine) {
-                        let hint = format!("To cache {name} too, run `imirror-setup --family {name}`. {drawback}");
-                        report.add(name, ReportLineKind::Note, hint);
-                    }
-                    false
-                }
-                _ => is_installed && self.is_tool_selected(tool),
+            let is_opt_in = tool.opt_in_drawback().is_some();
+            let is_selected = match is_set_up {
+                true => self.is_tool_selected(tool) || is_migration,
+                false => is_installed && self.is_tool_selected(tool) && !(is_opt_in && self.requested_tools.is_empty()),
             };
+            if is_opt_in && !is_set_up && !is_selected && tool.should_suggest_opt_in(self.machine) {
+                report.add(name, ReportLineKind::Found, "yes");
+            }
             if is_selected {
                 let plan = self.plan_and_check_preconditions(tool).unwrap_or_else(|reason| {
                     report.add(name, ReportLineKind::Refused, reason);
@@ -99,7 +96,7 @@ impl SetupRun<'_> {
     }
 
     /// Returns the tool's plan. Fails if the tool or systemd is not installed, or if the plan would overwrite somebody
-    /// else's file or edit a protected file.
+    /// else's file or edit a protected file, or write to a directory that a user controls.
     fn plan_and_check_preconditions(&self, tool: &dyn Tool) -> Result<ToolSetupPlan> {
         let machine = self.machine;
         ensure!(tool.is_installed(machine), "the tool is no longer installed");
@@ -107,6 +104,7 @@ impl SetupRun<'_> {
         let plan = tool.plan(machine)?;
         let own_paths: Vec<&str> = plan.files.keys().map(String::as_str).collect();
         for path in plan.files.keys().chain(units::files_shared_between_tools(machine, &own_paths, &[]).keys()) {
+            machine.host_path_no_follow(path)?;
             ensure!(
                 !machine.has_non_imirror_file(path),
                 "cannot write {path} because somebody else's file already exists there"
@@ -231,6 +229,9 @@ impl SetupRun<'_> {
                 if let Some(unit) = units::unit_name(&change.path).filter(|_| change.before.is_none()) {
                     report.add(name, ReportLineKind::Unit, unit);
                 }
+            }
+            if target.will_be_set_up() && !self.inventory.is_tool_set_up(name) {
+                target.tool.opt_in_drawback().inspect(|drawback| report.add(name, ReportLineKind::Drawback, drawback));
             }
             if !changes.is_empty() && !self.is_dry_run {
                 let after_edit = target.tool.note_after_edit().filter(|_| !target.edits.is_empty());

@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use super::journal::FileChange;
 use super::machine::{FileOrSymlink, Machine, split_path};
 use super::plan::{OwnedFiles, file_with_imirror_header};
-use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, SUPPORTED_TOOLS, environment};
+use super::{PROXY_ADDRESS, SUPPORTED_TOOLS, environment};
+use crate::INSTALLED_BINARY_PATH;
 
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const PROXY_SOCKET: &str = "imirror-proxy.socket";
@@ -100,9 +101,9 @@ Requires={PROXY_SOCKET}
 After={PROXY_SOCKET}
 {start_limit}
 [Service]
-ExecStart={INSTALL_DIRECTORY}/imirror client proxy --cache-dir /var/cache/imirror-proxy
+ExecStart={INSTALLED_BINARY_PATH} client proxy --cache-dir /var/cache/imirror-proxy
 # If the binary no longer runs, hide the settings of the tools that cannot fall back to upstream.
-ExecStopPost=-+/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null || rm -f {PROXY_DEPENDENT_SETTINGS_LINK}'
+ExecStopPost=-+/bin/sh -c '{INSTALLED_BINARY_PATH} client --help >/dev/null || rm -f {PROXY_DEPENDENT_SETTINGS_LINK}'
 CacheDirectory=imirror-proxy
 StateDirectory=imirror-proxy
 DynamicUser=yes
@@ -138,7 +139,7 @@ After={PROXY_SOCKET}
 [Service]
 Type=oneshot
 RemainAfterExit=yes
-ExecStartPre=/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null'
+ExecStartPre=/bin/sh -c '{INSTALLED_BINARY_PATH} client --help >/dev/null'
 ExecStart=/bin/ln -sfn {PROXY_DEPENDENT_SETTINGS_DIRECTORY} {PROXY_DEPENDENT_SETTINGS_LINK}
 ExecStop=/bin/rm -f {PROXY_DEPENDENT_SETTINGS_LINK}
 "
@@ -153,7 +154,7 @@ Description=Update IntelligentMirror's files after a tool's settings have change
 StartLimitIntervalSec=0
 
 [Service]
-ExecStart={INSTALL_DIRECTORY}/imirror client refresh
+ExecStart={INSTALLED_BINARY_PATH} client refresh
 NoNewPrivileges=yes
 PrivateDevices=yes
 ProtectHome=read-only
@@ -254,9 +255,10 @@ pub(super) fn check_settings_are_visible(machine: &Machine, files: &OwnedFiles) 
 
 fn is_proxy_binary_replaced(machine: &Machine) -> bool {
     let output = systemctl(machine, "show", &["--property=MainPID", PROXY_SERVICE]).unwrap_or_default();
-    let executable =
-        output.trim().strip_prefix("MainPID=").map(|pid| machine.read_file_or_symlink(&format!("/proc/{pid}/exe")));
-    matches!(executable, Some(Ok(Some(FileOrSymlink::Link(target)))) if target.ends_with(" (deleted)"))
+    let Some(pid) = output.trim().strip_prefix("MainPID=") else { return false };
+    // The link is read directly, because `Machine` refuses the files of the service's user.
+    let executable = std::fs::read_link(machine.root.join(format!("proc/{pid}/exe")));
+    executable.is_ok_and(|target| target.to_string_lossy().ends_with(" (deleted)"))
 }
 
 fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<String> {

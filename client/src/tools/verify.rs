@@ -38,7 +38,8 @@ impl<'a> ProxyUnderTest<'a> {
     }
 
     /// Fails if the tool rejects its new configuration, or if the local proxy cannot serve the test requests in `plan`.
-    /// A node that is down is not a failure, because the proxy then uses upstream.
+    /// A node that is down is not a failure, because the proxy then uses upstream. A node that only the proxy's service
+    /// cannot reach is one.
     pub(super) fn test_tool_setup(
         &self,
         tool: &dyn Tool,
@@ -52,22 +53,33 @@ impl<'a> ProxyUnderTest<'a> {
         };
         for request in &plan.test_requests {
             let response = get(&request.path)?;
+            let check = get(&format!("/-/check{}", request.path))?;
+            let (is_cached, reason) = (check.status == 200, check.failure_reason());
+            ensure!(
+                is_cached || !self.succeeds_outside_service(&request.path),
+                "the setup reaches a node, but imirror-proxy.service does not ({reason}). Check whether SELinux or a \
+                 firewall blocks the service: see `journalctl -u imirror-proxy` and `ausearch -m avc`"
+            );
             ensure!(
                 response.status < 500,
                 "the local proxy cannot fetch {}: {}",
                 request.path,
                 response.failure_reason()
             );
-            match get(&format!("/-/check{}", request.path))? {
-                response if response.status == 200 => report.add(tool.name(), ReportLineKind::Cached, &request.name),
-                response => report.add(
-                    tool.name(),
-                    ReportLineKind::Skipped,
-                    format!("{}: {}", request.name, response.failure_reason()),
-                ),
+            match is_cached {
+                true => report.add(tool.name(), ReportLineKind::Cached, &request.name),
+                false => report.add(tool.name(), ReportLineKind::Skipped, format!("{}: {reason}", request.name)),
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the proxy under test is systemd's service, and a proxy in this process gets `path` from a node.
+    fn succeeds_outside_service(&self, path: &str) -> bool {
+        let host = self.machine.host;
+        let check = |proxy: RunningProxy| host.get(&format!("http://{}/-/check{path}", proxy.address));
+        self.proxy.address == PROXY_ADDRESS
+            && host.start_temporary_proxy().and_then(check).is_ok_and(|response| response.status == 200)
     }
 }
 

@@ -57,7 +57,7 @@ fn package_manager_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
     let script = node.script.replace("\n{ main \"$@\"; }\n", failing_code);
     let changed = |flags| parse_json_result(machine.run_script(&script, &["sh"], flags))["changed"].clone();
     assert_eq!([changed("--json"), changed("--json"), changed("--json --check")], [true, false, false]);
-    assert!(!machine.path("usr/local/bin").exists());
+    assert!(!machine.path("usr/local/bin/pacman").exists());
     let (_, status) = machine.run_setup("--status");
     assert!(status.contains("Not cached: pacman: broken (at the last setup"), "{status}");
 }

@@ -3,8 +3,10 @@
 
 mod automation;
 mod binary;
+mod choices;
 mod earlier;
 mod programs;
+mod safety;
 mod tools;
 
 use std::collections::BTreeMap;
@@ -393,6 +395,7 @@ fn wrong_usage_exits_2_with_the_reason() {
         ("--node lab1:65536", "not a valid port"),
         ("--node $(x):1", "not a valid host name"),
         ("--node lab1 --family yum", "expected one of"),
+        ("--node lab1 --exclude user@example.org", "expected a host, a URL or the name of a repository"),
         ("--node lab1 --base a=x", "expected ID=URL"),
         ("--node lab1 --root /nowhere", "no such directory"),
         ("--nod lab1", "Unknown option: --nod"),

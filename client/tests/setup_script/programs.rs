@@ -72,6 +72,24 @@ fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(perl_code), open_fixture()), "");
 }
 
+#[test]
+fn shell_and_perl_exclude_whole_hosts_and_path_components() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("exclusions"), "a.example.org\nb.example.org/debian\n").unwrap();
+    let urls = "http://a.example.org/x http://a.example.org:81/x http://a.example.org.uk/x \
+                http://b.example.org/debian/x http://b.example.org/debian-security/x";
+    let (here, shared) = (directory.path().display(), installable_script_text("client.sh"));
+    let code = format!("{shared}HERE={here}; for url in {urls}; do is_cacheable $url yes; printf $?; done");
+    for shell in SHELLS {
+        assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "11010", "{shell:?}");
+    }
+    let code = format!(
+        "($node, $node_transport) = ('node:1', 1); @exclusions = split ' ', read_file('{here}/exclusions');
+         print defined((route_request($_, ''))[0]) ? 0 : 1 for qw({urls});"
+    );
+    assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(&code), Stdio::null()), "11010");
+}
+
 /// Starts a server that responds to every request with a web page, as a captive portal does.
 fn start_captive_portal() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -25,15 +25,14 @@ fn machine_with_legacy_proxy() -> (Machine, BTreeMap<PathBuf, (u32, Vec<u8>)>) {
 fn setup_without_binary_keeps_the_python_proxy_and_undo_removes_it() {
     for shell in SHELLS {
         let (machine, original) = machine_with_legacy_proxy();
-        machine.write("etc/containers/policy.json", b"{}");
         let earlier = machine.snapshot_files();
         let (code, output) = machine.run_setup_in_shell(shell, &format!("--node {}", start_fake_node()));
         assert!(code == 0 && output.contains("pip: the earlier setup was kept"), "{output}");
-        assert!(output.contains("Not cached: podman: the local proxy needs the imirror binary"), "{output}");
+        let (_, output) = machine.run_setup_in_shell(shell, "--family go");
+        assert!(output.contains("Not cached: go: the local proxy needs the imirror binary"), "{output}");
         let now = machine.snapshot_files();
         assert!(earlier.iter().all(|(path, file)| path.ends_with("files") || now.get(path) == Some(file)));
 
-        fs::remove_dir_all(machine.path("etc/containers")).unwrap();
         let (code, output) = machine.run_setup_in_shell(shell, "--undo");
         assert!(code == 0 && !output.contains("ython"), "{output}");
         assert_eq!(machine.snapshot_files(), original, "{shell:?}");

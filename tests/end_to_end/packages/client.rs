@@ -50,17 +50,26 @@ impl PackageFixture {
         let (site, key) = (self.first.address(), self.first_node_site_info()["key"].as_str().unwrap().to_owned());
         let family = tool.trim_end_matches("-get");
         machine.shell(&format!(
-            "printf 'site = {site}\\nsite_key = {key}\\nfamily = {family}\\n' > /etc/imirror-client.conf"
+            "printf 'site = {site}\\nsite_key = {key}\\nfamily = {family} pixi\\n' > /etc/imirror-client.conf"
         ));
         let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client_package("0.1.0")));
-        assert!(output.contains(&format!("{family}: cached by {site}")), "{output}");
+        assert!(
+            output.contains(&format!("{family}: cached by {site}")) && output.contains("Skipped: pixi"),
+            "{output}"
+        );
         assert!(self.is_served_by_first_node());
         let log = std::fs::read_to_string(self.first.dir().join("state/access.log")).unwrap_or_default();
         assert!(!log.contains("/-/program/") && !log.contains("/-/setup"), "{log}");
         // Every package manager hook is a symbolic link to a file of the client package. The setup generates only short
         // launcher scripts and settings.
         assert_eq!(machine.shell("find /usr/local -type f -path '*imirror*' -size +4"), "");
-        assert_eq!(machine.shell("readlink /usr/local/lib/imirror/imirror"), "/usr/lib/imirror-client/imirror\n");
+        assert_eq!(
+            machine.shell(
+                "readlink -e /usr/local/lib/imirror/imirror /usr/lib/imirror-client/imirror /usr/bin/imirror-exec"
+            ),
+            "/usr/libexec/imirror-client/imirror\n".repeat(3)
+        );
+        machine.shell("zcat /usr/share/man/man8/imirror-setup.8.gz | grep -q '^.TH IMIRROR-SETUP 8'");
 
         let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client_package("0.1.1")));
         assert!(output.contains("already set up"), "{output}");
@@ -142,6 +151,7 @@ fn second_run_of_the_ansible_role_changes_nothing() {
     let mut variables = serde_json::json!({
         "imirror_client_site": [fixture.first.address()],
         "imirror_client_site_key": fixture.first_node_site_info()["key"],
+        "imirror_client_families": ["default", "containers"],
     });
     assert!(run_playbook(machine, &variables, "--check") && list_setup_leftovers(machine) == before);
     assert_eq!(
@@ -149,6 +159,7 @@ fn second_run_of_the_ansible_role_changes_nothing() {
         [true, false],
         "with the script"
     );
+    assert!(machine.path("/etc/containers/registries.conf.d/50-imirror.conf").exists());
     variables["imirror_client_package"] = fixture.build_client_package("0.1.0").into();
     assert_eq!(
         [run_playbook(machine, &variables, ""), run_playbook(machine, &variables, "")],

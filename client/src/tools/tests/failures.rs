@@ -19,7 +19,7 @@ fn proxy_that_does_not_work_leaves_every_file_as_it_was() {
         let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
         machine.failing.borrow_mut().push(failing);
         let before = machine.snapshot_files();
-        let report = machine.set_up(&[]);
+        let report = machine.set_up(CONTAINERS_AND_FLATPAK);
         for tool in ["podman", "containerd", "docker", "flatpak"] {
             assert_reported(&report, tool, ReportLineKind::Failed, failing);
         }
@@ -32,7 +32,7 @@ fn proxy_that_does_not_work_leaves_every_file_as_it_was() {
 fn tool_that_rejects_its_settings_is_restored_and_the_others_are_set_up() {
     let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
     machine.failing.borrow_mut().extend(["config dump", "HTTPS///example.org/config"]);
-    let report = machine.set_up(&[]);
+    let report = machine.set_up(CONTAINERS_AND_FLATPAK);
     assert_reported(&report, "containerd", ReportLineKind::Failed, "did not pass its own check");
     assert_reported(&report, "flatpak", ReportLineKind::Failed, "does not respond");
     assert_eq!(
@@ -49,21 +49,21 @@ fn tool_that_rejects_its_settings_is_restored_and_the_others_are_set_up() {
 #[test]
 fn failed_second_run_keeps_the_earlier_setup() {
     let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
-    machine.set_up(&[]);
+    machine.set_up(CONTAINERS_AND_FLATPAK);
     let (files, list) = (machine.snapshot_files(), machine.file_list.borrow().clone());
     machine.failing.borrow_mut().push("/-/health");
-    machine.set_up(&[]);
+    machine.set_up(CONTAINERS_AND_FLATPAK);
     assert_eq!((machine.snapshot_files(), machine.file_list.borrow().clone()), (files, list));
 }
 
 #[test]
 fn journal_restores_a_run_that_was_interrupted_after_any_change() {
     let count = TestMachine::with_files(&FILES_OF_ALL_TOOLS)
-        .with_setup_run(&[], true, |run| run.set_up().unwrap().1.changes.len());
+        .with_setup_run(CONTAINERS_AND_FLATPAK, true, |run| run.set_up().unwrap().1.changes.len());
     for applied in [0, 1, count / 2, count - 1, count] {
         let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
         let before = machine.snapshot_files();
-        let changes = machine.with_setup_run(&[], false, |run| run.set_up().unwrap().1.changes);
+        let changes = machine.with_setup_run(CONTAINERS_AND_FLATPAK, false, |run| run.set_up().unwrap().1.changes);
         for change in &changes[applied..] {
             machine.machine().replace_or_delete(&change.path, change.before.as_ref()).unwrap();
         }
@@ -76,7 +76,7 @@ fn journal_restores_a_run_that_was_interrupted_after_any_change() {
 #[test]
 fn rollback_keeps_a_config_edited_after_the_crash_and_the_mirror_list_it_names() {
     let machine = TestMachine::with_files(&FILES_OF_ALL_TOOLS);
-    machine.with_setup_run(&[], false, |run| run.set_up().unwrap());
+    machine.with_setup_run(CONTAINERS_AND_FLATPAK, false, |run| run.set_up().unwrap());
     assert_eq!(machine.path(ROLLBACK_JOURNAL_PATH).metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let edited = machine.read(FLATPAK_CONFIG) + "xa.title=One\n";
     machine.write(FLATPAK_CONFIG, &edited);
@@ -89,20 +89,20 @@ fn rollback_keeps_a_config_edited_after_the_crash_and_the_mirror_list_it_names()
 fn without_a_running_systemd_a_temporary_proxy_is_tested_and_the_socket_is_enabled() {
     let mut machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF]);
     fs::remove_dir_all(machine.path("/run")).unwrap();
-    machine.assert_setup_and_undo_round_trip(&[], |report| {
+    machine.assert_setup_and_undo_round_trip(CONTAINERS_AND_FLATPAK, |report| {
         assert_reported(report, "podman", ReportLineKind::Note, "at the next boot");
         assert_eq!(*machine.commands.borrow(), ["temporary proxy"]);
         assert!(machine.path_exists("/etc/systemd/system/sockets.target.wants/imirror-proxy.socket"));
     });
     machine.is_port_taken = true;
     assert_reported(
-        &machine.set_up(&[]),
+        &machine.set_up(CONTAINERS_AND_FLATPAK),
         "podman",
         ReportLineKind::Failed,
         "another program listens on 127.0.0.1:3143",
     );
     fs::remove_dir_all(machine.path("/usr/lib/systemd")).unwrap();
-    assert_reported(&machine.set_up(&[]), "podman", ReportLineKind::Refused, "requires systemd");
+    assert_reported(&machine.set_up(CONTAINERS_AND_FLATPAK), "podman", ReportLineKind::Refused, "requires systemd");
     assert!(!machine.path_exists(PODMAN_DROP_IN_PATH));
 }
 
@@ -114,7 +114,7 @@ fn linked_file_is_edited_in_place_and_keeps_its_mode() {
     // An absolute link target is resolved against the test machine's root directory, not against the root of this
     // process.
     symlink("/../srv/daemon.json", machine.path(DAEMON_JSON)).unwrap();
-    machine.assert_setup_and_undo_round_trip(&[], |_| {
+    machine.assert_setup_and_undo_round_trip(CONTAINERS_AND_FLATPAK, |_| {
         assert!(machine.path(DAEMON_JSON).is_symlink() && machine.read("/srv/daemon.json").contains("3143"));
         assert_eq!(machine.path("/srv/daemon.json").metadata().unwrap().permissions().mode() & 0o777, 0o600);
     });
@@ -140,7 +140,7 @@ fn file_that_cannot_be_edited_is_left_alone() {
         let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY, ("/etc/docker/key.json", "")]);
         create(&machine.path(DAEMON_JSON));
         let before = machine.snapshot_files();
-        assert_reported(&machine.set_up(&[]), "docker", ReportLineKind::Refused, reason);
+        assert_reported(&machine.set_up(CONTAINERS_AND_FLATPAK), "docker", ReportLineKind::Refused, reason);
         assert_eq!(machine.snapshot_files(), before);
     }
 }
@@ -148,9 +148,9 @@ fn file_that_cannot_be_edited_is_left_alone() {
 #[test]
 fn uninstalled_tool_loses_its_settings_and_undoing_the_last_tool_stops_the_proxy() {
     let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, FAKE_DOCKERD_BINARY, FLATPAK_CONFIG_WITH_REMOTE]);
-    machine.set_up(&[]);
+    machine.set_up(CONTAINERS_AND_FLATPAK);
     fs::remove_file(machine.path(FAKE_DOCKERD_BINARY.0)).unwrap();
-    assert_reported(&machine.set_up(&[]), "docker", ReportLineKind::Refused, "no longer installed");
+    assert_reported(&machine.set_up(CONTAINERS_AND_FLATPAK), "docker", ReportLineKind::Refused, "no longer installed");
     assert!(!machine.path_exists(DAEMON_JSON));
 
     machine.write("/var/cache/private/imirror-proxy/page", "");
@@ -164,4 +164,19 @@ fn uninstalled_tool_loses_its_settings_and_undoing_the_last_tool_stops_the_proxy
             && !machine.path_exists("/var/cache/private/imirror-proxy")
             && is_stopped()
     );
+}
+
+/// SELinux can deny the service every connection, while the setup itself runs unconfined.
+#[test]
+fn setup_fails_if_it_reaches_a_node_and_the_proxy_service_does_not() {
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF]);
+    machine.responses.borrow_mut().insert("http://127.0.0.1:3143/-/check/v2/", FAILURE_BODY);
+    assert_reported(&machine.set_up(&["podman"]), "podman", ReportLineKind::Failed, "SELinux");
+    assert!(!machine.path_exists(PODMAN_DROP_IN_PATH));
+
+    // If neither reaches a node, the site is down, which is not a failure.
+    machine.responses.borrow_mut().insert("http://127.0.0.1:1/-/check/v2/", FAILURE_BODY);
+    assert_reported(&machine.set_up(&["podman"]), "podman", ReportLineKind::Skipped, "status 502");
+    let service = machine.read("/etc/systemd/system/imirror-proxy.service");
+    assert!(service.contains("ExecStart=/usr/local/libexec/imirror/imirror "), "{service}");
 }

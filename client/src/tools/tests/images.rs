@@ -19,12 +19,12 @@ fn podman_gets_no_mirror_for_a_registry_with_existing_settings() {
         ("/etc/containers/registries.conf.d/00.conf", "[[registry]]\nprefix = \"*.docker.io\"\nblocked = true"),
         ("/usr/share/containers/registries.rootful.conf.d/a.conf", "[[registry]]\nlocation = \"docker.io:443\""),
         ("/etc/containers/policy.json", signed),
-        ("/home/user/.config/containers/policy.json", signed),
+        ("/root/.config/containers/policy.json", signed),
         ("/etc/containers/registries.d/a.yaml", "docker:\n  docker.io/a:\n    use-sigstore-attachments: true\n"),
         ("/etc/containers/certs.d/docker.io/ca.crt", "a certificate"),
     ] {
         let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, (path, text)]);
-        machine.assert_setup_and_undo_round_trip(&[], |report| {
+        machine.assert_setup_and_undo_round_trip(CONTAINERS_AND_FLATPAK, |report| {
             assert_reported(report, "podman", ReportLineKind::Skipped, &format!("docker.io with podman: {path}"));
             let drop_in = machine.read(PODMAN_DROP_IN_PATH);
             assert!(!drop_in.contains("docker.io") && drop_in.contains("127.0.0.1:3143/ghcr.io"), "{text}");
@@ -43,7 +43,7 @@ fn podman_is_not_set_up_if_signatures_are_required_or_settings_are_invalid_or_co
     ] {
         let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, (path, text)]);
         let before = machine.snapshot_files();
-        let report = machine.set_up(&[]).to_string();
+        let report = machine.set_up(CONTAINERS_AND_FLATPAK).to_string();
         assert!(report.contains(reason), "{report}");
         assert_eq!(machine.snapshot_files(), before);
     }
@@ -52,7 +52,7 @@ fn podman_is_not_set_up_if_signatures_are_required_or_settings_are_invalid_or_co
 #[test]
 fn refresh_removes_the_mirror_of_a_registry_that_was_blocked_after_the_setup() {
     let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, FAKE_CONTAINERD_BINARY]);
-    machine.set_up(&[]);
+    machine.set_up(CONTAINERS_AND_FLATPAK);
     machine.file_list.borrow_mut().push_str("- /etc/containerd/certs.d/docker.io/\n");
     machine.write(EMPTY_REGISTRIES_CONF.0, "[[registry]]\nlocation = 'docker.io'\nblocked = true");
     machine.write("/etc/containerd/certs.d/_default/hosts.toml", "[host.'https://example.org']");
@@ -86,7 +86,7 @@ fn containerd_gets_config_path_in_any_layout_and_undo_restores_the_bytes() {
     for text in texts.iter().map(Some).chain([None]) {
         let machine = TestMachine::with_files(&[FAKE_CONTAINERD_BINARY]);
         text.inspect(|text| machine.write(CONTAINERD_CONFIG_PATH, text));
-        machine.assert_setup_and_undo_round_trip(&[], |report| {
+        machine.assert_setup_and_undo_round_trip(CONTAINERS_AND_FLATPAK, |report| {
             assert_reported(report, "containerd", ReportLineKind::Cached, "images of docker.io");
             assert_reported(report, "containerd", ReportLineKind::Note, "Restart containerd");
             assert!(machine.path_exists(CONTAINERD_HUB_HOSTS_TOML));
@@ -103,7 +103,7 @@ fn containerd_setup_honours_a_custom_config_file_and_config_path() {
         ("/usr/lib/systemd/system/containerd.service", "[Service]\nExecStart=/usr/bin/containerd \\\n  -c /srv/c.toml"),
         ("/srv/c.toml", &format!("version = 2\n\n[{CRI_REGISTRY_TABLE_NAME}]\n  config_path = \"/srv/hosts\"\n")),
     ]);
-    machine.assert_setup_and_undo_round_trip(&[], |_| {
+    machine.assert_setup_and_undo_round_trip(CONTAINERS_AND_FLATPAK, |_| {
         assert!(machine.path_exists("/srv/hosts/quay.io/hosts.toml") && !machine.path_exists(CONTAINERD_CONFIG_PATH))
     });
 }
@@ -144,7 +144,7 @@ fn containerd_is_not_set_up_if_config_path_conflicts_with_its_settings() {
             other_file.unwrap_or(FAKE_CONTAINERD_BINARY),
         ]);
         let before = machine.snapshot_files();
-        let report = machine.set_up(&[]).to_string();
+        let report = machine.set_up(CONTAINERS_AND_FLATPAK).to_string();
         assert!(report.contains(reason), "{report}");
         assert_eq!(machine.snapshot_files(), before);
     }
@@ -153,7 +153,7 @@ fn containerd_is_not_set_up_if_config_path_conflicts_with_its_settings() {
 #[test]
 fn undo_keeps_a_table_header_under_which_the_administrator_has_added_a_key() {
     let machine = TestMachine::with_files(&[FAKE_CONTAINERD_BINARY]);
-    machine.set_up(&[]);
+    machine.set_up(CONTAINERS_AND_FLATPAK);
     machine.write(CONTAINERD_CONFIG_PATH, &(machine.read(CONTAINERD_CONFIG_PATH) + "  other = 1\n"));
     machine.undo(&[]);
     assert_eq!(
@@ -168,7 +168,7 @@ fn docker_gets_a_mirror_in_any_layout_and_undo_restores_the_bytes() {
     for text in texts.into_iter().map(Some).chain([None]) {
         let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY]);
         text.inspect(|text| machine.write(DAEMON_JSON, text));
-        machine.assert_setup_and_undo_round_trip(&[], |_| {
+        machine.assert_setup_and_undo_round_trip(CONTAINERS_AND_FLATPAK, |_| {
             let settings: serde_json::Value = serde_json::from_str(&machine.read(DAEMON_JSON)).unwrap();
             assert_eq!(settings["registry-mirrors"], serde_json::json!(["http://127.0.0.1:3143"]));
             assert!(machine.path_exists(DOCKERD_HUB_HOSTS_TOML));
@@ -183,7 +183,7 @@ fn undo_finds_the_docker_mirror_in_a_reformatted_file() {
         (r#"{"registry-mirrors": ["http://127.0.0.1:3143", "b"]}"#, serde_json::json!({"registry-mirrors": ["b"]})),
     ] {
         let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY]);
-        machine.set_up(&[]);
+        machine.set_up(CONTAINERS_AND_FLATPAK);
         machine.write(DAEMON_JSON, edited);
         machine.undo(&[]);
         assert_eq!(serde_json::from_str::<serde_json::Value>(&machine.read(DAEMON_JSON)).unwrap(), expected);
@@ -203,7 +203,7 @@ fn docker_hub_is_left_alone_if_docker_has_a_mirror_anywhere() {
     ] {
         let machine =
             TestMachine::with_files(&[FAKE_DOCKERD_BINARY, ("/lib/systemd/system/docker.service", unit), file]);
-        machine.assert_setup_and_undo_round_trip(&[], |report| {
+        machine.assert_setup_and_undo_round_trip(CONTAINERS_AND_FLATPAK, |report| {
             assert_reported(report, "docker", ReportLineKind::Skipped, "docker.io with docker");
             assert!(
                 !machine.path_exists(DOCKERD_HUB_HOSTS_TOML)
@@ -224,7 +224,7 @@ fn docker_is_not_set_up_with_invalid_json_its_own_proxy_or_unknown_flags() {
     ] {
         let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY, (path, text)]);
         let before = machine.snapshot_files();
-        assert_reported(&machine.set_up(&[]), "docker", ReportLineKind::Refused, reason);
+        assert_reported(&machine.set_up(CONTAINERS_AND_FLATPAK), "docker", ReportLineKind::Refused, reason);
         assert_eq!(machine.snapshot_files(), before);
     }
 }
@@ -236,7 +236,7 @@ fn docker_is_set_up_if_its_proxy_matches_etc_environment() {
         ("/etc/environment", "https_proxy=\"http://example.org:3128/\"\n"),
         (DOCKER_DROP_IN, "[Service]\nEnvironment=HTTPS_PROXY=http://example.org:3128"),
     ]);
-    machine.assert_setup_and_undo_round_trip(&[], |report| {
+    machine.assert_setup_and_undo_round_trip(CONTAINERS_AND_FLATPAK, |report| {
         assert_reported(report, "docker", ReportLineKind::Cached, "images")
     });
 }
@@ -248,11 +248,11 @@ fn edited_file_survives_and_keeps_the_local_proxy_while_it_refers_to_the_proxy()
         ("containerd", FAKE_CONTAINERD_BINARY, CONTAINERD_HUB_HOSTS_TOML, "[host.'https://example.org']\n"),
     ] {
         let machine = TestMachine::with_files(&[installation]);
-        machine.set_up(&[]);
+        machine.set_up(CONTAINERS_AND_FLATPAK);
         let edited = machine.read(path) + addition;
         machine.write(path, &edited);
         machine.refresh();
-        for report in [machine.set_up(&[]), machine.undo(&[])] {
+        for report in [machine.set_up(CONTAINERS_AND_FLATPAK), machine.undo(&[])] {
             assert_reported(&report, tool, ReportLineKind::Failed, &format!("{path} has been edited"));
         }
         assert_eq!(machine.read(path), edited);
@@ -269,7 +269,7 @@ fn edited_file_survives_and_keeps_the_local_proxy_while_it_refers_to_the_proxy()
 #[test]
 fn file_from_a_release_without_checksums_is_still_updated() {
     let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF]);
-    machine.set_up(&[]);
+    machine.set_up(CONTAINERS_AND_FLATPAK);
     let current = machine.read(PODMAN_DROP_IN_PATH);
     let body = current.split_once('\n').unwrap().1;
     machine.write(PODMAN_DROP_IN_PATH, &format!("{}\n{body}", super::super::WRITTEN_BY_IMIRROR_COMMENT));
@@ -280,7 +280,7 @@ fn file_from_a_release_without_checksums_is_still_updated() {
 #[test]
 fn refresh_unit_watches_the_default_hosts_directories() {
     let machine = TestMachine::with_files(&[FAKE_CONTAINERD_BINARY, FAKE_DOCKERD_BINARY]);
-    machine.set_up(&[]);
+    machine.set_up(CONTAINERS_AND_FLATPAK);
     let unit = machine.read("/etc/systemd/system/imirror-refresh.path");
     for tool in ["containerd", "docker"] {
         assert!(unit.contains(&format!("PathChanged=/etc/{tool}/certs.d/_default\n")), "{unit}");

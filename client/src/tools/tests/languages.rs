@@ -24,7 +24,7 @@ fn go_default_servers_are_read_from_go_env_or_from_the_go_source() {
         ),
     ] {
         let machine = TestMachine::with_files(&[FAKE_GO_BINARY, defaults]);
-        machine.assert_setup_and_undo_round_trip(&[], |_| {
+        machine.assert_setup_and_undo_round_trip(&["go"], |_| {
             let proxies = "http://127.0.0.1:3143/go/sum.example.org/go.example.org|https://go.example.org,direct";
             assert!(machine.read(GO_LOGIN_SCRIPT_PATH).contains(proxies));
         });
@@ -34,7 +34,7 @@ fn go_default_servers_are_read_from_go_env_or_from_the_go_source() {
 #[test]
 fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
     let machine = TestMachine::with_files(&[&FAKE_CONDA_INSTALLATION[..], &[FAKE_PIXI_BINARY]].concat());
-    machine.assert_setup_and_undo_round_trip(&[], |report| {
+    machine.assert_setup_and_undo_round_trip(&["conda", "pixi"], |report| {
         assert_reported(report, "conda", ReportLineKind::Note, "A conda in a home directory is not covered");
         assert!(machine.path_exists("/opt/conda/lib/python3.12/site-packages/imirror.pth"));
         for path in ["/etc/conda/condarc.d/imirror.yml", "/etc/pixi/config.toml"] {
@@ -45,22 +45,21 @@ fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
 }
 
 #[test]
-fn conda_in_a_home_directory_is_not_changed_but_its_owner_can_add_the_plugin() {
-    let machine = TestMachine::with_files(&[]);
-    FAKE_CONDA_INSTALLATION.iter().for_each(|(path, text)| machine.write(&path.replace("/opt/", "/home/user/"), text));
-    let report = machine.set_up(&[]);
-    assert_reported(&report, "conda", ReportLineKind::Note, "not covered");
-    assert!(
-        report.line_texts("conda", ReportLineKind::Cached).is_empty()
-            && machine.path_exists("/usr/local/lib/imirror/conda/imirror_conda.py")
-    );
-    assert!(!machine.path_exists("/home/user/conda/lib/python3.12/site-packages/imirror.pth"));
+fn conda_and_pixi_stay_set_up_if_only_users_have_them_installed() {
+    let machine = TestMachine::with_files(&[&FAKE_CONDA_INSTALLATION[..], &[FAKE_PIXI_BINARY]].concat());
+    machine.set_up(&["conda", "pixi"]);
+    let settings = || ["/etc/conda/condarc.d/imirror.yml", "/etc/pixi/config.toml"].map(|path| machine.read(path));
+    let before = settings();
+    fs::remove_dir_all(machine.path("/opt")).and_then(|()| fs::remove_file(machine.path(FAKE_PIXI_BINARY.0))).unwrap();
+    machine.set_up(&[]);
+    assert_eq!(settings(), before);
+    assert!(machine.path_exists("/usr/local/lib/imirror/conda/imirror_conda.py"));
 }
 
 #[test]
 fn huggingface_is_set_up_only_on_request_and_gets_its_own_port() {
     let machine = TestMachine::with_files(&[("/usr/local/bin/hf", "")]);
-    assert_reported(&machine.set_up(&[]), "huggingface", ReportLineKind::Note, "has no fallback");
+    assert_reported(&machine.set_up(&[]), "huggingface", ReportLineKind::Found, "yes");
     assert!(!machine.path_exists(PROXY_SOCKET_UNIT_PATH));
     machine.assert_setup_and_undo_round_trip(&["huggingface"], |_| {
         assert!(

@@ -1,9 +1,11 @@
 //! Runs whole setups against a temporary directory, with simulated programs and a simulated proxy.
 
+mod choices;
 mod failures;
 mod images;
 mod languages;
 mod migration;
+mod ownership;
 mod python;
 mod remotes;
 
@@ -33,11 +35,18 @@ const EMPTY_REGISTRIES_CONF: (&str, &str) = ("/etc/containers/registries.conf", 
 const FAKE_CONTAINERD_BINARY: (&str, &str) = ("/usr/bin/containerd", "");
 const FAKE_DOCKERD_BINARY: (&str, &str) = ("/usr/bin/dockerd", "");
 
+/// The tools that `--family containers --family flatpak` selects.
+const CONTAINERS_AND_FLATPAK: &[&str] = &["podman", "containerd", "docker", "flatpak"];
+
+const CONTAINERD_DROP_IN_PATH: &str = "/etc/containerd/conf.d/00-imirror.toml";
 const PODMAN_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
 const CONTAINERD_CONFIG_PATH: &str = "/etc/containerd/config.toml";
 const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 const FLATPAK_CONFIG: &str = "/var/lib/flatpak/repo/config";
 const PROXY_SOCKET_UNIT_PATH: &str = "/etc/systemd/system/imirror-proxy.socket";
+
+/// The response body that the simulated network sends with an error status.
+const FAILURE_BODY: &str = "failure";
 
 /// A simulated machine whose root file system is a temporary directory. After each run, it also updates the list of
 /// installed files and deletes the rollback journal, as the setup script would.
@@ -70,7 +79,7 @@ impl TestMachine {
     }
 
     fn machine(&self) -> Machine<'_> {
-        Machine { root: self.root.path().to_owned(), host: self, is_running_system: true }
+        Machine { is_running_system: true, ..Machine::new(Some(self.root.path().to_owned()), self) }
     }
 
     fn path(&self, path: &str) -> PathBuf {
@@ -183,6 +192,7 @@ impl Host for TestMachine {
         self.fail_if_failure_is_injected(&line)?;
         Ok(match command {
             ["systemctl", "show", "--property=Version"] => "Version=252\n".to_owned(),
+            [.., "config", "dump"] if self.path_exists(CONTAINERD_DROP_IN_PATH) => self.read(CONTAINERD_DROP_IN_PATH),
             [_, "--config", path, "config", "dump"] => self.machine().read_lossy(path)?,
             _ => String::new(),
         })
@@ -196,7 +206,8 @@ impl Host for TestMachine {
             None if url.ends_with("/-/health") && !is_foreign_server => "imirror local proxy 1\n",
             None => "",
         };
-        Ok(HttpResponse { status: 200, error: None, body: body.to_owned() })
+        let status = if body == FAILURE_BODY { 502 } else { 200 };
+        Ok(HttpResponse { status, error: None, body: body.to_owned() })
     }
 
     fn is_listening(&self, _address: &str) -> bool {
@@ -216,8 +227,9 @@ fn assert_reported(report: &SetupReport, tool: &str, kind: ReportLineKind, expec
 }
 
 #[test]
-fn setup_script_has_a_line_for_every_tool() {
+fn setup_script_lists_every_tool_and_only_those_without_drawbacks_as_default() {
     let lines = crate::scripts::setup_script().lines().filter_map(|line| line.strip_prefix("add_tool "));
-    let names: Vec<&str> = lines.filter_map(|line| line.split(' ').next()).collect();
-    assert_eq!(names, SUPPORTED_TOOLS.iter().map(|tool| tool.name()).collect::<Vec<_>>());
+    let listed: Vec<_> = lines.filter_map(|line| Some((line.split(' ').next()?, line.contains(" default ")))).collect();
+    let supported = SUPPORTED_TOOLS.iter().map(|tool| (tool.name(), tool.opt_in_drawback().is_none()));
+    assert_eq!(listed, supported.collect::<Vec<_>>());
 }

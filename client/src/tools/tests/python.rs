@@ -6,7 +6,7 @@ const GENERATED_PIP_CONF_PATH: &str = "/usr/local/lib/imirror/settings/pip.conf"
 #[test]
 fn pip_is_set_up_only_on_request_and_stays_set_up_in_later_runs() {
     let machine = TestMachine::with_files(&[FAKE_PIP_BINARY, PIP_INDEX_SOURCE_FILE]);
-    assert_reported(&machine.set_up(&[]), "pip", ReportLineKind::Note, "--family pip`. pip has no fallback");
+    assert_reported(&machine.set_up(&[]), "pip", ReportLineKind::Found, "yes");
     assert!(!machine.path_exists(PIP_CONFIG_LINK) && !machine.path_exists(PROXY_SOCKET_UNIT_PATH));
     assert_reported(&machine.set_up(&["pip"]), "pip", ReportLineKind::Note, "--no-emit-index-url");
     assert_reported(&machine.set_up(&[]), "pip", ReportLineKind::Cached, "packages of index.example.org");
@@ -67,7 +67,7 @@ fn pip_stops_using_the_cache_if_a_proxy_is_configured_later() {
 fn uv_variables_apply_only_while_the_local_proxy_runs() {
     let machine = TestMachine::with_files(&[PIP_INDEX_SOURCE_FILE]);
     assert_eq!(
-        machine.set_up(&[]).line_texts("uv", ReportLineKind::Note),
+        machine.set_up(&[]).line_texts("uv", ReportLineKind::Found),
         [""; 0],
         "uv is not installed for all users"
     );

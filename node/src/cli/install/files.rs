@@ -75,7 +75,18 @@ pub(super) fn stage_node_package(root: &Path, command: &Command) -> io::Result<(
 
 /// Writes the binary, the setup script and the configuration file of the `imirror-client` package under `root`.
 pub(super) fn stage_client_package(root: &Path) -> io::Result<()> {
-    write_file_atomically(&root.join("usr/lib/imirror-client/imirror"), &fs::read("/proc/self/exe")?)?;
+    // SELinux denies network access to a service whose binary is under `lib`, where earlier packages had it.
+    write_file_atomically(&root.join("usr/libexec/imirror-client/imirror"), &fs::read("/proc/self/exe")?)?;
+    for (link, target) in [
+        ("usr/lib/imirror-client/imirror", "../../libexec/imirror-client/imirror"),
+        ("usr/bin/imirror-exec", "../libexec/imirror-client/imirror"),
+    ] {
+        let link = root.join(link);
+        link.parent().map_or(Ok(()), fs::create_dir_all)?;
+        // Replace the link of an earlier run. If that fails, creating the link reports the error.
+        let _ = fs::remove_file(&link);
+        std::os::unix::fs::symlink(target, link)?;
+    }
     write_file_atomically(
         &root.join("usr/sbin/imirror-setup"),
         setup::script_with_variable("IMIRROR_PACKAGED", "yes").as_bytes(),

@@ -6,6 +6,14 @@ imirror_client_site: []
 # first setup.
 imirror_client_site_key: ""
 
+# The package managers, tools and groups to set up, such as [default, containers]. The groups are `default` (the package
+# managers, Flatpak and OSTree), `containers` (podman, containerd and Docker) and `all`. An empty list means `default`
+# and the tools that are already set up.
+imirror_client_families: []
+
+# Hosts, URLs and names of repositories that always bypass the cache. [none] clears the list.
+imirror_client_exclude: []
+
 # The imirror-client package: its name in one of your repositories, or the path or URL of a .deb or .rpm file. If this
 # is empty, the role downloads the setup script from the first node that responds.
 imirror_client_package: ""

@@ -56,6 +56,8 @@
         imirror_client_command: >-
           {{ ['sh', imirror_client_directory.path ~ '/setup.sh']
              + imirror_client_site | map('regex_replace', '^', '--site=') | list
+             + imirror_client_families | map('regex_replace', '^', '--family=') | list
+             + imirror_client_exclude | map('regex_replace', '^', '--exclude=') | list
              + (['--site-key=' ~ imirror_client_site_key] if imirror_client_site_key else []) }}
   always:
     - name: Remove the temporary directory

@@ -1,0 +1,62 @@
+//! Tests that neither another user nor a power cut can leave a setup that cannot be repaired or undone.
+
+use super::binary::{FakeNodeServingBinary, apt_machine};
+use super::*;
+
+#[test]
+fn lock_on_a_directory_does_not_block_the_setup_and_users_cannot_open_its_lock() {
+    let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("run/x", b"")]);
+    let locks = ["etc", "run"].map(|directory| fs::File::open(machine.path(directory)).unwrap());
+    locks.iter().for_each(|lock| lock.lock().unwrap());
+    let report_mode =
+        format!("#!/bin/sh\nstat -c 'mode %a' {}/.*.lock >&2; exec /bin/sort \"$@\"\n", machine.path("run").display());
+    machine.install_fake_program("sort", &report_mode);
+    let before = machine.snapshot_files();
+    let (code, output) = machine.run_with_fake_programs(&format!("--node {}", start_fake_node()));
+    assert!(code == 0 && output.contains("mode 600\n"), "{output}");
+    assert!(machine.run_setup("--undo").0 == 0 && machine.snapshot_files() == before);
+}
+
+#[test]
+fn every_file_is_flushed_before_its_rename_and_its_directory_afterwards() {
+    let (machine, log) = (apt_machine(), tempfile::NamedTempFile::new().unwrap());
+    for program in ["sync", "mv"] {
+        let logger =
+            format!("#!/bin/sh\necho {program} \"$@\" >>{}; exec /bin/{program} \"$@\"\n", log.path().display());
+        machine.install_fake_program(program, &logger);
+    }
+    assert_eq!(machine.run_with_fake_programs(&format!("--node {}", start_fake_node())).0, 0);
+    let log = fs::read_to_string(log.path()).unwrap();
+    let calls: Vec<Vec<&str>> = log.lines().map(|line| line.split(' ').collect()).collect();
+    let flushes = |calls: &[Vec<&str>], path: &str| calls.iter().any(|call| call[0] == "sync" && call.contains(&path));
+    let renames: Vec<_> = calls.iter().enumerate().filter(|(_, call)| call[..2] == ["mv", "-f"]).collect();
+    assert!(renames.len() > 5, "{log}");
+    for (index, call) in renames {
+        let directory = call[3].rsplit_once('/').unwrap().0;
+        assert!(flushes(&calls[..index], call[2]) && flushes(&calls[index..], directory), "{call:?}");
+    }
+}
+
+#[test]
+fn setup_whose_files_a_power_cut_has_emptied_can_be_repaired_or_undone() {
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    let machine = Machine::with_files(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
+    let contents = || {
+        let mut files = machine.snapshot_files();
+        files.retain(|path, _| (path.is_symlink() || !path.is_dir()) && !path.ends_with("imirror/files"));
+        files
+    };
+    let cut_power = |keep: &BTreeMap<PathBuf, _>| {
+        let new_files = machine.snapshot_files().into_keys().filter(|path| !keep.contains_key(path) && path.is_file());
+        new_files.for_each(|path| fs::write(path, "").unwrap());
+    };
+    let before = contents();
+    assert_eq!(node.run_setup_script(&machine, "").0, 0);
+    let after = contents();
+    for (flags, expected) in [("", &after), ("--undo", &before)] {
+        cut_power(&before);
+        let (code, output) = node.run_setup_script(&machine, flags);
+        assert!(code == 0 && contents() == *expected, "{flags}: {output}");
+    }
+    assert!(!machine.path("usr/local/lib/imirror").exists());
+}
