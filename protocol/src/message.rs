@@ -309,6 +309,17 @@ pub struct ZoneReport {
     pub upstream_rate: Option<u64>,
     /// The sender's software version.
     pub version: SanitisedText,
+    /// How far the sender is from the other zones. `None` if the sender reaches no other zone or runs an older version.
+    pub reach: OptionalTrailingField<Option<ZoneReach>>,
+}
+
+/// How far a node is from the other zones, which shows whether its zone is the hub of the site's network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ZoneReach {
+    /// The number of other zones to which the node is connected.
+    pub zones: u32,
+    /// The round-trip time to the farthest of those zones, in microseconds.
+    pub farthest_micros: u32,
 }
 
 /// A measurement of the link to another node.

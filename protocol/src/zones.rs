@@ -14,6 +14,7 @@ use core::time::Duration;
 use crate::identity::NodeId;
 use crate::message::{LinkMeasurement, ZoneReport};
 use crate::time::Instant;
+use crate::wire::OptionalTrailingField;
 
 mod probes;
 mod rates;
@@ -26,7 +27,7 @@ pub use route::{DownloadRoute, LeaseRequestDetails};
 
 use probes::{LinkSpeedTests, Subnet};
 use rates::{PeakTransferRate, RateMeter};
-use view::{Zone, ZoneTopology};
+use view::{Zone, ZoneTopology, rounded_micros};
 use weight::ServingRateEstimator;
 
 /// A peer in another subnet is in another zone if its minimum round-trip time is at least this long.
@@ -167,11 +168,14 @@ impl Zones {
         self.peers.remove(&node);
     }
 
-    /// Records the round-trip times to a peer. Returns whether the peer has moved into or out of this node's zone.
+    /// Records the round-trip times to a peer. Returns whether the peer has moved into or out of this node's zone, or
+    /// the distance to the peer's zone may have changed.
     pub(crate) fn record_round_trips(&mut self, now: Instant, node: NodeId, path: PeerPathStats) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
-        peer.path = Some(path);
+        let distance = |path: PeerPathStats| rounded_micros(path.least_round_trip);
+        let has_distance_changed = peer.path.replace(path).map(distance) != Some(distance(path));
         peer.update_zone_membership(now, self.configured.as_deref(), &self.probes)
+            || (peer.is_far && has_distance_changed)
     }
 
     pub(crate) fn record_zone_report(&mut self, now: Instant, node: NodeId, report: ZoneReport) {
@@ -258,6 +262,7 @@ impl Zones {
             interface_speed: self.capacity.interface_speed,
             upstream_rate: self.upstream.get(now),
             version: version.into(),
+            reach: OptionalTrailingField(self.view.own_reach()),
         }
     }
 

@@ -142,6 +142,72 @@ fn branch_that_never_requests_a_file_first_still_measures_its_uplink() {
     assert_eq!([1, 2, 3].map(|object| upstream_and_link_transfer_counts(&world, object).1), [1.0, 0.0, 0.0]);
 }
 
+/// Returns a site of three buildings with two nodes each. Nodes 0 and 1 are in the main building, whose uplink has
+/// `uplink_mbits`. Nodes 2 and 3 are behind the link `east`, and nodes 4 and 5 are behind the link `west`.
+fn site_with_two_annexes(uplink_mbits: u64, east: ZoneLink, west: ZoneLink, seed: u64) -> World {
+    let mut world = World::new(NetworkModel { uplink: uplink_mbits * 125_000, ..NetworkModel::default() }, 6, seed);
+    world.add_zone(east, [2, 3]);
+    world.add_zone(west, [4, 5]);
+    start_site(world)
+}
+
+fn annex_link(mbits: u64, latency: u64) -> ZoneLink {
+    ZoneLink { rate: mbits * 125_000, latency, ..ZoneLink::SLOW_LINK }
+}
+
+/// Returns how many times an object has crossed the uplink, the east link and the west link.
+fn transfer_counts_with_two_annexes(world: &World, object: u64) -> [f64; 3] {
+    let (upstream, east) = upstream_and_link_transfer_counts(world, object);
+    [upstream, east, world.data.link_bytes.get(&(key(object), 2)).copied().unwrap_or(0) as f64 / OBJECT_BYTES as f64]
+}
+
+#[test]
+fn object_crosses_the_link_of_each_annex_once_although_the_main_building_has_no_clients() {
+    let layouts = [(50, 2, 2), (50, 1, 8), (50, 8, 1), (25, 2, 2)];
+    for (seed, (uplink, east_millis, west_millis)) in (0..).zip(layouts.repeat(3)) {
+        let (east, west) = (annex_link(12, east_millis * MILLISECOND), annex_link(20, west_millis * MILLISECOND));
+        let mut world = site_with_two_annexes(uplink, east, west, seed);
+        (1..=5).for_each(|object| request_and_wait(&mut world, object, &[2, 3, 4, 5]));
+        for (object, order) in [(6, [2, 4]), (7, [5, 3])] {
+            order.into_iter().for_each(|node| request_and_wait(&mut world, object, &[node]));
+        }
+        // Each node of an annex may download one of the objects 2 and 3 from upstream, to measure its uplink.
+        for object in [1, 4, 5, 6, 7] {
+            assert_eq!(transfer_counts_with_two_annexes(&world, object), [1.0; 3], "object {object}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn annex_does_not_download_through_a_faster_annex_that_is_equally_near() {
+    for seed in 0..5 {
+        let mut world = site_with_two_annexes(50, annex_link(12, 0), annex_link(20, 0), seed);
+        for (object, node) in [(1, 0), (2, 4), (3, 2)] {
+            request_and_wait(&mut world, object, &[node]);
+        }
+        request_and_wait(&mut world, 4, &[2, 3, 4, 5]);
+        assert_eq!(transfer_counts_with_two_annexes(&world, 4), [1.0; 3], "seed {seed}");
+    }
+}
+
+#[test]
+fn branch_with_a_fast_uplink_stops_downloading_through_a_nearby_hub() {
+    let branch = ZoneLink { latency: 5 * MILLISECOND, ..ZoneLink::VPN };
+    let mut world = site_with_two_annexes(50, branch, ZoneLink::SLOW_LINK, 1);
+    (1..=3).for_each(|object| request_and_wait(&mut world, object, &[2]));
+    assert_eq!([1, 2, 3].map(|object| upstream_and_link_transfer_counts(&world, object).1), [1.0, 0.0, 0.0]);
+}
+
+#[test]
+fn zone_with_the_uplink_stops_downloading_through_a_hub_that_has_none() {
+    // The hub's uplink is as slow as its link to the east, as if the hub's internet traffic crossed that link.
+    let east = ZoneLink { uplink: Some(6_250_000), ..annex_link(16, 2 * MILLISECOND) };
+    let mut world = site_with_two_annexes(16, east, ZoneLink::SLOW_LINK, 1);
+    request_and_wait(&mut world, 1, &[2]);
+    let uses_hub = |node| state_machine_of(&world, node).node_network_info(world.nodes[0].id).is_parent;
+    assert_eq!([2, 3].map(uses_hub), [false, false]);
+}
+
 #[test]
 fn remote_zone_finishes_download_when_its_parent_zone_crashes() {
     let mut world = site_with_measured_links(ZoneLink::SLOW_LINK, 1);

@@ -213,7 +213,7 @@ impl Fetcher {
                 format!("read from {}, which was already downloading the file", self.describe_peer(peer))
             }
             DownloadRoute::Parent(peer) => {
-                format!("fetched through {}, because that zone has the faster uplink", self.describe_peer(peer))
+                format!("fetched through {}, because that zone has better internet access", self.describe_peer(peer))
             }
             DownloadRoute::FasterUpstream { upstream_rate, link_rate } => format!(
                 "fetched from upstream at up to {} Mbit/s, because the link to the zone that had the file carries only {} Mbit/s",
@@ -221,7 +221,7 @@ impl Fetcher {
                 megabits(link_rate)
             ),
             DownloadRoute::MeasureUpstream => {
-                "fetched from upstream although another zone had the file, to measure this zone's uplink".into()
+                "fetched from upstream instead of through another zone, to measure this zone's uplink".into()
             }
         };
         self.log_source_reason(fetch, format_args!("{reason}"));

@@ -114,6 +114,7 @@ fn example_messages() -> Vec<Message> {
             interface_speed: Some(1000),
             upstream_rate: None,
             version: "1.2".into(),
+            reach: OptionalTrailingField(Some(ZoneReach { zones: 2, farthest_micros: 300 })),
         }),
         Message::Measured(EXAMPLE_NODE, LinkMeasurement::Rate(300)),
         Message::ZoneLeaseRequest(KEY, Some(EXAMPLE_NODE)),
@@ -166,6 +167,7 @@ fn messages_without_appended_fields_are_decoded() {
                 }))))
             }
             Message::Heads(_) => Some(Message::Heads(VecWithAppendedFields::truncated([without_extension]))),
+            Message::Zone(report) => Some(Message::Zone(ZoneReport { reach: OptionalTrailingField(None), ..report })),
             _ => None,
         })
         .collect();

@@ -54,8 +54,8 @@ pub enum DownloadRoute {
         /// The measured download rate from the zone that has the content, in bytes per second.
         link_rate: u64,
     },
-    /// Download from upstream although another zone has the content, in order to measure the still unknown rate from
-    /// upstream.
+    /// Download from upstream although another zone has the content or could download it, in order to measure the still
+    /// unknown rate from upstream.
     MeasureUpstream,
 }
 
@@ -94,14 +94,15 @@ impl Zones {
         let parent = parent.and_then(|zone| {
             coordinator_for_key(key, zone.members_with_zone_support().filter(|peer| Some(*peer) != broken))
         });
+        let source = parent.or(holder.map(|(peer, _)| peer));
+        if source.is_some_and(|peer| self.try_start_upstream_rate_test(now, peer, details)) {
+            return Some(DownloadRoute::MeasureUpstream);
+        }
         match (holder, parent) {
             (Some((peer, key)), _) if self.is_in_parent_zone(peer) => Some(DownloadRoute::FarHolder { peer, key }),
             // Prefer the parent zone, through which this zone downloads, to a third zone that has the content. Reading
             // from the third zone would send the content over that zone's link a second time.
             (_, Some(parent)) => Some(DownloadRoute::Parent(parent)),
-            (Some((peer, _)), None) if self.try_start_upstream_rate_test(now, peer, details) => {
-                Some(DownloadRoute::MeasureUpstream)
-            }
             (Some((peer, key)), None) => {
                 Some(self.upstream_route_if_faster(peer).unwrap_or(DownloadRoute::FarHolder { peer, key }))
             }
@@ -128,10 +129,10 @@ impl Zones {
     }
 
     /// Returns whether this download should go to upstream in order to measure the rate from there. If another zone
-    /// always gets each file first, this zone would otherwise never find out that its own uplink is faster than the
-    /// link to `holder`.
-    fn try_start_upstream_rate_test(&mut self, now: Instant, holder: NodeId, details: LeaseRequestDetails) -> bool {
-        let is_needed = self.view.own.upstream_rate.is_none() && self.transfer_rate_from_zone_of(holder).is_some();
+    /// supplies each file, this zone would otherwise never find out that its own uplink is faster than the link to
+    /// `source`.
+    fn try_start_upstream_rate_test(&mut self, now: Instant, source: NodeId, details: LeaseRequestDetails) -> bool {
+        let is_needed = self.view.own.upstream_rate.is_none() && self.transfer_rate_from_zone_of(source).is_some();
         let is_large = details.size.is_some_and(|size| size >= RATE_SAMPLE_BYTES_MIN + RATE_SAMPLE_BYTES_MIN / 4);
         let should_start = is_needed && is_large && now >= self.measure_at;
         if should_start {

@@ -3,15 +3,27 @@
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 use core::time::Duration;
 
 use super::{PeerZoneState, Zones};
 use crate::identity::NodeId;
+use crate::message::ZoneReach;
 use crate::time::Instant;
 
 /// This node shares revalidation results with other zones only if their round-trip time is at most this long. Querying
 /// a more distant zone would delay every metadata request.
 const SHARED_REVALIDATION_RTT_MAX: Duration = Duration::from_millis(25);
+/// A zone can be the site's hub only if its round-trip time is at most this long. A more distant zone is probably behind
+/// a VPN, so this zone's internet traffic does not pass through it.
+const HUB_RTT_MAX: Duration = Duration::from_millis(25);
+/// Round-trip times between zones are compared in steps of this many microseconds. Smaller differences are noise.
+const ROUND_TRIP_STEP_MICROS: u32 = 500;
+
+/// Converts a round-trip time to microseconds, rounded down to a multiple of `ROUND_TRIP_STEP_MICROS`.
+pub(super) fn rounded_micros(round_trip: Duration) -> u32 {
+    u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX) / ROUND_TRIP_STEP_MICROS * ROUND_TRIP_STEP_MICROS
+}
 
 /// The site's zones as this node sees them. Only live, connected nodes that are not draining are included.
 #[derive(Clone, Debug, Default)]
@@ -42,6 +54,8 @@ pub(super) struct Zone {
     /// The highest measured transfer rate from this zone to the zone of the local node.
     pub(super) link_rate: Option<u64>,
     pub(super) round_trip: Option<Duration>,
+    /// How far this zone is from the other zones, according to its best-connected node.
+    reach: Option<ZoneReach>,
     pub(super) has_parent: bool,
     pub(super) weight_max: u32,
 }
@@ -53,6 +67,8 @@ impl Zone {
         self.round_trip = self.round_trip.into_iter().chain(peer.path.map(|path| path.least_round_trip)).min();
         if let Some(report) = &peer.report {
             self.upstream_rate = self.upstream_rate.max(report.upstream_rate);
+            self.reach =
+                self.reach.into_iter().chain(report.reach.0).min_by_key(|it| (Reverse(it.zones), it.farthest_micros));
             self.has_parent |= report.has_parent;
             self.weight_max = self.weight_max.max(report.weight);
         }
@@ -71,14 +87,30 @@ impl Zone {
         upstream_rate.zip(self.link_rate).is_none_or(|(upstream, link)| upstream / 3 <= link)
     }
 
-    /// Returns whether another zone, whose own rate from upstream is `upstream_rate`, should download through this
-    /// zone. Two conditions must hold: this zone has a clearly faster uplink, and the link to this zone is at least
-    /// about as fast as the other zone's direct downloads. Those direct downloads then probably cross the same link
-    /// anyway. A parent zone always has a higher rate than its child, so parent zones cannot form a loop.
-    fn can_download_for_other_zone(&self, upstream_rate: u64) -> bool {
-        self.upstream_rate.is_some_and(|theirs| theirs / 3 >= upstream_rate / 2 && theirs > upstream_rate)
-            && self.link_rate.is_none_or(|link| upstream_rate / 2 <= link)
+    /// Returns whether this zone is a hub for the local node, whose distance from the other zones is `own_reach`. A hub
+    /// lies between the local node and a third zone, so its farthest zone is nearer than the local node's.
+    fn is_hub_for(&self, own_reach: Option<ZoneReach>) -> bool {
+        let Some((own, hub)) = own_reach.zip(self.reach) else { return false };
+        // A zone that cannot reach all the other zones only appears to be near them.
+        let has_common_third_zone = own.zones >= 2 && hub.zones >= own.zones;
+        has_common_third_zone
+            && self.round_trip.is_some_and(|round_trip| round_trip <= HUB_RTT_MAX)
+            && own.farthest_micros.saturating_sub(hub.farthest_micros) >= 2 * ROUND_TRIP_STEP_MICROS
     }
+
+    /// Returns whether the measured rates suggest that this zone's internet traffic runs through the local zone, whose
+    /// rate from upstream is `own_rate`. That happens in a chain of buildings that has its uplink at one end.
+    fn may_depend_on_local_uplink(&self, own_rate: Option<u64>) -> bool {
+        match own_rate {
+            Some(_) => is_clearly_faster(own_rate, self.upstream_rate) == Some(true),
+            None => is_clearly_faster(self.upstream_rate, self.link_rate) == Some(false),
+        }
+    }
+}
+
+/// Returns whether `rate` is at least 1.5 times `other`, or `None` if either rate is unknown.
+fn is_clearly_faster(rate: Option<u64>, other: Option<u64>) -> Option<bool> {
+    rate.zip(other).map(|(rate, other)| rate / 3 >= other / 2 && rate > other)
 }
 
 impl ZoneTopology {
@@ -92,6 +124,35 @@ impl ZoneTopology {
 
     pub(crate) const fn downloads_through_other_zone(&self) -> bool {
         self.parent.is_some()
+    }
+
+    /// Returns how far this node is from the other zones, or `None` if there are none.
+    pub(super) fn own_reach(&self) -> Option<ZoneReach> {
+        let farthest = self.far.values().filter_map(|zone| zone.round_trip).max()?;
+        let zones = u32::try_from(self.far.len()).unwrap_or(u32::MAX);
+        Some(ZoneReach { zones, farthest_micros: rounded_micros(farthest) })
+    }
+
+    /// Returns the name of the zone through which this zone should download: the nearest zone that has a clearly faster
+    /// uplink or is a hub.
+    ///
+    /// A hub needs no measured rate, because it would never measure one if only its annexes had clients. The annexes
+    /// would then read from each other, and each file would cross an annex's link once inwards and once outwards.
+    ///
+    /// Parent zones cannot form a loop: a hub is chosen only if it has no parent, and any other parent has a higher rate
+    /// than its child.
+    fn choose_parent_zone(&self) -> Option<String> {
+        let (own_reach, own_rate) = (self.own_reach(), self.own.upstream_rate);
+        let is_suitable = |zone: &Zone| {
+            let is_hub = zone.is_hub_for(own_reach) && !zone.has_parent && !zone.may_depend_on_local_uplink(own_rate);
+            let has_faster_uplink = is_clearly_faster(zone.upstream_rate, own_rate) == Some(true);
+            // If the link is much slower than this zone's direct downloads, those downloads do not cross the link.
+            let is_link_fast_enough = own_rate.zip(zone.link_rate).is_none_or(|(own, link)| own / 2 <= link);
+            (is_hub || has_faster_uplink) && is_link_fast_enough
+        };
+        let rank = |zone: &Zone| (zone.round_trip.map(|time| time.as_millis()), Reverse(zone.upstream_rate));
+        let suitable = self.far.iter().filter(|(_, zone)| is_suitable(zone));
+        suitable.min_by_key(|(_, zone)| rank(zone)).map(|(name, _)| name.clone())
     }
 
     /// Returns whether a download from upstream needs the site-wide download lease in addition to this zone's lease.
@@ -132,11 +193,7 @@ impl Zones {
         view.coordinators = view.own.members_with_zone_support().collect();
         view.has_legacy_neighbour = view.coordinators.len() < view.own.members.len();
         let upstream_rate = view.own.upstream_rate;
-        let parents = view
-            .far
-            .iter()
-            .filter(|(_, zone)| upstream_rate.is_some_and(|rate| zone.can_download_for_other_zone(rate)));
-        view.parent = parents.min_by_key(|(_, zone)| zone.round_trip).map(|(name, _)| name.clone());
+        view.parent = view.choose_parent_zone();
         let is_close = |zone: &&Zone| {
             zone.is_preferable_to_upstream(upstream_rate) && zone.round_trip <= Some(SHARED_REVALIDATION_RTT_MAX)
         };
