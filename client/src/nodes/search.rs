@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::bail;
-use imirror_common::node_list::NodeListRequest;
+use imirror_common::node_list::{ListedNode, NodeListRequest};
 use imirror_common::site_key::SiteKey;
 
 use super::decision::{NodeListResponse, NodeSearchSnapshot, NodeSearchStep, UsableNode};
@@ -175,10 +175,8 @@ fn decide_and_explain_route(
                 true => "which runs on this machine",
                 false => "one of the nearest nodes; clients are distributed among them by node weight",
             };
-            (
-                DownloadRoute::Node(address.to_string()),
-                format!("Using {} at {address}, {selection_reason}.", node.name.escape_debug()),
-            )
+            let name = display_name(snapshot, node);
+            (DownloadRoute::Node(address.to_string()), format!("Using {name} at {address}, {selection_reason}."))
         }
     };
     let key = snapshot.current_site_key();
@@ -186,7 +184,7 @@ fn decide_and_explain_route(
         NodeListResponse::List(verified) if Some(verified.list.key) != key => "belongs to another site".to_owned(),
         NodeListResponse::List(verified) => match verified.list.signing_node() {
             Some(node) => {
-                format!("{}, zone {}, weight {}", node.name.escape_debug(), node.zone.escape_debug(), node.weight)
+                format!("{}, zone {}, weight {}", display_name(snapshot, node), node.zone.escape_debug(), node.weight)
             }
             None => "is draining, and accepts no new clients".to_owned(),
         },
@@ -194,6 +192,14 @@ fn decide_and_explain_route(
     };
     let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(describe));
     NodeChoice { route, explanation: [reason].into_iter().chain(details).collect() }
+}
+
+/// Returns the name of `node` for the user. A node of an earlier version lists itself with its ID in place of its name,
+/// but the other nodes list it by name.
+fn display_name(snapshot: &NodeSearchSnapshot<'_>, node: &ListedNode) -> String {
+    let mut entries = snapshot.node_lists_of_own_site().flat_map(|(_, list)| &list.nodes);
+    let named = entries.find(|entry| entry.id == node.id && entry.name != entry.id);
+    named.map_or_else(|| "an unnamed node".to_owned(), |entry| entry.name.escape_debug().to_string())
 }
 
 /// Measures whether the upstream `server` is much nearer than a node at `distance`. The server is not contacted if the

@@ -326,6 +326,20 @@ fn old_node_that_cannot_sign_is_used_while_another_node_lists_it() {
 }
 
 #[test]
+fn explanation_names_the_node_and_never_shows_its_id() {
+    let explanation = |nodes: u8, behaviour| {
+        let (mut simulation, mut client) = (site_on_lan(nodes), SimulatedClient::with_ip("10.0.1.1"));
+        simulation.servers[0].behaviour = behaviour;
+        client.search_for_node(&simulation);
+        client.search_for_node(&simulation).choice.explanation.remove(0)
+    };
+    let expected = |name: &str| format!("Using {name} at 10.0.1.1:3142, which runs on this machine.");
+    assert_eq!(explanation(1, ServerBehaviour::Works), expected("node-10.0.1.1"));
+    assert_eq!(explanation(2, ServerBehaviour::ListsOwnIdAsName), expected("node-10.0.1.1"));
+    assert_eq!(explanation(1, ServerBehaviour::ListsOwnIdAsName), expected("an unnamed node"));
+}
+
+#[test]
 fn excluded_and_draining_nodes_are_not_chosen() {
     let mut clients = clients_in_one_subnet(4);
     clients.iter_mut().for_each(|client| client.query.except = vec!["10.0.1.1:3142".into()]);

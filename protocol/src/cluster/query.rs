@@ -187,9 +187,10 @@ impl Cluster {
         self.membership.live_members().keys().copied().filter(|peer| self.peers.has_sent_hello(*peer))
     }
 
-    /// Returns a node's display name, if it has sent one.
+    /// Returns the display name of this node, or of a peer that has sent one.
     pub fn name_of(&self, node: NodeId) -> Option<&str> {
-        self.profiles.get(&node).map(|profile| &*profile.name).filter(|name| !name.is_empty())
+        let name = if node == self.own { &*self.config.name } else { &*self.profiles.get(&node)?.name };
+        Some(name).filter(|name| !name.is_empty())
     }
 
     /// Returns the nodes to offer to a client, least loaded first, each with the address at which it serves clients.

@@ -33,6 +33,8 @@ pub(super) enum ServerBehaviour {
     Hangs,
     /// Responds with this status and an empty body.
     Status(u16),
+    /// Works, but lists itself with its ID in place of its name, as an earlier version does.
+    ListsOwnIdAsName,
     Forges,
     Replays,
     Truncates,
@@ -100,7 +102,9 @@ impl SimulatedNetwork {
         let members = self.servers.iter().filter(|other| other.key == server.key && !other.is_draining);
         let entry = |SimulatedServer { address, zone, weight, behaviour, .. }: &SimulatedServer| {
             let (id, signs) = (address.to_string(), *behaviour != ServerBehaviour::Status(404));
-            ListedNode { name: id.clone(), id, address: *address, zone: zone.clone(), weight: *weight, signs }
+            let is_unnamed = server.behaviour == ServerBehaviour::ListsOwnIdAsName && *address == server.address;
+            let name = if is_unnamed { id.clone() } else { format!("node-{}", address.ip()) };
+            ListedNode { name, id, address: *address, zone: zone.clone(), weight: *weight, signs }
         };
         let list = NodeList {
             nonce: if server.behaviour == ServerBehaviour::Replays { "earlier".into() } else { request.nonce },
