@@ -3,6 +3,7 @@
 //! 1. A node is usable if it has returned a freshly signed list of the site's nodes, and such a list has its address.
 //! 2. The nearest usable node determines the zone (group of nearby nodes). A near node in the client's subnet wins.
 //! 3. The client orders that zone's nodes by their share of clients (weight), and takes the first usable, near node.
+//! 4. If no node is usable, the client accepts a node's former address as a port that is forwarded to the node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -57,6 +58,9 @@ pub(super) struct UsableNode<'a> {
     /// The signed list of the site's nodes in which `node` was found. `node` has sent this list itself, unless it runs
     /// a version that is too old to sign lists.
     pub(super) list: &'a NodeList,
+    /// Whether `address` is a node's former address, which now forwards to a node that has no reachable address of its
+    /// own.
+    pub(super) is_forwarded: bool,
 }
 
 /// Everything that is known at one moment of the search for a node, from which the next step is decided.
@@ -101,6 +105,18 @@ impl<'a> NodeSearchSnapshot<'a> {
     /// Returns the nodes that the client can choose: those that have responded, belong to this machine's site, and are
     /// not excluded by the caller.
     pub(super) fn usable_nodes(&self) -> Vec<UsableNode<'a>> {
+        let mut nodes = self.nodes_at_confirmed_addresses();
+        // A forwarded port that an earlier search has accepted is usable at once, so that the client does not wait for
+        // the node's unreachable address at every run.
+        let accepted = self.history.last_node.filter(|_| self.history.is_last_node_forwarded);
+        let forwarded = self.nodes_at_former_addresses().find(|it| Some(it.address) == accepted);
+        nodes.extend(forwarded.filter(|forwarded| nodes.iter().all(|it| it.node.id != forwarded.node.id)));
+        nodes
+    }
+
+    /// Returns the nodes that have responded at an address that is in a signed list, or that the administrator has
+    /// configured as a forwarded port.
+    fn nodes_at_confirmed_addresses(&self) -> Vec<UsableNode<'a>> {
         let lists: Vec<_> = self.node_lists_of_own_site().collect();
         let entries = || lists.iter().flat_map(|&(_, list)| list.nodes.iter().map(move |node| (node, list)));
         // Any server can relay a validly signed node list, so the responding address must also appear in a signed list.
@@ -117,10 +133,41 @@ impl<'a> NodeSearchSnapshot<'a> {
         let earlier_versions = earlier_versions.filter_map(|probe| {
             Some((probe, entries().find(|(node, _)| node.address == probe.address && !node.signs)?))
         });
-        let candidate = |(probe, (node, list)): (&AddressProbe<NodeListResponse>, _)| {
-            Some(UsableNode { address: probe.address, node, distance: self.round_trip_to_probed_node(probe)?, list })
-        };
-        signers.chain(earlier_versions).filter_map(candidate).filter(|it| !self.is_node_excluded(it.address)).collect()
+        let candidate =
+            |(probe, (node, list)): (&AddressProbe<NodeListResponse>, _)| self.as_usable_node(probe, node, list);
+        signers.chain(earlier_versions).filter_map(candidate).collect()
+    }
+
+    /// Returns the nodes that have responded through an address that was configured or was once in a signed list, and
+    /// that have not responded at the address that they list. Either the node has moved behind a forwarded port, such as
+    /// into a container, or another machine has taken the address and relays the request. The client cannot tell which.
+    fn nodes_at_former_addresses(&self) -> impl Iterator<Item = UsableNode<'a>> {
+        self.node_lists_of_own_site().filter_map(|(probe, list)| {
+            let mut remembered = self.state.nodes.iter().chain(&self.state.former_nodes).chain(&self.history.last_node);
+            let is_known = !probe.names.is_empty() || remembered.any(|address| *address == probe.address);
+            let node = list.signing_node().filter(|node| is_known && !self.is_node_excluded(node.address))?;
+            let has_responded_directly = self
+                .node_lists_of_own_site()
+                .any(|(probe, list)| probe.address == node.address && list.signer == node.id);
+            let usable = self.as_usable_node(probe, node, list).filter(|_| !has_responded_directly)?;
+            Some(UsableNode { is_forwarded: true, ..usable })
+        })
+    }
+
+    fn as_usable_node(
+        &self,
+        probe: &AddressProbe<NodeListResponse>,
+        node: &'a ListedNode,
+        list: &'a NodeList,
+    ) -> Option<UsableNode<'a>> {
+        let distance = self.round_trip_to_probed_node(probe).filter(|_| !self.is_node_excluded(probe.address))?;
+        Some(UsableNode { address: probe.address, node, distance, list, is_forwarded: false })
+    }
+
+    /// Returns the node to use if the search has ended without a usable node. Without this last resort, a client that
+    /// once saw a node at its own address would bypass the cache forever after the node has moved into a container.
+    pub(super) fn node_of_last_resort(&self) -> Option<UsableNode<'a>> {
+        self.nodes_at_former_addresses().min_by_key(|it| it.distance)
     }
 
     pub(super) fn next_step(&self) -> NodeSearchStep<'a> {

@@ -89,7 +89,11 @@ pub(super) fn find_best_node(
             }
             (NodeSearchStep::NoUsableNode, Some(end)) if !snapshot.has_timed_out && now < end => end,
             (step, _) => {
-                let chosen = if let NodeSearchStep::Use(candidate) = step { Some(candidate) } else { None };
+                let chosen = if let NodeSearchStep::Use(candidate) = step {
+                    Some(candidate)
+                } else {
+                    snapshot.node_of_last_resort()
+                };
                 let choice = decide_and_explain_route(transport, &snapshot, chosen, query);
                 let used_node_id = chosen.filter(|_| choice.node().is_some()).map(|chosen| chosen.node.id.clone());
                 *state = state_after_search(&snapshot, chosen, unix_time);
@@ -181,6 +185,9 @@ fn decide_and_explain_route(
     };
     let key = snapshot.current_site_key();
     let describe = |response: &NodeListResponse| match response {
+        NodeListResponse::List(verified) if !verified.is_trusted && verified.list.key == snapshot.state.pinned_key => {
+            "has the site key from before a token change. To trust that key again, run the setup command".to_owned()
+        }
         NodeListResponse::List(verified) if Some(verified.list.key) != key => "belongs to another site".to_owned(),
         NodeListResponse::List(verified) => match verified.list.signing_node() {
             Some(node) => {
@@ -254,7 +261,9 @@ fn state_after_search(
             history.record_round_trip(probe.address, connection.round_trip);
         }
     }
-    history.last_node = chosen.map(|chosen| chosen.address).or(history.last_node);
+    if let Some(chosen) = chosen {
+        (history.last_node, history.is_last_node_forwarded) = (Some(chosen.address), chosen.is_forwarded);
+    }
     state.record_network_history(history);
     state
 }

@@ -27,7 +27,7 @@ const ROUND_TRIP_RESOLUTION_MICROS: u64 = 500;
 pub(super) struct DiscoveryState {
     /// The site key from the settings file `site`. The saved state is discarded if the machine is later set up with
     /// another site key.
-    pinned_key: SiteKey,
+    pub(super) pinned_key: SiteKey,
     /// The public key with which the site's nodes now sign. It differs from `pinned_key` after the administrator has
     /// changed the site's secret token, from which the key is derived.
     pub(super) key: SiteKey,
@@ -40,8 +40,8 @@ pub(super) struct DiscoveryState {
     /// only have been down or unreachable for a while.
     pub(super) former_nodes: Vec<SocketAddr>,
     /// The configured node addresses (`node =` in the settings file `site`) that a node has at some time reported as
-    /// its own address. Such an address cannot be a port that is forwarded to a node, so the client trusts it only
-    /// while a signed node list contains it.
+    /// its own address. If such an address is no longer in the signed node list, another machine may have taken it over,
+    /// so the client uses the address only as a last resort.
     pub(super) listed_seeds: BTreeSet<String>,
     /// The networks that this machine has been on, most recent first.
     networks: Vec<NetworkSearchHistory>,
@@ -53,6 +53,9 @@ pub(super) struct NetworkSearchHistory {
     id: String,
     /// The node that was chosen most recently on this network.
     pub(super) last_node: Option<SocketAddr>,
+    /// Whether `last_node` is a forwarded port: a node responded there that could not be reached at its listed address.
+    #[serde(default)]
+    pub(super) is_last_node_forwarded: bool,
     /// The Unix time at which a search on this network last waited for the full timeout without finding a node. `None`
     /// if a node has responded since then.
     pub(super) unreachable_since: Option<u64>,

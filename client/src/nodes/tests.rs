@@ -134,12 +134,46 @@ fn foreign_server_that_relays_a_valid_node_list_is_not_used() {
         relay("10.0.1.5"),
     ]);
     assert_eq!(client.clone().search_for_node(&simulation).choice.route, route_through_node("10.0.2.1"));
+    simulation.servers[0].round_trip = millis(300);
+    assert_eq!(client.clone().search_for_node(&simulation).choice.route, route_through_node("10.0.2.1"));
     simulation.servers[0].behaviour = ServerBehaviour::Unreachable;
+    simulation.servers[1].behaviour = ServerBehaviour::Refuses;
     assert_eq!(
         client.search_for_node(&simulation).choice.route,
         DownloadRoute::NoNode,
-        "the list has no reachable node"
+        "an address from mDNS is not even a last resort"
     );
+}
+
+/// Returns a site whose only node is in a container. The machine at `host` forwards its port to the container.
+fn site_in_container(host: &str) -> SimulatedNetwork {
+    SimulatedNetwork::new(vec![
+        SimulatedServer { behaviour: ServerBehaviour::Unreachable, ..SimulatedServer::node("172.17.0.2") },
+        SimulatedServer { behaviour: ServerBehaviour::RelaysTo(0), key: 9, ..SimulatedServer::node(host) },
+    ])
+}
+
+#[test]
+fn node_that_moves_into_a_container_is_still_used_and_delays_only_one_search() {
+    // The first address is configured, and the client knows the second address only from a signed list.
+    for host in ["10.0.1.1", "10.0.1.2"] {
+        let mut client = SimulatedClient::with_ip("10.0.9.100");
+        client.search_for_node(&site_on_lan(2));
+        let [first, second, third] = [(); 3].map(|()| client.search_for_node(&site_in_container(host)));
+        assert!([&first, &second, &third].iter().all(|run| run.choice.route == route_through_node(host)), "{first:?}");
+        assert!(second.elapsed < millis(1) && third.elapsed < millis(1), "{second:?}");
+    }
+}
+
+#[test]
+fn forwarded_port_is_dropped_when_the_node_responds_directly_and_never_accepted_for_another_site() {
+    let (mut client, mut simulation) = (SimulatedClient::with_ip("10.0.1.100"), site_in_container("10.0.1.1"));
+    client.search_for_node(&site_on_lan(1));
+    client.search_for_node(&simulation);
+    simulation.servers[0].key = 2;
+    assert_eq!(client.search_for_node(&simulation).choice.route, DownloadRoute::NoNode);
+    simulation.servers[0] = SimulatedServer::node("172.17.0.2");
+    assert_eq!(client.search_for_node(&simulation).choice.route, route_through_node("172.17.0.2"));
 }
 
 #[test]
@@ -307,11 +341,9 @@ fn client_adopts_a_new_site_key_only_when_no_node_uses_the_old_key() {
         (client.search_for_node(&merged).choice.route, client.state.key),
         (route_through_node("10.0.3.1"), signing_key_from_seed(2).public_key())
     );
-    assert_eq!(
-        client.search_for_node(&site_on_lan(2)).choice.route,
-        DownloadRoute::NoNode,
-        "the former key is no longer trusted"
-    );
+    let choice = client.search_for_node(&site_on_lan(2)).choice;
+    assert_eq!(choice.route, DownloadRoute::NoNode, "the former key is no longer trusted");
+    assert!(choice.explanation.concat().contains("To trust that key again, run the setup command"), "{choice:?}");
 }
 
 #[test]
