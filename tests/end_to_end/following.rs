@@ -139,6 +139,24 @@ fn client_finds_a_node_by_mdns_and_accepts_a_new_site_token_until_the_old_key_is
 }
 
 #[test]
+fn client_behind_a_stateful_firewall_finds_a_node_by_mdns() {
+    const RULES: &str = "table inet firewall { chain input { type filter hook input priority 0; policy drop; \
+        ct state established,related accept; meta l4proto ipv6-icmp accept; \
+        ip daddr 224.0.0.251 udp dport 5353 accept; ip6 daddr ff02::fb udp dport 5353 accept; }; }";
+    for lan in [Lan::new(3), Lan::ipv6_only(3)] {
+        let mut first = start_node(&lan, 0, SITE_TOKEN, "");
+        let client = SiteBoundClient::bound_to_site_of(&first, lan.host(2));
+        first.stop();
+        assert!(lan.host(2).command("nft").arg(RULES).status().unwrap().success());
+        let second = start_node(&lan, 1, SITE_TOKEN, "");
+        // Retry, because a new node responds to mDNS queries only after it has checked that its name is unused.
+        second.wait_for(|| client.choose_node(&[]).is_some());
+        let explanation = client.choose_node(&["--explain"]).unwrap();
+        assert!(explanation.starts_with("Using lab2 at "), "{explanation}");
+    }
+}
+
+#[test]
 fn client_that_switches_nodes_gets_packages_that_match_its_metadata() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);

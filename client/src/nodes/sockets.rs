@@ -27,6 +27,8 @@ pub(super) struct SocketTransport {
     operations: Vec<PendingSocketIo>,
     /// The failure events of DNS lookups and TCP connections that could not be started. The next `wait` returns them.
     events: Vec<NetworkEvent>,
+    /// When to send the mDNS query for the second and last time.
+    repeat_query_at: Option<Duration>,
 }
 
 enum PendingSocketIo {
@@ -55,12 +57,23 @@ impl SocketTransport {
     #[expect(clippy::disallowed_methods, reason = "the tests replace the whole transport, including its clock")]
     pub(super) fn new() -> Self {
         let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", env!("CARGO_PKG_VERSION"));
-        Self { started: Instant::now(), user_agent, network: None, operations: Vec::new(), events: Vec::new() }
+        Self {
+            started: Instant::now(),
+            user_agent,
+            network: None,
+            operations: Vec::new(),
+            events: Vec::new(),
+            repeat_query_at: None,
+        }
     }
 
     /// Replaces the client program's own `User-Agent`, if `user_agent` is given.
     pub(super) fn with_user_agent(self, user_agent: Option<String>) -> Self {
         Self { user_agent: user_agent.unwrap_or(self.user_agent), ..self }
+    }
+
+    fn send_mdns_query(&mut self) {
+        self.operations.extend(mdns::send_query().into_iter().map(PendingSocketIo::Multicast));
     }
 
     /// Waits for at most `timeout`, and returns for each pending DNS lookup, connection and mDNS query whether its
@@ -104,10 +117,16 @@ impl Transport for SocketTransport {
     }
 
     fn multicast(&mut self) {
-        self.operations.extend(mdns::send_query().into_iter().map(PendingSocketIo::Multicast));
+        self.send_mdns_query();
+        self.repeat_query_at = Some(self.now() + mdns::QUERY_REPEAT_DELAY);
     }
 
     fn wait(&mut self, deadline: Duration) -> (Duration, Vec<NetworkEvent>) {
+        if self.repeat_query_at.is_some_and(|at| at <= self.now()) {
+            self.repeat_query_at = None;
+            self.send_mdns_query();
+        }
+        let deadline = self.repeat_query_at.map_or(deadline, |at| at.min(deadline));
         let mut events = std::mem::take(&mut self.events);
         if events.is_empty() {
             self.poll(deadline.saturating_sub(self.now()));
