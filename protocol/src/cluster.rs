@@ -415,6 +415,7 @@ impl Cluster {
             Input::Copied { key, done } => self.handle_own_copy_finished(key, done),
             Input::Drain(draining) => self.set_draining(draining),
             Input::Offer(key) => self.start_object_handover(key),
+            Input::NewIdentity(node) => self.adopt_new_identity(node),
             Input::Leave => self.leave_site(),
         }
     }

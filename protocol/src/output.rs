@@ -60,7 +60,11 @@ pub enum Output {
     /// number).
     Rejoined(Incarnation),
     /// Another node uses this node's identity. The private key was copied, and one of the two nodes needs a new key.
-    DuplicateIdentity,
+    DuplicateIdentity {
+        /// Whether this is the node that needs the new key. If so, generate one and report
+        /// [`crate::Input::NewIdentity`].
+        needs_new_key: bool,
+    },
     /// Response to [`crate::Input::RequestLease`]: download the object from upstream.
     Granted {
         /// The key of the object.
@@ -175,6 +179,8 @@ pub enum PeerFault {
     SelfConnection,
     /// There are too many connections.
     TooMany,
+    /// This node has a new private key, and the connection was authenticated with the former key.
+    FormerIdentity,
 }
 
 impl fmt::Display for PeerFault {
@@ -190,6 +196,7 @@ impl fmt::Display for PeerFault {
             Self::Silent => "the peer did not complete the handshake in time",
             Self::Spare => "another connection to this peer already exists",
             Self::SelfConnection => "the address belongs to this node itself",
+            Self::FormerIdentity => "the node is reconnecting with a new identity",
             Self::TooMany => "the limit on the number of connected peers has been reached",
         })
     }

@@ -92,6 +92,8 @@ pub struct Node {
     pub reported_faults: Vec<(NodeId, PeerFault)>,
     /// The number of times that the node reported that another node uses its ID.
     pub duplicates: u64,
+    /// Whether the node has found that it must replace its private key. See [`World::replace_duplicate_keys`].
+    pub needs_new_key: bool,
     /// Whether the node advertises objects falsely and serves corrupt bytes. See [`crate::data`].
     pub is_dishonest: bool,
     /// Whether the node's disk stalls every other second.
@@ -175,6 +177,7 @@ impl World {
             sent: 0,
             reported_faults: Vec::new(),
             duplicates: 0,
+            needs_new_key: false,
             is_dishonest: false,
             slow_disk: false,
         };
@@ -210,6 +213,18 @@ impl World {
     /// Gives node `to` the identity of node `from`, as if its private key had been copied.
     pub fn copy_node_identity(&mut self, from: usize, to: usize) {
         self.nodes[to].id = self.nodes[from].id;
+    }
+
+    /// Gives a new identity to each node that has found that it needs one, as the daemon does. Returns their number.
+    pub fn replace_duplicate_keys(&mut self) -> usize {
+        let numbers: Vec<usize> = (0..self.nodes.len()).filter(|number| self.nodes[*number].needs_new_key).collect();
+        for &number in &numbers {
+            let id = NodeId::of_public_key(&self.rng.next().to_le_bytes());
+            self.handle_input(number, Input::NewIdentity(id));
+            (self.nodes[number].id, self.nodes[number].needs_new_key) = (id, false);
+            self.indices.extend(self.nodes.iter().enumerate().map(|(number, node)| (node.id, number)));
+        }
+        numbers.len()
     }
 
     /// Starts a node that is down. The node keeps its cache, and knows its configured seeds and the peers from earlier
@@ -407,7 +422,10 @@ impl World {
             Output::Dial(address) => self.dial(number, address),
             Output::Disconnect { connection, .. } => self.close_connection(number, connection.0, 0),
             Output::Misbehaved { peer, why: fault } => self.nodes[number].reported_faults.push((peer, fault)),
-            Output::DuplicateIdentity => self.nodes[number].duplicates += 1,
+            Output::DuplicateIdentity { needs_new_key } => {
+                self.nodes[number].duplicates += 1;
+                self.nodes[number].needs_new_key |= needs_new_key;
+            }
             Output::Revalidate(key) => self.schedule_revalidation_response(number, key),
             Output::Probe(peer) => self.simulate_speed_test(number, self.index_of_node(peer)),
             Output::MemberDown(peer) => {

@@ -285,8 +285,29 @@ fn duplicate_identity_is_detected_without_a_third_node() {
             "each node reports the duplicate once"
         );
         assert!(world.nodes[0].sent < 20_000, "{} bytes", world.nodes[0].sent);
+        assert_ne!(world.nodes[0].needs_new_key, world.nodes[1].needs_new_key, "only one node gives up the identity");
         world.run(seconds(90));
         assert!(world.nodes[0].duplicates > 1, "a duplicate identity that persists is reported again");
+        assert!(world.nodes.iter().all(|node| node.needs_new_key), "a node does not wait forever for its twin to act");
+    }
+}
+
+#[test]
+fn clones_take_new_identities_and_keep_offering_their_objects() {
+    for (seed, (clones, others)) in (0..).zip([(2, 0), (2, 2), (5, 0), (5, 2)].repeat(4)) {
+        let mut world = World::new(NetworkModel::default(), clones + others, seed);
+        (1..clones).for_each(|clone| world.copy_node_identity(0, clone));
+        world.add_upstream_object(OBJECT_KEY, MB);
+        (0..clones + others).for_each(|node| world.start_node(node));
+        (0..clones).for_each(|clone| world.put_in_cache(clone, OBJECT_KEY));
+        world.announce_all_via_mdns();
+        let mut new_keys = 0;
+        for _ in 0..300 {
+            world.run(Duration::from_millis(100));
+            new_keys += world.replace_duplicate_keys();
+        }
+        assert_eq!(new_keys, clones - 1, "seed {seed}");
+        assert!(member_lists_are_correct(&world) && all_nodes_know_object_locations(&world, OBJECT_KEY), "seed {seed}");
     }
 }
 

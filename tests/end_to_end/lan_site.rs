@@ -77,6 +77,29 @@ fn site_forms_with_only_ipv6_link_local_addresses() {
 }
 
 #[test]
+fn cloned_node_takes_a_new_identity_and_shares_downloads_with_the_original() {
+    let lan = Lan::new(2);
+    let origin = start_origin(&lan);
+    let original = start_node(&lan, 0, SITE_TOKEN, "");
+    let original_id = original.status()["node"]["id"].clone();
+    let mut clone = Node::on_host(lan.host(1), NODE_NAMES[1], "").with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN);
+    std::fs::create_dir(clone.dir().join("state")).unwrap();
+    std::fs::copy(original.dir().join("state/node.key"), clone.dir().join("state/node.key")).unwrap();
+    clone.run();
+    let mut site = [original, clone];
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
+    assert_peer_hit(&site, &origin);
+    let report = String::from_utf8(site[1].doctor().stdout).unwrap();
+    assert!(report.contains("is a clone of the other. This node has taken a new identity"), "{report}");
+
+    let ids = site.each_ref().map(|node| node.status()["node"]["id"].clone());
+    assert!(ids[0] == original_id && ids[1] != original_id, "{ids:?}");
+    site[1].stop();
+    site[1].run();
+    assert_eq!(site[1].status()["node"]["id"], ids[1], "the new identity survives a restart");
+}
+
+#[test]
 fn nodes_find_each_other_through_seed_addresses_without_multicast() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);

@@ -72,12 +72,6 @@ pub fn open_quic_endpoint(
             buffer_size >> 10
         );
     }
-    let transport = Arc::new(quic_transport_config());
-    let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(identity.server.clone())?));
-    server.transport_config(transport.clone());
-    server.max_incoming(PENDING_HANDSHAKES_MAX).incoming_buffer_size(16 << 10).incoming_buffer_size_total(2 << 20);
-    let mut client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(identity.client.clone())?));
-    client.transport_config(transport);
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(UDP_PAYLOAD_BYTES_MAX)?;
     let ids = ConnectionIds::for_identity(identity);
@@ -86,9 +80,27 @@ pub fn open_quic_endpoint(
     config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
     let socket = Arc::new(FilteredSocket { socket, ids, packet_filter: packet_filter.clone() });
-    let mut endpoint = Endpoint::new_with_abstract_socket(config, Some(server), socket, Arc::new(TokioRuntime))?;
-    endpoint.set_default_client_config(client);
+    let mut endpoint = Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))?;
+    set_identity(&mut endpoint, identity)?;
     Ok(endpoint)
+}
+
+/// Makes `endpoint` authenticate as `identity` in all later handshakes. Existing clones of `endpoint` keep dialling with
+/// the former identity.
+///
+/// # Errors
+///
+/// Fails if the identity's TLS configuration is not suitable for QUIC.
+pub(super) fn set_identity(endpoint: &mut Endpoint, identity: &Identity) -> anyhow::Result<()> {
+    let transport = Arc::new(quic_transport_config());
+    let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(identity.server.clone())?));
+    server.transport_config(transport.clone());
+    server.max_incoming(PENDING_HANDSHAKES_MAX).incoming_buffer_size(16 << 10).incoming_buffer_size_total(2 << 20);
+    let mut client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(identity.client.clone())?));
+    client.transport_config(transport);
+    endpoint.set_server_config(Some(server));
+    endpoint.set_default_client_config(client);
+    Ok(())
 }
 
 fn quic_transport_config() -> TransportConfig {

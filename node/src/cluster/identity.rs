@@ -35,6 +35,9 @@ const ALPN: &[u8] = b"imirror/1";
 /// imirror versions, which are valid only from 2020.
 const FIXED_CERTIFICATE_VALIDATION_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
+/// The file in the state directory that holds the node's private key.
+const KEY_FILE_NAME: &str = "node.key";
+
 /// The maximum number of bytes read from the key file. A key takes about 80 bytes.
 const KEY_FILE_BYTES_MAX: u64 = 4096;
 
@@ -60,7 +63,7 @@ impl Identity {
     /// Fails if the key cannot be read or written, or is corrupt. A corrupt key is not replaced, so that the node never
     /// changes its identity by accident.
     pub fn load(state_dir: &Path, token: &Token) -> anyhow::Result<Self> {
-        let path = state_dir.join("node.key");
+        let path = state_dir.join(KEY_FILE_NAME);
         let key = match read_key_file(&path) {
             Ok(bytes) => KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(bytes), &PKCS_ED25519)
                 .map_err(|_| {
@@ -70,13 +73,23 @@ impl Identity {
                     )
                 })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let key = KeyPair::generate_for(&PKCS_ED25519).context("cannot generate this node's private key")?;
-                write_private_file(&path, &key.serialize_der())
-                    .with_context(|| format!("cannot save this node's key in {}", path.display()))?;
-                key
+                return Self::generate(state_dir, token);
             }
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
+        Self::new(token, &key)
+    }
+
+    /// Generates a new private key, and saves it in `state_dir` in place of any existing key.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key cannot be generated or written.
+    pub fn generate(state_dir: &Path, token: &Token) -> anyhow::Result<Self> {
+        let path = state_dir.join(KEY_FILE_NAME);
+        let key = KeyPair::generate_for(&PKCS_ED25519).context("cannot generate this node's private key")?;
+        write_private_file(&path, &key.serialize_der())
+            .with_context(|| format!("cannot save this node's key in {}", path.display()))?;
         Self::new(token, &key)
     }
 

@@ -11,6 +11,7 @@ mod host;
 mod leases;
 mod purge;
 mod reports;
+mod twins;
 mod warnings;
 mod zones;
 
@@ -75,11 +76,11 @@ struct AtomicTrafficCounters {
 pub struct Site(Arc<SiteInner>);
 
 struct SiteInner {
-    own: NodeId,
+    /// The details that discovery announces when it starts. The node's ID can change later.
     announcement: MdnsAnnouncement,
     discovery: Mutex<Option<Discovery>>,
     /// The QUIC endpoint, or `None` if UDP is not available, in which case the node has no peers.
-    endpoint: Option<Endpoint>,
+    endpoint: Mutex<Option<Endpoint>>,
     started_at: tokio::time::Instant,
     state: Mutex<SiteState>,
     /// Wakes the task that runs the cluster state machine when the state machine's next deadline moves earlier.
@@ -103,6 +104,8 @@ struct SiteInner {
     packet_filter: Arc<PacketFilter>,
     has_no_peers: AtomicBool,
     changes: watch::Sender<u64>,
+    /// Whether this node must replace its private key, according to the latest encounter with a node that has the same key.
+    needs_new_key: watch::Sender<bool>,
     callbacks: OnceLock<Arc<dyn SiteCallbacks>>,
 }
 
@@ -170,10 +173,9 @@ impl Site {
             left: BTreeSet::new(),
         };
         Self(Arc::new(SiteInner {
-            own: announcement.node,
             announcement,
             discovery: Mutex::default(),
-            endpoint,
+            endpoint: Mutex::new(endpoint),
             started_at: tokio::time::Instant::now(),
             state: Mutex::new(state),
             deadline_changed: Notify::new(),
@@ -189,6 +191,7 @@ impl Site {
             packet_filter,
             has_no_peers: AtomicBool::new(true),
             changes: watch::Sender::new(0),
+            needs_new_key: watch::Sender::new(false),
             callbacks: OnceLock::new(),
         }))
     }
@@ -199,7 +202,7 @@ impl Site {
         let Some(jobs) = jobs else { return };
         let _ = self.0.callbacks.set(callbacks.clone());
         tasks::spawn("site", self.clone().run_state_machine(jobs, callbacks.clone()));
-        if let Some(endpoint) = self.0.endpoint.clone() {
+        if let Some(endpoint) = self.0.endpoint() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), options);
             tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(callbacks.clone()));
             tasks::spawn(
@@ -211,9 +214,9 @@ impl Site {
         }
     }
 
-    /// Returns this node's ID.
+    /// Returns this node's ID. The ID changes if the node meets another node with the same private key.
     pub fn own_node_id(&self) -> NodeId {
-        self.0.own
+        self.0.lock_state().cluster.own_node_id()
     }
 
     /// Returns the ID of this node's site.
@@ -366,7 +369,7 @@ impl Site {
         if let Some(discovery) = discovery {
             discovery.withdraw_announcement().await;
         }
-        if let Some(endpoint) = &self.0.endpoint {
+        if let Some(endpoint) = self.0.endpoint() {
             // Give the shutdown announcements (`Bye` messages) time to be sent before the connections close.
             tokio::time::sleep(Duration::from_millis(50)).await;
             endpoint.close(0u32.into(), b"this node is shutting down");
@@ -376,6 +379,10 @@ impl Site {
 }
 
 impl SiteInner {
+    fn endpoint(&self) -> Option<Endpoint> {
+        self.endpoint.lock().clone()
+    }
+
     fn lock_state(&self) -> MutexGuard<'_, SiteState> {
         self.state.lock()
     }
@@ -395,7 +402,7 @@ impl SiteInner {
 
 impl std::fmt::Debug for Site {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Site({})", self.0.own)
+        write!(f, "Site({})", self.0.announcement.name)
     }
 }
 

@@ -8,6 +8,7 @@ mod operations;
 mod peers;
 mod sampling;
 mod service;
+mod twins;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -102,6 +103,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     if let Err(error) = components.proxy.components().upstreams.load_ca_certificates().await {
         tracing::warn!("downloads over HTTPS will fail: {error}");
     }
+    tasks::spawn("twins", twins::resolve_duplicate_identities(components.clone(), components.site.watch_twins()));
     components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.peer_discovery_options());
     tasks::spawn("sample statistics", sampling::sample_periodically(components.clone(), stopping));
     let prefetcher = tasks::spawn("prefetcher", components.prefetcher.clone().run());

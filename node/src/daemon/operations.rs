@@ -68,7 +68,7 @@ impl NodeQueries for Components {
         let mut status = Status {
             node: NodeIdentity {
                 name: self.config.name.clone(),
-                id: self.identity.node.to_string(),
+                id: self.site.own_node_id().to_string(),
                 version: env!("CARGO_PKG_VERSION").into(),
                 started: self.started,
                 address: address.clone(),

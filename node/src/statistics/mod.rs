@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use imirror_protocol::NodeId;
+use parking_lot::Mutex;
 use tokio::task::JoinError;
 
 use crate::cluster::queries::{RosterAndStatisticsMessage, StatusReportResponse};
@@ -21,7 +22,7 @@ use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::telemetry::Telemetry;
 use crate::telemetry::history::TotalsByNode;
-use crate::telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart};
+use crate::telemetry::status::{DailyAndAllTimeTraffic, TrafficSinceStart, TwinEncounter, TwinOutcome};
 pub(crate) use host_names::ClientHostNames;
 use recorder::TrafficRecorder;
 use records::{ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
@@ -51,6 +52,8 @@ pub(crate) struct SiteStatistics {
     recorder: TrafficRecorder,
     records: RosterAndPeerStatistics,
     reports: PeerStatusReports,
+    /// The latest encounter with a node that had this node's private key.
+    twin: Mutex<Option<TwinEncounter>>,
 }
 
 /// Statistics that a peer has sent, in a query or in a response.
@@ -75,7 +78,8 @@ impl SiteStatistics {
         let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
         let recorder = tasks::run_blocking("load the traffic history", open).await?;
         let (state_dir, records, reports) = (state_dir.to_owned(), Default::default(), Default::default());
-        let statistics = Self { name, state_dir, site, telemetry, clock, recorder, records, reports };
+        let statistics =
+            Self { name, state_dir, site, telemetry, clock, recorder, records, reports, twin: Mutex::default() };
         statistics.restore_usage_statistics().await;
         statistics.restore_roster_and_peer_statistics().await;
         Ok(statistics)
@@ -85,6 +89,17 @@ impl SiteStatistics {
     pub(crate) fn sample(&self) {
         self.record_traffic_sample();
         self.update_roster();
+    }
+
+    /// Records an encounter with a node that had this node's private key. Both nodes have the statistics from before the
+    /// cloning, so a node that has taken a new identity leaves them to the other node.
+    pub(crate) fn record_twin_encounter(&self, encounter: TwinEncounter) {
+        if encounter.outcome == TwinOutcome::TookNewIdentity {
+            let (site_id, own_id) = (self.site.site_id().to_string(), self.site.own_node_id().to_string());
+            self.recorder.continue_under_new_id(site_id, own_id, self.clock.wall_time());
+            self.telemetry.restore_upstream_server_totals(Vec::new());
+        }
+        *self.twin.lock() = Some(encounter);
     }
 
     /// Adds `traffic` to the history as a sample, and returns this node's traffic totals.

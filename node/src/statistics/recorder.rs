@@ -57,6 +57,13 @@ impl TrafficRecorder {
         recorder
     }
 
+    /// Counts all further traffic under the node ID `own_id`. The traffic so far stays with the former ID.
+    pub(super) fn continue_under_new_id(&self, site: String, own_id: String, now: Timestamp) {
+        let (history, mut totals) = (self.history.lock(), self.site_totals.lock());
+        let counted = today_and_all_time_totals(&history, now);
+        *totals = std::mem::take(&mut *totals).resume_after_restart(site, own_id, &counted);
+    }
+
     pub(super) fn with_history<T>(&self, work: impl FnOnce(&mut TrafficHistory) -> T) -> T {
         work(&mut self.history.lock())
     }

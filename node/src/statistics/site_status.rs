@@ -107,6 +107,7 @@ impl SiteStatistics {
             down: down.into_iter().map(with_traffic).collect(),
             servers,
             clients_of_absent_nodes,
+            twin: self.twin.lock().clone(),
         }
     }
 

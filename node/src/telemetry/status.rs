@@ -105,6 +105,7 @@ impl Status {
                 servers: vec![],
                 clients_of_absent_nodes: vec![],
                 neighbours: vec![],
+                twin: None,
             },
             cache: CacheUsage { objects: 4711, bytes: 12 << 30, limit_bytes: 50 << 30, ..CacheUsage::default() },
             traffic: TrafficSinceStart {
@@ -193,6 +194,38 @@ pub struct SiteStatus {
     /// Nodes of other sites on this network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub neighbours: Vec<NodeOfOtherSite>,
+    /// The latest encounter with another node that had this node's identity, if there was one since this node started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub twin: Option<TwinEncounter>,
+}
+
+/// An encounter with another node that had the same private key, usually because one machine is a clone of the other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TwinEncounter {
+    pub at: Timestamp,
+    pub outcome: TwinOutcome,
+}
+
+/// What this node did about another node with the same private key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TwinOutcome {
+    KeptIdentity,
+    TookNewIdentity,
+    /// This node could not replace its key, for the given reason.
+    Failed(String),
+}
+
+impl TwinEncounter {
+    /// Describes the encounter and its outcome for the log and for `imirror doctor`.
+    pub fn describe(&self) -> String {
+        let outcome = match &self.outcome {
+            TwinOutcome::KeptIdentity => "This node keeps the identity, and the other node takes a new one".to_owned(),
+            TwinOutcome::TookNewIdentity => "This node has taken a new identity".to_owned(),
+            TwinOutcome::Failed(reason) => format!("This node cannot take a new identity: {reason}"),
+        };
+        format!("another node had the same identity, probably because one machine is a clone of the other. {outcome}")
+    }
 }
 
 /// A node on the same network that belongs to a different site.

@@ -238,6 +238,9 @@ pub enum Input {
     /// Asks the other nodes to take over a cached object, because this node is draining. [`crate::Output::HandedOver`]
     /// follows once another node has the object or no node will take it. At most 64 objects can be on offer at once.
     Offer(Key),
+    /// This node has a new private key, and therefore this new ID. It closes all connections and joins the site again,
+    /// without announcing a shutdown, because another node continues under the former ID.
+    NewIdentity(NodeId),
     /// This node is shutting down, and the state machine notifies all peers. The caller must send the remaining outputs
     /// and then close all connections.
     Leave,

@@ -98,7 +98,7 @@ impl Cluster {
         }
     }
 
-    fn disconnect(&mut self, peer: NodeId, fault: PeerFault) {
+    pub(super) fn disconnect(&mut self, peer: NodeId, fault: PeerFault) {
         if let Some(connection) = self.peers.remove(peer).map(|peer| peer.connection) {
             self.handle_peer_disconnected(peer);
             self.out.push(Output::Disconnect { peer, connection, why: fault });
@@ -179,7 +179,7 @@ impl Cluster {
         self.incarnation_conflicts.add(self.now, COUNTER_UNITS_PER_REQUEST);
         if self.incarnation_conflicts.amount(self.now) >= DUPLICATE_IDENTITY_THRESHOLD {
             self.incarnation_conflicts = DecayingCounter::new(self.now);
-            self.out.push(Output::DuplicateIdentity);
+            self.out.push(Output::DuplicateIdentity { needs_new_key: true });
             return;
         }
         let identity = SwimIdentity { incarnation: incarnation.next(), ..*self.membership.own_swim_identity() };

@@ -158,6 +158,11 @@ impl PeerConnections {
         self.peers.get(&peer).is_some_and(|peer| peer.hello_incarnation.is_some())
     }
 
+    /// Returns all connected peers, including those that have not introduced themselves yet.
+    pub(super) fn connected_peers(&self) -> impl Iterator<Item = NodeId> {
+        self.peers.keys().copied()
+    }
+
     /// Returns the connected peers that have introduced themselves with `Hello`, the first message on a connection,
     /// ordered by ID.
     pub(super) fn handshaken_peers(&self) -> impl Iterator<Item = NodeId> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Finding, failure_finding, ok_finding, warning_finding};
 use crate::cli::control;
-use crate::telemetry::status::{Health, NodeDownReason, Status};
+use crate::telemetry::status::{Health, NodeDownReason, Status, TwinOutcome};
 
 /// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
 const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -69,6 +69,12 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
                 .map(|found| warning_finding("other site", found, advice)),
         );
     }
+    findings.extend(status.site.twin.as_ref().map(|twin| match twin.outcome {
+        TwinOutcome::KeptIdentity | TwinOutcome::TookNewIdentity => ok_finding("identity", twin.describe()),
+        TwinOutcome::Failed(_) => {
+            failure_finding("identity", twin.describe(), "Make the state directory writable, and restart the node.")
+        }
+    }));
     if findings.is_empty() {
         findings.push(ok_finding("running node", "reports no problems"));
     }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::{DiscoveredAddress, DiscoveryMethod, MdnsAnnouncement, OtherSiteNode, OtherSiteNodes, interfaces};
 use crate::cluster::site::sanitise_node_name;
 use crate::os::clock::Clock;
+use crate::os::net;
 
 /// The mDNS service type under which imirror nodes announce themselves to each other.
 const NODE_SERVICE_TYPE: &str = "_imirror._udp.local.";
@@ -49,7 +50,7 @@ const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Announces this node over mDNS and reports the discovered nodes to `discovered`, until `leaving` is set or the
 /// receiver of `discovered` is dropped.
 pub(super) async fn announce_and_browse(
-    announcement: MdnsAnnouncement,
+    mut announcements: watch::Receiver<MdnsAnnouncement>,
     mut addresses: watch::Receiver<Vec<SocketAddr>>,
     discovered: mpsc::Sender<DiscoveredAddress>,
     other_site_nodes: OtherSiteNodes,
@@ -57,6 +58,7 @@ pub(super) async fn announce_and_browse(
 ) {
     let mut is_error_logged = false;
     loop {
+        let announcement = announcements.borrow_and_update().clone();
         let started = check_port_can_be_bound()
             .map_err(|error| Error::Msg(format!("UDP port {MDNS_PORT} is in use by another program: {error}")));
         match started.and_then(|()| MdnsDaemon::start(&announcement)) {
@@ -64,6 +66,7 @@ pub(super) async fn announce_and_browse(
                 is_error_logged = false;
                 let is_leaving = tokio::select! {
                     () = daemon.browse(&announcement, &mut addresses, &discovered, &other_site_nodes) => false,
+                    Ok(()) = announcements.changed() => continue,
                     _ = leaving.wait_for(|leaving| *leaving) => true,
                 };
                 if is_leaving {
@@ -197,7 +200,7 @@ impl MdnsDaemon {
                         {
                             other_site_nodes.lock().insert(service.fullname.clone(), other_site_node);
                         }
-                        let candidates = announced_peer_addresses(announcement, &service);
+                        let candidates = announced_peer_addresses(announcement, &service, net::is_own_address);
                         // If a peer has no IPv4 address yet, query its host name explicitly. The mDNS daemon stops
                         // querying once it has any address of a host. It would therefore never learn an address whose
                         // packet was lost, or that the peer left out because it had just sent that address to other
@@ -284,19 +287,22 @@ fn build_service_record(announcement: &MdnsAnnouncement, kind: &str, port: u16) 
 }
 
 /// Returns the addresses of an announced node, link-local ones last. The result is empty for this node itself and for
-/// nodes of other sites.
-fn announced_peer_addresses(announcement: &MdnsAnnouncement, service: &ResolvedService) -> Vec<DiscoveredAddress> {
+/// nodes of other sites. Another machine that announces this node's ID is reported, because it may be a clone.
+fn announced_peer_addresses(
+    announcement: &MdnsAnnouncement,
+    service: &ResolvedService,
+    is_own_address: fn(IpAddr) -> bool,
+) -> Vec<DiscoveredAddress> {
     let txt_property = |name| service.get_property_val_str(name);
     let peer = txt_property("id").and_then(NodeId::parse);
-    if txt_property("site") != Some(announcement.site.to_string().as_str())
-        || peer.is_none()
-        || peer == Some(announcement.node)
-        || service.port == 0
-    {
+    if txt_property("site") != Some(announcement.site.to_string().as_str()) || peer.is_none() || service.port == 0 {
         return Vec::new();
     }
+    // Without its interface, a link-local address cannot be recognised as this machine's own.
+    let is_other_machine = |address: &SocketAddr| !is_link_local(address) && !is_own_address(address.ip());
     service_addresses(service)
         .into_iter()
+        .filter(|address| peer != Some(announcement.node) || is_other_machine(address))
         .map(|address| DiscoveredAddress { address, peer, method: DiscoveryMethod::Mdns })
         .collect()
 }
@@ -379,7 +385,7 @@ mod tests {
     }
 
     fn discovered_addresses(service: &ResolvedService) -> Vec<String> {
-        let candidates = announced_peer_addresses(&example_announcement(OWN_NODE_ID, 1), service);
+        let candidates = announced_peer_addresses(&example_announcement(OWN_NODE_ID, 1), service, |_| true);
         assert!(candidates.iter().all(|c| c.peer == Some(OTHER_NODE_ID) && c.method == DiscoveryMethod::Mdns));
         candidates.iter().map(|candidate| candidate.address.to_string()).collect()
     }
@@ -436,6 +442,14 @@ mod tests {
         let mut bare = bare.as_resolved_service();
         bare.addresses = resolved_service(example_announcement(OTHER_NODE_ID, 1), &addresses).addresses;
         assert_eq!(discovered_addresses(&bare), [""; 0], "an announcement without TXT properties");
+    }
+
+    #[test]
+    fn clone_that_announces_the_same_id_is_discovered() {
+        let own = example_announcement(OWN_NODE_ID, 1);
+        let service = resolved_service(own.clone(), &[("192.0.2.1", "eth0", 7), ("192.0.2.2", "eth0", 7)]);
+        let found = announced_peer_addresses(&own, &service, |ip| ip == IpAddr::from([192, 0, 2, 1]));
+        assert_eq!(found.iter().map(|it| it.address.to_string()).collect::<Vec<_>>(), ["192.0.2.2:3142"]);
     }
 
     #[test]

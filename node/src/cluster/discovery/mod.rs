@@ -90,6 +90,7 @@ type OtherSiteNodes = Arc<Mutex<BTreeMap<String, OtherSiteNode>>>;
 pub struct Discovery {
     member_addresses: watch::Sender<MemberAddresses>,
     addresses: watch::Receiver<Vec<SocketAddr>>,
+    announcement: watch::Sender<MdnsAnnouncement>,
     leaving: watch::Sender<bool>,
     other_site_nodes: OtherSiteNodes,
     mdns: Option<JoinHandle<()>>,
@@ -118,16 +119,17 @@ impl Discovery {
             remembered::load_and_save_addresses(options.remembered_file, receiver, discovered.clone()),
         ));
         tasks.push(tasks::spawn("addresses", poll_own_addresses(announcement.listen, address_sender)));
+        let (announcement, announced) = watch::channel(announcement);
         let own = addresses.clone();
         let other_site_nodes = OtherSiteNodes::default();
         let other_site_nodes_for_mdns = other_site_nodes.clone();
         let mdns = options.mdns.then(|| {
             tasks::spawn(
                 "mdns",
-                mdns::announce_and_browse(announcement, own, discovered, other_site_nodes_for_mdns, leaving_receiver),
+                mdns::announce_and_browse(announced, own, discovered, other_site_nodes_for_mdns, leaving_receiver),
             )
         });
-        (Self { member_addresses, addresses, leaving, other_site_nodes, mdns, tasks }, candidates)
+        (Self { member_addresses, addresses, announcement, leaving, other_site_nodes, mdns, tasks }, candidates)
     }
 
     /// Returns the nodes of other sites that are currently announced on the local network.
@@ -144,6 +146,11 @@ impl Discovery {
     /// Returns a watch on the addresses at which other nodes can reach this node, best first, without link-local ones.
     pub fn watch_own_addresses(&self) -> watch::Receiver<Vec<SocketAddr>> {
         self.addresses.clone()
+    }
+
+    /// Replaces this node's mDNS announcement with one for the ID `node`.
+    pub fn announce_new_node_id(&self, node: NodeId) {
+        self.announcement.send_modify(|announcement| announcement.node = node);
     }
 
     /// Withdraws this node's mDNS announcement, so that other nodes stop trying to connect. Takes at most one second.

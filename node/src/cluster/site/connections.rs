@@ -35,8 +35,10 @@ const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Site {
     pub(super) async fn connect_to_peer(&self, address: SocketAddr) {
-        let Some(endpoint) = &self.0.endpoint else { return self.0.feed_state_machine(Input::DialFailed(address)) };
-        match links::dial(endpoint, address).await {
+        let own = self.own_node_id();
+        let Some(endpoint) = self.0.endpoint() else { return self.0.feed_state_machine(Input::DialFailed(address)) };
+        match links::dial(&endpoint, address).await {
+            Ok(_) if self.own_node_id() != own => self.0.feed_state_machine(Input::DialFailed(address)),
             Ok(connection) => self.run_connection(connection, address, true).await,
             Err(error) => {
                 tracing::debug!(%address, "cannot connect to a node of this site at this address: {error:#}");
@@ -85,7 +87,9 @@ impl Site {
             let site = self.clone();
             tasks::spawn("peer", async move {
                 let address = unmap_ipv4_address(incoming.remote_address());
+                let own = site.own_node_id();
                 match links::accept(incoming).await {
+                    Ok(_) if site.own_node_id() != own => {}
                     Ok(connection) => {
                         drop(permit);
                         site.run_connection(connection, address, false).await;

@@ -161,12 +161,10 @@ impl SiteInner {
                 state.left.insert(peer);
             }
             Output::Rejoined(_) => tracing::info!("this node has rejoined after its peers marked it as down"),
-            Output::DuplicateIdentity => self.warn_rate_limited(PeerWarning::DuplicateIdentity, || {
-                tracing::error!(
-                    "another node has the same identity as this node. On one of the two, stop imirror, remove \
-                 node.key from the state directory, and start imirror again"
-                );
-            }),
+            Output::DuplicateIdentity { needs_new_key } => {
+                // Keep an unhandled request for a new key, in case this node meets several twins in quick succession.
+                self.needs_new_key.send_modify(|is_needed| *is_needed |= needs_new_key);
+            }
             Output::Misbehaved { peer, why } => {
                 self.counters.misbehaved.fetch_add(1, Ordering::Relaxed);
                 self.warn_rate_limited(

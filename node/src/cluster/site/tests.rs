@@ -77,7 +77,7 @@ impl TestNode {
         let address = random_loopback_address();
         let settings = NodeSettings { name: "lab".into(), zone: None, listen: address, copies_max: 0 };
         let site = Site::open(&example_identity(dir.path(), token), settings, &Clock::system());
-        assert!(site.0.endpoint.is_some());
+        assert!(site.0.endpoint().is_some());
         let seeds = seeds.iter().map(SocketAddr::to_string).collect();
         let remembered_file = dir.path().join("peers");
         let callbacks = FixedResponseCallbacks::default();

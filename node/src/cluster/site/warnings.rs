@@ -23,7 +23,6 @@ pub(super) enum PeerWarning {
     OtherSite,
     ProtocolViolation(NodeId, PeerFault),
     UdpBlocked(SocketAddr),
-    DuplicateIdentity,
 }
 
 impl SiteInner {
