@@ -93,11 +93,20 @@ sub is_stale_on_node {
   return probe_succeeded(start_probe($probe, $FRESHNESS_TIMEOUT));
 }
 
-# Requests a path from HOST:PORT, and returns whether the response matches the pattern.
+# Returns whether the node can serve any of the pending requests without upstream.
+sub has_cached_pending_file {
+  my @paths = map { substr $_, length "http://$node" } keys %pending;
+  my $header = "Cache-Control: only-if-cached\r\n";
+  my $probe = sub { scalar grep { response_matches($node, $_, qr{\AHTTP/1[.]\d 200}, $header) } @paths };
+  return probe_succeeded(start_probe($probe));
+}
+
+# Requests a path from HOST:PORT with any additional header lines, and returns whether the response matches the pattern.
 sub response_matches {
-  my ($address, $path, $pattern) = @_;
+  my ($address, $path, $pattern, $headers) = @_;
+  $headers //= q{};
   my $socket = connect_to($address) or return;
-  syswrite $socket, "GET $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: Debian APT-HTTP/1.3\r\n\r\n";
+  syswrite $socket, "GET $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: Debian APT-HTTP/1.3\r\n$headers\r\n";
   my $response = q{};
   while (length $response < 65_536 && sysread $socket, $response, 4096, length $response) {
     return 1 if $response =~ $pattern;

@@ -27,6 +27,7 @@ sub route_request {
   return (undef, 'it is excluded with imirror-setup --exclude')
     if grep { "$server$path/" =~ m{\A\Q$_\E[/:]} } @exclusions;
   return (undef, $STALE) if matching_prefixes($uri, @stale_directories);
+  return (undef, 'its server does not respond to the node') if $has_timed_out{$uri};
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
   return (undef, $authenticated_prefixes{$prefix}) if $prefix;
   if ($scheme eq 'http') {
@@ -166,6 +167,7 @@ sub node_configuration {
   my ($uri) = @_;
   my $message = $configuration =~ s/^Config-Item: Acquire::https?::Proxy.*\n//gimr;
   $message =~ s{^(Config-Item: Dir::Etc::netrc(?:parts)?=).*}{$1/dev/null}gim;
+  $message .= "Config-Item: Acquire::http::Timeout=$NODE_TIMEOUT\n" if !length $setting{'acquire::http::timeout'};
   return $message . 'Config-Item: Acquire::http::Pipeline-Depth=' . node_pipeline_depth($uri) . "\n";
 }
 

@@ -19,6 +19,10 @@ my $SESSION_ENDED = 42;
 # A node that sends nothing for this many seconds is probed again.
 my $SILENCE_TIMEOUT = 5;
 
+# apt's timeout in seconds for a node, unless the administrator has set one. A node waits 30 seconds for upstream, as
+# apt does. If apt gave up at the same moment, it would repeat the request and wait twice.
+my $NODE_TIMEOUT = 40;
+
 # The number of requests that apt passes to a transport at once: $QUEUE as set in 00-imirror.conf, and $DEFAULT_QUEUE
 # without that file.
 my ($QUEUE, $DEFAULT_QUEUE) = (32, 10);
@@ -42,6 +46,9 @@ my (%pending, $last_node_message);
 
 # The pending requests whose files the node's transport has begun to write.
 my %has_started;
+
+# The URLs whose server neither the node nor this machine has reached in time.
+my %has_timed_out;
 
 # The node's error responses for requests that are being retried upstream, keyed by the original URL.
 my %node_errors;

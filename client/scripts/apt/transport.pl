@@ -103,9 +103,7 @@ sub handle_node_message {
   delete $pending{$node_url};
   return hold_stale_response($request, with_uri($message, $uri))
     if !$why && is_mutable_metadata($request) && is_stale_on_node($node_url);
-  # Two errors are always retried upstream and never shown. Older nodes reject all requests by digest. A gateway error
-  # means that the node cannot reach the server, and only apt's own error names that server and the cause.
-  my $hides_error = $why && (is_by_digest($node_url) || field($message, 'FailReason') =~ /\AHttpError50[24]/);
+  my $hides_error = $why && is_hidden_error($node_url, $message);
   if (!$why || !can_reach_upstream($uri) && !$hides_error) {
     debug("$uri: from $node") if !$why;
     return queue_message($apt, with_uri($message, $uri));
@@ -113,11 +111,23 @@ sub handle_node_message {
   debug("$uri: $node: $why");
   unlink field($message, 'Filename') if $status eq '201';
   $node_errors{$uri} = with_uri($message, $uri) if $status eq '400' && !$hides_error;
+  # apt retries a failed request three times, and each retry would wait for the node's timeout again.
+  $has_timed_out{$uri} = 1
+    if field($message, 'FailReason') =~ /\A(?:HttpError504|Timeout)/ && !can_reach_upstream($uri);
   retry_upstream($node_url, $request);
   # If the node is down, stop using it now. Otherwise each pending request would time out in turn.
   my $is_network_error = field($message, 'FailReason') =~ /\A(?:Connection|Timeout|ResolveFailure|TmpResolve)/;
-  abandon_node($why) if $is_network_error && !is_node_up();
+  return abandon_node($why) if $is_network_error && !is_node_up();
+  # The other sources on a server that is gone would time out in turn too, unless the node has their metadata.
+  return stop_using_node($why) if $has_timed_out{$uri} && is_mutable_metadata($request) && !has_cached_pending_file();
   return;
+}
+
+# Returns whether apt must never see this failure of the node, even if upstream is unreachable. Older nodes reject all
+# requests by digest. After a gateway error or a network error, only apt's own error names the server and the cause.
+sub is_hidden_error {
+  my ($node_url, $message) = @_;
+  return is_by_digest($node_url) || $message =~ /\A400/ && field($message, 'FailReason') !~ /\AHttpError(?!50[24])/;
 }
 
 # Forwards a message from the upstream transport to apt. If a request failed on the node and upstream is unreachable
@@ -138,12 +148,18 @@ sub retry_upstream {
   return queue_message(upstream(), $request);
 }
 
+# Stops using a node that is down, and tells the transports for other servers not to try it.
 sub abandon_node {
+  my ($why) = @_;
+  post_no_node_notice() if @listed_nodes == 1;
+  return stop_using_node($why);
+}
+
+sub stop_using_node {
   my ($why) = @_;
   debug("Skipping $node for the rest of this run: $why");
   stop_transport($node_transport);
   undef $node_transport;
-  post_no_node_notice() if @listed_nodes == 1;
   retry_upstream($_, delete $pending{$_}) for sort keys %pending;
   return;
 }

@@ -90,6 +90,22 @@ fn shell_and_perl_exclude_whole_hosts_and_path_components() {
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(&code), Stdio::null()), "11010");
 }
 
+/// apt retries a failed request, and would otherwise wait for the node's timeout each time.
+#[test]
+fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
+    let code = r#"
+        ($node, $apt, $node_transport, $upstream_transport) = ('node:1', {}, {}, {});
+        $is_server_reachable{'example.org:80'} = 0;
+        my $request = "600 URI Acquire\nURI: http://example.org/InRelease\n";
+        handle_apt_message($request);
+        handle_node_message("400 URI Failure\nURI: http://node:1/example.org/InRelease\nFailReason: HttpError504\n");
+        handle_upstream_message("400 URI Failure\nURI: http://example.org/InRelease\nFailReason: Timeout\n");
+        handle_apt_message($request);
+        print join(' ', map { scalar(() = $_->{output} =~ /^600/gm) } $node_transport, $upstream_transport), ' ';
+        print field($apt->{output}, 'FailReason');"#;
+    assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(code), Stdio::null()), "1 2 Timeout");
+}
+
 /// Starts a server that responds to every request with a web page, as a captive portal does.
 fn start_captive_portal() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
