@@ -302,7 +302,9 @@ LAST='{ main "$@"; }'
 # Reads $package, $sources and $nodes.
 stage_script_copy() {
   [ -z "$package" ] || return 0
-  if is_script "$0"; then
+  # In a pipe, $0 is the shell's name. Any user could have created a file with that name in the current directory.
+  case $0 in */* | *.*) own_file=$0 ;; *sh | busybox) own_file='' ;; *) own_file=$0 ;; esac
+  if is_script "$own_file"; then
     cp "$0" "$work/script"
   else
     # The script was read from a pipe, so it has to be downloaded again.

@@ -60,3 +60,12 @@ fn setup_whose_files_a_power_cut_has_emptied_can_be_repaired_or_undone() {
     }
     assert!(!machine.path("usr/local/lib/imirror").exists());
 }
+
+#[test]
+fn piped_script_does_not_install_a_file_from_the_current_directory_as_its_copy() {
+    let (machine, directory) = (apt_machine(), tempfile::tempdir().unwrap());
+    fs::write(directory.path().join("sh"), "#!/bin/sh\n{ main \"$@\"; }\n").unwrap();
+    let shell = ["env", "-C", directory.path().to_str().unwrap(), "sh"];
+    assert_eq!(machine.run_setup_in_shell(&shell, &format!("--node {}", start_fake_node())).0, 0);
+    assert!(machine.read("usr/local/sbin/imirror-setup") == script());
+}
