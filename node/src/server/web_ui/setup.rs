@@ -60,12 +60,16 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
     html!(
         "<p>Run this on a client. Its package managers then use the nodes of this site, and fall back to upstream when \
          no node is available.</p>{}{}\
-         <p>The script adds hooks for the package managers and may install a dnf5 plugin. For container tools, Flatpak \
+         <p>The script adds hooks for the package managers and may install a dnf5 plugin. For Flatpak \
          and OSTree, it edits their settings and adds a local service. It prints what is cached from now on, and how to \
          undo the setup. Without <code>curl</code>, use <code>wget -qO- {}</code> instead. On a machine \
          that has only apt, run:</p>{}\
          <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which \
-         checks the script first. Copy the command from <code>imirror site show</code> on the node itself:</p>{}",
+         checks the script first. Copy the command from <code>imirror site show</code> on the node itself:</p>{}\
+         <p>Other tools are set up only on request, because their settings apply to every user and job. The group \
+         <code>default</code> is what the commands above set up, <code>containers</code> is podman, containerd and \
+         Docker, and <code>all</code> also includes pip, uv, conda, pixi, Go and Hugging Face. To cache container \
+         images too, run:</p>{}",
         render_copyable_command(&setup::setup_command(address)),
         loopback_address_warning(address),
         script_url,
@@ -73,6 +77,10 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
             "/usr/lib/apt/apt-helper download-file {script_url} /tmp/setup && sudo sh /tmp/setup"
         )),
         render_copyable_command(checked_command),
+        render_copyable_command(&format!(
+            "{} -s -- --family default --family containers",
+            setup::setup_command(address)
+        )),
     )
 }
 
