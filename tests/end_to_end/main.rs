@@ -44,6 +44,7 @@ mod server;
 mod service_users;
 mod setup;
 mod setup_dnf;
+mod setup_fallback;
 mod setup_hooks;
 mod setup_parallel;
 mod setup_recipes;

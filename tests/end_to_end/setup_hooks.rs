@@ -20,15 +20,15 @@ const UNUSUAL_ENV_VARS: &str = "LC_ALL=xx_YY.UTF-8 LANG=xx_YY.UTF-8 PERL_UNICODE
     program=x root=x line=x status=x has_chosen_node=yes 'settings=a\nb c=d'";
 
 /// A mirror with a repository for each package manager, a node, and a client that has been set up.
-struct HooksFixture {
-    origin: Origin,
-    node: Node,
-    client: Machine,
+pub(super) struct HooksFixture {
+    pub(super) origin: Origin,
+    pub(super) node: Node,
+    pub(super) client: Machine,
 }
 
 impl HooksFixture {
     /// Starts the mirror and the node, and sets up a client whose `/bin/sh` is `shell`.
-    fn new(shell: &str) -> Self {
+    pub(super) fn new(shell: &str) -> Self {
         let origin = Origin::start();
         let trees = [signed_deb_repository, create_rpm_repository, create_pacman_repository].map(|build| {
             let tree = TempDir::new().unwrap();
@@ -60,7 +60,7 @@ impl HooksFixture {
         Self { origin, node, client }
     }
 
-    fn direct_request_count(&self) -> usize {
+    pub(super) fn direct_request_count(&self) -> usize {
         let paths = ["/dists/stable/InRelease", "/repodata/repomd.xml", "/lab.db", "/x86_64/APKINDEX.tar.gz"];
         let requests = paths.iter().flat_map(|path| self.origin.requests(path));
         requests.filter(|request| !request.headers.contains_key("via")).count()

@@ -36,6 +36,8 @@ pub enum Misbehaviour {
     Status(u16),
     /// Responds with 403 to any request that has a `Via` header.
     NotForNodes,
+    /// Responds with 500 to any request that has a `Via` header.
+    FailsForNodes,
     /// `CutAt(offset, count)` closes the connection at byte `offset` of the content, for the first `count` requests for
     /// the path.
     CutAt(usize, usize),
@@ -307,6 +309,9 @@ impl Origin {
         match &page.misbehaviour {
             Misbehaviour::NotForNodes if request.headers.contains_key("via") => {
                 return send_short_response(stream, 403, "not for you\n");
+            }
+            Misbehaviour::FailsForNodes if request.headers.contains_key("via") => {
+                return send_short_response(stream, 500, "trouble\n");
             }
             Misbehaviour::Status(status) => return send_short_response(stream, *status, "trouble\n"),
             Misbehaviour::MovedTo(url) => {

@@ -56,6 +56,7 @@ endpoints! {
     Mirrorlist      "/-/mirrorlist/*",    Offered("GET, HEAD"),               Network,  Any;
     Metalink        "/-/metalink/*",      Offered("GET, HEAD"),               Network,  Any;
     AptMirrors      "/-/mirrors/*",       Offered("GET, HEAD"),               Network,  Any;
+    Freshness       "/-/freshness/*",     Offered("GET, HEAD"),               Network,  Any;
 
     Lookup          "/-/api/lookup",      Unlisted("GET, HEAD"),              Local,    Own;
     Why             "/-/api/why",         Unlisted("GET, HEAD"),              Local,    Own;

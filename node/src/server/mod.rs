@@ -11,6 +11,7 @@ mod connection_limit;
 pub mod endpoint;
 pub mod events;
 mod fast_path;
+mod freshness;
 pub mod front;
 mod head_timer;
 pub mod lists;

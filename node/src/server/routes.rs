@@ -128,6 +128,10 @@ impl ClientService {
                     return redirect_to_own_address(&path, client.local);
                 }
                 match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
+                    Ok(target) if target.endpoint == Endpoint::Freshness => {
+                        let metadata = path.strip_prefix("/-/freshness").and_then(|rest| rest.parse().ok());
+                        self.report_freshness(metadata.map(|uri| parse(&uri)).transpose()?, headers).await
+                    }
                     Ok(target) => self.serve_node_endpoint(target, method, headers, client).await,
                     Err(refusal) => Ok(into_proxy_response(refusal.into_response())),
                 }

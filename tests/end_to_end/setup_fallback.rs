@@ -1,0 +1,99 @@
+//! Tests the cases in which the hooks of all package managers prefer upstream to a working node: stale metadata, an
+//! exclusion, and a server that is gone. Also tests machines on which a hook cannot be installed safely.
+
+use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::origin::Misbehaviour;
+
+use crate::setup_hooks::HooksFixture;
+
+/// The command that refreshes each package manager's metadata, and the path of that metadata.
+const REFRESH_COMMANDS: [(&str, &str); 5] = [
+    ("apt-get update", "/dists/stable/InRelease"),
+    ("dnf --releasever=1 makecache --refresh", "/repodata/repomd.xml"),
+    ("zypper --non-interactive --no-gpg-checks refresh", "/repodata/repomd.xml"),
+    ("pacman -Sy", "/lab.db"),
+    ("apk update", "/x86_64/APKINDEX.tar.gz"),
+];
+
+const STALE_WARNING: &str = "Updates may be missing";
+
+#[test]
+fn stale_metadata_is_used_with_a_warning_and_only_if_upstream_fails_too() {
+    let lab = HooksFixture::new("dash");
+    for (command, path) in REFRESH_COMMANDS {
+        let refresh = || lab.client.sh(&format!("{command} 2>&1"));
+        let get = |prefix: &str| {
+            lab.node
+                .request("GET", &format!("{prefix}/{}{path}", lab.origin.address()), &lab.node.address(), &[])
+                .status
+        };
+        let direct_downloads = || {
+            let requests = lab.origin.requests(path);
+            requests.iter().filter(|seen| ["via", "range"].iter().all(|name| !seen.headers.contains_key(*name))).count()
+        };
+        let (page, before) = (lab.origin.page(path), direct_downloads());
+        let output = refresh();
+        assert!(direct_downloads() == before && !output.contains(STALE_WARNING), "{command}: {output}");
+
+        lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::FailsForNodes));
+        lab.node.wait_for(|| get("/-/freshness") == 502);
+        let output = refresh();
+        assert!(direct_downloads() > before && !output.contains(STALE_WARNING), "{command}: {output}");
+        assert_eq!(get(""), 200, "clients without a hook are served the stale copy");
+
+        lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::Status(500)));
+        let output = refresh();
+        assert_eq!(output.matches(STALE_WARNING).count(), 1, "{command}: {output}");
+
+        lab.origin.put(path, page);
+        lab.node.wait_for(|| get("/-/freshness") == 200);
+    }
+}
+
+#[test]
+fn excluded_host_or_repository_never_reaches_the_node() {
+    let lab = HooksFixture::new("dash");
+    let request_counts = |path: &str| {
+        let requests = lab.origin.requests(path);
+        let from_node = requests.iter().filter(|seen| seen.headers.contains_key("via")).count();
+        (from_node, requests.len() - from_node)
+    };
+    // Only dnf, zypper and pacman name their repositories.
+    for (exclusion, commands) in [("127.0.0.1", &REFRESH_COMMANDS[..]), ("lab", &REFRESH_COMMANDS[1..4])] {
+        let output = lab.client.sh(&format!("imirror-setup --no-binary --exclude {exclusion} 2>&1"));
+        assert!(output.contains("Not cached: [lab]: it is excluded"), "{output}");
+        for (command, path) in commands {
+            let before = request_counts(path);
+            lab.client.sh(command);
+            let after = request_counts(path);
+            assert!(after.0 == before.0 && after.1 > before.1, "{exclusion}: {command}");
+        }
+    }
+}
+
+#[test]
+fn apt_prints_its_own_error_for_a_server_that_is_gone() {
+    let (mut lab, gone) = (HooksFixture::new("dash"), reserve_loopback_port());
+    lab.node = Node::start(&[&gone.to_string()], "");
+    let output = lab.client.sh(&format!(
+        "echo {} >/usr/local/lib/imirror/nodes; echo 'deb http://{gone} stable main' >/etc/apt/sources.list
+         apt-get -o Acquire::Retries=0 update 2>&1",
+        lab.node.address()
+    ));
+    assert!(output.contains(&format!("Could not connect to {gone}")) && !output.contains("Gateway"), "{output}");
+}
+
+#[test]
+fn read_only_hook_skips_one_package_manager_and_a_directory_of_a_user_stops_the_setup() {
+    let lab = HooksFixture::new("dash");
+    let set_up = format!("sh /setup --no-binary --node {} --family zypper --family pacman 2>&1", lab.node.address());
+    let output = lab.client.sh(&format!(
+        "cp /usr/local/sbin/imirror-setup /setup; imirror-setup --undo; mkdir -p /usr/lib/zypp
+         mount -t tmpfs -o ro tmpfs /usr/lib/zypp; {set_up}; test ! -e /usr/local/bin/zypper"
+    ));
+    assert!(output.contains("urlresolver/imirror because its directory is read-only"), "{output}");
+    assert!(output.contains("pacman: cached by"), "{output}");
+
+    let output = lab.client.sh(&format!("chown 4242 /usr/local/lib; ! {set_up}"));
+    assert!(output.contains("a user other than root can change /usr/local/lib,"), "{output}");
+}
