@@ -130,8 +130,10 @@ set_up() {
     done
   else
     [ -e "$root$STATE" ] || on_rollback remove_state
+    old_exclusions=$(cat "$root$HERE/exclusions" 2>/dev/null)
     commit
     label_binary
+    [ "$(print_exclusions)" = "$old_exclusions" ] || stop_local_proxy
     ! command -v tools_apply >/dev/null || tools_apply
     for name in $chosen; do test_family "$name"; done
     [ -n "$is_any_working" ] || nothing_set_up

@@ -90,7 +90,8 @@ suggest_tools() {
   is_listed default "${requested:-default}" && plan_tools || return 0
   found=$(sed -n 's/ found yes$//p' "$report" | tr '\n' ' ')
   [ -z "$found" ] || note "Also found, and set up only on request: $(names "${found% }"). To add them, run:
-  imirror-setup$(say " ${found% }" | sed 's/ / --family /g')"
+  imirror-setup$(say " ${found% }" | sed 's/ / --family /g')
+For pip, uv, conda, pixi, Go and Hugging Face, \`imirror-exec COMMAND\` uses the cache without changing any settings."
 }
 
 # Queues a note with the drawbacks of the current tool.
@@ -197,6 +198,11 @@ delete_tool_journal() {
   rm -f "$root$HERE/journal"
   [ ! -d "$root$HERE" ] || flush "$root$HERE"
 }
+
+# Stops the local proxy, which reads the exclusions only when it starts. systemd starts it again on demand.
+stop_local_proxy() {
+  [ -n "$root" ] || [ ! -e "$UNITS/imirror-proxy.service" ] || systemctl stop imirror-proxy.service
+} </dev/null >/dev/null 2>&1
 
 # Adds a new systemd unit to the final summary, unless the unit is already listed.
 record_unit() { # NAME

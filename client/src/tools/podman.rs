@@ -73,13 +73,19 @@ impl Tool for Podman {
         Ok(plan)
     }
 
-    /// Checks the registry settings with `login --get-login`, which loads them without creating storage or using the
-    /// network. With valid settings the command still fails, because there is no login.
+    /// Checks the registry settings with `login --get-login`, which loads them without using the network. With valid
+    /// settings the command still fails, because there is no login.
     fn validate(&self, machine: &Machine) -> Result<()> {
-        let Some(program) = machine.find_program("skopeo").or_else(|| machine.find_program("podman")) else {
-            return Ok(());
+        // Unlike skopeo, podman creates its storage, and would reject a storage driver that is chosen later.
+        let storage = tempfile::tempdir().context("cannot create a temporary directory")?;
+        let options = ["root", "runroot", "tmpdir"].map(|name| format!("--{name}={}/{name}", storage.path().display()));
+        let (skopeo, podman) = (machine.find_program("skopeo"), machine.find_program("podman"));
+        let command = match (skopeo.as_deref(), podman.as_deref()) {
+            (Some(skopeo), _) => vec![skopeo],
+            (None, Some(podman)) => vec![podman, "--storage-driver=vfs", &options[0], &options[1], &options[2]],
+            (None, None) => return Ok(()),
         };
-        match machine.host.run(&[&program, "login", "--get-login", PROXY_ADDRESS]) {
+        match machine.host.run(&[command, vec!["login", "--get-login", PROXY_ADDRESS]].concat()) {
             Err(error) if error.to_string().contains("registries configuration") => Err(error),
             _ => Ok(()),
         }

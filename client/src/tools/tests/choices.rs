@@ -75,3 +75,12 @@ fn excluded_registry_and_remote_bypass_the_cache() {
         assert!(!machine.read(PODMAN_DROP_IN_PATH).contains("quay.io"));
     }
 }
+
+#[test]
+fn podman_checks_its_settings_without_creating_the_real_storage() {
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF, ("/usr/bin/podman", "")]);
+    machine.set_up(&["podman"]);
+    let commands = machine.commands.take();
+    let check = commands.iter().find(|command| command.starts_with("/usr/bin/podman ")).unwrap();
+    assert!(check.contains(" --root=") && check.contains(" --storage-driver=vfs "), "{check}");
+}
