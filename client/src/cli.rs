@@ -3,14 +3,15 @@
 
 use std::ffi::OsString;
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
 /// Connect this machine to an imirror site.
 ///
-/// The setup script, the package manager hooks and the systemd units run these subcommands. To set up a client, check
-/// it or undo its setup, use the setup script, which is installed as /usr/local/sbin/imirror-setup.
+/// The setup script, the package manager hooks and the systemd units run these subcommands, except `exec`. To set up a
+/// client, check it or undo its setup, use the setup script, which is installed as /usr/local/sbin/imirror-setup.
 #[derive(Debug, Parser)]
 #[command(name = "client", bin_name = "imirror client", no_binary_name = true, arg_required_else_help = true)]
 struct ClientArguments {
@@ -20,6 +21,12 @@ struct ClientArguments {
 
 #[derive(Debug, Subcommand)]
 enum ClientCommand {
+    /// Run one command with the cache for pip, uv, conda, pixi, Go and Hugging Face.
+    ///
+    /// Starts a private local proxy for the command, and configures only the tools that use their public default
+    /// servers. Changes no file, and needs neither root nor systemd. If no node responds, the command runs unchanged.
+    /// Exits with the command's status. On a client that is set up, `imirror-exec` is a short name for this subcommand.
+    Exec(crate::tools::exec::ExecArguments),
     #[command(flatten)]
     Tools(crate::tools::commands::ToolCommand),
     #[command(flatten)]
@@ -29,6 +36,15 @@ enum ClientCommand {
     /// The local proxy gets content from a node, verifies its digest, and falls back to the origin. systemd starts it
     /// when a tool connects. It logs every failure to stderr.
     Proxy(crate::proxy::Args),
+}
+
+/// If the process's `command_line` runs a client subcommand, returns the arguments for [`main`]. That is the case for
+/// `imirror client`, and for a link to the binary that is named `imirror-exec`.
+pub fn client_arguments(mut command_line: impl Iterator<Item = OsString>) -> Option<Vec<OsString>> {
+    if Path::new(&command_line.next()?).ends_with("imirror-exec") {
+        return Some(std::iter::once("exec".into()).chain(command_line).collect());
+    }
+    (command_line.next()? == "client").then(|| command_line.collect())
 }
 
 /// Runs the subcommand in `arguments`, which are the words after `imirror client`. Returns the subcommand's exit code,
@@ -43,6 +59,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {
     match command {
+        ClientCommand::Exec(arguments) => arguments.run(),
         ClientCommand::Tools(command) => command.run(),
         ClientCommand::Nodes(command) => command.run(),
         ClientCommand::Proxy(args) => crate::proxy::run(args).map(|()| ExitCode::SUCCESS),

@@ -79,6 +79,9 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),
 ];
 
+/// The wrapper that `imirror client exec` puts in front of go, pixi and conda, with placeholders for its settings.
+pub const EXEC_WRAPPER_SCRIPT: &str = sources!("exec/wrapper.sh");
+
 /// Returns the setup script, whose text is the same on all nodes that run the same imirror binary. Only its last line
 /// starts the setup, so a truncated download changes nothing.
 pub fn setup_script() -> &'static str {

@@ -33,6 +33,14 @@ const DOWNLOAD_WITH_EACH_TOOL_SCRIPT: &str = r#"export HOME=$(mktemp -d); cd; [ 
     pixi init --channel conda-forge workspace >&2; (cd workspace; pixi add lab >&2; cat pixi.lock)
     conda create -qy -p ./env --override-channels -c conda-forge lab >&2; cat env/share/payload env/conda-meta/lab-*"#;
 
+/// A shell script for `imirror-exec` that prints settings in which the local proxy must not appear. These are the
+/// `GOPROXY` that a Makefile would get, and pixi's settings once the user has a proxy. The script fails if Go ignores a
+/// new setting.
+const OWN_SETTINGS_SCRIPT: &str = r#"echo "${GOPROXY-}"; go env GOPROXY
+    go env -w GOPROXY=off; go clean -modcache; if go mod download; then exit 1; fi
+    cd workspace; mkdir -p .pixi; printf '[proxy-config]\nhttp = "http://proxy.example.org"\n' >.pixi/config.toml
+    pixi run sh -c 'cat "${PIXI_HOME:-/dev/null}"/config.toml || true'"#;
+
 fn publish_model(origin: &Origin, hub: &str, model: Vec<u8>) {
     let redirect = Page::new(Vec::new())
         .without_validators()
@@ -87,21 +95,38 @@ fn hf_conda_pixi_and_go_use_the_node_leave_no_trace_and_fall_back_to_upstream() 
     let model = pseudo_random_bytes(1, 300_000);
     publish_model(&origin, names.last().unwrap(), model.clone());
 
-    let assert_all_downloaded = || {
-        let output = shell(DOWNLOAD_WITH_EACH_TOOL_SCRIPT);
+    let assert_all_downloaded = |script: &str| {
+        let output = shell(script);
         for expected in [&sha256_hex(&model), "go payload", "conda payload"] {
             assert!(output.contains(expected), "{output}");
         }
         assert!(output.matches(CONDA_PACKAGE_PATH).count() >= 2 && !output.contains("127.0.0.1"), "{output}");
     };
-    assert_all_downloaded();
+    assert_all_downloaded(DOWNLOAD_WITH_EACH_TOOL_SCRIPT);
     for path in [MODEL_STORAGE_PATH, CONDA_PACKAGE_PATH, GO_MODULE_ZIP_PATH] {
         let requests = origin.requests(path);
         assert!(requests.len() == 1 && requests[0].headers.contains_key("via"), "{path}: {requests:?}");
     }
+    // The Hub would respond to this media type with Xet metadata, and the client would then bypass the cache.
+    let hub_requests = origin.requests("/lab/tiny/resolve/main/model.bin");
+    assert!(hub_requests.iter().all(|request| request.headers.get("accept").is_none_or(|kind| !kind.contains("xet"))));
+    assert!(!shell("python -m pip freeze").contains("imirror"));
     node.stop();
-    assert_all_downloaded();
+    assert_all_downloaded(DOWNLOAD_WITH_EACH_TOOL_SCRIPT);
 
-    shell("/usr/local/sbin/imirror-setup --undo");
+    shell("cp /usr/local/lib/imirror/imirror /run/imirror-exec; /usr/local/sbin/imirror-setup --undo");
     assert_eq!(shell("find /etc /usr/local/lib /run/upper -name '*imirror*' -o -path '/etc/pixi/*'"), "");
+
+    // Without any setup, `imirror-exec` gets the same files from the node's cache.
+    node.run();
+    let count_downloads =
+        || [MODEL_STORAGE_PATH, CONDA_PACKAGE_PATH, GO_MODULE_ZIP_PATH].map(|path| origin.requests(path).len());
+    let downloads = count_downloads();
+    std::fs::write(
+        client.shared_dir().join("download.sh"),
+        [DOWNLOAD_WITH_EACH_TOOL_SCRIPT, OWN_SETTINGS_SCRIPT].join("\n"),
+    )
+    .unwrap();
+    assert_all_downloaded(&format!("/run/imirror-exec --site {} sh -e /mnt/download.sh", node.address()));
+    assert_eq!(count_downloads(), downloads);
 }

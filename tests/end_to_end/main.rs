@@ -15,6 +15,7 @@ mod differential;
 mod discovery;
 mod disk;
 mod downloads;
+mod exec;
 mod following;
 mod forwarding_loops;
 mod icp;

@@ -1,24 +1,27 @@
 """Makes conda download the packages of public channels through imirror's local proxy.
 
 conda has no setting for mirrors that leaves its lock files unchanged, but an authentication handler may change the URL
-of a request. /etc/conda/condarc.d/imirror.yml selects this handler.
+of a request. /etc/conda/condarc.d/imirror.yml, or a file from `imirror client exec`, selects this handler.
 """
 
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from http.client import HTTPConnection, HTTPException
 from typing import Any
 from urllib.request import getproxies, proxy_bypass
 
+from conda.base.constants import DEFAULT_CHANNEL_ALIAS
 from conda.base.context import context
 from conda.gateways.connection.session import CondaHttpAuth
 from conda.plugins import hookimpl
 from conda.plugins.types import ChannelAuthBase, CondaAuthHandler
 
-PROXY_ADDRESS = "127.0.0.1:3143"
+# `imirror client exec` passes the address of its own proxy.
+PROXY_ADDRESS = os.environ.get("_imirror_proxy_address", "127.0.0.1:3143")
 HEALTH_TIMEOUT_SECONDS = 2
 
 
@@ -54,7 +57,9 @@ class LocalProxyHandler(ChannelAuthBase):  # type: ignore[misc]
         other_handler = find_other_handler(self.channel_name, request.url)
         if other_handler:
             return other_handler(self.channel_name)(request)
-        if not request.url.endswith((".conda", ".tar.bz2")) or not is_local_proxy_usable():
+        # The handler is selected by the channel's name, which the user may have mapped to a mirror.
+        is_public = request.url.startswith(f"{DEFAULT_CHANNEL_ALIAS}/")
+        if not is_public or not request.url.endswith((".conda", ".tar.bz2")) or not is_local_proxy_usable():
             return CondaHttpAuth()(request)
         request.url = request.url.replace("https://", f"http://{PROXY_ADDRESS}/conda/", 1)
         return request

@@ -1,7 +1,8 @@
-//! The ways to start the local proxy: as `imirror client proxy`, or temporarily on a thread, to test a new setup.
+//! The ways to start the local proxy: as `imirror client proxy`, or temporarily on a thread, to test a new setup
+//! or to serve one command.
 
 use std::io::{self, Write};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -15,7 +16,9 @@ use tokio::sync::oneshot;
 
 use super::adapters::ListenerRole;
 use super::failure::Failure;
+use super::http_client::upstream_proxies_of_user;
 use super::{Proxy, Settings, server};
+use crate::nodes::NodeSettingsSource;
 
 /// Maximum number of threads for hashing, name lookups and the page cache.
 const BLOCKING_THREADS_MAX: usize = 16;
@@ -70,13 +73,17 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             listeners.push((role, listener));
         }
     }
+    log_to_stderr();
+    let proxy = Proxy::new(Settings::for_this_machine(args.nodes, Some(args.cache_dir)));
+    block_on(server::serve(proxy, listeners, idle_timeout))?
+        .context("the local proxy cannot accept connections on its listening sockets")
+}
+
+fn log_to_stderr() {
     // Log without timestamps, because the systemd journal adds them. `try_init` fails only if logging is already set
     // up.
     let _ =
         tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).with_target(false).without_time().try_init();
-    let proxy = Proxy::new(Settings::for_this_machine(args.nodes, Some(args.cache_dir)));
-    block_on(server::serve(proxy, listeners, idle_timeout))?
-        .context("the local proxy cannot accept connections on its listening sockets")
 }
 
 /// Takes the listening sockets that systemd has passed. The role of each socket (main port or Hugging Face port) is
@@ -113,10 +120,11 @@ fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     Ok(result)
 }
 
-/// A local proxy on a thread of this process, for checks where systemd cannot start the service. It stops when dropped.
+/// A local proxy on a thread of this process. It stops when dropped.
 #[derive(Debug)]
 pub struct TemporaryProxy {
-    address: SocketAddr,
+    /// The addresses of the first and the last listening socket.
+    addresses: [SocketAddr; 2],
     running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
 }
 
@@ -127,27 +135,50 @@ impl TemporaryProxy {
     /// # Errors
     /// Fails if the address is in use.
     pub fn start(address: SocketAddr, nodes: Vec<String>) -> anyhow::Result<Self> {
-        Self::with_settings(ListenerRole::Main, address, Settings::for_this_machine(nodes, None))
+        Self::with_settings(&[(ListenerRole::Main, address)], Settings::for_this_machine(nodes, None))
     }
 
-    pub(super) fn with_settings(role: ListenerRole, address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
-        let listener = bind_listener(address)?;
-        let address = listener.local_addr()?;
+    /// Starts a proxy for a user's command on two free ports, of which the second is for Hugging Face. The proxy
+    /// reaches origins as the command would.
+    pub(crate) fn start_for_command(nodes: NodeSettingsSource, is_verbose: bool) -> anyhow::Result<Self> {
+        if is_verbose {
+            log_to_stderr();
+        }
+        let upstream_proxies = upstream_proxies_of_user();
+        // Other users must not get the use of this user's proxy password. Without a password they gain nothing, and the
+        // command may run parts of its work as another user.
+        let upstream_proxy = upstream_proxies.intercept(&http::Uri::from_static("https://example.org/"));
+        let is_private = upstream_proxy.is_some_and(|proxy| proxy.basic_auth().is_some());
+        let settings = Settings { nodes, upstream_proxies, is_private, ..Settings::for_this_machine(Vec::new(), None) };
+        let roles = [ListenerRole::Main, ListenerRole::HuggingFace];
+        Self::with_settings(&roles.map(|role| (role, (Ipv4Addr::LOCALHOST, 0).into())), settings)
+    }
+
+    pub(super) fn with_settings(ports: &[(ListenerRole, SocketAddr)], settings: Settings) -> anyhow::Result<Self> {
+        let listeners = ports.iter().map(|(role, address)| Ok((*role, bind_listener(*address)?)));
+        let listeners = listeners.collect::<anyhow::Result<Vec<_>>>()?;
+        let (first, last) = listeners.first().zip(listeners.last()).context("the local proxy has no port")?;
+        let addresses = [first.1.local_addr()?, last.1.local_addr()?];
         let (stop, stopped) = oneshot::channel();
         let serve = async move {
             tokio::select! {
-                _ = server::serve(Proxy::new(settings), vec![(role, listener)], None) => {}
+                _ = server::serve(Proxy::new(settings), listeners, None) => {}
                 _ = stopped => {}
             }
         };
         // Errors of the proxy thread are dropped. If the proxy cannot run, its port closes, so the caller's first
         // request to it fails.
         let thread = thread::Builder::new().name("local proxy".into()).spawn(move || drop(block_on(serve)))?;
-        Ok(Self { address, running: Some((stop, thread)) })
+        Ok(Self { addresses, running: Some((stop, thread)) })
     }
 
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.addresses[0]
+    }
+
+    /// Returns the address for Hugging Face of a proxy from [`Self::start_for_command`].
+    pub(crate) fn hub_address(&self) -> SocketAddr {
+        self.addresses[1]
     }
 }
 

@@ -203,6 +203,9 @@ async fn start_download_from_node(
     if content.may_be_private() {
         return Err(Failure::declined("the request has a query string or a token, which is never sent to a node"));
     }
+    if proxy.exclusions.covers("", content.url.as_str()) {
+        return Err(Failure::declined("the URL is excluded with `imirror-setup --exclude`"));
+    }
     let node = proxy.nodes.node_for_origin(Some(&content.url)).await.map_err(Failure::declined)?;
     let mut watch = Box::new(NodeWatch::new(proxy.clone(), node, content.url.clone(), headers.clone()));
     let body = watch.request(&content.node_path).await?;

@@ -6,6 +6,7 @@
 
 mod adapters;
 mod command;
+mod connection_owner;
 mod deliver;
 mod failure;
 mod hold_back;
@@ -43,7 +44,9 @@ use self::node_watch::WatchedDownloads;
 use self::page_cache::IndexPageCache;
 use self::registry_tokens::RegistryTokens;
 use self::resume::UnfinishedDownloads;
+use crate::INSTALL_DIRECTORY;
 use crate::nodes::NodeSettingsSource;
+use crate::tools::Exclusions;
 
 /// How often a download that is waiting for a node checks the node's progress. The rules in [`node_progress`] assume one
 /// second; only tests use another value.
@@ -68,6 +71,8 @@ type Request = http::Request<hyper::body::Incoming>;
 /// The proxy's settings, which come from its command line and from the machine's configuration.
 struct Settings {
     nodes: NodeSettingsSource,
+    /// The hosts and URL prefixes whose files are never requested from a node.
+    exclusions: Exclusions,
     /// The directory in which Python index pages are cached. Without it, the pages are downloaded again for each
     /// request.
     cache_dir: Option<PathBuf>,
@@ -78,6 +83,8 @@ struct Settings {
     progress_check_interval: Duration,
     /// The `HOST[:PORT]` of the Hugging Face Hub.
     hub_host: String,
+    /// Whether only root and the user who runs the proxy may connect.
+    is_private: bool,
 }
 
 impl Settings {
@@ -85,11 +92,15 @@ impl Settings {
     fn for_this_machine(nodes: Vec<String>, cache_dir: Option<PathBuf>) -> Self {
         Self {
             nodes: if nodes.is_empty() { NodeSettingsSource::Installed } else { NodeSettingsSource::Fixed(nodes) },
+            exclusions: Exclusions::parse(
+                &std::fs::read_to_string(format!("{INSTALL_DIRECTORY}/exclusions")).unwrap_or_default(),
+            ),
             cache_dir,
             upstream_proxies: http_client::upstream_proxies_of_machine(),
             tls: None,
             progress_check_interval: PROGRESS_CHECK_INTERVAL,
             hub_host: HUGGINGFACE_HUB_HOST.to_owned(),
+            is_private: false,
         }
     }
 }
@@ -98,8 +109,10 @@ impl Settings {
 struct Proxy {
     http: HttpClient,
     nodes: Arc<NodeSelector>,
+    exclusions: Exclusions,
     progress_check_interval: Duration,
     hub_host: String,
+    is_private: bool,
     tokens: RegistryTokens,
     digests: KnownDigests,
     pages: IndexPageCache,
@@ -121,8 +134,10 @@ impl Proxy {
         Arc::new(Self {
             http: HttpClient::new(Connector::new(settings.upstream_proxies, settings.tls, nodes.clone())),
             nodes,
+            exclusions: settings.exclusions,
             progress_check_interval: settings.progress_check_interval,
             hub_host: settings.hub_host,
+            is_private: settings.is_private,
             tokens: RegistryTokens::default(),
             digests: KnownDigests::default(),
             pages: IndexPageCache::new(settings.cache_dir),

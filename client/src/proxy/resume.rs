@@ -4,7 +4,7 @@
 //! forged, so the tool must start again. If it came from the origin, the tool resumes as it would without imirror. A
 //! download that this process knows nothing about is treated as if it came from a node.
 
-use imirror_common::url::{KeyHash, Url};
+use imirror_common::url::Url;
 use parking_lot::Mutex;
 
 use super::recent::RecentMap;

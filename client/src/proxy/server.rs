@@ -19,6 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 use super::adapters::{self, ListenerRole};
+use super::connection_owner::is_from_this_user_or_root;
 use super::{Proxy, response, spawn};
 
 /// Maximum number of open client connections. With one upstream connection for each, plus the idle upstream
@@ -84,6 +85,9 @@ async fn accept(listeners: &[(ListenerRole, TcpListener)]) -> io::Result<(Listen
 async fn serve_connection(proxy: Arc<Proxy>, role: ListenerRole, stream: TcpStream) {
     // Serve only local clients, because a socket unit can be edited to listen on any address.
     if !stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
+        return;
+    }
+    if proxy.is_private && !is_from_this_user_or_root(&stream) {
         return;
     }
     // Ignore errors, because the connection also works without these socket options.

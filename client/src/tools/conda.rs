@@ -13,14 +13,14 @@ use super::machine::{FileOrSymlink, Machine};
 use super::plan::ToolSetupPlan;
 use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, Tool};
 
-const PUBLIC_CHANNELS: [&str; 2] = ["conda-forge", "bioconda"];
+pub(super) const PUBLIC_CHANNELS: [&str; 2] = ["conda-forge", "bioconda"];
 
 const CONDA_SETTINGS_PATH: &str = "/etc/conda/condarc.d/imirror.yml";
 const PIXI_SETTINGS_PATH: &str = "/etc/pixi/config.toml";
 
 /// The name and content of each file of imirror's conda plugin. The file named `__pycache__` keeps Python from creating
 /// that directory, which `--undo` would not know about.
-const PLUGIN_FILES: [(&str, &str); 4] = [
+pub(super) const PLUGIN_FILES: [(&str, &str); 4] = [
     ("imirror_conda.py", include_str!("../../scripts/conda/plugin.py")),
     ("imirror_conda-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: imirror-conda\nVersion: 1\n"),
     ("imirror_conda-1.dist-info/entry_points.txt", "[conda]\nimirror = imirror_conda\n"),
@@ -38,7 +38,7 @@ impl Tool for Conda {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "conda").is_empty() || read_configured_host(machine, CONDA_SETTINGS_PATH).is_some()
+        !find_installations(machine, "conda").is_empty() || machine.exists(CONDA_SETTINGS_PATH)
     }
 
     fn opt_in_drawback(&self) -> Option<&'static str> {
@@ -52,47 +52,44 @@ impl Tool for Conda {
             installations.iter().flat_map(|conda| find_site_packages_directories(machine, conda)).collect();
         directories.sort_unstable();
         directories.dedup();
-        let host = directories.iter().find_map(|directory| read_conda_channel_host(machine, directory));
-        let host = host.or_else(|| read_configured_host(machine, CONDA_SETTINGS_PATH));
-        let host = host.context("this conda is too old for plugins; version 23.9 or later is needed")?;
-        let host = require_plain_host_name(&host)?;
+        // An earlier setup is kept without a machine-wide conda, because users may have added the plugin to their own.
+        ensure!(
+            !directories.is_empty() || machine.exists(CONDA_SETTINGS_PATH),
+            "this conda is too old for plugins; version 23.9 or later is needed"
+        );
 
         let mut plan = ToolSetupPlan::default();
         let plugin_directory = format!("{INSTALL_DIRECTORY}/conda");
         for (name, text) in PLUGIN_FILES {
             plan.files.insert(format!("{plugin_directory}/{name}"), FileOrSymlink::file(text.to_owned()));
         }
+        // Only conda gets the plugin's directory, because `pip freeze` would list the plugin as a package.
+        let path_hook = format!(
+            "import sys; any(word.split('/')[-1].startswith('conda') for word in getattr(sys, 'orig_argv', sys.argv)[:4]) \
+             and sys.path.append('{plugin_directory}')\n"
+        );
         for directory in &directories {
-            plan.add_imirror_file(format!("{directory}/imirror.pth"), &format!("{plugin_directory}\n"));
+            plan.add_imirror_file(format!("{directory}/imirror.pth"), &path_hook);
         }
-        let settings =
-            PUBLIC_CHANNELS.map(|name| format!("  - {{channel: \"https://{host}/{name}/*\", auth: imirror}}\n"));
-        plan.add_imirror_file(CONDA_SETTINGS_PATH, &format!("channel_settings:\n{}", settings.concat()));
+        plan.add_imirror_file(CONDA_SETTINGS_PATH, &channel_settings());
         plan_installation_list(&mut plan, "conda", &installations);
         if !directories.is_empty() {
-            add_channel_test_request(&mut plan, host);
+            // The test request only asks whether a node supports requests by digest, so any host will do.
+            add_channel_test_request(&mut plan, "example.org");
         }
-        plan.notes.push(format!(
-            "A conda in a home directory is not covered by this setup. To use the cache, its owner can write the \
-             line {plugin_directory} to a file imirror.pth in that conda's site-packages directory."
-        ));
+        plan.notes
+            .push("A conda in a home directory is not covered. Its owner can run `imirror-exec conda`.".to_owned());
         Ok(plan)
     }
 }
 
-fn read_conda_channel_host(machine: &Machine, site_packages: &str) -> Option<String> {
-    let constants = machine.read_lossy(&format!("{site_packages}/conda/base/constants.py")).ok()?;
-    first_https_host(constants.lines().find(|line| line.starts_with("DEFAULT_CHANNEL_ALIAS"))?)
-}
-
-/// Returns the channels' host from the settings that an earlier setup has written to `path`. This keeps a tool set up
-/// whose only installations belong to users, and so cannot be read.
-fn read_configured_host(machine: &Machine, path: &str) -> Option<String> {
-    first_https_host(&machine.read_lossy(path).ok().filter(|_| !machine.has_non_imirror_file(path))?)
-}
-
-fn first_https_host(text: &str) -> Option<String> {
-    text.split_once("https://")?.1.split(['"', '\'', '/']).next().map(str::to_owned)
+/// Returns the conda settings that select imirror's plugin. They name each channel, because conda before 24.5 does not
+/// accept a URL pattern.
+pub(super) fn channel_settings() -> String {
+    format!(
+        "channel_settings:\n{}",
+        PUBLIC_CHANNELS.map(|name| format!("  - {{channel: {name}, auth: imirror}}\n")).concat()
+    )
 }
 
 /// Returns the `site-packages` directories of a conda installation that is new enough for authentication plugins, the
@@ -113,7 +110,7 @@ impl Tool for Pixi {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "pixi").is_empty() || read_configured_host(machine, PIXI_SETTINGS_PATH).is_some()
+        !find_installations(machine, "pixi").is_empty() || read_configured_host(machine).is_some()
     }
 
     fn opt_in_drawback(&self) -> Option<&'static str> {
@@ -131,7 +128,7 @@ impl Tool for Pixi {
         );
         let installations = find_installations(machine, "pixi");
         let host = installations.iter().find_map(|path| read_pixi_channel_host(machine, path));
-        let host = host.or_else(|| read_configured_host(machine, PIXI_SETTINGS_PATH));
+        let host = host.or_else(|| read_configured_host(machine));
         let host = host.context("cannot read the host of pixi's default channels")?;
         let host = require_plain_host_name(&host)?;
 
@@ -147,8 +144,16 @@ impl Tool for Pixi {
     }
 }
 
-/// Returns the host of pixi's default channels. No command or file shows this host, so the pixi binary is searched for
-/// `https://conda.NAME.org`.
+/// Returns the channels' host from the settings that an earlier setup has written. This keeps pixi set up if its only
+/// installations belong to users, and so cannot be read.
+fn read_configured_host(machine: &Machine) -> Option<String> {
+    let settings =
+        machine.read_lossy(PIXI_SETTINGS_PATH).ok().filter(|_| !machine.has_non_imirror_file(PIXI_SETTINGS_PATH))?;
+    settings.split_once("https://")?.1.split('/').next().map(str::to_owned)
+}
+
+/// Returns the host of pixi's default channels. No file shows this host, and planning runs no commands, so the pixi
+/// binary is searched for `https://conda.NAME.org`.
 fn read_pixi_channel_host(machine: &Machine, path: &str) -> Option<String> {
     let path = machine.host_path_no_follow(&machine.resolve_symlinks(path).ok()?).ok().filter(|path| path.is_file())?;
     let segments = BufReader::new(File::open(path).ok()?.take(PIXI_BINARY_SCAN_BYTES_MAX)).split(b':');

@@ -4,10 +4,10 @@ pub(super) const EXCLUDED_REASON: &str = "it is excluded with `imirror-setup --e
 
 /// A list whose entries are a repository's name, a host, or a URL prefix without its scheme.
 #[derive(Debug, Default)]
-pub(super) struct Exclusions(Vec<String>);
+pub(crate) struct Exclusions(Vec<String>);
 
 impl Exclusions {
-    pub(super) fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         Self(text.split_whitespace().map(str::to_owned).collect())
     }
 
@@ -17,7 +17,7 @@ impl Exclusions {
 
     /// Returns whether the repository `name` at `url` is excluded. `is_excluded` in `scripts/shared/urls.sh` implements
     /// the same rule.
-    pub(super) fn covers(&self, name: &str, url: &str) -> bool {
+    pub(crate) fn covers(&self, name: &str, url: &str) -> bool {
         let location = url.split_once("://").map_or(url, |(_, rest)| rest);
         let is_boundary = |rest: &str| rest.is_empty() || rest.starts_with(['/', ':', '?', '&']);
         self.entries().any(|entry| entry == name || location.strip_prefix(entry).is_some_and(is_boundary))

@@ -25,7 +25,11 @@ impl Tool for HuggingFace {
     }
 
     fn opt_in_drawback(&self) -> Option<&'static str> {
-        Some("The Hugging Face client has no fallback to upstream, so it fails if the local proxy breaks.")
+        Some(
+            "The Hugging Face client has no fallback to upstream, so it fails if the local proxy breaks. Users who set \
+             http_proxy must add 127.0.0.1 to no_proxy, or that proxy receives their token. A few commands, such as \
+             `hf datasets parquet`, need `env -u HF_ENDPOINT`.",
+        )
     }
 
     fn should_suggest_opt_in(&self, machine: &Machine) -> bool {
@@ -35,15 +39,7 @@ impl Tool for HuggingFace {
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         check_login_proxy_variables(machine)?;
         ensure!(!read_login_variables(machine).contains_key("HF_ENDPOINT"), "the login environment sets HF_ENDPOINT");
-        let profile = format!(
-            "if [ -z \"${{HF_ENDPOINT-}}\" ]; then\n  \
-               export HF_ENDPOINT=http://{ENDPOINT_ADDRESS}\n  \
-               # Otherwise an HTTP proxy that a user adds would receive the token in plain text.\n  \
-               no_proxy=${{no_proxy:-${{NO_PROXY-}}}}\n  \
-               case ,$no_proxy, in *,127.0.0.1,* | ',*,') ;; *) no_proxy=${{no_proxy:+$no_proxy,}}127.0.0.1 ;; esac\n  \
-               export no_proxy\n\
-             fi\n"
-        );
+        let profile = format!("export HF_ENDPOINT=\"${{HF_ENDPOINT:-http://{ENDPOINT_ADDRESS}}}\"\n");
         let mut plan = ToolSetupPlan::default();
         plan.add_proxy_dependent_file("huggingface.sh", &profile);
         plan.add_by_digest_test_request("public models and datasets".to_owned(), HUGGINGFACE_HUB_HOST);

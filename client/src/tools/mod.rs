@@ -9,6 +9,7 @@ mod changes;
 pub(crate) mod commands;
 mod environment;
 mod exclusions;
+pub(crate) mod exec;
 mod formats;
 mod host;
 mod installations;
@@ -42,6 +43,7 @@ mod tests;
 use anyhow::Result;
 
 use crate::{INSTALL_DIRECTORY, PROXY_ADDRESS};
+pub(crate) use exclusions::Exclusions;
 pub(crate) use formats::shell::parse_environment_file;
 use machine::Machine;
 use plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan};

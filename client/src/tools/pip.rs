@@ -38,8 +38,8 @@ impl Tool for Pip {
 
     fn opt_in_drawback(&self) -> Option<&'static str> {
         Some(
-            "pip has no fallback to upstream, so it fails if the local proxy breaks. Also, pip-compile copies the \
-             proxy's URL into requirements.txt.",
+            "pip has no fallback to upstream, so it fails if the local proxy breaks. Pipenv, pip-compile and `pip lock` \
+             copy the proxy's URL into a project's files.",
         )
     }
 
@@ -60,29 +60,27 @@ impl Tool for Pip {
                 &without_legacy_index_url(&machine.read_lossy(&path)?).unwrap_or_default(),
             )?;
         }
-        let pypi = PypiHosts::read(machine)?;
+        let pypi = PypiHosts::read(machine, &[])?;
         let mut plan = ToolSetupPlan::default();
-        let settings = plan.add_proxy_dependent_file(
-            "pip.conf",
-            &format!("[global]\nindex-url = {}\n", pypi.index_url_on_local_proxy()),
-        );
+        let index_url = pypi.index_url_on_proxy(PROXY_ADDRESS);
+        // pip caches a download over plain HTTP only if its host is trusted.
+        let settings = format!("[global]\nindex-url = {index_url}\ntrusted-host = {PROXY_ADDRESS}\n");
+        let settings = plan.add_proxy_dependent_file("pip.conf", &settings);
         match PIP_CONF_SYMLINK_PATHS.into_iter().find(|path| !machine.has_non_imirror_file(path)) {
             Some(path) => plan.add_symlink(path, settings),
             // If an earlier release has added the proxy's index URL to the administrator's file, keep it there.
-            None => {
-                match machine.read(ETC_PIP_CONF_PATH)?.filter(|text| text.contains(&pypi.index_url_on_local_proxy())) {
-                    Some(text) => plan.add_third_party_file_edit(ETC_PIP_CONF_PATH, text),
-                    None => bail!(
-                        "both {} exist, but the setup needs one of these paths for a link to its own pip settings",
-                        PIP_CONF_SYMLINK_PATHS.join(" and ")
-                    ),
-                }
-            }
+            None => match machine.read(ETC_PIP_CONF_PATH)?.filter(|text| text.contains(&index_url)) {
+                Some(text) => plan.add_third_party_file_edit(ETC_PIP_CONF_PATH, text),
+                None => bail!(
+                    "both {} exist, but the setup needs one of these paths for a link to its own pip settings",
+                    PIP_CONF_SYMLINK_PATHS.join(" and ")
+                ),
+            },
         }
         pypi.add_test_request_to(&mut plan);
         plan.notes.push(
-            "pip-compile copies the local proxy's URL into requirements.txt unless you pass --no-emit-index-url. Users \
-             who set http_proxy must add 127.0.0.1 to no_proxy."
+            "Run pip-compile with --no-emit-index-url --no-emit-trusted-host, and create a Pipfile with \
+             `PIP_CONFIG_FILE=/dev/null pipenv install`. Users who set http_proxy must add 127.0.0.1 to no_proxy."
                 .to_owned(),
         );
         Ok(plan)
@@ -122,11 +120,11 @@ fn find_pip(machine: &Machine) -> Option<String> {
     machine.find_program("pip3").or_else(|| machine.find_program("pip"))
 }
 
-fn is_index_option(key: &str) -> bool {
+pub(super) fn is_index_option(key: &str) -> bool {
     INDEX_OPTIONS.contains(&key.trim_start_matches('-').to_lowercase().replace('_', "-").as_str())
 }
 
-fn check_config_sets_no_index(path: &str, text: &str) -> Result<()> {
+pub(super) fn check_config_sets_no_index(path: &str, text: &str) -> Result<()> {
     for (number, line) in (1..).zip(parse_ini(text, &['=', ':'])) {
         match line.kind {
             LineKind::Entry { key, .. } if is_index_option(key) => {
@@ -167,8 +165,9 @@ pub(super) struct PypiHosts {
 }
 
 impl PypiHosts {
-    pub(super) fn read(machine: &Machine) -> Result<Self> {
-        let sources = ["/usr", "/usr/local"].into_iter().flat_map(|prefix| {
+    /// Searches the Python installations under `prefixes`, and then those of the system.
+    pub(super) fn read(machine: &Machine, prefixes: &[String]) -> Result<Self> {
+        let sources = prefixes.iter().map(String::as_str).chain(["/usr", "/usr/local"]).flat_map(|prefix| {
             machine.glob(&format!("{prefix}/lib*/python3*/*-packages/pip/_internal/models/index.py"))
         });
         (sources.filter_map(|path| machine.read_lossy(&path).ok()).find_map(|source| Self::parse(&source)))
@@ -185,8 +184,8 @@ impl PypiHosts {
             .then_some(Self { host, file_host })
     }
 
-    pub(super) fn index_url_on_local_proxy(&self) -> String {
-        format!("http://{PROXY_ADDRESS}{}/simple/", local_proxy_path_for_url(&self.host))
+    pub(super) fn index_url_on_proxy(&self, address: &str) -> String {
+        format!("http://{address}{}/simple/", local_proxy_path_for_url(&self.host))
     }
 
     pub(super) fn add_test_request_to(&self, plan: &mut ToolSetupPlan) {

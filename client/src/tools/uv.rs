@@ -50,23 +50,11 @@ impl Tool for Uv {
         );
         let has_index_proxy = read_login_variables(machine).contains_key("UV_PROXY_INDEX");
         ensure!(!has_index_proxy, "the login environment sets UV_PROXY_INDEX, which the setup would override");
-        let pypi = PypiHosts::read(machine)?;
-        let (public_url, proxy_url) = (format!("https://{}/simple", pypi.host), pypi.index_url_on_local_proxy());
-        let file_path = local_proxy_path_for_url(&pypi.file_host);
-
+        let pypi = PypiHosts::read(machine, &[])?;
         let mut plan = ToolSetupPlan::default();
-        // Declare PyPI as a named index in uv.toml. With an index proxy for PyPI, uv would otherwise reject projects
-        // that replace PyPI with another index.
-        plan.add_imirror_file(
-            ETC_UV_TOML_PATH,
-            &format!("[[index]]\nname = \"public\"\nurl = \"{public_url}\"\nexplicit = true\n"),
-        );
-        let variables = format!(
-            "export UV_PROXY_INDEX=imirror={proxy_url}\n\
-             export UV_PROXY_INDEX_IMIRROR_PROXY_FOR={public_url}\n\
-             export UV_PROXY_INDEX_IMIRROR_ARTIFACT_BASE_URL=http://{PROXY_ADDRESS}{file_path}/packages/\n"
-        );
-        plan.add_proxy_dependent_file("uv.sh", &variables);
+        plan.add_imirror_file(ETC_UV_TOML_PATH, &settings_file(&pypi));
+        let exports = variables(&pypi, PROXY_ADDRESS).map(|(name, value)| format!("export {name}={value}\n"));
+        plan.add_proxy_dependent_file("uv.sh", &exports.concat());
         pypi.add_test_request_to(&mut plan);
         plan.notes.push("uv will use the cache after your next login.".to_owned());
         Ok(plan)
@@ -75,4 +63,20 @@ impl Tool for Uv {
     fn watched_paths(&self) -> &'static [&'static str] {
         &[ETC_UV_TOML_PATH, XDG_UV_TOML_PATH]
     }
+}
+
+/// Returns a `uv.toml` that declares PyPI as a named index. With an index proxy for PyPI, uv would otherwise reject
+/// projects that replace PyPI with another index.
+pub(super) fn settings_file(pypi: &PypiHosts) -> String {
+    format!("[[index]]\nname = \"public\"\nurl = \"https://{}/simple\"\nexplicit = true\n", pypi.host)
+}
+
+/// Returns the variables that make the local proxy at `address` the index proxy for PyPI.
+pub(super) fn variables(pypi: &PypiHosts, address: &str) -> [(&'static str, String); 3] {
+    let file_path = local_proxy_path_for_url(&pypi.file_host);
+    [
+        ("UV_PROXY_INDEX", format!("imirror={}", pypi.index_url_on_proxy(address))),
+        ("UV_PROXY_INDEX_IMIRROR_PROXY_FOR", format!("https://{}/simple", pypi.host)),
+        ("UV_PROXY_INDEX_IMIRROR_ARTIFACT_BASE_URL", format!("http://{address}{file_path}/packages/")),
+    ]
 }

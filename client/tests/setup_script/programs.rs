@@ -219,7 +219,9 @@ fn installed_programs_pass_their_linters() {
     let prefix = COMMON_SHELL_PREFIX_NAMES.map(installable_script_text).concat();
     let programs = INSTALLABLE_SCRIPTS.iter().copied().filter(|(name, _)| !COMMON_SHELL_PREFIX_NAMES.contains(name));
     let mut files: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
-    for (name, text) in programs.chain([("script", setup_script())]) {
+    for (name, text) in
+        programs.chain([("script", setup_script()), ("exec", imirror_client::scripts::EXEC_WRAPPER_SCRIPT)])
+    {
         let (language, text) = match name.rsplit('.').next() {
             Some("pl") => ("perl", text.to_owned()),
             Some("py") => ("python", text.to_owned()),

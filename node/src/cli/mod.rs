@@ -46,8 +46,8 @@ use crate::telemetry::text::{replace_control_character, replace_control_characte
 pub fn main() -> ExitCode {
     // Package manager hooks run `imirror client` for every download, so its startup must be fast. Skip building the
     // node's much larger argument parser.
-    if std::env::args_os().nth(1).is_some_and(|word| word == "client") {
-        return imirror_client::cli::main(std::env::args_os().skip(2));
+    if let Some(arguments) = imirror_client::cli::client_arguments(std::env::args_os()) {
+        return imirror_client::cli::main(arguments);
     }
     let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
     let is_json = has_json_flag(&matches);

@@ -10,11 +10,14 @@
 //! unverified bytes from a node. Such a file is served under `/-/private-file/`, from the Hub only.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use http::header::{
     ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, COOKIE, ETAG, HOST, LINK, LOCATION, RANGE, USER_AGENT,
 };
 use http::{HeaderMap, HeaderName, Method, StatusCode};
+use http_body_util::BodyExt;
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::url::Url;
 use serde_json::{Map, Value};
@@ -26,7 +29,7 @@ use crate::proxy::deliver::{VerifiableContent, forwardable_request_headers};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::http_client::UpstreamResponse;
 use crate::proxy::relay::{relay_request_to_origin, stream_origin_response};
-use crate::proxy::response::{self, Response, full_body, sanitised_header_value};
+use crate::proxy::response::{self, Body, ERROR_HEADER, Response, full_body, sanitised_header_value, streaming_body};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
@@ -37,11 +40,17 @@ pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
 
 const COMMIT_HEADER: HeaderName = HeaderName::from_static("x-repo-commit");
 
+/// The response header whose text the Hugging Face client shows in its error message.
+const HUB_ERROR_HEADER: HeaderName = HeaderName::from_static("x-error-message");
+
 /// The media type with which the Hugging Face client requests a file's Xet metadata instead of a redirect.
 const XET_FILE_INFO_MEDIA_TYPE: &str = "application/vnd.xet-fileinfo+json";
 
 const PUBLIC_FILE_PREFIX: &str = "/-/file/";
 const PRIVATE_FILE_PREFIX: &str = "/-/private-file/";
+
+/// How long a failed download stalls before it is aborted. The Hugging Face client times out after ten seconds.
+const STALL_BEFORE_ABORT: Duration = Duration::from_secs(15);
 
 /// The size of the largest cacheable file. The Hugging Face client downloads larger files only with Xet, its own
 /// protocol, so those files bypass the cache.
@@ -60,6 +69,14 @@ struct LfsFile {
 }
 
 async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
+    let mut response = serve_file_or_relay(proxy, request).await;
+    if let Some(reason) = response.headers().get(ERROR_HEADER).cloned() {
+        response.headers_mut().insert(HUB_ERROR_HEADER, reason);
+    }
+    response
+}
+
+async fn serve_file_or_relay(proxy: Arc<Proxy>, request: Request) -> Response {
     let file = LfsFile::from_path_on_proxy(request.uri().path()).filter(|_| is_get_or_head(&request));
     let path = file.as_ref().map_or(path_and_query(&request), |file| &file.path);
     let Ok(url) = Url::from_parts(true, &proxy.hub_host, path) else { return response::empty(StatusCode::BAD_REQUEST) };
@@ -77,13 +94,29 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
                 authorization,
                 ..VerifiableContent::requested_by_digest(file.digest, url.clone())
             };
-            deliver_or_redirect_to_origin(&proxy, &request, &url, Ok(content)).await
+            let response = deliver_or_redirect_to_origin(&proxy, &request, &url, Ok(content)).await;
+            let is_before_version_2 = client_version(request.headers()).is_some_and(|version| version < vec![2]);
+            if is_before_version_2 && response.status().is_success() {
+                response.map(stall_before_abort)
+            } else {
+                response
+            }
         }
         None => match relay_to_hub(&proxy, request, &url).await {
             Ok(response) => response,
             Err(failure) => failure.into_response(&url, StatusCode::BAD_GATEWAY),
         },
     }
+}
+
+/// Delays the failure of `body` until the client has timed out. Older versions of `huggingface_hub` retry at once only
+/// after a timeout, and that retry replaces a forged start. After an abort they keep the start for their next run, which
+/// may not use the local proxy.
+fn stall_before_abort(body: Body) -> Body {
+    streaming_body(body.into_data_stream().or_else(|failure| async {
+        tokio::time::sleep(STALL_BEFORE_ABORT).await;
+        Err(failure)
+    }))
 }
 
 /// Redirects a browser to the Hub. The Hugging Face client prints links that begin with its `HF_ENDPOINT`.
@@ -177,10 +210,13 @@ async fn choose_path_prefix(
 /// status 200. The local proxy responds with the whole file if the start came from a node, and some versions of
 /// `huggingface_hub` would append that to their partial file.
 fn client_restarts_download_after_200(headers: &HeaderMap) -> bool {
-    let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
-    let Some((_, version)) = agent.split_once("hf_hub/") else { return true };
-    let version: Vec<u32> = version.split(['.', ';']).map_while(|number| number.parse().ok()).collect();
-    version >= vec![1, 5] || (vec![0, 36, 2]..vec![1]).contains(&version)
+    client_version(headers).is_none_or(|version| version >= vec![1, 5] || (vec![0, 36, 2]..vec![1]).contains(&version))
+}
+
+/// Returns the version of `huggingface_hub` that the `User-Agent` names, or `None` for another client.
+fn client_version(headers: &HeaderMap) -> Option<Vec<u32>> {
+    let (_, version) = headers.get(USER_AGENT)?.to_str().ok()?.split_once("hf_hub/")?;
+    Some(version.split(['.', ';']).map_while(|number| number.parse().ok()).collect())
 }
 
 /// Rewrites `Link` and `Location` headers that point at the Hugging Face Hub to point at the local proxy. The client
@@ -269,4 +305,19 @@ fn split_repository_revision_file(path: &str) -> Option<(&str, &str, &str)> {
     let (repository, rest) = path.split_once("/resolve/")?;
     let (revision, file) = rest.split_once('/')?;
     Some((repository, revision, file))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_download_outlasts_the_timeout_of_the_client_and_is_then_aborted() {
+        let failing =
+            streaming_body(futures_util::stream::iter([Ok("start".into()), Err(Failure::declined("forged"))]));
+        let mut body = stall_before_abort(failing);
+        assert!(body.frame().await.unwrap().is_ok());
+        assert!(tokio::time::timeout(Duration::from_secs(10), body.frame()).await.is_err());
+        assert!(body.frame().await.unwrap().is_err());
+    }
 }

@@ -12,6 +12,11 @@ pub(in crate::proxy) fn upstream_proxies_of_machine() -> Matcher {
     )
 }
 
+/// Reads the proxy variables from the environment only, as the user's own programs do.
+pub(in crate::proxy) fn upstream_proxies_of_user() -> Matcher {
+    parse_proxy_variables(|name| std::env::var(name).ok(), "")
+}
+
 fn parse_proxy_variables(environment: impl Fn(&str) -> Option<String>, file: &str) -> Matcher {
     let variables = parse_environment_file(file);
     let in_file = |name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();

@@ -166,6 +166,15 @@ async fn tool_resumes_a_download_whose_start_came_from_the_origin() {
 }
 
 #[tokio::test]
+async fn excluded_host_is_never_requested_from_a_node() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let (layer, exclusions) = (ImageLayer::new(&mocks, 1000), crate::tools::Exclusions::parse("127.0.0.1"));
+    let client = ProxyClient::start_with_settings(Settings { exclusions, ..mocks.proxy_settings() });
+    layer.get(&mocks, &client, &[]).await.assert_body_and_source(&layer.bytes, "origin; the URL is excluded");
+    assert!(mocks.node.requests_containing(&layer.path).is_empty());
+}
+
+#[tokio::test]
 async fn next_node_is_used_after_a_failure() {
     let (mocks, second) = (MockNodeAndOrigin::new().await, MockNodeAndOrigin::new().await.node);
     let layer = ImageLayer::new(&mocks, 1000);

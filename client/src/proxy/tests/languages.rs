@@ -79,7 +79,8 @@ async fn resumed_download_is_redirected_to_the_hub_only_if_it_began_there() {
     let mocks = MockNodeAndOrigin::new().await;
     let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, mocks.proxy_settings());
     let target = format!("/-/file/{}/7{}", sha256(b"weights").hex(), model_path_at_commit());
-    assert_eq!(client.get(&target, &[("range", "bytes=3-")]).await.status, 502);
+    let refused = client.get(&target, &[("range", "bytes=3-")]).await;
+    assert!(refused.status == 502 && refused.header("x-error-message").contains("404"));
     assert_eq!(client.get(&target, &[]).await.status, 307);
     assert_eq!(client.get(&target, &[("range", "bytes=3-")]).await.status, 307);
 }

@@ -250,11 +250,13 @@ impl MockNodeAndOrigin {
     pub(super) fn proxy_settings(&self) -> Settings {
         Settings {
             nodes: NodeSettingsSource::Fixed(vec![self.node.address.to_string()]),
+            exclusions: Default::default(),
             cache_dir: None,
             upstream_proxies: Matcher::builder().build(),
             tls: Some(self.tls.clone()),
             progress_check_interval: Duration::from_secs(3600),
             hub_host: self.origin.address.to_string(),
+            is_private: false,
         }
     }
 
@@ -304,7 +306,7 @@ impl ProxyClient {
     }
 
     pub(super) fn start_with_role(role: ListenerRole, settings: Settings) -> Self {
-        Self(TemporaryProxy::with_settings(role, "127.0.0.1:0".parse().unwrap(), settings).unwrap())
+        Self(TemporaryProxy::with_settings(&[(role, "127.0.0.1:0".parse().unwrap())], settings).unwrap())
     }
 
     pub(super) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> ReceivedResponse {

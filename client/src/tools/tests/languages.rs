@@ -5,13 +5,9 @@ const GO_ENV_PATH: &str = "/usr/local/go/go.env";
 const GO_LOGIN_SCRIPT_PATH: &str = "/usr/local/lib/imirror/settings/go.sh";
 const FAKE_PIXI_BINARY: (&str, &str) =
     ("/usr/local/bin/pixi", "see https://conda.org/x, identifierhttps://conda.example.orgcould");
-const FAKE_CONDA_INSTALLATION: [(&str, &str); 3] = [
+const FAKE_CONDA_INSTALLATION: [(&str, &str); 2] = [
     ("/opt/conda/bin/conda", ""),
     ("/opt/conda/lib/python3.12/site-packages/conda/plugins/types.py", "class ChannelAuthBase(A):"),
-    (
-        "/opt/conda/lib/python3.12/site-packages/conda/base/constants.py",
-        "DEFAULT_CHANNEL_ALIAS: Final = \"https://conda.example.org\"\n",
-    ),
 ];
 
 #[test]
@@ -37,9 +33,12 @@ fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
     machine.assert_setup_and_undo_round_trip(&["conda", "pixi"], |report| {
         assert_reported(report, "conda", ReportLineKind::Note, "A conda in a home directory is not covered");
         assert!(machine.path_exists("/opt/conda/lib/python3.12/site-packages/imirror.pth"));
-        for path in ["/etc/conda/condarc.d/imirror.yml", "/etc/pixi/config.toml"] {
+        for (path, channel) in [
+            ("/etc/conda/condarc.d/imirror.yml", "{channel: bioconda,"),
+            ("/etc/pixi/config.toml", "https://conda.example.org/bioconda"),
+        ] {
             let settings = machine.read(path);
-            assert!(settings.contains("https://conda.example.org/bioconda") && settings.lines().count() == 4, "{path}");
+            assert!(settings.contains(channel) && settings.lines().count() == 4, "{path}");
         }
     });
 }
@@ -62,6 +61,8 @@ fn huggingface_is_set_up_only_on_request_and_gets_its_own_port() {
     assert_reported(&machine.set_up(&[]), "huggingface", ReportLineKind::Found, "yes");
     assert!(!machine.path_exists(PROXY_SOCKET_UNIT_PATH));
     machine.assert_setup_and_undo_round_trip(&["huggingface"], |_| {
+        // A new `no_proxy` would hide a user's `NO_PROXY` from most programs.
+        assert!(!machine.read("/usr/local/lib/imirror/settings/huggingface.sh").contains("no_proxy"));
         assert!(
             machine.read(PROXY_SOCKET_UNIT_PATH).contains("ListenStream=127.0.0.1:3143\nListenStream=127.0.0.1:3144\n")
         );

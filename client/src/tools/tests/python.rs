@@ -10,11 +10,9 @@ fn pip_is_set_up_only_on_request_and_stays_set_up_in_later_runs() {
     assert!(!machine.path_exists(PIP_CONFIG_LINK) && !machine.path_exists(PROXY_SOCKET_UNIT_PATH));
     assert_reported(&machine.set_up(&["pip"]), "pip", ReportLineKind::Note, "--no-emit-index-url");
     assert_reported(&machine.set_up(&[]), "pip", ReportLineKind::Cached, "packages of index.example.org");
-    assert!(
-        machine
-            .read(GENERATED_PIP_CONF_PATH)
-            .contains("index-url = http://127.0.0.1:3143/HTTPS///index.example.org/simple/\n")
-    );
+    assert!(machine.read(GENERATED_PIP_CONF_PATH).contains(
+        "index-url = http://127.0.0.1:3143/HTTPS///index.example.org/simple/\ntrusted-host = 127.0.0.1:3143\n"
+    ));
 }
 
 #[test]
