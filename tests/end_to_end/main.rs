@@ -5,6 +5,7 @@
 mod apk;
 mod bad_inputs;
 mod by_digest;
+mod claims;
 mod client_config;
 mod clients;
 mod combined_failures;

@@ -314,3 +314,13 @@ fn possibly_truncated_signature_is_not_served_from_the_cache() {
     publish_file(&origin, &signature_path, 2, "signature of 2");
     assert_eq!(both()[1], b"signature of 2");
 }
+
+#[test]
+fn redirect_that_the_node_does_not_follow_is_not_forwarded_in_place_of_verified_metadata() {
+    let (key, origin) = (SigningKey::new(), Origin::start());
+    let redirect = Misbehaviour::MovedTo("ftp://example.org/InRelease".into());
+    origin.put(IN_RELEASE_PATH, Page::new(Vec::new()).with_misbehaviour(redirect));
+    let node = start_node_with_keyring(&origin, &key.public_key_path());
+    let response = get(&node, &origin, IN_RELEASE_PATH);
+    assert_eq!((response.status, response.header("location")), (502, None));
+}

@@ -63,19 +63,33 @@ pub struct ExpectedContent {
 /// Selects which version of a URL's content is acceptable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VersionSelector {
-    /// Only content with this checksum is acceptable. The checksum comes from the URL or from repository metadata.
-    Exact(ExpectedChecksum),
+    /// Only content with this checksum is acceptable.
+    Exact(ExpectedChecksum, DigestOrigin),
     /// Only the current version of the file is acceptable, and only upstream knows which version that is.
     Current,
     /// Any cached copy is acceptable, because the content at this URL never changes.
     Immutable,
 }
 
+/// Who has stated that a file has a certain digest. The content is verified against the digest in every case, but the
+/// origin determines what a mismatch proves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DigestOrigin {
+    /// The digest is part of the requested URL, so any client can have invented it.
+    Request,
+    /// A node in another zone has requested the file with this digest.
+    Peer,
+    /// This node has read the digest in the metadata of the repository to which the URL belongs.
+    Metadata,
+}
+
 impl UrlClassification {
     /// Returns the expected content based on the URL alone, without consulting repository metadata.
     pub fn expected_content(&self) -> ExpectedContent {
         let selector = match &self.digest {
-            Some(digest) => VersionSelector::Exact(ExpectedChecksum { digest: digest.clone(), size: None }),
+            Some(digest) => {
+                VersionSelector::Exact(ExpectedChecksum { digest: digest.clone(), size: None }, DigestOrigin::Request)
+            }
             None if self.is_installer || self.class == ContentClass::MutableMetadata => VersionSelector::Current,
             None => VersionSelector::Immutable,
         };
@@ -92,21 +106,31 @@ impl ExpectedContent {
     /// Returns the same expectation, except that only content with `checksum` is acceptable. The checksum comes from
     /// repository metadata.
     pub fn with_checksum(self, checksum: &ExpectedChecksum) -> Self {
-        Self { selector: VersionSelector::Exact(checksum.clone()), ..self }
+        Self { selector: VersionSelector::Exact(checksum.clone(), DigestOrigin::Metadata), ..self }
     }
 
     /// Returns the key under which the file is looked up in the cache, and by which concurrent requests share one
-    /// download. The key is derived from the file's digest if a collision-resistant digest is known, and otherwise from
-    /// the URL. The key of a `/by-digest/` request is always derived from both the digest and the source URL that the
-    /// client named, so such requests share a download only if they name the same source URL.
+    /// download. The key is derived from the file's digest if a collision-resistant digest of its exact bytes is known,
+    /// and otherwise from the URL. The key of a `/by-digest/` request is always derived from both the digest and the
+    /// source URL that the client named, so such requests share a download only if they name the same source URL.
     pub fn cache_lookup_key(&self, url: &Url) -> KeyHash {
-        let digest = self.digest().filter(|_| DigestRequest::from_cache_url(url.as_str()).is_none());
+        let is_shared =
+            |digest: &&Digest| digest.identifies_exact_bytes() && DigestRequest::from_cache_url(url.as_str()).is_none();
+        let digest = self.digest().filter(is_shared);
         digest.and_then(Digest::content_cache_key).unwrap_or_else(|| url.key_hash())
     }
 
     /// Returns the expected digest, if it is known.
     pub fn digest(&self) -> Option<&Digest> {
         self.checksum().map(|checksum| &checksum.digest)
+    }
+
+    /// Returns who has stated the expected digest, if one is known.
+    pub fn digest_origin(&self) -> Option<DigestOrigin> {
+        match self.selector {
+            VersionSelector::Exact(_, origin) => Some(origin),
+            VersionSelector::Current | VersionSelector::Immutable => None,
+        }
     }
 
     /// Returns the expected size in bytes, if repository metadata provides it.
@@ -121,7 +145,7 @@ impl ExpectedContent {
 
     pub fn checksum(&self) -> Option<&ExpectedChecksum> {
         match &self.selector {
-            VersionSelector::Exact(checksum) => Some(checksum),
+            VersionSelector::Exact(checksum, _) => Some(checksum),
             VersionSelector::Current | VersionSelector::Immutable => None,
         }
     }

@@ -32,8 +32,8 @@ use std::fmt::Debug;
 use std::io::{self, BufRead};
 
 pub use classify::{
-    ContentClass, ExpectedContent, UrlClassification, VersionSelector, cache_key_url, checksum_file_url, classify_url,
-    is_checksum_file,
+    ContentClass, DigestOrigin, ExpectedContent, UrlClassification, VersionSelector, cache_key_url, checksum_file_url,
+    classify_url, is_checksum_file,
 };
 use classify::{InstallerFile, PathClassification};
 pub use display_name::{display_name, package_or_image_name};

@@ -125,12 +125,17 @@ pub struct DownloadOptions {
     pub withhold_tail: bool,
     /// Called when the download ends, before readers are notified or get the withheld bytes.
     pub on_complete: Option<CompletionCallback>,
+    /// Called with the upstream URL that has delivered content with a wrong digest.
+    pub on_wrong_content: Option<WrongContentCallback>,
     /// Limits the speed of a prefetch for as long as no client reads the download. `None` means full speed.
     pub throttle: Option<Arc<PrefetchThrottle>>,
 }
 
 /// A callback that receives the cached entry or the error when a download ends. It must not block.
 pub(super) type CompletionCallback = Box<dyn Fn(Result<&Arc<CacheEntry>, &Fault>) + Send + Sync>;
+
+/// A callback that receives an upstream URL and the error about its content. It must not block.
+pub(super) type WrongContentCallback = Box<dyn Fn(&Url, &Fault) + Send + Sync>;
 
 /// The reason why a download could not start, and the upstream response if it can still be passed through.
 pub(super) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
@@ -146,6 +151,7 @@ impl DownloadParameters {
             is_replica: false,
             withhold_tail: false,
             on_complete: None,
+            on_wrong_content: None,
             throttle: None,
         };
         Self { metadata, source, resumed: None, lease: None, object: None, peer_key: None, options }
@@ -302,6 +308,13 @@ impl Download {
         *self.source.lock() = source.into();
     }
 
+    /// Reports that the content from `mirror` does not match the expected digest.
+    pub(super) fn report_wrong_content(&self, mirror: &Url, fault: &Fault) {
+        if let Some(on_wrong_content) = &self.options.on_wrong_content {
+            on_wrong_content(mirror, fault);
+        }
+    }
+
     /// Requests a byte range of `version` from upstream, with the headers of the original request.
     pub(super) async fn request_range(
         &self,
@@ -427,6 +440,13 @@ impl Download {
     pub async fn wait_until_stored(&self) -> Option<Arc<CacheEntry>> {
         self.wait_for_completion().await;
         self.committed_cache_entry()
+    }
+
+    /// Waits at most `limit` for the download to end, and returns whether its content is now in the cache.
+    pub(crate) async fn is_stored_within(&self, limit: Duration) -> bool {
+        tokio::time::timeout(limit, self.wait_until_stored())
+            .await
+            .is_ok_and(|entry| entry.is_some() && self.options.keep)
     }
 
     /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept

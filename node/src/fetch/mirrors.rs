@@ -9,9 +9,9 @@ use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, ETAG, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
-use super::response::MirrorResults;
-use super::{BufferedResponse, CachingPolicy, FetchOutcome, FetchRequest, Fetcher};
-use crate::content::Url;
+use super::response::{MirrorResults, unverifiable_status_error};
+use super::{BufferedResponse, CachingPolicy, FetchOutcome, FetchRequest, Fetcher, SharedComponents};
+use crate::content::{Digest, Url};
 use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
@@ -22,13 +22,13 @@ use crate::rules::version::{
 };
 use crate::rules::{RequestResponseTimes, packages, resume};
 use crate::store::{CacheEntry, PartialObject, Store};
-use crate::upstream::{Request, UpstreamClient, UpstreamResponse};
+use crate::upstream::{Request, UpstreamResponse};
 
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum number of upstream URLs that a fetch or download tries. A metalink may list more.
-pub(super) const MIRRORS_TRIED_MAX: usize = 6;
+const MIRRORS_TRIED_MAX: usize = 6;
 
 /// How long upstream may send no body data if the response may turn out to be uncacheable. The value equals the timeout
 /// for requests that bypass the cache.
@@ -73,7 +73,7 @@ impl Fetcher {
                 Some(_) => None,
                 None => find_resumable_download(&self.components().store, fetch).await,
             };
-            let sources = sources_ordered_by_health(&self.components().upstreams, &fetch.sources);
+            let sources = self.components().mirrors_to_try(fetch);
             results.sources_tried = sources.len();
             let request_from = |source: Url| {
                 let partial = partial.clone();
@@ -193,7 +193,11 @@ impl Fetcher {
                 "The signature of this metadata cannot be verified, because the file is not in the cache. Try again.",
             ));
         }
-        self.first_mirror_response(fetch, method).await.map(|(response, _)| response)
+        let (response, source) = self.first_mirror_response(fetch, method).await?;
+        match has_keyring && response.status.is_redirection() && response.status != StatusCode::NOT_MODIFIED {
+            true => Err(unverifiable_status_error(&source, response.status)),
+            false => Ok(response),
+        }
     }
 
     /// Like [`Self::fetch_for_single_client`], but also returns the source that responded.
@@ -210,7 +214,10 @@ impl Fetcher {
         };
         let mut responses = HedgedAttempts::new(
             MIRROR_HEDGE_DELAY,
-            sources_ordered_by_health(&self.components().upstreams, &fetch.sources).into_iter().map(request_from),
+            self.components()
+                .order_by_health(fetch.sources.clone(), fetch.expected.digest())
+                .into_iter()
+                .map(request_from),
         );
         while let Some((response, url)) = responses.next().await {
             match response {
@@ -262,15 +269,33 @@ pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest)
         .then_some(partial)
 }
 
-/// Returns up to `MIRRORS_TRIED_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes
-/// come after healthy sources, and sources that are known to be down come last.
-pub(super) fn sources_ordered_by_health(upstreams: &UpstreamClient, sources: &[Url]) -> Vec<Url> {
-    let mut sources = sources.to_vec();
-    sources.sort_by_cached_key(|source| {
-        (upstreams.known_outage_error(source).is_some(), upstreams.has_host_sent_wrong_content(source))
-    });
-    sources.truncate(MIRRORS_TRIED_MAX);
-    sources
+impl SharedComponents {
+    /// Returns the upstream URLs for `fetch` in the order in which to try them. If the digest is known, they include
+    /// other mirrors of the same repository.
+    pub(super) fn mirrors_to_try(&self, fetch: &FetchRequest) -> Vec<Url> {
+        let mirrors = match fetch.expected.digest() {
+            Some(_) => self.options.append_known_mirrors(&fetch.url, fetch.sources.clone()),
+            None => fetch.sources.clone(),
+        };
+        self.order_by_health(mirrors, fetch.expected.digest())
+    }
+
+    /// Returns up to `MIRRORS_TRIED_MAX` mirrors. Mirrors that have sent wrong bytes come after healthy mirrors, and
+    /// mirrors that are known to be down come last.
+    fn order_by_health(&self, mut mirrors: Vec<Url>, digest: Option<&Digest>) -> Vec<Url> {
+        mirrors.sort_by_cached_key(|mirror| {
+            (self.upstreams.known_outage_error(mirror).is_some(), self.has_sent_wrong_content(mirror, digest))
+        });
+        mirrors.truncate(MIRRORS_TRIED_MAX);
+        mirrors
+    }
+
+    /// Returns whether `mirror` has sent wrong content for `digest`, or its host has recently contradicted its
+    /// repository's metadata.
+    pub(crate) fn has_sent_wrong_content(&self, mirror: &Url, digest: Option<&Digest>) -> bool {
+        self.upstreams.has_host_sent_wrong_content(mirror)
+            || digest.is_some_and(|digest| self.checksum_mismatches.has_mirror_failed(mirror, digest))
+    }
 }
 
 /// Returns the headers for a request that the node makes on its own behalf.

@@ -11,6 +11,7 @@ mod gaps;
 mod hasher;
 mod held_back;
 mod mirrors;
+mod mismatches;
 mod multi_source;
 mod offers;
 mod own_sources;
@@ -31,6 +32,7 @@ mod stored;
 pub(crate) mod tests;
 mod throttle;
 mod transfer;
+mod verifier;
 mod write_buffer;
 mod zones;
 
@@ -57,6 +59,8 @@ pub use download::{Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_B
 pub use downloads::{ActiveDownloads, ContentForPeer};
 pub(crate) use held_back::{DelayedUpdates, UpdateDelayReason};
 pub(crate) use mirrors::{default_request_headers, read_small_response};
+pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};
+pub(crate) use own_sources::FOREIGN_DOWNLOAD_TIMEOUT;
 pub(crate) use prefetch::copy_into_cache;
 pub use reader::DownloadReader;
 pub(crate) use reader::is_caching_failure;
@@ -68,10 +72,6 @@ pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_mark_re
 pub use throttle::PrefetchThrottle;
 
 use shared::UNSHAREABLE_URLS_MAX;
-
-/// Maximum number of files for which the node remembers that upstream's content did not match the expected checksum. A
-/// forgotten mismatch is detected again by the next download.
-const REMEMBERED_CHECKSUM_MISMATCHES_MAX: usize = 4096;
 
 /// Maximum number of threads that write small files to the cache. A file is small if its whole body arrived with the
 /// response headers.
@@ -139,9 +139,7 @@ pub struct SharedComponents {
     /// The files for which the node still serves the cached version although upstream has a different version, for
     /// example because a mirror is still synchronising.
     pub(crate) delayed_updates: DelayedUpdates,
-    /// The cache keys for which upstream's last response did not match the expected checksum, which may mean that the
-    /// checksum is outdated. The value is true if all mirrors have been tried.
-    pub(crate) checksum_mismatches: Cache<KeyHash, bool>,
+    pub(crate) checksum_mismatches: ChecksumMismatches,
 }
 
 impl SharedComponents {
@@ -157,7 +155,7 @@ impl SharedComponents {
     ) -> Result<Self, Fault> {
         let hops = NodeHeaderIdentity::new(&options.name, &site.site_id().to_string())?;
         let (downloads, delayed_updates) = (ActiveDownloads::default(), DelayedUpdates::new());
-        let checksum_mismatches = Cache::new(REMEMBERED_CHECKSUM_MISMATCHES_MAX);
+        let checksum_mismatches = ChecksumMismatches::new();
         Ok(Self {
             options,
             store,

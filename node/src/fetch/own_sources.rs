@@ -10,15 +10,20 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::response::MirrorResults;
-use super::{FetchOutcome, FetchRequest, Fetcher};
+use super::{Download, FetchOutcome, FetchRequest, Fetcher};
 use crate::content::{KeyHash, Url};
-use crate::family::classify_url;
+use crate::family::{ExpectedContent, classify_url};
 use crate::os::tasks;
+use crate::rules::cross_server::{self, UnverifiedDownload};
 
 /// How long a request waits for a shared download from a server in another client's URL before it tries its own URL.
 /// This must be shorter than the five seconds after which a stalled download opens a second connection. Otherwise a
 /// server that sends only a few bytes on each connection would count as making progress.
 pub(super) const OTHER_CLIENTS_MIRROR_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long a request waits for the verification of a download from a server that another client has named, before it
+/// starts a separate download. The wait is short, because the client receives nothing meanwhile.
+pub(crate) const FOREIGN_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a request waits for data from a peer that is downloading the file, probably from the same repository,
 /// before the request goes upstream itself. The peer may merely be queueing for a slow uplink, so the timeout is
@@ -33,6 +38,51 @@ pub(super) fn silent_peer_timeout(url: &Url) -> Duration {
 }
 
 impl Fetcher {
+    /// Returns whether a request for `requested` may receive the unverified bytes of a download that was started for
+    /// `url` and announces `total` bytes.
+    pub(super) fn may_stream_unverified(
+        &self,
+        url: &Url,
+        total: Option<u64>,
+        requested: &Url,
+        expected: &ExpectedContent,
+    ) -> bool {
+        let has_digest_failed_before =
+            expected.digest().is_some_and(|digest| self.components().checksum_mismatches.has_digest_failed(digest));
+        cross_server::may_stream_unverified(
+            UnverifiedDownload { url, total, has_digest_failed_before },
+            requested,
+            expected,
+        )
+    }
+
+    /// Returns whether a request for `requested` may read `download` before that download has ended.
+    pub(crate) fn may_join_download(&self, download: &Download, requested: &Url, expected: &ExpectedContent) -> bool {
+        let metadata = download.object_metadata();
+        download.expected_object_id().is_some()
+            || self.may_stream_unverified(&metadata.url, metadata.total, requested, expected)
+    }
+
+    /// Waits briefly until `download`, whose unverified bytes `fetch` must not receive, is cached. Otherwise fetches the
+    /// content separately.
+    pub(super) async fn await_verified_or_fetch_separately(
+        &self,
+        fetch: &FetchRequest,
+        download: &Download,
+    ) -> (FetchOutcome, bool) {
+        if download.is_stored_within(FOREIGN_DOWNLOAD_TIMEOUT).await {
+            return (FetchOutcome::AlreadyStored, true);
+        }
+        // The other download occupies the digest's key. The file gets that key too once it is verified.
+        let fetch = FetchRequest { key: fetch.url.key_hash(), ..fetch.clone() };
+        match self.components().downloads.find_joinable(&fetch.key) {
+            Some(own) if own.object_metadata().digest.as_ref() == fetch.expected.digest() => {
+                (FetchOutcome::Downloading(own), true)
+            }
+            _ => self.fetch_upstream_without_lease(&fetch).await,
+        }
+    }
+
     /// Returns whether the request `joiner`, which shares the fetch `joined`, prefers a mirror that `joined` will not
     /// try.
     pub(super) fn joiner_has_different_mirror(&self, joiner: &FetchRequest, joined: &FetchRequest) -> bool {
@@ -50,15 +100,16 @@ impl Fetcher {
         joined: impl Future<Output = FetchOutcome> + Send + 'a,
     ) -> BoxFuture<'a, (FetchOutcome, bool)> {
         async move {
+            let is_usable = |outcome: &FetchOutcome| outcome.has_content() && !outcome.is_forwarded_response();
             let mut joined = std::pin::pin!(joined.fuse());
             if let Ok(outcome) = tokio::time::timeout(OTHER_CLIENTS_MIRROR_TIMEOUT, &mut joined).await
-                && outcome.has_content()
+                && is_usable(&outcome)
             {
                 return (outcome, true);
             }
             tokio::select! {
                 own_outcome = self.fetch_upstream_without_lease(fetch) => own_outcome,
-                Some(outcome) = joined.map(|outcome| outcome.has_content().then_some(outcome)) => (outcome, true),
+                Some(outcome) = joined.map(|outcome| is_usable(&outcome).then_some(outcome)) => (outcome, true),
             }
         }
         .boxed()
@@ -69,13 +120,9 @@ impl Fetcher {
     pub(super) async fn fetch_upstream_without_lease(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
         let table_key = KeyHash::of(&[b"own sources ", &fetch.key.0[..], fetch.url.as_str().as_bytes()].concat());
         let (waiter, owner) = self.join_or_register_under_key(table_key, fetch);
-        let (fetcher, mut request, has_joined) = (self.clone(), fetch.clone(), owner.is_none());
+        let (fetcher, request, has_joined) = (self.clone(), fetch.clone(), owner.is_none());
         let work = owner.map(|owner| {
             async move {
-                request.sources = fetcher
-                    .components()
-                    .options
-                    .append_known_mirrors(&request.url, std::mem::take(&mut request.sources));
                 owner.finish(fetcher.fetch_from_mirrors(&request, &mut MirrorResults::default()).await);
             }
             .boxed()

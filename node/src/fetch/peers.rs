@@ -14,7 +14,6 @@ use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::mirrors::sources_ordered_by_health;
 use super::offers::PeerCopyRevalidation;
 use super::pending::WAIT_BEFORE_SERVING_STALE;
 use super::request::new_take_once_cell;
@@ -31,7 +30,7 @@ use crate::content::{Digest, KeyHash};
 use crate::family::{ContentClass, classify_url};
 use crate::repository::ResolvedUrl;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::{CacheDecision, FileVersion};
+use crate::rules::{CacheDecision, FileVersion, cross_server};
 
 /// Timeout for a peer's first message in response to a request for a file. If the peer has no bytes to send yet, it
 /// sends a message within this time to report that it is waiting.
@@ -312,7 +311,9 @@ impl Fetcher {
         if !can_serve_immediately && download.wait_until_stored().await.is_none() {
             // The failed download may have recorded that upstream's file does not match the checksum. Remove that
             // record, because only a peer's copy was checked.
-            self.components().checksum_mismatches.remove(&fetch.key);
+            if let Some(digest) = fetch.expected.digest() {
+                self.components().checksum_mismatches.forget_file(&fetch.url, digest);
+            }
             return None;
         }
         Some(download)
@@ -336,11 +337,16 @@ impl Fetcher {
     /// Returns whether a peer's copy may be the requested file. A copy of a purged file is rejected, because the purge
     /// may not have reached the peer yet.
     fn is_peer_copy_usable(&self, fetch: &FetchRequest, peer_key: &KeyHash, offer: &PeerObjectInfo) -> bool {
-        // Reject a peer's unfinished download that was found only by its digest. Its bytes are not verified yet, and
-        // they come from a URL that another client supplied.
-        let is_foreign_download = *peer_key != fetch.key && *peer_key != fetch.url.key_hash() && offer.object.is_none();
+        let peer_url = &offer.metadata.url;
+        let may_share = match (offer.object, fetch.expected.digest()) {
+            (Some(_), Some(digest)) => cross_server::may_share_verified_file(digest, peer_url, &fetch.url),
+            (Some(_), None) => true,
+            // A request under `/by-digest/` shares an unfinished download only with requests for the same URL.
+            (None, _) if *peer_key != fetch.key && *peer_key != fetch.url.key_hash() => false,
+            (None, _) => self.may_stream_unverified(peer_url, offer.total, &fetch.url, &fetch.expected),
+        };
         (peer_copy_certainly_matches(fetch, peer_key, offer) || peer_copy_may_match(fetch, offer))
-            && !is_foreign_download
+            && may_share
             && !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age)
     }
 
@@ -355,9 +361,9 @@ impl Fetcher {
         // nodes that join this download.
         let confirmed_at =
             (!offer.is_arriving_from_upstream()).then(|| self.components().clock.now().earlier_by(offer.confirmed_age));
-        let mut download =
-            self.download_parameters(fetch, offer.metadata.head, offer.total, DownloadSource::Peer(Box::new(source)));
-        download.options.sources = sources_ordered_by_health(&self.components().upstreams, &fetch.sources);
+        let head = cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &fetch.url).into_owned();
+        let mut download = self.download_parameters(fetch, head, offer.total, DownloadSource::Peer(Box::new(source)));
+
         download.metadata.digest = download.metadata.digest.or(offer.metadata.digest);
         download.metadata.confirmed_at = confirmed_at;
         DownloadParameters { object: offer.object, peer_key: Some(peer_key), ..download }

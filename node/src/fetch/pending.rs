@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::{CachingPolicy, FetchOutcome, FetchRequest, Fetcher};
-use crate::content::KeyHash;
+use crate::content::{KeyHash, is_same_origin};
 use crate::fault::{Cause, Fault};
 
 /// How long a client waits for upstream before it is served the stale cached version. The fetch continues in the
@@ -155,10 +155,23 @@ impl SharedFetchWaiter {
                 });
             return (outcome, has_joined);
         }
-        if self.joined.as_ref().is_some_and(|joined| fetcher.joiner_has_different_mirror(&fetch, joined)) {
-            return fetcher.await_shared_or_fetch_separately(&fetch, self.wait_without_timeout()).await;
+        let is_same_server = self.joined.as_ref().is_none_or(|joined| is_same_origin(&joined.url, &fetch.url));
+        let (outcome, has_joined) =
+            match self.joined.as_ref().is_some_and(|joined| fetcher.joiner_has_different_mirror(&fetch, joined)) {
+                true => fetcher.await_shared_or_fetch_separately(&fetch, self.wait_without_timeout()).await,
+                false => (self.wait_without_timeout().await, has_joined),
+            };
+        match &outcome {
+            FetchOutcome::Downloading(download)
+                if !fetcher.may_join_download(download, &fetch.url, &fetch.expected) =>
+            {
+                fetcher.await_verified_or_fetch_separately(&fetch, download).await
+            }
+            _ if has_joined && !is_same_server && outcome.is_forwarded_response() => {
+                fetcher.fetch_upstream_without_lease(&fetch).await
+            }
+            _ => (outcome, has_joined),
         }
-        (self.wait_without_timeout().await, has_joined)
     }
 
     /// Waits for the outcome of the shared fetch, however long that takes.

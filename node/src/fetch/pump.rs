@@ -122,8 +122,7 @@ async fn fetch_and_commit(download: &Arc<Download>, source: DownloadSource) -> R
         };
         let url = download.upstream_url(retry_state.source);
         if let Some(url) = url.filter(|_| download.source_peer().is_none()) {
-            tracing::warn!(url = %download.object_metadata().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
-            download.fetcher.components().upstreams.record_wrong_content_from_host(url, &fault);
+            download.report_wrong_content(url, &fault);
         }
         // Download the file again from the next mirror, but only if no client has received any of the wrong bytes. Such
         // a client would get a mixture of two versions.

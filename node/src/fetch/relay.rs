@@ -13,13 +13,14 @@ use bytes::{Buf, Bytes};
 use imirror_protocol::NodeId;
 
 use super::own_sources::silent_peer_timeout;
+use super::verifier::StreamVerifier;
 use super::{Download, DownloadSource};
-use crate::content::{Digest, Url};
+use crate::content::Url;
 use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
-use crate::os::tasks;
+
 use crate::rules::{FileVersion, resume};
-use crate::store::{DigestHasher, PartialObject, run_blocking};
+use crate::store::{PartialObject, run_blocking};
 use crate::telemetry::SquidHierarchy;
 
 /// An uncached stream fails only after at least this many consecutive upstream requests have delivered no bytes.
@@ -41,11 +42,14 @@ pub(super) struct UncachedStream {
     connection: Option<UncachedStreamSource>,
     /// Bytes that have been received but not yet read.
     buffer: Bytes,
+    /// The chunk after `buffer`. If the length is unknown, any chunk may be the last, so each is withheld until the next
+    /// one arrives or the digest has been verified.
+    withheld: Bytes,
     /// Offset of the first byte of `buffer`.
     position: u64,
     total: Option<u64>,
     /// The digest of everything received so far, or `None` if no check is possible.
-    hasher: Option<DigestHasher>,
+    verifier: Option<StreamVerifier>,
     /// Whether this stream adds received bytes to the traffic statistics. False if the stream began as a pass-through
     /// response, because the `server` module counts those bytes.
     counts_bytes: bool,
@@ -66,8 +70,8 @@ impl UncachedStream {
     pub(super) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
         let upstreams = download.options.sources.clone();
         let connection = UncachedStreamSource { source, url: upstreams.first().cloned(), offset: 0 };
-        let hasher = download.object_metadata().digest.as_ref().map(|digest| DigestHasher::new(digest.algorithm()));
-        Self { connection: Some(connection), hasher, counts_bytes: false, ..Self::new(download, upstreams, 0) }
+        let verifier = StreamVerifier::new(download.object_metadata());
+        Self { connection: Some(connection), verifier, counts_bytes: false, ..Self::new(download, upstreams, 0) }
     }
 
     /// Creates an uncached stream that continues at offset `from` with the download's sources, after the content could
@@ -106,20 +110,21 @@ impl UncachedStream {
             attempts: 0,
             connection: None,
             buffer: Bytes::new(),
+            withheld: Bytes::new(),
             position,
-            hasher: None,
+            verifier: None,
             counts_bytes: true,
         }
     }
 
     async fn start(mut self, fault: Fault) -> Result<Self, Fault> {
-        self.hasher = hash_download_prefix(self.download.partial.clone(), self.position).await;
+        self.verifier = hash_download_prefix(self.download.partial.clone(), self.position).await;
         self.connect(fault).await?;
         Ok(self)
     }
 
     pub(super) fn skip_digest_check(&mut self) {
-        self.hasher = None;
+        self.verifier = None;
     }
 
     /// Returns the lowest offset that can still be read.
@@ -138,17 +143,35 @@ impl UncachedStream {
             if !self.buffer.is_empty() {
                 return Ok(Some(self.take_buffered(range.end - range.start)));
             }
-            let Some(chunk) = self.receive().await? else { return self.verify_digest().map(|()| None) };
-            let end = self.position + chunk.len() as u64;
+            let Some(chunk) = self.receive().await? else {
+                self.verify_digest()?;
+                self.buffer = std::mem::take(&mut self.withheld);
+                if self.buffer.is_empty() {
+                    return Ok(None);
+                }
+                self.total = Some(self.received_end());
+                continue;
+            };
+            let end = self.received_end() + chunk.len() as u64;
             if self.total.is_some_and(|total| end > total) {
                 return Err(Fault::malformed_response(self.host_or_peer_name(), "received more bytes than announced"));
             }
-            self.hash_chunk(&chunk);
+            if let Some(verifier) = &mut self.verifier {
+                verifier.update(&chunk);
+            }
+            self.buffer = std::mem::replace(&mut self.withheld, chunk);
             if self.total == Some(end) {
                 self.verify_digest()?;
             }
-            self.buffer = chunk;
+            if self.buffer.is_empty() && (self.total.is_some() || self.verifier.is_none()) {
+                self.buffer = std::mem::take(&mut self.withheld);
+            }
         }
+    }
+
+    /// Returns the offset of the first byte that has not been received.
+    fn received_end(&self) -> u64 {
+        self.position + (self.buffer.len() + self.withheld.len()) as u64
     }
 
     /// Removes up to `max_bytes` bytes from the front of the buffer.
@@ -158,9 +181,9 @@ impl UncachedStream {
         taken
     }
 
-    /// Receives the bytes at the current position, and changes to another source whenever one fails.
+    /// Receives the bytes after those received so far, and changes to another source whenever one fails.
     async fn receive(&mut self) -> Result<Option<Bytes>, Fault> {
-        while self.total.is_none_or(|total| self.position < total) {
+        while self.total.is_none_or(|total| self.received_end() < total) {
             match self.receive_from_connection().await {
                 Ok(chunk) => {
                     self.attempts = 0;
@@ -175,6 +198,7 @@ impl UncachedStream {
     async fn receive_from_connection(&mut self) -> Result<Option<Bytes>, Fault> {
         let host = self.host_or_peer_name().into();
         let ended_early = Fault::new(Cause::Truncated { host, detail: "the rest of the file did not arrive".into() });
+        let received_end = self.received_end();
         let Some(UncachedStreamSource { source, offset, .. }) = &mut self.connection else { return Err(ended_early) };
         let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.components().telemetry);
         loop {
@@ -190,9 +214,9 @@ impl UncachedStream {
                 DownloadSource::Upstream(_) => source.next_chunk(telemetry).await?,
             };
             let Some(mut chunk) = chunk else {
-                return if self.total.is_none() && *offset >= self.position { Ok(None) } else { Err(ended_early) };
+                return if self.total.is_none() && *offset >= received_end { Ok(None) } else { Err(ended_early) };
             };
-            let overlap = clamp_to_buffer_length(self.position.saturating_sub(*offset), chunk.len());
+            let overlap = clamp_to_buffer_length(received_end.saturating_sub(*offset), chunk.len());
             *offset += chunk.len() as u64;
             chunk.advance(overlap);
             if !chunk.is_empty() {
@@ -201,18 +225,19 @@ impl UncachedStream {
         }
     }
 
-    /// Connects to the next source at the current position. `fault` is the error that ended the previous source.
+    /// Connects to the next source after those received so far. `fault` is the error that ended the previous source.
     async fn connect(&mut self, mut fault: Fault) -> Result<(), Fault> {
         self.connection = None;
-        let rest = self.position..self.total.unwrap_or(u64::MAX);
+        let rest = self.received_end()..self.total.unwrap_or(u64::MAX);
         if let Some(tried) = &mut self.tried_peers
             && let Some(peer) = self.download.request_range_from_untried_peer(rest, tried).await
         {
             let source = DownloadSource::Peer(Box::new(peer));
-            self.connection = Some(UncachedStreamSource { source, url: None, offset: self.position });
+            self.connection = Some(UncachedStreamSource { source, url: None, offset: self.received_end() });
             return Ok(());
         }
-        let usable = resumable_upstream_count(self.download.content_version(), self.position, self.upstreams.len());
+        let usable =
+            resumable_upstream_count(self.download.content_version(), self.received_end(), self.upstreams.len());
         while usable > 0 && self.attempts < usable.max(ATTEMPTS_BEFORE_GIVING_UP_MIN) {
             let index = self.attempts % usable;
             self.attempts += 1;
@@ -229,9 +254,9 @@ impl UncachedStream {
         // Rely on the `ETag` only if this is certainly the server that sent it, because each mirror has its own entity
         // tags. A download with a digest may have started at any mirror.
         let is_same_source = index == 0 && version.digest.is_none();
-        let request = resume::build_resume_request(version, self.position, None, is_same_source);
+        let request = resume::build_resume_request(version, self.received_end(), None, is_same_source);
         // If the digest will not be checked and is not part of the URL, the validators must identify the version.
-        let is_identified = self.hasher.is_some() || classify_url(url).digest.is_some();
+        let is_identified = self.verifier.is_some() || classify_url(url).digest.is_some();
         let version = FileVersion { digest: version.digest.filter(|_| is_identified), ..version };
         let (response, body_position) = self.download.request_range(url, version, &request, is_same_source).await?;
         self.total = self.total.or(body_position.total);
@@ -240,35 +265,13 @@ impl UncachedStream {
         Ok(())
     }
 
-    fn hash_chunk(&mut self, chunk: &[u8]) {
-        match &mut self.hasher {
-            Some(hasher) if self.download.object_metadata().has_byte_exact_digest() => hasher.update(chunk),
-            // This digest covers the decompressed content, which can be a thousand times larger than the chunk, so
-            // hashing may block the thread.
-            Some(hasher) => tasks::block_in_place(|| hasher.update(chunk)),
-            None => {}
-        }
-    }
-
     /// Compares the digest of the whole content with the expected digest. After a mismatch, the upstream server is
     /// tried last for later requests, as after a mismatch in a download.
     fn verify_digest(&mut self) -> Result<(), Fault> {
-        let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.object_metadata().digest) else {
-            return Ok(());
-        };
-        let actual = hasher.finish();
-        if *actual == *expected.bytes() {
-            return Ok(());
-        }
-        let actual =
-            Digest::new(expected.algorithm(), &actual).map(|actual| actual.to_string()).unwrap_or_default().into();
-        let fault = Fault::new(Cause::WrongDigest {
-            host: self.host_or_peer_name().into(),
-            expected: expected.to_string().into(),
-            got: actual,
-        });
+        let Some(verifier) = self.verifier.take() else { return Ok(()) };
+        let Err(fault) = verifier.finish(&self.host_or_peer_name()) else { return Ok(()) };
         if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
-            self.download.fetcher.components().upstreams.record_wrong_content_from_host(&url, &fault);
+            self.download.report_wrong_content(&url, &fault);
             if let Some(on_complete) = &self.download.options.on_complete {
                 on_complete(Err(&fault));
             }
@@ -298,16 +301,16 @@ fn resumable_upstream_count(version: FileVersion<'_>, position: u64, count: usiz
 
 /// Hashes the first `length` bytes of a download. Returns `None` if the download has no expected digest or the bytes
 /// cannot be read.
-async fn hash_download_prefix(partial: Arc<PartialObject>, length: u64) -> Option<DigestHasher> {
-    let mut hasher = DigestHasher::new(partial.metadata().digest.as_ref()?.algorithm());
+async fn hash_download_prefix(partial: Arc<PartialObject>, length: u64) -> Option<StreamVerifier> {
+    let mut verifier = StreamVerifier::new(partial.metadata())?;
     let hash = move || {
         let mut offset = 0;
         while offset < length {
             let chunk = partial.read_bytes(offset..length.min(offset + HASH_READ_CHUNK_BYTES))?;
-            hasher.update(&chunk);
+            verifier.update(&chunk);
             offset += chunk.len() as u64;
         }
-        Ok(hasher)
+        Ok(verifier)
     };
     run_blocking("hash the start of a download", hash).await.ok()
 }
@@ -322,6 +325,7 @@ mod tests {
     use http::header::ETAG;
 
     use super::*;
+    use crate::content::Digest;
 
     #[test]
     fn resuming_needs_a_digest_or_a_strong_validator() {

@@ -31,6 +31,7 @@ pub(crate) struct FetchRequest {
     /// The cache key, which is derived from the digest if the digest is known, or else from the URL.
     pub(crate) key: KeyHash,
     pub(crate) url: Url,
+    /// The upstream URLs that the request or the node's configuration names for the content, in order of preference.
     pub(crate) sources: Vec<Url>,
     pub(crate) expected: ExpectedContent,
     pub(crate) cached: Option<Arc<CacheEntry>>,
@@ -168,6 +169,11 @@ impl FetchOutcome {
         }
     }
 
+    /// Returns whether the outcome is an upstream response that reaches the client as the server sent it.
+    pub(super) fn is_forwarded_response(&self) -> bool {
+        matches!(self, Self::SmallResponse(_) | Self::Unshared(..))
+    }
+
     pub(crate) fn for_single_client(response: impl Into<Box<UpstreamResponse>>) -> Self {
         let response = response.into();
         let status = response.status;
@@ -231,10 +237,6 @@ impl Fetcher {
     /// requests. If a peer's copy of metadata needs revalidation, that copy is cached and put in `fetch.cached`.
     pub(crate) fn fetch_without_collapsing<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
-            if fetch.expected.digest().is_some() {
-                fetch.sources =
-                    self.components().options.append_known_mirrors(&fetch.url, std::mem::take(&mut fetch.sources));
-            }
             let peer_result = if self.components().options.keyring_for(&fetch.url).is_some() {
                 // Skip the peers, because metadata whose signature is verified must come from the same mirror as that
                 // signature.

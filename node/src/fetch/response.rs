@@ -9,20 +9,21 @@ use imirror_protocol::Key;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
 
-use super::mirrors::{MIRRORS_TRIED_MAX, MirrorResponse, read_small_response};
+use super::download::WrongContentCallback;
+use super::mirrors::{MirrorResponse, read_small_response};
 use super::peers::UpstreamAccessLeases;
 use super::request::new_take_once_cell;
 use super::{
     BufferedResponse, Download, DownloadParameters, DownloadReader, DownloadSource, FetchOutcome, FetchRequest,
-    Fetcher, MetadataSource, NewTopLevelMetadata, UpdateDelayReason,
+    Fetcher, FileMismatch, MetadataSource, NewTopLevelMetadata, UpdateDelayReason,
 };
 use crate::content::Url;
-use crate::family::RegistryPath;
+use crate::family::{DigestOrigin, RegistryPath};
 use crate::fault::{ErrorSource, Fault};
 use crate::repository::root;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::version::{FileVersion, VersionOrder, has_several_etags};
-use crate::rules::{CachedResponseHead, NotCachedReason, packages};
+use crate::rules::{CachedResponseHead, NotCachedReason, cross_server, packages};
 use crate::store::{CacheEntry, NewObjectMetadata, Store};
 use crate::upstream::UpstreamResponse;
 
@@ -89,6 +90,11 @@ impl Fetcher {
         let got_web_page = is_web_page(fetch, &mut received.response).await;
         let response = &received.response;
         self.components().upstreams.record_proxy_block_page(source, response, got_web_page);
+        if !fetch.sources.contains(source) && !is_cacheable_content(fetch, response, got_web_page) {
+            // The node has learned of this mirror from another client, so nothing but the content is taken from it.
+            results.not_found_count += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
+            return None;
+        }
         match response.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
@@ -152,9 +158,9 @@ impl Fetcher {
                 ));
                 None
             }
-            status if status.is_success() && has_keyring => {
-                let detail = format!("status {status} instead of metadata whose signature can be verified");
-                results.record_failure(Fault::malformed_response(source.authority(), detail));
+            // A client would follow a redirect to metadata that the node has not verified.
+            status if has_keyring && (status.is_success() || status.is_redirection()) => {
+                results.record_failure(unverifiable_status_error(source, status));
                 None
             }
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
@@ -230,14 +236,26 @@ impl Fetcher {
             packages::status_and_headers_to_cache(&response.headers, self.components().clock.now()),
             response.body.length(),
         );
+        let head = if fetch.sources.contains(source) {
+            head
+        } else {
+            cross_server::head_for_url(&head, source, &fetch.url).into_owned()
+        };
         let mut download = self.download_parameters(fetch, head, total, DownloadSource::Upstream(Box::new(response)));
         download.options.sources.sort_by_key(|other| other != source);
-        download.options.sources.truncate(MIRRORS_TRIED_MAX);
+
         if is_whole && self.needs_staged_metadata_update(fetch).await {
             let (from, lease) = (MetadataSource::Mirror(source.clone()), std::mem::take(lease));
             return FetchOutcome::NewTopLevel(new_take_once_cell(NewTopLevelMetadata { download, from, lease }));
         }
-        self.start_or_join_download(DownloadParameters {
+        // Another request may have started to download the same digest while the node was waiting for this response.
+        if download.metadata.has_byte_exact_digest()
+            && let Some(other) = self.components().downloads.find_joinable(&fetch.key)
+            && other.object_metadata().digest == download.metadata.digest
+        {
+            return FetchOutcome::Downloading(other);
+        }
+        self.start_download_or_pass_through(DownloadParameters {
             resumed: partial,
             lease: lease.download_lease.take(),
             ..download
@@ -245,14 +263,7 @@ impl Fetcher {
     }
 
     /// Starts a download. If the cache cannot accept the content, the upstream response is passed through.
-    pub(super) fn start_or_join_download(&self, download: DownloadParameters) -> FetchOutcome {
-        // Another source may have started to deliver the same digest while the node was waiting for this response.
-        let is_same = |other: &Arc<Download>| other.object_metadata().digest == download.metadata.digest;
-        if download.metadata.has_byte_exact_digest()
-            && let Some(other) = self.components().downloads.find_joinable(&download.metadata.key).filter(is_same)
-        {
-            return FetchOutcome::Downloading(other);
-        }
+    pub(super) fn start_download_or_pass_through(&self, download: DownloadParameters) -> FetchOutcome {
         match self.start_download(download) {
             Ok(download) => FetchOutcome::Downloading(download),
             Err((fault, None)) => FetchOutcome::Failed(fault),
@@ -287,7 +298,7 @@ impl Fetcher {
         let mut download = DownloadParameters::new(
             metadata,
             source,
-            fetch.sources.clone(),
+            self.components().mirrors_to_try(fetch),
             fetch.request_headers(&self.components().hops),
         );
         // Withhold the last bytes of top-level metadata (`InRelease`, `repomd.xml`) until the node has started to parse
@@ -295,8 +306,24 @@ impl Fetcher {
         download.options.withhold_tail = root::locate_top_level_metadata(&fetch.url).is_some();
         download.options.listed_size = fetch.expected.size();
         download.options.on_complete = Some(self.download_completion_callback(fetch));
+        download.options.on_wrong_content = self.wrong_content_callback(fetch);
         download.options.throttle = fetch.prefetch.as_ref().map(|prefetch| prefetch.throttle.clone());
         download
+    }
+
+    /// Returns the callback for a mirror that delivers content with a wrong digest. The mismatch counts against the
+    /// mirror's host only if the host has contradicted the metadata of its own repository.
+    fn wrong_content_callback(&self, fetch: &FetchRequest) -> Option<WrongContentCallback> {
+        let (fetcher, digest) = (self.clone(), fetch.expected.digest()?.clone());
+        let is_from_metadata = fetch.expected.digest_origin() == Some(DigestOrigin::Metadata);
+        let accountable = if is_from_metadata { fetch.sources.clone() } else { Vec::new() };
+        Some(Box::new(move |mirror, fault| {
+            fetcher.components().checksum_mismatches.record_mirror(mirror, &digest);
+            if accountable.contains(mirror) {
+                tracing::warn!(source = %mirror, %fault, "a server sent wrong bytes; other servers will be tried first");
+                fetcher.components().upstreams.record_wrong_content_from_host(mirror, fault);
+            }
+        }))
     }
 
     /// Chooses the outcome when no mirror had the current content: the cached version, an error response or a failure.
@@ -314,8 +341,8 @@ impl Fetcher {
                 _ => self.download_or_pass_through(fetch, &source, *older, &mut results.lease).await,
             };
         }
-        if results.has_size_mismatch {
-            self.components().checksum_mismatches.insert(fetch.key, true);
+        if let Some(digest) = fetch.expected.digest().filter(|_| results.has_size_mismatch) {
+            self.components().checksum_mismatches.record_file(&fetch.url, digest, FileMismatch::AllMirrorsTried);
         }
         // Even if all mirrors respond with 404 or 410, keep serving a cached file for as long as the repository's
         // metadata lists it.
@@ -415,6 +442,16 @@ impl Fetcher {
                 self.components().clock.now(),
             )
     }
+}
+
+/// Returns the error for a response with `status` in place of metadata whose signature must be verified.
+pub(super) fn unverifiable_status_error(source: &Url, status: StatusCode) -> Fault {
+    let detail = format!("status {status} instead of metadata whose signature can be verified");
+    Fault::malformed_response(source.authority(), detail)
+}
+
+fn is_cacheable_content(fetch: &FetchRequest, response: &UpstreamResponse, is_web_page: bool) -> bool {
+    !is_web_page && packages::check_storable(&fetch.url, response.status, &response.headers).is_ok()
 }
 
 /// Returns whether the response is a web page instead of the requested file. If the digest is known and the headers do

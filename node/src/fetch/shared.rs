@@ -235,7 +235,7 @@ impl Fetcher {
         *state.client_headers.lock() = rules::client_specific_headers(&response.headers);
         let (source, headers) =
             (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.components().hops));
-        self.start_or_join_download(DownloadParameters {
+        self.start_download_or_pass_through(DownloadParameters {
             resumed,
             ..DownloadParameters::new(metadata, source, fetch.sources.clone(), headers)
         })

@@ -7,17 +7,22 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::download::CompletionCallback;
-use super::{FetchRequest, Fetcher, SharedComponents};
+use super::{FetchRequest, Fetcher, FileMismatch, SharedComponents};
 use crate::content::{Digest, Url};
-use crate::family::{ContentClass, ExpectedContent, classify_url};
+use crate::family::{ContentClass, DigestOrigin, ExpectedContent, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::MetadataParseJob;
 use crate::rules::packages::{self, FreshnessState, RequestDirectives};
 use crate::rules::version::add_etags;
-use crate::rules::{CacheDecision, CachedResponseHead};
+use crate::rules::{CacheDecision, CachedResponseHead, cross_server};
 use crate::store::{CacheEntry, Store};
+
+/// Once an object has this many keys, it is not registered under further URLs that only a client's request connects
+/// with its digest. Such URLs are never contacted, so a client could invent any number of them. The object is still
+/// served for them.
+const CLAIMED_URLS_PER_OBJECT_MAX: usize = 16;
 
 impl SharedComponents {
     /// Finds the cached object for a URL, provided that it matches the expected digest. An object that was cached
@@ -33,7 +38,10 @@ impl SharedComponents {
             }
         }
         match store.lookup(digest.content_cache_key()?).await.unwrap_or_default() {
-            Some(entry) => matches_digest(&entry, expected).then_some(entry),
+            Some(entry) => {
+                let may_share = cross_server::may_share_verified_file(digest, &entry.url, url);
+                (may_share && matches_digest(&entry, expected)).then_some(entry)
+            }
             None => self.find_cached_under_other_mirrors(url, expected).await,
         }
     }
@@ -72,12 +80,17 @@ impl SharedComponents {
             self.options.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref())
         };
         let is_found_by_digest = entry.key != url.key_hash() && expected.digest().is_some();
-        if is_found_by_digest && is_current() {
+        if is_found_by_digest && is_current() && self.may_add_url(&entry, expected).await {
             let linked = self.store.add_key_for_object(&entry, url.key_hash(), url.clone()).await?;
             self.options.generations.recognise_package_index(url, linked.digest.as_ref());
             return matches_digest(&linked, expected).then_some(linked);
         }
         Some(entry)
+    }
+
+    async fn may_add_url(&self, entry: &CacheEntry, expected: &ExpectedContent) -> bool {
+        expected.digest_origin() == Some(DigestOrigin::Metadata)
+            || self.store.count_keys_of_object(entry).await.is_ok_and(|keys| keys < CLAIMED_URLS_PER_OBJECT_MAX)
     }
 
     /// Decides whether to serve the cached entry, revalidate it, or fetch the content.
@@ -100,22 +113,29 @@ impl Fetcher {
     /// cached under its URL is therefore known to be in use, and is prefetched again when the repository's metadata
     /// changes.
     pub(super) fn download_completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
-        let (fetcher, key, previous) = (self.clone(), fetch.key, fetch.cached.clone());
-        // Record a checksum mismatch only if the checksum comes from repository metadata, which may be outdated. A
-        // checksum that is part of the URL cannot be outdated.
-        let is_digest_from_metadata = classify_url(&fetch.url).digest.is_none();
+        let (fetcher, url, previous) = (self.clone(), fetch.url.clone(), fetch.cached.clone());
+        let expected = fetch.expected.clone();
         let links_url_and_digest = fetch.is_for_client || fetch.expected.class == ContentClass::Package;
         Box::new(move |completed| {
             let entry = match completed {
                 Ok(entry) => entry,
                 Err(fault) => {
-                    if is_digest_from_metadata && matches!(fault.cause, Cause::WrongDigest { .. }) {
-                        fetcher.components().checksum_mismatches.insert(key, false);
+                    if let (Cause::WrongDigest { .. }, Some(digest)) = (&fault.cause, expected.digest()) {
+                        let mismatches = &fetcher.components().checksum_mismatches;
+                        mismatches.record_digest(digest);
+                        // Only a checksum from repository metadata can be outdated. One that is part of the URL cannot.
+                        if expected.digest_origin() == Some(DigestOrigin::Metadata)
+                            && classify_url(&url).digest.is_none()
+                        {
+                            mismatches.record_file(&url, digest, FileMismatch::SomeMirrorsTried);
+                        }
                     }
                     return;
                 }
             };
-            fetcher.components().checksum_mismatches.remove(&key);
+            if let Some(digest) = expected.digest() {
+                fetcher.components().checksum_mismatches.forget_file(&url, digest);
+            }
             if let Some(previous) = previous.as_ref().filter(|previous| previous.object == entry.object) {
                 merge_etags_and_mark_revalidated(&fetcher.components().store, entry, &previous.head);
             }

@@ -19,7 +19,7 @@ use super::selector::{PeerCandidate, candidates_in_other_zones};
 use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher};
 use crate::cluster::description::{ObjectMetadata, decode_object_metadata, encode_object_metadata};
 use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, classify_url};
+use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url};
 use crate::fault::Fault;
 use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
 use crate::store::CachedResponseHead;
@@ -85,7 +85,11 @@ impl Fetcher {
         let components = self.components();
         let mut entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
         if entry.is_none() {
-            let (outcome, _) = match components.downloads.find_joinable(key) {
+            let (outcome, _) = match components
+                .downloads
+                .find_joinable(key)
+                .filter(|it| self.may_join_download(it, &fetch.url, &fetch.expected))
+            {
                 Some(download) => (FetchOutcome::Downloading(download), true),
                 None if delegation.is_direct => self.fetch_upstream_without_lease(&fetch).await,
                 None => self.fetch(fetch.clone()).await,
@@ -108,7 +112,8 @@ impl Fetcher {
         let mut expected = classify_url(&url).expected_content();
         expected.class = class;
         if let Some(digest) = digest {
-            expected = expected.with_checksum(&ExpectedChecksum { digest, size: delegation.size });
+            expected.selector =
+                VersionSelector::Exact(ExpectedChecksum { digest, size: delegation.size }, DigestOrigin::Peer);
         }
         // Without a digest, only this node's own configuration can establish that `source` is a mirror of `url`.
         let resolved = self.components().options.repos.resolve(&source);

@@ -18,7 +18,7 @@ use imirror_common::index_page::{
     rewrite_links,
 };
 
-use crate::content::Url;
+use crate::content::{Digest, Url};
 use crate::family::{ContentClass, ExpectedContent, VersionSelector};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{BufferedResponse, Download, FetchOutcome, FetchRequest, copy_into_cache, read_small_response};
@@ -194,7 +194,8 @@ async fn record_digests_of_rewritten_page(proxy: &Proxy, url: &Url, page: Vec<By
         let mut digests = Vec::new();
         // The page was within the limits when it was cached. If it exceeds them now, keep the digests found so far.
         let _ = rewrite_links(&page.concat(), &url, LinkFragments::Unchanged, |file| {
-            digests.extend(Url::from_request_path_on_cache(file.url.path_and_query()).zip(file.digest));
+            let file_url = Url::from_request_path_on_cache(file.url.path_and_query());
+            digests.extend(file_url.and_then(|file_url| trusted_digest(&url, file_url, file.digest)));
             LinkDestination::Direct
         });
         digests
@@ -202,6 +203,12 @@ async fn record_digests_of_rewritten_page(proxy: &Proxy, url: &Url, page: Vec<By
     let digests = digests.await.map_err(|panic| Fault::internal(panic.to_string()))?;
     proxy.components().options.generations.record_python_index_digests(digests);
     Ok(())
+}
+
+/// Returns a linked file with its digest, if the file is on the page's own server. The digest decides what every client
+/// gets for that URL, and any client can request a page that links to other servers with invented digests.
+fn trusted_digest(page: &Url, file: Url, digest: Option<Digest>) -> Option<(Url, Digest)> {
+    is_same_origin(page, &file).then_some(file).zip(digest)
 }
 
 /// Revalidates the cached page with the Python package index, and caches the new page if it has changed.
@@ -272,7 +279,7 @@ async fn read_page_and_rewrite_links(
         let mut digests = Vec::new();
         let page = rewrite_links(&text, &url, LinkFragments::Unchanged, |file| {
             let bypasses = credentials_url.as_ref().is_some_and(|index| !is_same_origin(index, &file.url));
-            digests.extend(file.digest.map(|digest| (file.url, digest)));
+            digests.extend(trusted_digest(&url, file.url, file.digest));
             if bypasses { LinkDestination::Direct } else { LinkDestination::Cache }
         })?;
         Ok::<_, PageRewriteError>((page, digests))

@@ -4,17 +4,12 @@
 //! requests that also name the same URL, because its bytes are unverified until its end, and another client's URL may
 //! deliver anything.
 
-use std::time::Duration;
-
 use http::HeaderMap;
 
 use super::{ClientRequest, Proxy, ProxyResponse};
 use crate::family::classify_url;
+use crate::fetch::FOREIGN_DOWNLOAD_TIMEOUT;
 use crate::rules::carries_credentials;
-
-/// How long a request waits for a download of the same digest from another URL before starting a separate download. The
-/// wait is short, because imirror's proxy on client machines gives up on a node that sends nothing for five seconds.
-const SAME_DIGEST_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Proxy {
     /// Handles a GET or HEAD request for `/by-digest/…`. `request.key` must be the URL under which the file is cached:
@@ -28,7 +23,7 @@ impl Proxy {
         if !downloads.is_downloading(&request.key.key_hash())
             && let Some(other) = classify_url(&request.key).digest.and_then(|digest| downloads.find_by_digest(&digest))
         {
-            let _ = tokio::time::timeout(SAME_DIGEST_DOWNLOAD_TIMEOUT, async {
+            let _ = tokio::time::timeout(FOREIGN_DOWNLOAD_TIMEOUT, async {
                 if let Some(entry) = other.wait_until_stored().await {
                     self.components().store.link_url_and_digest(&entry).await;
                 }

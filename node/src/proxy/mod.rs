@@ -152,7 +152,7 @@ impl Proxy {
         let is_get_or_head = request.method == Method::GET || request.method == Method::HEAD;
         match classification.class.is_repository_content() {
             true if is_get_or_head && !has_credentials => {
-                self.serve_repository_content(&request, &classification).await
+                self.serve_repository_content(&request, &classification).await?.verify_if_empty().await
             }
             false if self.components().options.freshness.other == config::NonRepositoryContentPolicy::Rfc9111 => {
                 self.serve_non_repository_content(request, body).await
@@ -352,6 +352,7 @@ impl Proxy {
     async fn running_download(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Download>> {
         let (key, url_key) = (expected.cache_lookup_key(url), url.key_hash());
         let download = self.components().downloads.join_or_wait_for_commit(&key).await;
+        let download = download.filter(|download| self.fetcher.may_join_download(download, url, expected));
         if download.is_some() || key == url_key {
             return download;
         }
@@ -419,7 +420,7 @@ impl Proxy {
                 // The response can be used only if it has the whole content and this client did not request a range.
                 let response = response.lock().take().filter(|response| response.status != StatusCode::PARTIAL_CONTENT);
                 match response.filter(|_| !request.headers.contains_key(RANGE)) {
-                    Some(response) => Ok(self.uncached_repository_response(request, expected, *response)),
+                    Some(response) => self.uncached_repository_response(request, expected, *response),
                     None => self.fetch_for_client_uncached(request, expected).await,
                 }
             }

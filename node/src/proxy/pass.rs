@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::header::{ALLOW, CONTENT_ENCODING, HeaderName, MAX_FORWARDS, RANGE};
+use http::header::{ALLOW, HeaderName, MAX_FORWARDS, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::response::{CACHE_STATUS, set_content_length};
@@ -14,7 +14,7 @@ use crate::family::ExpectedContent;
 use crate::fault::Fault;
 use crate::fetch::BufferedResponse;
 use crate::rules::hops::append_via;
-use crate::rules::packages::has_html_content_type;
+use crate::rules::resume::ContentRange;
 use crate::snapshots::ServedMetadata;
 use crate::telemetry::Outcome;
 use crate::upstream::{Request, RequestBody, Timeouts, UpstreamResponse};
@@ -58,39 +58,49 @@ impl Proxy {
             let conditions = request.headers.iter().filter(|(name, _)| is_condition(name));
             let mut fetch = request.to_fetch_request(expected);
             fetch.headers.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
-            Ok(self.uncached_repository_response(
-                request,
-                expected,
-                self.fetcher.fetch_for_single_client(&fetch, &request.method).await?,
-            ))
+            let response = self.fetcher.fetch_for_single_client(&fetch, &request.method).await?;
+            self.uncached_repository_response(request, expected, response)
         }
         .boxed()
     }
 
-    /// Passes repository content through without caching it. Content with an expected digest is still verified, and
-    /// resumed after a failure. Anything else is forwarded as upstream sent it.
+    /// Passes repository content through without caching it. Every upstream response that is not downloaded into the
+    /// cache takes this path. Content with an expected digest is still verified, and resumed after a failure. Anything
+    /// else is forwarded as upstream sent it.
+    ///
+    /// # Errors
+    /// Fails if a digest is expected, and the response reports success without being the file or a requested range.
     pub(super) fn uncached_repository_response(
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
         response: UpstreamResponse,
-    ) -> ProxyResponse {
-        self.record_served_metadata(request, response.status, ServedMetadata::PassedThrough);
-        let is_content = request.method == Method::GET
-            && response.status == StatusCode::OK
-            && !response.headers.contains_key(CONTENT_ENCODING)
-            && !has_html_content_type(&response.headers);
-        if !is_content || expected.digest().is_none() {
-            return self.pass_through_response(response);
+    ) -> Result<ProxyResponse, Fault> {
+        let status = response.status;
+        self.record_served_metadata(request, status, ServedMetadata::PassedThrough);
+        if request.method != Method::GET || !status.is_success() || expected.digest().is_none() {
+            return Ok(self.pass_through_response(response));
+        }
+        let is_whole_range =
+            || ContentRange::from_headers(&response.headers).is_some_and(ContentRange::covers_whole_file);
+        match status {
+            StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION => {}
+            StatusCode::PARTIAL_CONTENT if is_whole_range() => {}
+            // Only the client can verify a part of the file, together with the parts that it already has.
+            StatusCode::PARTIAL_CONTENT if request.headers.contains_key(RANGE) => {
+                return Ok(self.pass_through_response(response));
+            }
+            _ => {
+                return Err(Fault::malformed_response(
+                    response.url.authority(),
+                    format!("status {status} instead of the file"),
+                ));
+            }
         }
         let (headers, from, length) = (response.headers.clone(), response.via.to_string(), response.body.length());
         let reader = Box::new(self.fetcher.stream_response_uncached(&request.to_fetch_request(expected), response));
-        self.build_forwarded_response(
-            StatusCode::OK,
-            headers,
-            from,
-            ResponseContent::Partial(reader, RemainingBodySegments::whole(length)),
-        )
+        let content = ResponseContent::Partial(reader, RemainingBodySegments::whole(length));
+        Ok(self.build_forwarded_response(status, headers, from, content))
     }
 
     pub(crate) fn pass_through_response(&self, response: UpstreamResponse) -> ProxyResponse {

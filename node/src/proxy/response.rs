@@ -93,6 +93,20 @@ impl ProxyResponse {
         response
     }
 
+    /// Waits until an empty body has been verified. A client has such a body as soon as it has the headers, so the
+    /// response could not be aborted later.
+    ///
+    /// # Errors
+    /// Fails if the expected content is not empty.
+    pub(super) async fn verify_if_empty(mut self) -> Result<Self, Fault> {
+        if let ResponseContent::Partial(reader, segments) = &mut self.content
+            && segments.remaining_bytes() == Some(0)
+        {
+            Box::pin(reader.next_chunk(0..u64::MAX)).await?;
+        }
+        Ok(self)
+    }
+
     /// Replaces an error other than 404 or 410 with a redirect to `url`, because a server that refuses the node may
     /// still serve the client.
     pub fn or_redirect_to_upstream(self, url: &Url) -> Self {

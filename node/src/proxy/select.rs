@@ -11,10 +11,10 @@ use crate::family::{ContentClass, ExpectedContent};
 use crate::fault::Fault;
 use crate::fetch::Download;
 use crate::os::tasks;
-use crate::rules;
 use crate::rules::conditional::{self, PreconditionResult};
 use crate::rules::packages::RequestDirectives;
 use crate::rules::resume::ContentRange;
+use crate::rules::{self, cross_server};
 use crate::snapshots::ServedMetadata;
 use crate::store::{Blob, CacheEntry, CachedResponseHead};
 use crate::telemetry::{Outcome, SquidHierarchy};
@@ -50,18 +50,19 @@ impl Proxy {
         let outcome = if outcome == Outcome::Hit && blob.is_held_in_memory() { Outcome::MemoryHit } else { outcome };
         let now = self.components().clock.now();
         self.components().store.record_hit(&entry, now);
-        let age = rules::current_age(&entry.head.headers, entry.revalidated_at(), now).as_secs();
+        let head = cross_server::head_for_url(&entry.head, &entry.url, &request.key);
+        let age = rules::current_age(&head.headers, entry.revalidated_at(), now).as_secs();
         let mut headers = response_headers_from_cached(
-            &entry.head,
+            &head,
             &self.components().hops.via,
             Some(age),
             self.components().hops.cache_status(outcome),
         );
         // For content cached under RFC 9111, keep the stored `Date`, which each 304 updates.
-        if let Some(date) = entry.head.headers.get(DATE).filter(|_| !entry.class.is_repository_content()) {
+        if let Some(date) = head.headers.get(DATE).filter(|_| !entry.class.is_repository_content()) {
             headers.insert(DATE, date.clone());
         }
-        let selected = apply_conditions_and_ranges(request, &entry.head, Some(entry.size), headers);
+        let selected = apply_conditions_and_ranges(request, &head, Some(entry.size), headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Stored(&entry));
         selected
             .into_response(outcome, None, |segments| ResponseContent::Stored(StoredContent { entry, blob }, segments))
@@ -73,7 +74,8 @@ impl Proxy {
         download: &Arc<Download>,
         outcome: Outcome,
     ) -> ProxyResponse {
-        let head = &download.object_metadata().head;
+        let metadata = download.object_metadata();
+        let head = &cross_server::head_for_url(&metadata.head, &metadata.url, &request.key);
         // Add the time since the download started to upstream's `Age`.
         let age = || rules::current_age(&head.headers, download.started, self.components().clock.now()).as_secs();
         let age = head.headers.contains_key(AGE).then(age);
@@ -141,7 +143,7 @@ impl Proxy {
     ) -> Option<ProxyResponse> {
         let (peer, offer) = self.fetcher.fetch_headers_from_peers(&request.to_fetch_request(expected)).await?;
         let peer = self.components().site.node_display_name(peer);
-        let head = &offer.metadata.head;
+        let head = &cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &request.key);
         let cache_status = self.components().hops.cache_status_via_peer(&peer, offer.object.is_some(), outcome, false);
         let headers = response_headers_from_cached(
             head,

@@ -5,6 +5,9 @@ use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, DATE, IF_MATCH, IF_UNMODIFIED_SINCE, VIA};
 use http::{HeaderMap, Method, StatusCode};
+use imirror_protocol::Key;
+use imirror_protocol::message::PurgeTarget;
+use imirror_protocol::wire::BoundedVec;
 
 use super::{ClientRequest, OpenedCacheEntry, Proxy, ProxyResponse};
 use crate::content::Url;
@@ -216,11 +219,12 @@ impl Proxy {
         for url in invalidated.iter().map(cache_key_url) {
             if !classify_url(&url).class.is_repository_content() {
                 self.fetcher.invalidate_url_variants(&url).await;
-            } else if let Ok(target) = self.purge_target_for_url(&url).await {
+            } else {
                 // Any client can send a request with an unsafe method, so treat the invalidation as an upstream
                 // deletion rather than an operator's purge. Files that a repository still lists are kept, because their
-                // digests prove them correct.
-                self.fetcher.purge_on_all_nodes(target).await;
+                // digests prove them correct. Only the URL is purged, because other servers may have the same digest.
+                let key = Key(self.components().options.repos.resolve(&url).key.key_hash().0);
+                self.fetcher.purge_on_all_nodes(PurgeTarget::Keys(BoundedVec::truncated([key]))).await;
             }
         }
         Ok(response)

@@ -15,11 +15,13 @@
 //! 5. `storing` decides whether a new response is cached.
 //! 6. `conditional` evaluates the client's preconditions.
 //!
-//! In addition, `version` compares versions of a file and `resume` continues interrupted downloads.
+//! In addition, `version` compares versions of a file, `resume` continues interrupted downloads, and `cross_server`
+//! limits what clients share if they request the same digest from different servers.
 
 mod age;
 pub mod cache_control;
 pub mod conditional;
+pub mod cross_server;
 pub mod hops;
 pub mod packages;
 pub mod quirks;

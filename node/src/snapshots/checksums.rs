@@ -13,7 +13,7 @@ use crate::family::{
     ContentClass, ExpectedContent, UrlClassification, VersionSelector, checksum_file_url, classify_url,
     file_name_has_version,
 };
-use crate::fetch::Download;
+use crate::fetch::{Download, FileMismatch};
 use crate::os::tasks;
 use crate::repository::{ExpectedChecksum, root};
 use crate::rules::packages::RequestDirectives;
@@ -128,9 +128,12 @@ impl RepositorySnapshots {
     /// Returns whether upstream's content for an uncached package did not match the expected checksum.
     pub(crate) async fn has_upstream_checksum_mismatch(&self, url: &Url, expected: &ExpectedContent) -> bool {
         expected.class == ContentClass::Package
-            && expected.digest().is_some()
-            && self.components().checksum_mismatches.get(&expected.cache_lookup_key(url)).is_some()
+            && self.recorded_mismatch(url, expected).is_some()
             && self.components().find_cached_entry(url, expected).await.is_none()
+    }
+
+    fn recorded_mismatch(&self, url: &Url, expected: &ExpectedContent) -> Option<FileMismatch> {
+        self.components().checksum_mismatches.of_file(url, expected.digest()?)
     }
 
     /// Decides what to serve after upstream's file did not match the checksum in `original`, by looking the checksum up
@@ -157,19 +160,16 @@ impl RepositorySnapshots {
                 .await;
             }
             let newest = self.content_expected_by_client(url, classification, None).await;
-            if newest.digest() == current.digest() {
-                let key = current.cache_lookup_key(url);
+            if let Some(digest) = current.digest().filter(|digest| newest.digest() == Some(digest)) {
                 let sources = self.components().options.append_known_mirrors(url, sources.to_vec());
-                // A mirror is distrusted if it has recently sent content that did not match the expected checksum.
                 let are_distrusted =
-                    || sources.iter().all(|source| self.components().upstreams.has_host_sent_wrong_content(source));
-                let all_mirrors_tried = self.components().checksum_mismatches.get(&key).unwrap_or_default();
-                if all_mirrors_tried || are_distrusted() {
+                    || sources.iter().all(|source| self.components().has_sent_wrong_content(source, Some(digest)));
+                if self.recorded_mismatch(url, &current) == Some(FileMismatch::AllMirrorsTried) || are_distrusted() {
                     return ChecksumMismatchDecision::Disputed(newest);
                 }
                 // The revalidated metadata still lists this checksum, and some mirrors have not been tried. Clear the
                 // recorded mismatch so that the file is requested again.
-                self.components().checksum_mismatches.remove(&key);
+                self.components().checksum_mismatches.forget_file(url, digest);
             }
             current = newest;
         }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use http::{Method, StatusCode};
 
 use super::{ClientConnection, RepositorySnapshots};
-use crate::content::{KeyHash, Url};
+use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::{ContentClass, classify_url, is_html};
 use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, copy_into_cache, read_small_response};
@@ -183,7 +183,9 @@ impl RepositorySnapshots {
         let served = client.and_then(|client| self.state.client_generations.get(client, top_level));
         let object = served.or_else(|| self.components().options.generations.current_metadata_hash(top_level))?;
         let key = signature_cache_key(&object);
+        // Another server can publish the same metadata with any signature.
         let cached = self.components().store.lookup(key).await.unwrap_or_default();
+        let cached = cached.filter(|signature| is_same_origin(&signature.url, &url));
         if self.components().options.generations.current_metadata_hash(top_level) != Some(object) {
             return Some((cached?, Outcome::Hit));
         }

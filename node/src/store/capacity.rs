@@ -112,9 +112,14 @@ impl Store {
         self.0.external_bytes_stored.store(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the bytes that can be evicted: objects and interrupted downloads.
-    pub(super) fn evictable_bytes(&self) -> u64 {
+    /// Returns the bytes of objects and interrupted downloads.
+    pub(super) fn content_bytes(&self) -> u64 {
         self.0.index.total_bytes() + self.lock_partial_files().suspended_download_bytes()
+    }
+
+    /// Returns the bytes that can be evicted: objects, their index entries, and interrupted downloads.
+    fn evictable_bytes(&self) -> u64 {
+        self.content_bytes() + self.0.index.entry_bytes()
     }
 
     /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
@@ -313,7 +318,7 @@ impl Store {
             if victims.is_empty() {
                 break;
             }
-            freed += victims.iter().map(|entry| entry.size.max(1)).sum::<u64>();
+            freed += victims.iter().map(|entry| entry.disk_usage()).sum::<u64>();
             evicted += victims.len() as u64;
             for entry in victims {
                 let keys = [Some(entry.key), self.digest_key_to_evict_with(&entry)];
@@ -381,7 +386,7 @@ impl Store {
         let mut bytes = 0;
         found.retain(|entry| {
             let is_needed = bytes < needed;
-            bytes += entry.size.max(1);
+            bytes += entry.disk_usage();
             is_needed
         });
         Ok(found)

@@ -18,7 +18,7 @@ use crate::os::disk::DiskSpace;
 /// A snapshot of the cache's disk usage and limits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct UsageAndLimits {
-    /// Bytes that can be evicted: objects and interrupted downloads.
+    /// Bytes that can be evicted: objects, their index entries, and interrupted downloads.
     pub(super) evictable: u64,
     /// Bytes that cannot be evicted: downloads in progress and package indexes.
     pub(super) unevictable: u64,

@@ -2,6 +2,7 @@
 //! next to each object.
 
 mod database;
+mod entry_bytes;
 mod pending;
 mod shares;
 #[cfg(test)]
@@ -79,6 +80,8 @@ pub(super) struct Index {
     /// an object whose entry is being written is counted exactly once.
     objects: AtomicU64,
     bytes: AtomicU64,
+    /// The disk space that the entries in the on-disk index need, apart from their objects.
+    entry_bytes: AtomicU64,
     /// Bytes used by container images, Python packages, OSTree content and content requested by digest.
     category_totals: Mutex<shares::CategoryTotals>,
 }
@@ -99,9 +102,11 @@ impl Index {
             filter: BloomFilter::new(objects == 0),
             objects: objects.into(),
             bytes: bytes.into(),
+            entry_bytes: AtomicU64::new(0),
             category_totals: Mutex::default(),
         };
         index.read_usage_by_category();
+        index.load_entry_bytes();
         Ok(index)
     }
 
@@ -331,6 +336,7 @@ impl Index {
         let mut write = db.begin_write()?;
         write.set_quick_repair(true);
         let (mut count, mut bytes) = (self.object_count(), self.bytes.load(Ordering::Relaxed));
+        let mut entry_bytes = self.entry_bytes();
         let mut deltas = shares::UsageDeltasByCategory::default();
         let sums;
         // `presence_changes` lists, in order, the objects that this batch adds to the index (true) or removes from it
@@ -357,6 +363,7 @@ impl Index {
                     IndexChange::Put(entry) => {
                         self.filter.add(&key);
                         let value = encode_entry(entry)?;
+                        entry_bytes += entry.entry_disk_usage();
                         let old = old(entries.insert(&key.0, &value[..])?)?;
                         let references = objects.get(&entry.object.0)?.map(|v| v.value().0);
                         if references.is_none() {
@@ -370,6 +377,7 @@ impl Index {
                     IndexChange::Remove(_) => old(entries.remove(&key.0)?)?,
                 };
                 let Some(old) = old else { continue };
+                entry_bytes = entry_bytes.saturating_sub(old.entry_disk_usage());
                 let same_object = matches!(change, IndexChange::Put(entry) if entry.object == old.object);
                 if !same_object {
                     unreferenced.entries.push((old.object, key));
@@ -389,12 +397,14 @@ impl Index {
             totals.insert("objects", count)?;
             totals.insert("bytes", bytes)?;
             sums = deltas.write(&mut totals)?;
+            entry_bytes = entry_bytes::write_total(&mut totals, entry_bytes, count)?;
         }
         write.commit()?;
         let mut pending = self.lock_pending();
         presence_changes.iter().for_each(|(object, is_present)| pending.set_object_is_on_disk(object, *is_present));
         self.objects.store(count, Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
+        self.entry_bytes.store(entry_bytes, Ordering::Relaxed);
         *self.category_totals.lock() = sums;
         Ok(unreferenced)
     }

@@ -301,7 +301,7 @@ impl Store {
     pub fn usage(&self) -> StoreUsage {
         StoreUsage {
             objects: self.0.index.object_count(),
-            bytes: self.evictable_bytes() + self.unevictable_bytes(),
+            bytes: self.content_bytes() + self.unevictable_bytes(),
             limit_bytes: self.size_limit_bytes(),
             evictions: self.0.evictions.load(Ordering::Relaxed),
             evicted_bytes: self.0.evicted_bytes.load(Ordering::Relaxed),

@@ -5,24 +5,24 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use http::header::ETAG;
-
 use super::blob::Blob;
 use super::hashing::DigestHasher;
 use super::index::IndexChange;
 use super::{CacheEntry, HotObject, NewObjectMetadata, ObjectId, Store, run_blocking};
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::fault::Fault;
+use crate::rules::cross_server;
 
 /// Number of bytes read at a time when computing the digest of a cached object.
 const DIGEST_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 
 impl Store {
-    /// Makes the object of `entry` available under another key and URL, with a copy of the entry's headers and
-    /// revalidation time. Returns `None` if the object has since been removed or the new entry cannot be written.
+    /// Makes the object of `entry` available under another key and URL, with the entry's revalidation time. The headers
+    /// are copied only if `url` names the same server. Returns `None` if the object has since been removed or the new
+    /// entry cannot be written.
     pub async fn add_key_for_object(&self, entry: &Arc<CacheEntry>, key: KeyHash, url: Url) -> Option<Arc<CacheEntry>> {
         let (store, entry) = (self.clone(), entry.clone());
-        run_blocking("name an object", move || store.add_key_for_object_blocking(&entry, key, url))
+        run_blocking("add a key to an object", move || store.add_key_for_object_blocking(&entry, key, url))
             .await
             .unwrap_or_default()
     }
@@ -36,11 +36,7 @@ impl Store {
         self.wait_for_index_writer();
         let now = self.0.clock.now();
         let mut metadata = entry.to_object_metadata();
-        if url.authority() != entry.url.authority() {
-            // The new URL is on another mirror, so drop the `ETag`, which is specific to one server. `Last-Modified`
-            // stays, because mirrors preserve modification dates.
-            metadata.head.headers.remove(ETAG);
-        }
+        metadata.head = cross_server::head_for_url(&entry.head, &entry.url, &url).into_owned();
         (metadata.key, metadata.url) = (key, url);
         let linked = Arc::new(CacheEntry::new(&metadata, entry.object, entry.size, now));
         linked.confirmed_at.store(entry.revalidated_at().0, Ordering::Relaxed);
@@ -64,19 +60,25 @@ impl Store {
         Ok(Some(linked))
     }
 
+    /// Returns the number of keys that refer to the object of `entry`.
+    pub async fn count_keys_of_object(&self, entry: &CacheEntry) -> Result<usize, Fault> {
+        let (store, object) = (self.clone(), entry.object);
+        run_blocking("count an object's keys", move || store.keys_of_object(&object).map(|keys| keys.len())).await
+    }
+
+    /// Lists the keys that have an `.entry` file for `object`. Blocks on the disk.
+    fn keys_of_object(&self, object: &ObjectId) -> Result<Vec<KeyHash>, Fault> {
+        self.0.files.keys_of_object(object).map_err(|e| Fault::from_disk_error("listing the keys of a cached file", &e))
+    }
+
     /// Returns these keys together with all other keys that refer to the same objects.
     pub async fn all_keys_of_same_objects(&self, keys: Vec<KeyHash>) -> Result<BTreeSet<KeyHash>, Fault> {
         let store = self.clone();
-        run_blocking("look for other names", move || {
+        run_blocking("find an object's other keys", move || {
             let mut all_keys: BTreeSet<_> = keys.iter().copied().collect();
             for key in keys {
                 let Some(entry) = store.0.index.look_up(&key)? else { continue };
-                let object_keys = store
-                    .0
-                    .files
-                    .keys_of_object(&entry.object)
-                    .map_err(|e| Fault::from_disk_error("listing the keys of a cached file", &e))?;
-                for other in object_keys {
+                for other in store.keys_of_object(&entry.object)? {
                     // Check the index, because an `.entry` file may be stale: its key could now refer to a different
                     // object.
                     if store.0.index.look_up(&other)?.is_some_and(|indexed| indexed.object == entry.object) {

@@ -107,6 +107,17 @@ impl CacheEntry {
         Timestamp(self.confirmed_at.load(Ordering::Relaxed))
     }
 
+    /// Returns the disk space that evicting this entry frees if no other entry refers to its object, in bytes.
+    pub(super) fn disk_usage(&self) -> u64 {
+        self.size + self.entry_disk_usage()
+    }
+
+    /// Returns the approximate disk space that this entry needs apart from its object, in bytes.
+    pub(super) fn entry_disk_usage(&self) -> u64 {
+        let header_lengths = self.head.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+        entry_disk_usage(self.url.as_str(), header_lengths)
+    }
+
     pub fn last_used_at(&self) -> Timestamp {
         Timestamp(self.used_at.load(Ordering::Relaxed))
     }
@@ -129,6 +140,15 @@ impl CacheEntry {
         newest(&self.used_at, &other.used_at);
         newest(&self.uses, &other.uses);
     }
+}
+
+/// Estimates the disk space for an entry's record in the index and for its `.entry` file, which occupies whole blocks.
+/// The estimate ignores the usage statistics, so that it is the same when the entry is added and when it is removed.
+fn entry_disk_usage(url: &str, header_lengths: impl Iterator<Item = usize>) -> u64 {
+    const FIXED_FIELDS_BYTES: usize = 160;
+    const FILE_SYSTEM_BLOCK_BYTES: usize = 4096;
+    let length = FIXED_FIELDS_BYTES + url.len() + header_lengths.sum::<usize>();
+    (length + length.next_multiple_of(FILE_SYSTEM_BLOCK_BYTES)) as u64
 }
 
 /// The on-disk format of an index entry, version 1. Adding a field requires a new format version. `BorrowedEntry` in
@@ -170,6 +190,11 @@ impl From<&CacheEntry> for EntryOnDisk {
 }
 
 impl EntryOnDisk {
+    /// See [`CacheEntry::entry_disk_usage`].
+    pub(super) fn entry_disk_usage(&self) -> u64 {
+        entry_disk_usage(&self.url, self.fields.iter().map(|(name, value)| name.len() + value.len()))
+    }
+
     /// Converts the on-disk form into a [`CacheEntry`], or returns `None` if its URL or headers are invalid. A
     /// revalidation time in the future, written by a clock that was ahead, is reset. Otherwise the cached file would
     /// count as fresh until that time.
