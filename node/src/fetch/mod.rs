@@ -5,35 +5,22 @@
 //! This module does not track which metadata version each client has. It returns a new version of top-level metadata
 //! (`InRelease`, `repomd.xml`) as `FetchOutcome::NewTopLevel`, and the caller decides when to serve it.
 
+mod delayed_updates;
 mod download;
-mod downloads;
-mod gaps;
-mod hasher;
-mod held_back;
 mod mirrors;
 mod mismatches;
-mod multi_source;
-mod offers;
 mod own_sources;
-mod peer_ranges;
+mod peer_copy;
 mod peers;
 mod pending;
 mod prefetch;
-mod pump;
 mod purge;
-mod reader;
-mod relay;
 mod request;
 mod response;
-mod selector;
-mod shared;
+mod rfc9111;
 mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
-mod throttle;
-mod transfer;
-mod verifier;
-mod write_buffer;
 mod zones;
 
 use std::path::Path;
@@ -55,23 +42,23 @@ use crate::store::Store;
 use crate::telemetry::Telemetry;
 use crate::upstream::UpstreamClient;
 
+pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
+pub use download::active::{ActiveDownloads, ContentForPeer};
+pub use download::reader::DownloadReader;
+pub(crate) use download::reader::is_caching_failure;
+pub use download::throttle::PrefetchThrottle;
 pub use download::{Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_BYTES};
-pub use downloads::{ActiveDownloads, ContentForPeer};
-pub(crate) use held_back::{DelayedUpdates, UpdateDelayReason};
 pub(crate) use mirrors::{default_request_headers, read_small_response};
 pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};
 pub(crate) use own_sources::FOREIGN_DOWNLOAD_TIMEOUT;
 pub(crate) use prefetch::copy_into_cache;
-pub use reader::DownloadReader;
-pub(crate) use reader::is_caching_failure;
 pub(crate) use request::{
     BufferedResponse, CachingPolicy, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata,
 };
-pub(crate) use shared::Rfc9111FetchState;
+pub(crate) use rfc9111::Rfc9111FetchState;
 pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_mark_revalidated};
-pub use throttle::PrefetchThrottle;
 
-use shared::UNSHAREABLE_URLS_MAX;
+use rfc9111::UNSHAREABLE_URLS_MAX;
 
 /// Maximum number of threads that write small files to the cache. A file is small if its whole body arrived with the
 /// response headers.

@@ -14,10 +14,12 @@ use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::offers::PeerCopyRevalidation;
+use super::download::selector::{
+    DownloadSourceSelector, PeerCandidate, candidates_in_all_zones, candidates_in_own_zone,
+};
+use super::peer_copy::PeerCopyRevalidation;
 use super::pending::WAIT_BEFORE_SERVING_STALE;
 use super::request::new_take_once_cell;
-use super::selector::{DownloadSourceSelector, PeerCandidate, candidates_in_all_zones, candidates_in_own_zone};
 use super::{
     Download, DownloadParameters, DownloadSource, FetchOutcome, FetchRequest, Fetcher, MetadataSource,
     NewTopLevelMetadata,

@@ -14,8 +14,8 @@ use imirror_protocol::transfer::DelegatedDownload;
 use imirror_protocol::wire::BoundedBytes;
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId};
 
+use super::download::selector::{PeerCandidate, candidates_in_other_zones};
 use super::response::MirrorResults;
-use super::selector::{PeerCandidate, candidates_in_other_zones};
 use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher};
 use crate::cluster::description::{ObjectMetadata, decode_object_metadata, encode_object_metadata};
 use crate::content::{KeyHash, Url};

@@ -7,21 +7,21 @@
 //!
 //! Connections and sockets are handled by the server, which passes in a request and sends the response.
 
+mod buffering;
 mod by_digest;
 mod by_path;
-mod derived;
+mod damaged;
 mod fail_fast;
 mod fast_path;
+mod generated;
 mod operator;
 mod pass;
 pub mod range;
 pub mod read_ahead;
-mod rescue;
 mod response;
+mod rfc9111;
 mod select;
-mod shared;
 pub mod target;
-mod whole;
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ use http::{HeaderMap, Method, StatusCode};
 use quick_cache::sync::Cache;
 
 pub use crate::snapshots::ClientConnection;
-pub(crate) use derived::GeneratedCacheEntryKind;
 pub use fast_path::{FastPathEntry, FastPathHit, RequestLine, RequestLineRef};
+pub(crate) use generated::GeneratedCacheEntryKind;
 pub use range::{BodySegment, RemainingBodySegments};
 pub use response::{ProxyResponse, ResponseContent, StoredContent};
 

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use imirror_protocol::NodeId;
 
-use super::own_sources::silent_peer_timeout;
 use super::verifier::StreamVerifier;
-use super::{Download, DownloadSource};
 use crate::content::Url;
 use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
+use crate::fetch::own_sources::silent_peer_timeout;
+use crate::fetch::{Download, DownloadSource};
 
 use crate::rules::{FileVersion, resume};
 use crate::store::{PartialObject, run_blocking};
@@ -32,7 +32,7 @@ const HASH_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// Streams a file from a peer or upstream to one client without caching it. The stream cannot seek backwards, and
 /// delivers the same version of the file as its [`Download`].
-pub(super) struct UncachedStream {
+pub(in crate::fetch) struct UncachedStream {
     download: Arc<Download>,
     /// The peers that have been tried, or `None` if this stream must not use peers.
     tried_peers: Option<BTreeSet<NodeId>>,
@@ -67,7 +67,7 @@ struct UncachedStreamSource {
 
 impl UncachedStream {
     /// Creates a stream from an upstream response whose body has not been read yet.
-    pub(super) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
+    pub(in crate::fetch) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
         let upstreams = download.options.sources.clone();
         let connection = UncachedStreamSource { source, url: upstreams.first().cloned(), offset: 0 };
         let verifier = StreamVerifier::new(download.object_metadata());
@@ -79,7 +79,7 @@ impl UncachedStream {
     ///
     /// # Errors
     /// No source can deliver the rest. The error is `fault` if no source could even be tried.
-    pub(super) async fn after_caching_failure(
+    pub(in crate::fetch) async fn after_caching_failure(
         download: &Arc<Download>,
         from: u64,
         fault: Fault,
@@ -92,7 +92,7 @@ impl UncachedStream {
     ///
     /// # Errors
     /// As for [`Self::after_caching_failure`].
-    pub(super) async fn from_fallback_urls(
+    pub(in crate::fetch) async fn from_fallback_urls(
         download: &Arc<Download>,
         urls: &[Url],
         from: u64,
@@ -123,12 +123,12 @@ impl UncachedStream {
         Ok(self)
     }
 
-    pub(super) fn skip_digest_check(&mut self) {
+    pub(in crate::fetch) fn skip_digest_check(&mut self) {
         self.verifier = None;
     }
 
     /// Returns the lowest offset that can still be read.
-    pub(super) fn position(&self) -> u64 {
+    pub(in crate::fetch) fn position(&self) -> u64 {
         self.position
     }
 
@@ -137,7 +137,7 @@ impl UncachedStream {
     ///
     /// # Errors
     /// No source can deliver the rest of this version, or the content does not match its digest.
-    pub(super) async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+    pub(in crate::fetch) async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         loop {
             self.take_buffered(range.start.saturating_sub(self.position));
             if !self.buffer.is_empty() {

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
 
-use super::peers::PEER_FIRST_BYTE_TIMEOUT;
-use super::{Download, DownloadSource};
 use crate::content::Url;
 use crate::fault::Fault;
+use crate::fetch::peers::PEER_FIRST_BYTE_TIMEOUT;
+use crate::fetch::{Download, DownloadSource};
 use crate::os::tasks;
 use crate::rules::resume;
 
@@ -37,11 +37,11 @@ const QUEUED_RANGE_REQUESTS_MAX: usize = 256;
 /// The range requests of a download that run in parallel with its main response, for clients that read far ahead or
 /// after a stall.
 #[derive(Default)]
-pub(super) struct ParallelRangeRequests {
+pub(in crate::fetch) struct ParallelRangeRequests {
     queued: VecDeque<Range<u64>>,
     /// Whether a range request for the rest of the file has been queued because the source stalled.
     is_source_stalled: bool,
-    pub(super) in_progress: Vec<Range<u64>>,
+    pub(in crate::fetch) in_progress: Vec<Range<u64>>,
     /// Whether a parallel range request has failed, after which no more are queued. Typical causes are a server that
     /// ignores `Range` or has no validator for `If-Range`.
     has_failed: bool,
@@ -50,18 +50,18 @@ pub(super) struct ParallelRangeRequests {
 
 impl Download {
     /// Returns the URL for `source`, an index that wraps around the list of upstream URLs.
-    pub(super) fn upstream_url(&self, source: usize) -> Option<&Url> {
+    pub(in crate::fetch) fn upstream_url(&self, source: usize) -> Option<&Url> {
         self.options.sources.get(source % self.options.sources.len().max(1))
     }
 
     /// Returns whether `source`, an index that wraps around the list of upstream URLs, refers to the download's first
     /// URL.
-    pub(super) fn is_first_upstream_url(&self, source: usize) -> bool {
+    pub(in crate::fetch) fn is_first_upstream_url(&self, source: usize) -> bool {
         source.is_multiple_of(self.options.sources.len().max(1))
     }
 
     /// Returns the first part of `gap` that no parallel range request is fetching.
-    pub(super) fn first_unrequested_subrange(&self, gap: Range<u64>) -> Option<Range<u64>> {
+    pub(in crate::fetch) fn first_unrequested_subrange(&self, gap: Range<u64>) -> Option<Range<u64>> {
         let range_requests = self.range_requests.lock();
         let mut start = gap.start;
         while let Some(requested) = range_requests.in_progress.iter().find(|r| r.contains(&start)) {
@@ -80,7 +80,7 @@ impl Download {
 
     /// Returns all missing ranges that no parallel range request is fetching. The result is empty if the file's length
     /// is unknown.
-    pub(super) fn unrequested_gaps(&self) -> Vec<Range<u64>> {
+    pub(in crate::fetch) fn unrequested_gaps(&self) -> Vec<Range<u64>> {
         let (mut gaps, mut at) = (Vec::new(), 0);
         let total = self.partial.total_length().unwrap_or(0);
         while let Some(gap) = self.partial.first_missing_range(at..total) {
@@ -96,7 +96,7 @@ impl Download {
     }
 
     /// Returns how many bytes can be written at offset `at` before reaching bytes that are already present.
-    pub(super) fn gap_length_at(&self, at: u64) -> u64 {
+    pub(in crate::fetch) fn gap_length_at(&self, at: u64) -> u64 {
         let Some(total) = self.partial.total_length() else { return u64::MAX };
         match self.partial.first_missing_range(at..total) {
             Some(gap) if gap.start == at => gap.end - at,
@@ -104,14 +104,14 @@ impl Download {
         }
     }
 
-    pub(super) async fn wait_for_state_change(&self) {
+    pub(in crate::fetch) async fn wait_for_state_change(&self) {
         // Use a timeout, so that a missed notification delays the caller by at most 100 ms.
         let _ = tokio::time::timeout(Duration::from_millis(100), self.updates.notified()).await;
     }
 
     /// Pauses a download that no client reads and that is not worth caching otherwise. Returns when the download is
     /// needed again, usually because a client has started to read it. Fails after a timeout.
-    pub(super) async fn wait_for_reader(&self) -> Result<(), Fault> {
+    pub(in crate::fetch) async fn wait_for_reader(&self) -> Result<(), Fault> {
         let needed_again = self.wait_until(|| self.should_continue().then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
@@ -124,7 +124,7 @@ impl Download {
 
     /// Queues a parallel range request for a range that a client is waiting for, if the range starts far beyond the
     /// bytes downloaded so far.
-    pub(super) fn queue_range_if_far_ahead(&self, range: Range<u64>) {
+    pub(in crate::fetch) fn queue_range_if_far_ahead(&self, range: Range<u64>) {
         let contiguous_end = self.partial.end_of_received_data_at(0);
         let Some(total) = self.partial.total_length() else { return };
         if range.start < contiguous_end.saturating_add(PARALLEL_RANGE_DISTANCE_BYTES_MIN) || range.start >= total {
@@ -142,7 +142,7 @@ impl Download {
 
     /// Queues a parallel range request for the rest of the file, if possible, because the source has stalled at offset
     /// `at`.
-    pub(super) fn queue_request_for_remainder(&self, at: u64) {
+    pub(in crate::fetch) fn queue_request_for_remainder(&self, at: u64) {
         let Some(total) = self.partial.total_length() else { return };
         let mut range_requests = self.range_requests.lock();
         if !range_requests.has_failed {
@@ -154,7 +154,7 @@ impl Download {
 }
 
 /// Runs the queued parallel range requests for as long as the download is in progress.
-pub(super) async fn run_parallel_range_requests(download: Arc<Download>) {
+pub(in crate::fetch) async fn run_parallel_range_requests(download: Arc<Download>) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_RANGE_REQUESTS_MAX));
     let wakeup = download.range_requests.lock().wakeup.clone();
     loop {

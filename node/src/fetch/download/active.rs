@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
-use super::pending::PendingFetch;
-use super::{Download, DownloadReader, Fetcher};
 use crate::content::{Digest, KeyHash};
 use crate::family::ContentClass;
 use crate::fault::Fault;
+use crate::fetch::pending::PendingFetch;
+use crate::fetch::{Download, DownloadReader, Fetcher};
 use crate::os::clock::Timestamp;
 use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::telemetry::status;
@@ -22,12 +22,12 @@ const JOINABLE_UNKNOWN_LENGTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
 /// The node's pending fetches and running downloads, by key. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct ActiveDownloads(pub(super) Arc<ActiveDownloadsInner>);
+pub struct ActiveDownloads(pub(in crate::fetch) Arc<ActiveDownloadsInner>);
 
 #[derive(Default)]
-pub(super) struct ActiveDownloadsInner {
+pub(in crate::fetch) struct ActiveDownloadsInner {
     /// Fetches that are still waiting for a response.
-    pub(super) pending: Mutex<BTreeMap<KeyHash, PendingFetch>>,
+    pub(in crate::fetch) pending: Mutex<BTreeMap<KeyHash, PendingFetch>>,
     in_progress: Mutex<BTreeMap<KeyHash, Arc<Download>>>,
     /// The downloads that this node is about to start. A peer's request for one of these files waits on the channel,
     /// whose sender is dropped when the download starts. The next call of `announce_upcoming_download` removes the map
@@ -38,7 +38,7 @@ pub(super) struct ActiveDownloadsInner {
 }
 
 impl ActiveDownloads {
-    pub(super) fn lock_running_downloads(&self) -> MutexGuard<'_, BTreeMap<KeyHash, Arc<Download>>> {
+    pub(in crate::fetch) fn lock_running_downloads(&self) -> MutexGuard<'_, BTreeMap<KeyHash, Arc<Download>>> {
         self.0.in_progress.lock()
     }
 
@@ -121,7 +121,7 @@ impl ActiveDownloads {
     }
 
     /// Returns whether any download from upstream has a reader.
-    pub(super) fn has_clients_reading_upstream(&self) -> bool {
+    pub(in crate::fetch) fn has_clients_reading_upstream(&self) -> bool {
         self.lock_running_downloads()
             .values()
             .any(|download| download.has_readers() && download.source_peer().is_none())
@@ -148,7 +148,7 @@ impl ActiveDownloads {
 
     /// Runs `work`, or returns `None` if the node shuts down first. A download that has all its bytes is still
     /// committed.
-    pub(super) async fn run_unless_shutting_down<T>(
+    pub(in crate::fetch) async fn run_unless_shutting_down<T>(
         &self,
         download: &Download,
         work: impl Future<Output = T>,

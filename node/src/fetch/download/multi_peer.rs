@@ -15,12 +15,12 @@ use imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
 use imirror_protocol::{self as protocol, NodeId};
 use tokio::time::Instant;
 
-use super::Download;
 use super::hasher::DownloadHasher;
-use super::peers::PEER_FIRST_BYTE_TIMEOUT;
 use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{self, TransferError};
 use crate::fault::Fault;
+use crate::fetch::Download;
+use crate::fetch::peers::PEER_FIRST_BYTE_TIMEOUT;
 use crate::os::rate::RateLimiter;
 use crate::telemetry::SquidHierarchy;
 
@@ -31,7 +31,7 @@ const PEER_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A download from several peers.
-pub(super) struct MultiPeerDownload<'a> {
+pub(in crate::fetch) struct MultiPeerDownload<'a> {
     download: &'a Download,
     scheduler: RangeScheduler,
     /// The response from a peer that was already open when this download started. It is reused if it covers the first
@@ -57,7 +57,7 @@ type PeerEvent = (usize, Option<Result<Bytes, Fault>>);
 
 impl<'a> MultiPeerDownload<'a> {
     /// Creates the download. `first` is an open transfer that starts at the first missing byte.
-    pub(super) fn new(download: &'a Download, first: PeerDownload) -> Self {
+    pub(in crate::fetch) fn new(download: &'a Download, first: PeerDownload) -> Self {
         let now = Instant::now();
         Self {
             download,
@@ -79,7 +79,7 @@ impl<'a> MultiPeerDownload<'a> {
     /// # Errors
     /// Returns the last peer's error if no peer is left. Also fails if the bytes cannot be written to disk or the
     /// download is abandoned.
-    pub(super) async fn run(mut self, hasher: &DownloadHasher) -> Result<(), Fault> {
+    pub(in crate::fetch) async fn run(mut self, hasher: &DownloadHasher) -> Result<(), Fault> {
         let mut has_yielded = false;
         loop {
             // Skip the ranges that are already being fetched separately for clients that read far ahead.

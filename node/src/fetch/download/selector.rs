@@ -8,58 +8,62 @@ use std::time::Duration;
 use imirror_protocol::transfer::DelegatedDownload;
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId, PeerDownloadPlan, SourcePeer};
 
-use super::peers::PEER_FIRST_BYTE_TIMEOUT;
 use crate::cluster::site::{DownloadLease, DownloadLeaseOutcome, Site};
 use crate::content::KeyHash;
+use crate::fetch::peers::PEER_FIRST_BYTE_TIMEOUT;
 
 /// Maximum number of times that one fetch, or one missing range, requests permission to download (the download lease).
 /// The response can name a peer to read from instead, and the request is repeated if that peer fails.
 const DOWNLOAD_LEASE_REQUESTS_MAX: usize = 4;
 
 /// A peer that probably has the content, is downloading it, or will download it on request.
-pub(super) struct PeerCandidate {
-    pub(super) peer: NodeId,
+pub(in crate::fetch) struct PeerCandidate {
+    pub(in crate::fetch) peer: NodeId,
     /// The cache key under which the peer has the content.
-    pub(super) key: KeyHash,
+    pub(in crate::fetch) key: KeyHash,
     /// Timeout for the peer's first message.
-    pub(super) timeout: Duration,
+    pub(in crate::fetch) timeout: Duration,
     /// Whether this node should cache its own copy.
-    pub(super) keep: bool,
+    pub(in crate::fetch) keep: bool,
     /// The exclusive right to fetch the file for this node's zone (the download lease), which is held while this node
     /// reads from the peer.
-    pub(super) lease: Option<DownloadLease>,
+    pub(in crate::fetch) lease: Option<DownloadLease>,
     /// Set if the peer should download the content on this node's behalf.
-    pub(super) delegation: Option<DelegatedDownload>,
+    pub(in crate::fetch) delegation: Option<DelegatedDownload>,
 }
 
 impl PeerCandidate {
     /// Creates a candidate with the default timeout for `peer`, which has the content under `key`.
-    pub(super) fn for_peer(peer: NodeId, key: KeyHash) -> Self {
+    pub(in crate::fetch) fn for_peer(peer: NodeId, key: KeyHash) -> Self {
         Self { peer, key, timeout: PEER_FIRST_BYTE_TIMEOUT, keep: true, lease: None, delegation: None }
     }
 }
 
 /// Selects the sources of a download in order: peers known to have the file, then peers named by the node that
 /// coordinates the file's download, then upstream.
-pub(super) struct DownloadSourceSelector {
+pub(in crate::fetch) struct DownloadSourceSelector {
     key: KeyHash,
     details: LeaseRequestDetails,
-    pub(super) candidates: VecDeque<PeerCandidate>,
-    pub(super) lease_requests_left: usize,
+    pub(in crate::fetch) candidates: VecDeque<PeerCandidate>,
+    pub(in crate::fetch) lease_requests_left: usize,
     /// If the last result of `next_source` was a choice between another network zone and upstream, the choice that was
     /// made and its reason.
-    pub(super) route: Option<DownloadRoute>,
+    pub(in crate::fetch) route: Option<DownloadRoute>,
 }
 
 impl DownloadSourceSelector {
-    pub(super) fn new(key: KeyHash, candidates: VecDeque<PeerCandidate>, details: LeaseRequestDetails) -> Self {
+    pub(in crate::fetch) fn new(
+        key: KeyHash,
+        candidates: VecDeque<PeerCandidate>,
+        details: LeaseRequestDetails,
+    ) -> Self {
         Self { key, details, candidates, lease_requests_left: DOWNLOAD_LEASE_REQUESTS_MAX, route: None }
     }
 
     /// Returns the next peer to try. `Err` means that upstream is next, and carries the permission to download from
     /// upstream (the download lease) if it was granted. `failed_peer` is the peer that failed last. The caller must
     /// drop the previous candidate first, because that candidate may hold a lease.
-    pub(super) async fn next_source(
+    pub(in crate::fetch) async fn next_source(
         &mut self,
         site: &Site,
         failed_peer: Option<NodeId>,
@@ -86,12 +90,15 @@ impl DownloadSourceSelector {
 }
 
 /// Returns the peers of this zone that probably have the content under any of these keys, best first.
-pub(super) fn candidates_in_own_zone(site: &Site, keys: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
+pub(in crate::fetch) fn candidates_in_own_zone(
+    site: &Site,
+    keys: impl IntoIterator<Item = KeyHash>,
+) -> VecDeque<PeerCandidate> {
     peer_candidates(site, keys, |plan| plan.sources)
 }
 
 /// Returns the peers of other zones that probably have the content under any of these cache keys, best first.
-pub(super) fn candidates_in_other_zones(
+pub(in crate::fetch) fn candidates_in_other_zones(
     site: &Site,
     keys: impl IntoIterator<Item = KeyHash>,
 ) -> VecDeque<PeerCandidate> {
@@ -100,7 +107,10 @@ pub(super) fn candidates_in_other_zones(
 
 /// Returns the peers of all zones that probably have the content under any of these cache keys. Used for requests that
 /// cannot go upstream.
-pub(super) fn candidates_in_all_zones(site: &Site, keys: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
+pub(in crate::fetch) fn candidates_in_all_zones(
+    site: &Site,
+    keys: impl IntoIterator<Item = KeyHash>,
+) -> VecDeque<PeerCandidate> {
     peer_candidates(site, keys, |plan| plan.into_all_sources().collect())
 }
 

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::download::StartFailure;
+use super::StartFailure;
 use super::gaps::run_parallel_range_requests;
 use super::hasher::DownloadHasher;
-use super::multi_source::MultiPeerDownload;
+use super::multi_peer::MultiPeerDownload;
 use super::transfer::{ResponseBodyReceiver, build_range_request_for_gap, request_missing_range};
-use super::{Download, DownloadParameters, DownloadSource, Fetcher};
 use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
+use crate::fetch::{Download, DownloadParameters, DownloadSource, Fetcher};
 use crate::os::tasks;
 use crate::rules::resume::BodyPositionInFile;
 use crate::store::CacheEntry;

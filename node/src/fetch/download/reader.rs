@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::own_sources::{OTHER_CLIENTS_MIRROR_TIMEOUT, silent_peer_timeout};
-use super::relay::UncachedStream;
-use super::{Download, DownloadSource, WITHHELD_TAIL_BYTES};
+use super::stream::UncachedStream;
 use crate::content::Url;
 use crate::fault::{Cause, ErrorSource, Fault};
+use crate::fetch::own_sources::{OTHER_CLIENTS_MIRROR_TIMEOUT, silent_peer_timeout};
+use crate::fetch::{Download, DownloadSource, WITHHELD_TAIL_BYTES};
 use crate::os::mapping::FileMapping;
 use crate::store::run_blocking;
 
@@ -34,7 +34,7 @@ struct ClientFallbackSources {
 }
 
 impl DownloadReader {
-    pub(super) fn new(download: Arc<Download>) -> Self {
+    pub(in crate::fetch) fn new(download: Arc<Download>) -> Self {
         download.readers.fetch_add(1, Ordering::Relaxed);
         download.had_readers.store(true, Ordering::Relaxed);
         // Wake the download, because some downloads pause while no client reads them.
@@ -42,7 +42,7 @@ impl DownloadReader {
         Self { download, direct_stream: None, fallback_sources: None, accepts_mismatch: false }
     }
 
-    pub(super) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
+    pub(in crate::fetch) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
         let mut reader = Self::new(download.clone());
         reader.direct_stream = Some(Box::new(UncachedStream::from_response(download, source)));
         reader

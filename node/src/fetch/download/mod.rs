@@ -1,6 +1,20 @@
 //! A download in progress. It writes to a file at the speed of its source, while any number of readers (responses to
 //! clients or peers) read that file at their own speed.
 
+pub(super) mod active;
+pub(super) mod gaps;
+pub(super) mod hasher;
+pub(super) mod multi_peer;
+pub(super) mod peer_ranges;
+pub(super) mod pump;
+pub(super) mod reader;
+pub(super) mod selector;
+pub(super) mod stream;
+pub(super) mod throttle;
+pub(super) mod transfer;
+pub(super) mod verifier;
+pub(super) mod write_buffer;
+
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,15 +24,12 @@ use http::{HeaderMap, Method};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::gaps::ParallelRangeRequests;
-use super::peer_ranges::DownloadClusterState;
-use super::reader::is_caching_failure;
-use super::{DownloadReader, Fetcher, PrefetchThrottle};
 use crate::cluster::site::DownloadLease;
 use crate::cluster::source::PeerDownload;
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
+use crate::fetch::{DownloadReader, Fetcher, PrefetchThrottle};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::rules::FileVersion;
@@ -26,6 +37,9 @@ use crate::rules::resume::{self, BodyPositionInFile, RangeRequest};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::{SquidHierarchy, Telemetry, status};
 use crate::upstream::{Request, Timeouts, UpstreamResponse};
+use gaps::ParallelRangeRequests;
+use peer_ranges::DownloadClusterState;
+use reader::is_caching_failure;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content.
@@ -42,7 +56,7 @@ const UNREAD_UNKNOWN_LENGTH_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// With this many downloads in progress, clients get the last bytes of a new download only after it is committed to the
 /// cache. This keeps a client that requests many small files from outrunning the disk.
-pub(super) const BACKPRESSURE_DOWNLOAD_COUNT: usize = 64;
+pub(in crate::fetch) const BACKPRESSURE_DOWNLOAD_COUNT: usize = 64;
 
 /// The source of a download: an upstream server, or a peer.
 pub enum DownloadSource {
@@ -52,7 +66,7 @@ pub enum DownloadSource {
 
 impl DownloadSource {
     /// Returns the next bytes, or `None` at the end of a complete body. The bytes are counted in `telemetry`, if given.
-    pub(super) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
+    pub(in crate::fetch) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
         let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
             Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::count_bytes_from_upstream),
             Self::Peer(peer) => (peer.next_chunk().await?, Telemetry::count_bytes_from_peers),
@@ -64,7 +78,7 @@ impl DownloadSource {
     }
 
     /// Returns whether the end of the body is marked by something other than the connection closing.
-    pub(super) fn has_body_framing(&self) -> bool {
+    pub(in crate::fetch) fn has_body_framing(&self) -> bool {
         match self {
             Self::Upstream(response) => response.body.has_body_framing(),
             Self::Peer(_) => true,
@@ -72,7 +86,7 @@ impl DownloadSource {
     }
 
     /// Returns the host or peer name to use in error messages.
-    pub(super) fn host_or_peer_name(&self) -> String {
+    pub(in crate::fetch) fn host_or_peer_name(&self) -> String {
         match self {
             Self::Upstream(response) => response.url.host().to_owned(),
             Self::Peer(peer) => peer.name().to_owned(),
@@ -80,7 +94,7 @@ impl DownloadSource {
     }
 
     /// Describes the upstream server or peer for `imirror status` and the access log.
-    pub(super) fn describe_for_log(&self) -> String {
+    pub(in crate::fetch) fn describe_for_log(&self) -> String {
         match self {
             Self::Upstream(response) => response.via.to_string(),
             Self::Peer(peer) => SquidHierarchy::Sibling(peer.name()).to_string(),
@@ -132,13 +146,13 @@ pub struct DownloadOptions {
 }
 
 /// A callback that receives the cached entry or the error when a download ends. It must not block.
-pub(super) type CompletionCallback = Box<dyn Fn(Result<&Arc<CacheEntry>, &Fault>) + Send + Sync>;
+pub(in crate::fetch) type CompletionCallback = Box<dyn Fn(Result<&Arc<CacheEntry>, &Fault>) + Send + Sync>;
 
 /// A callback that receives an upstream URL and the error about its content. It must not block.
-pub(super) type WrongContentCallback = Box<dyn Fn(&Url, &Fault) + Send + Sync>;
+pub(in crate::fetch) type WrongContentCallback = Box<dyn Fn(&Url, &Fault) + Send + Sync>;
 
 /// The reason why a download could not start, and the upstream response if it can still be passed through.
-pub(super) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
+pub(in crate::fetch) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
 
 impl DownloadParameters {
     /// Creates the parameters for an unthrottled download that starts from the beginning and is cached.
@@ -160,28 +174,28 @@ impl DownloadParameters {
 
 /// A download that is in progress or has just ended.
 pub struct Download {
-    pub(super) fetcher: Fetcher,
-    pub(super) partial: Arc<PartialObject>,
+    pub(in crate::fetch) fetcher: Fetcher,
+    pub(in crate::fetch) partial: Arc<PartialObject>,
     pub options: DownloadOptions,
     pub started: Timestamp,
     /// The cached entry or the error, which is set when the download ends.
-    pub(super) outcome: OnceLock<Result<Arc<CacheEntry>, Fault>>,
-    pub(super) cluster: Mutex<DownloadClusterState>,
+    pub(in crate::fetch) outcome: OnceLock<Result<Arc<CacheEntry>, Fault>>,
+    pub(in crate::fetch) cluster: Mutex<DownloadClusterState>,
     /// Notified when bytes arrive, when readers join or leave, and when the download ends.
-    pub(super) updates: Notify,
-    pub(super) readers: AtomicUsize,
-    pub(super) had_readers: AtomicBool,
+    pub(in crate::fetch) updates: Notify,
+    pub(in crate::fetch) readers: AtomicUsize,
+    pub(in crate::fetch) had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
-    pub(super) is_too_slow: AtomicBool,
+    pub(in crate::fetch) is_too_slow: AtomicBool,
     /// Whether any bytes have been requested from an upstream URL other than the first.
-    pub(super) has_changed_source: AtomicBool,
-    pub(super) range_requests: Mutex<ParallelRangeRequests>,
+    pub(in crate::fetch) has_changed_source: AtomicBool,
+    pub(in crate::fetch) range_requests: Mutex<ParallelRangeRequests>,
     source: Mutex<Arc<str>>,
 }
 
 impl Download {
     /// Creates the partial file and adds the download to the table of running downloads. Blocks on disk I/O.
-    pub(super) fn start(
+    pub(in crate::fetch) fn start(
         fetcher: &Fetcher,
         parameters: DownloadParameters,
     ) -> Result<(Arc<Self>, DownloadSource), StartFailure> {
@@ -232,7 +246,10 @@ impl Download {
     }
 
     /// Streams content to a single reader without caching it, and returns that reader. No other request can join.
-    pub(super) fn stream_without_caching(fetcher: &Fetcher, parameters: DownloadParameters) -> DownloadReader {
+    pub(in crate::fetch) fn stream_without_caching(
+        fetcher: &Fetcher,
+        parameters: DownloadParameters,
+    ) -> DownloadReader {
         // Mark the download as failed with `TooLarge`. A reader handles that error, like a full disk, by streaming from
         // the source instead of reading the cache file.
         let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
@@ -304,19 +321,19 @@ impl Download {
         self.source.lock().to_string()
     }
 
-    pub(super) fn set_source_name(&self, source: String) {
+    pub(in crate::fetch) fn set_source_name(&self, source: String) {
         *self.source.lock() = source.into();
     }
 
     /// Reports that the content from `mirror` does not match the expected digest.
-    pub(super) fn report_wrong_content(&self, mirror: &Url, fault: &Fault) {
+    pub(in crate::fetch) fn report_wrong_content(&self, mirror: &Url, fault: &Fault) {
         if let Some(on_wrong_content) = &self.options.on_wrong_content {
             on_wrong_content(mirror, fault);
         }
     }
 
     /// Requests a byte range of `version` from upstream, with the headers of the original request.
-    pub(super) async fn request_range(
+    pub(in crate::fetch) async fn request_range(
         &self,
         url: &Url,
         version: FileVersion<'_>,
@@ -340,7 +357,7 @@ impl Download {
         Ok((response, position))
     }
 
-    pub(super) fn status(&self, now: Timestamp) -> status::DownloadProgress {
+    pub(in crate::fetch) fn status(&self, now: Timestamp) -> status::DownloadProgress {
         let (bytes, seconds) = (self.partial.received_byte_count(), now.since(self.started).as_secs_f64().max(0.001));
         status::DownloadProgress {
             url: self.object_metadata().url.to_string(),
@@ -354,7 +371,7 @@ impl Download {
 
     /// Reports progress to the nodes that wait for this download, and records whether the download is too slow to
     /// finish.
-    pub(super) fn report_progress(&self) {
+    pub(in crate::fetch) fn report_progress(&self) {
         if let Some(lease) = &mut self.cluster.lock().download_lease {
             lease.report_progress();
         }
@@ -366,7 +383,7 @@ impl Download {
 
     /// Returns the offset up to which a client that is at `offset` may read. This is the end of the received bytes,
     /// except that the last bytes of the file are withheld until its digest has been verified.
-    pub(super) fn readable_end_offset(&self, offset: u64) -> u64 {
+    pub(in crate::fetch) fn readable_end_offset(&self, offset: u64) -> u64 {
         let received = self.partial.end_of_received_data_at(offset);
         if matches!(self.outcome.get(), Some(Ok(_))) || !self.options.withhold_tail {
             return received;
@@ -375,13 +392,13 @@ impl Download {
         received.min(limit).max(offset)
     }
 
-    pub(super) fn has_readers(&self) -> bool {
+    pub(in crate::fetch) fn has_readers(&self) -> bool {
         self.readers.load(Ordering::Relaxed) > 0
     }
 
     /// Returns whether the download should continue. A package is normally finished even without readers, because it is
     /// likely to be requested again.
-    pub(super) fn should_continue(&self) -> bool {
+    pub(in crate::fetch) fn should_continue(&self) -> bool {
         let received = self.partial.received_byte_count();
         match self.partial.total_length() {
             _ if self.has_readers() => true,
@@ -402,14 +419,14 @@ impl Download {
 
     /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether they were
     /// discarded.
-    pub(super) fn discard_bytes_if_unread(&self) -> bool {
+    pub(in crate::fetch) fn discard_bytes_if_unread(&self) -> bool {
         let may_have_been_read = self.partial.total_length().is_none_or(|total| total > WITHHELD_TAIL_BYTES)
             && self.had_readers.load(Ordering::Relaxed);
         !may_have_been_read && self.partial.reset()
     }
 
     /// Returns whether all bytes have been received.
-    pub(super) fn has_all_bytes(&self) -> bool {
+    pub(in crate::fetch) fn has_all_bytes(&self) -> bool {
         self.partial.total_length().is_some_and(|total| self.partial.first_missing_range(0..total).is_none())
     }
 
@@ -420,7 +437,7 @@ impl Download {
 
     /// Waits until `check` returns a value. `check` is called again whenever bytes arrive, readers join or leave, or
     /// the download ends.
-    pub(super) async fn wait_until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
+    pub(in crate::fetch) async fn wait_until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
         loop {
             let mut updated = std::pin::pin!(self.updates.notified());
             updated.as_mut().enable();
@@ -451,7 +468,7 @@ impl Download {
 
     /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept
     /// for resuming or discarded.
-    pub(super) async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
+    pub(in crate::fetch) async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
         if let Err(fault) = &outcome {
             // Resuming cannot fix these errors. Disk errors are included, because bytes that the disk cannot read now
             // will be unreadable next time too.

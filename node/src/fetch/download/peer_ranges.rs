@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use imirror_protocol::{self as protocol, LeaseRequestDetails, NodeId};
 
-use super::peers::PEER_FIRST_BYTE_TIMEOUT;
 use super::selector::{
     DownloadSourceSelector, PeerCandidate, candidates_in_all_zones, candidates_in_other_zones, candidates_in_own_zone,
 };
-use super::{Download, DownloadSource};
 use crate::cluster::site::DownloadLease;
 use crate::cluster::source::{PeerDownload, PeerObjectInfo};
 use crate::cluster::transfer::KnownContentHashes;
 use crate::content::KeyHash;
+use crate::fetch::peers::PEER_FIRST_BYTE_TIMEOUT;
+use crate::fetch::{Download, DownloadSource};
 use crate::rules::FileVersion;
 use crate::rules::version::VersionOrder;
 use crate::store::{BlockHashes, ObjectId};
@@ -26,10 +26,10 @@ const PEERS_PER_DOWNLOAD_MAX: usize = 8;
 
 /// The part of a download's state that concerns other nodes: the peers that it uses and the lease that it holds.
 #[derive(Default)]
-pub(super) struct DownloadClusterState {
+pub(in crate::fetch) struct DownloadClusterState {
     /// This node's exclusive right to download the file for the cluster. Progress is reported to the other nodes
     /// through this lease.
-    pub(super) download_lease: Option<DownloadLease>,
+    pub(in crate::fetch) download_lease: Option<DownloadLease>,
     /// Whether the download lease covers a download from a peer (not from upstream), which this node relays to other
     /// nodes.
     is_relay: bool,
@@ -38,14 +38,14 @@ pub(super) struct DownloadClusterState {
     /// The hashes of the file's 64 KiB blocks, with which ranges from any peer are verified.
     block_hashes: Option<Arc<BlockHashes>>,
     /// The current peer and the peers that have failed. None of these peers is tried again.
-    pub(super) peers: BTreeSet<NodeId>,
+    pub(in crate::fetch) peers: BTreeSet<NodeId>,
     last_peer: Option<NodeId>,
     /// The peer that the download started with, and the cache key under which that peer has the content.
     first_peer: Option<(NodeId, KeyHash)>,
 }
 
 impl DownloadClusterState {
-    pub(super) fn for_new_download(
+    pub(in crate::fetch) fn for_new_download(
         source: &DownloadSource,
         lease: Option<DownloadLease>,
         object: Option<ObjectId>,
@@ -82,7 +82,7 @@ impl Download {
 
     /// Gives this download from a peer the download lease (the exclusive right to fetch the file for other nodes) that
     /// was granted for it. Does nothing if the download has already ended.
-    pub(super) fn attach_download_lease(&self, lease: Option<DownloadLease>) {
+    pub(in crate::fetch) fn attach_download_lease(&self, lease: Option<DownloadLease>) {
         if lease.is_some() && self.outcome.get().is_none() {
             let mut cluster = self.cluster.lock();
             (cluster.download_lease, cluster.is_relay) = (lease, true);
@@ -104,7 +104,7 @@ impl Download {
     /// Requests the missing range `gap` from a peer that has the bytes or is downloading them. Returns `None` if the
     /// bytes must come from upstream, in which case the download keeps any permission to download from upstream
     /// (download lease) that it was granted meanwhile.
-    pub(super) async fn request_gap_from_peers(&self, gap: &Range<u64>) -> Option<PeerDownload> {
+    pub(in crate::fetch) async fn request_gap_from_peers(&self, gap: &Range<u64>) -> Option<PeerDownload> {
         if !self.object_metadata().class.is_repository_content() {
             return None;
         }
@@ -151,7 +151,7 @@ impl Download {
 
     /// Requests the missing range `gap` from a peer in another zone, however slow the link is. Used when upstream is
     /// unreachable.
-    pub(super) async fn request_gap_from_other_zones(&self, gap: &Range<u64>) -> Option<PeerDownload> {
+    pub(in crate::fetch) async fn request_gap_from_other_zones(&self, gap: &Range<u64>) -> Option<PeerDownload> {
         for candidate in candidates_in_other_zones(&self.fetcher.components().site, [self.cache_key()]) {
             if let Some(found) = self.try_range_from_peer(&candidate, gap).await {
                 let mut cluster = self.cluster.lock();
@@ -178,7 +178,7 @@ impl Download {
     }
 
     /// Requests a byte range from a peer. Returns `None` unless the peer offers the version that is being downloaded.
-    pub(super) async fn request_range_from_peer(
+    pub(in crate::fetch) async fn request_range_from_peer(
         &self,
         peer: NodeId,
         range: &Range<u64>,
@@ -207,14 +207,14 @@ impl Download {
     }
 
     /// Returns the key under which `peer` is expected to have the content.
-    pub(super) fn cache_key_at_peer(&self, peer: NodeId) -> KeyHash {
+    pub(in crate::fetch) fn cache_key_at_peer(&self, peer: NodeId) -> KeyHash {
         let first = self.cluster.lock().first_peer;
         first.filter(|(first, _)| *first == peer).map_or_else(|| self.cache_key(), |(_, key)| key)
     }
 
     /// Requests a byte range of the download's version from a peer that is not in `tried`, for a reader that bypasses
     /// the cache. Adds each attempted peer to `tried`.
-    pub(super) async fn request_range_from_untried_peer(
+    pub(in crate::fetch) async fn request_range_from_untried_peer(
         &self,
         range: Range<u64>,
         tried: &mut BTreeSet<NodeId>,
@@ -256,7 +256,7 @@ impl Download {
     /// Returns `first`, followed by the peers in this node's zone (its fast local network) that have the complete file,
     /// best first. Peers in other zones are left out, because they would only compete for the same link between the
     /// zones.
-    pub(super) fn peers_with_complete_object(&self, first: NodeId) -> Vec<protocol::SourcePeer> {
+    pub(in crate::fetch) fn peers_with_complete_object(&self, first: NodeId) -> Vec<protocol::SourcePeer> {
         let site = &self.fetcher.components().site;
         let mut holders = site.peers_to_fetch_from(&self.cache_key()).sources;
         let known = holders.iter().find(|holder| holder.peer == first).copied();
@@ -274,7 +274,7 @@ impl Download {
 
     /// Records that a range is about to be requested from `peer`, and returns the hashes that the peer's response must
     /// match.
-    pub(super) fn begin_request_to_peer(&self, peer: NodeId) -> KnownContentHashes {
+    pub(in crate::fetch) fn begin_request_to_peer(&self, peer: NodeId) -> KnownContentHashes {
         let mut cluster = self.cluster.lock();
         cluster.last_peer = Some(peer);
         cluster.expected_hashes()

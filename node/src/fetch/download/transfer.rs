@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use super::hasher::DownloadHasher;
 use super::write_buffer::WriteBuffer;
-use super::{Download, DownloadSource};
 use crate::cluster::source::PeerDownload;
 use crate::fault::{Cause, Fault};
+use crate::fetch::{Download, DownloadSource};
 use crate::rules::resume::{self, BodyPositionInFile};
 use crate::store::PartialObject;
 
@@ -33,20 +33,24 @@ const READER_WAKEUP_INTERVAL_MAX: Duration = Duration::from_millis(50);
 const RATE_MEASUREMENT_SKIP_BYTES: u64 = 64 * 1024;
 
 /// A response body that is being received.
-pub(super) struct ResponseBodyReceiver {
-    pub(super) source: DownloadSource,
+pub(in crate::fetch) struct ResponseBodyReceiver {
+    pub(in crate::fetch) source: DownloadSource,
     /// The range of the content that the body covers.
-    pub(super) position: BodyPositionInFile,
+    pub(in crate::fetch) position: BodyPositionInFile,
     /// Up to this offset, the body overlaps bytes that are already in the file. If the overlapping bytes differ,
     /// upstream's version has changed.
-    pub(super) compare_until: u64,
+    pub(in crate::fetch) compare_until: u64,
 }
 
 impl ResponseBodyReceiver {
     /// Receives the response body and writes it to the download's file, until the body ends or reaches bytes that
     /// another request has already written. Returns the file's total length if that was unknown and the end has been
     /// reached, and otherwise `None`.
-    pub(super) async fn run(mut self, download: &Download, hasher: &DownloadHasher) -> Result<Option<u64>, Fault> {
+    pub(in crate::fetch) async fn run(
+        mut self,
+        download: &Download,
+        hasher: &DownloadHasher,
+    ) -> Result<Option<u64>, Fault> {
         download.set_source_name(self.source.describe_for_log());
         let at = self.position.at;
         let mut writes = PendingWrites {
@@ -213,7 +217,7 @@ fn should_notify_readers(bytes: u64, elapsed: Duration) -> bool {
 }
 
 /// Requests `gap` from a peer, or else from the upstream URL with index `source`.
-pub(super) async fn request_missing_range(
+pub(in crate::fetch) async fn request_missing_range(
     download: &Download,
     gap: Range<u64>,
     source: usize,
@@ -250,7 +254,7 @@ pub(super) async fn request_missing_range(
 }
 
 /// Builds the range request for `gap` to the upstream URL with index `source`.
-pub(super) fn build_range_request_for_gap(
+pub(in crate::fetch) fn build_range_request_for_gap(
     download: &Download,
     gap: &Range<u64>,
     source: usize,
