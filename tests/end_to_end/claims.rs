@@ -107,7 +107,7 @@ fn post_to_another_server_does_not_purge_content_with_the_same_digest() {
     let path = claiming_path("d", b"index");
     [&mirror, &other].iter().for_each(|origin| origin.put(&path, Page::new(b"index".to_vec())));
     assert_eq!(node.get(&mirror.url(&path)).body, b"index");
-    assert_eq!(node.request("POST", &other.url(&path), other.address(), &["Content-Length: 0"]).status, 200);
+    assert_eq!(node.request("POST", &other.url(&path), other.address(), &["Content-Length: 0"]).status, 201);
     assert_eq!(node.get_with_headers(&mirror.url(&path), &[ONLY_IF_CACHED]).body, b"index");
 }
 

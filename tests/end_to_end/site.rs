@@ -542,3 +542,30 @@ fn object_cached_during_a_drain_is_also_copied_to_a_peer() {
         assert!(site[1].get(&origin.url(&path(n))).body == body(n), "{n}");
     }
 }
+
+#[test]
+fn full_node_keeps_its_sole_copies_when_it_serves_a_peers_package() {
+    const MIB: usize = 1 << 20;
+    let (origin, addresses) = (Origin::start(), [reserve_loopback_port(), reserve_loopback_port()]);
+    let nodes = [(0, "16MiB"), (1, "1GiB")].map(|(index, cache_size)| {
+        let node = configure_site_node(index, &addresses, &[origin.address()], "");
+        let mut node = node.with_env_var("IMIRROR_CACHE_SIZE", cache_size);
+        node.run();
+        node
+    });
+    nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
+    for seed in 0..15 {
+        let path = format!("/pool/sole{seed}_1_all.deb");
+        origin.put(&path, Page::new(pseudo_random_bytes(seed, MIB)));
+        assert_eq!(nodes[0].get(&origin.url(&path)).status, 200);
+    }
+    nodes[0].wait_for_objects(15);
+    let (path, large) = ("/pool/large_1_all.deb", pseudo_random_bytes(99, 8 * MIB));
+    origin.put(path, Page::new(large.clone()));
+    assert!(nodes[1].get(&origin.url(path)).body == large);
+    nodes[1].wait_for_objects(1);
+    nodes[0]
+        .wait_for(|| nodes[0].get_with_headers(&origin.url(path), &["Cache-Control: only-if-cached"]).body == large);
+    assert!(nodes[0].get(&origin.url(path)).body == large);
+    assert_eq!((nodes[0].cached_object_paths().len(), origin.body_bytes_sent(path)), (15, large.len()));
+}

@@ -117,6 +117,19 @@ fn modules_import_only_from_lower_layers() {
 }
 
 #[test]
+fn download_engine_knows_nothing_about_fetches_and_repositories() {
+    let mut findings = Findings::default();
+    for (path, text) in rust_sources("node/src/fetch/download") {
+        for (number, line) in code_lines(&path, &text) {
+            let is_independent =
+                !["crate::fetch", "crate::repository", "super::super"].iter().any(|name| line.contains(name));
+            findings.report_unless(is_independent, || format!("{}:{number}: {}", path.display(), line.trim()));
+        }
+    }
+    findings.assert_empty();
+}
+
+#[test]
 fn every_rust_file_is_declared_as_a_module() {
     let mut findings = Findings::default();
     for (dir, crate_roots) in [

@@ -10,8 +10,10 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, ETAG,
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::response::{MirrorResults, unverifiable_status_error};
-use super::{BufferedResponse, CachingPolicy, FetchOutcome, FetchRequest, Fetcher, SharedComponents};
-use crate::content::{Digest, Url};
+use super::{
+    BufferedResponse, CachingPolicy, FetchOutcome, FetchRequest, Fetcher, SharedComponents, SourceOutcome, Sources,
+};
+use crate::content::{Digest, Url, is_same_origin};
 use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
@@ -37,6 +39,9 @@ const PASS_THROUGH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a mirror's response before also trying the next mirror.
 const MIRROR_HEDGE_DELAY: Duration = Duration::from_secs(3);
 
+/// How often the download lease is renewed while a request waits for a connection to its mirror.
+const QUEUED_LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+
 /// An upstream response to a fetch.
 pub(super) struct MirrorResponse {
     pub(super) response: UpstreamResponse,
@@ -48,13 +53,12 @@ pub(super) struct MirrorResponse {
 type ResumablePartial = Option<Arc<PartialObject>>;
 
 impl Fetcher {
-    /// Tries the mirrors until a mirror gives a usable response. `results` collects the failures, and holds this node's
-    /// exclusive right to download the file (the download lease).
+    /// Tries the mirrors until one gives a usable response.
     pub(super) fn fetch_from_mirrors<'a>(
         &'a self,
         fetch: &'a FetchRequest,
-        results: &'a mut MirrorResults,
-    ) -> BoxFuture<'a, FetchOutcome> {
+        sources: &'a Sources,
+    ) -> BoxFuture<'a, SourceOutcome> {
         async move {
             // Without validators, revalidate with a HEAD request: a package with the same name and length counts as
             // unchanged.
@@ -66,31 +70,28 @@ impl Fetcher {
                 && length == entry.size
             {
                 self.components().store.mark_revalidated(entry, None);
-                return FetchOutcome::Revalidated;
+                return FetchOutcome::Revalidated.into();
             }
-            let partial = match self.components().options.keyring_for(&fetch.url) {
-                // A resumed download is streamed to clients before its signature could be verified.
-                Some(_) => None,
-                None => find_resumable_download(&self.components().store, fetch).await,
-            };
-            let sources = self.components().mirrors_to_try(fetch);
-            results.sources_tried = sources.len();
-            let request_from = |source: Url| {
+            let partial = find_resumable_download(&self.components().store, fetch).await;
+            let request_from = |source: &'a Url| {
                 let partial = partial.clone();
-                async move { (self.fetch_from_mirror(fetch, &source, partial).await, source) }.boxed()
+                async move { (self.fetch_from_mirror(fetch, source, partial).await, source) }.boxed()
             };
-            let mut responses = HedgedAttempts::new(MIRROR_HEDGE_DELAY, sources.into_iter().map(request_from));
-            while let Some((received, source)) = responses.next().await {
+            let mut responses = HedgedAttempts::new(MIRROR_HEDGE_DELAY, sources.mirrors().iter().map(request_from));
+            let mut results = MirrorResults::default();
+            while let Some((received, source)) = renewing_lease_while_queued(fetch, sources, responses.next()).await {
                 match received {
                     Ok(received) => {
-                        if let Some(outcome) = self.evaluate_mirror_response(fetch, &source, received, results).await {
+                        if let Some(outcome) =
+                            self.evaluate_mirror_response(fetch, sources, source, received, &mut results).await
+                        {
                             return outcome;
                         }
                     }
                     Err(fault) => results.record_failure(fault),
                 }
             }
-            self.outcome_after_all_mirrors(fetch, results).await
+            self.outcome_after_all_mirrors(fetch, sources, results).await
         }
         .boxed()
     }
@@ -105,8 +106,7 @@ impl Fetcher {
 
     /// Sends a HEAD request to the first mirror of `fetch`. Returns the response and the file's length if it succeeds.
     async fn send_head_to_first_mirror(&self, fetch: &FetchRequest) -> Option<(UpstreamResponse, u64)> {
-        let request =
-            Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_headers(&self.components().hops));
+        let request = fetch.upstream_request(Method::HEAD, fetch.sources.first()?, &self.components().hops);
         let response = self.components().upstreams.fetch(request).await.ok()?;
         let length = response.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?;
         (response.status == StatusCode::OK && !packages::has_html_content_type(&response.headers))
@@ -128,9 +128,8 @@ impl Fetcher {
             return Err(fault);
         }
         let send = |extra_headers: HeaderMap| {
-            let mut headers = fetch.request_headers(&self.components().hops);
-            headers.extend(extra_headers);
-            let mut request = Request::new(Method::GET, source.clone(), headers);
+            let mut request = fetch.upstream_request(Method::GET, source, &self.components().hops);
+            request.headers.extend(extra_headers);
             match fetch.caching {
                 CachingPolicy::Repository { .. } => self
                     .components()
@@ -187,14 +186,16 @@ impl Fetcher {
         fetch: &FetchRequest,
         method: &Method,
     ) -> Result<UpstreamResponse, Fault> {
-        let has_keyring = self.components().options.keyring_for(&fetch.url).is_some();
-        if has_keyring && *method == Method::GET && fetch.expected.digest().is_none() {
+        if !fetch.plan.may_pass_through && *method == Method::GET {
             return Err(Fault::internal(
                 "The signature of this metadata cannot be verified, because the file is not in the cache. Try again.",
             ));
         }
         let (response, source) = self.first_mirror_response(fetch, method).await?;
-        match has_keyring && response.status.is_redirection() && response.status != StatusCode::NOT_MODIFIED {
+        match !fetch.plan.may_pass_through
+            && response.status.is_redirection()
+            && response.status != StatusCode::NOT_MODIFIED
+        {
             true => Err(unverifiable_status_error(&source, response.status)),
             false => Ok(response),
         }
@@ -206,10 +207,9 @@ impl Fetcher {
         fetch: &FetchRequest,
         method: &Method,
     ) -> Result<(UpstreamResponse, Url), Fault> {
-        let headers = fetch.request_headers(&self.components().hops);
         let mut last_error = Fault::internal("no upstream URL is known for this file");
         let request_from = |url: Url| {
-            let request = Request::new(method.clone(), url.clone(), headers.clone());
+            let request = fetch.upstream_request(method.clone(), &url, &self.components().hops);
             async move { (self.components().upstreams.fetch(request).await, url) }.boxed()
         };
         let mut responses = HedgedAttempts::new(
@@ -233,11 +233,19 @@ impl Fetcher {
 }
 
 impl FetchRequest {
+    /// Builds this fetch's request to `url`.
+    pub(crate) fn upstream_request(&self, method: Method, url: &Url, hops: &NodeHeaderIdentity) -> Request {
+        let (requester, checksum) = (self.requester.clone(), self.expected.checksum().cloned());
+        Request { requester, checksum, ..Request::new(method, url.clone(), self.request_headers(hops)) }
+    }
+
     /// Returns the headers for the upstream request. For repository content, only two client headers are forwarded: a
     /// package manager's `User-Agent`, and `CDN-Loop` for loop detection.
     pub(crate) fn request_headers(&self, hops: &NodeHeaderIdentity) -> HeaderMap {
         let (mut headers, cache_control) = match self.caching {
-            CachingPolicy::Repository { .. } if self.force_revalidate => (default_request_headers(), Some("no-cache")),
+            CachingPolicy::Repository { .. } if self.conditions.force_revalidate => {
+                (default_request_headers(), Some("no-cache"))
+            }
             CachingPolicy::Repository { .. } => {
                 (default_request_headers(), self.expected.may_change().then_some("max-age=0"))
             }
@@ -252,10 +260,26 @@ impl FetchRequest {
     }
 }
 
+/// Awaits `response`. A request that waits for a connection has not failed, so other nodes should keep waiting for it.
+async fn renewing_lease_while_queued<T>(
+    fetch: &FetchRequest,
+    sources: &Sources,
+    response: impl Future<Output = T>,
+) -> T {
+    let mut response = std::pin::pin!(response);
+    loop {
+        match tokio::time::timeout(QUEUED_LEASE_RENEWAL_INTERVAL, &mut response).await {
+            Ok(response) => return response,
+            Err(_) if fetch.requester.is_queued() => sources.renew_lease(),
+            Err(_) => {}
+        }
+    }
+}
+
 /// Returns an earlier partial download of this content, if a validator or digest makes it safe to resume.
 pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest) -> ResumablePartial {
     let (key, digest) = (fetch.key, fetch.expected.digest());
-    if fetch.cached.is_some() || !store.has_resumable_download(&key) {
+    if !fetch.plan.may_resume || fetch.cached.is_some() || !store.has_resumable_download(&key) {
         return None;
     }
     let store = store.clone();
@@ -265,7 +289,12 @@ pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest)
         CachingPolicy::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
         CachingPolicy::Repository { .. } => digest.is_some() || resume::strong_validator(headers).is_some(),
     };
-    (partial.total_length().is_some() && is_version_identified && partial.metadata().digest.as_ref() == digest)
+    // The bytes of an interrupted download are unverified, so they must not come from another client's server.
+    let is_from_same_server = is_same_origin(&partial.metadata().url, &fetch.url);
+    (partial.total_length().is_some()
+        && is_from_same_server
+        && is_version_identified
+        && partial.metadata().digest.as_ref() == digest)
         .then_some(partial)
 }
 

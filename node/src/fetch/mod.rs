@@ -1,15 +1,18 @@
-//! Fetches content from a peer, or else from upstream. Concurrent requests for the same content share one fetch
-//! (`FetchRequest`) and one download ([`Download`]). The node owns the fetch and the download, so one client cannot
-//! slow or cancel them for another client.
+//! Fetches content from a peer, or else from upstream. `miss.rs` has the stages of a fetch, and `download/` transfers
+//! the bytes. Concurrent requests for the same content share one fetch and one [`Download`]. The node owns both, so one
+//! client cannot slow or cancel them for another client.
 //!
 //! This module does not track which metadata version each client has. It returns a new version of top-level metadata
-//! (`InRelease`, `repomd.xml`) as `FetchOutcome::NewTopLevel`, and the caller decides when to serve it.
+//! (`InRelease`, `repomd.xml`) as `SourceOutcome::NewTopLevel`, and the caller decides when to serve it.
 
 mod delayed_updates;
 mod download;
+mod for_peers;
+mod joining;
 mod mirrors;
 mod mismatches;
-mod own_sources;
+mod miss;
+mod outcome;
 mod peer_copy;
 mod peers;
 mod pending;
@@ -18,6 +21,7 @@ mod purge;
 mod request;
 mod response;
 mod rfc9111;
+mod start;
 mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -34,8 +38,6 @@ use crate::content::{KeyHash, Url};
 use crate::family::{ExpectedContent, classify_url};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
-use crate::os::rate::RateLimiter;
-use crate::os::workers::WorkerPool;
 use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
 use crate::rules::hops::NodeHeaderIdentity;
 use crate::store::Store;
@@ -43,26 +45,25 @@ use crate::telemetry::Telemetry;
 use crate::upstream::UpstreamClient;
 
 pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
-pub use download::active::{ActiveDownloads, ContentForPeer};
-pub use download::reader::DownloadReader;
-pub(crate) use download::reader::is_caching_failure;
-pub use download::throttle::PrefetchThrottle;
-pub use download::{Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_BYTES};
+pub(crate) use download::is_caching_failure;
+pub use download::{
+    ActiveDownloads, Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource,
+    EvictionScope, PrefetchThrottle, Sources, WITHHELD_TAIL_BYTES,
+};
+pub use for_peers::ContentForPeer;
+pub(crate) use joining::FOREIGN_DOWNLOAD_TIMEOUT;
 pub(crate) use mirrors::{default_request_headers, read_small_response};
 pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};
-pub(crate) use own_sources::FOREIGN_DOWNLOAD_TIMEOUT;
+pub(crate) use outcome::{BufferedResponse, FetchOutcome, MetadataSource, NewTopLevelMetadata, SourceOutcome};
+pub(crate) use pending::SharedFetchKey;
 pub(crate) use prefetch::copy_into_cache;
-pub(crate) use request::{
-    BufferedResponse, CachingPolicy, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata,
-};
-pub(crate) use rfc9111::Rfc9111FetchState;
+pub(crate) use request::{CachingPolicy, FetchRequest};
+pub(crate) use rfc9111::{Rfc9111FetchState, Rfc9111Outcome};
 pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_mark_revalidated};
 
+use download::DownloadEngine;
+use pending::PendingFetches;
 use rfc9111::UNSHAREABLE_URLS_MAX;
-
-/// Maximum number of threads that write small files to the cache. A file is small if its whole body arrived with the
-/// response headers.
-const CACHE_COMMIT_THREADS_MAX: usize = 16;
 
 /// Settings for fetching and serving content.
 #[derive(Debug, Clone)]
@@ -169,9 +170,9 @@ struct FetcherInner {
     /// Held while a response that is cached under RFC 9111 (not repository content) is added to or removed from the
     /// cache.
     rfc9111_lock: tokio::sync::Mutex<()>,
-    /// Threads that write small files to disk once they are complete in memory.
-    commit_pool: WorkerPool,
-    replication_limiter: Arc<RateLimiter>,
+    engine: Arc<DownloadEngine>,
+    pending: PendingFetches<FetchOutcome>,
+    pending_rfc9111: PendingFetches<Rfc9111Outcome>,
 }
 
 impl Fetcher {
@@ -181,10 +182,24 @@ impl Fetcher {
     }
 
     pub fn new(components: SharedComponents) -> Self {
-        let replication_limiter = Arc::new(RateLimiter::new(components.options.copy_rate));
-        components.store.set_bytes_used_by_other_modules(components.options.generations.disk_usage_bytes());
-        let (unshareable_keys, rfc9111_lock, commit_pool) =
-            (Cache::new(UNSHAREABLE_URLS_MAX), Default::default(), WorkerPool::new(CACHE_COMMIT_THREADS_MAX));
-        Self(Arc::new(FetcherInner { components, unshareable_keys, rfc9111_lock, commit_pool, replication_limiter }))
+        let SharedComponents { options, store, upstreams, site, telemetry, clock, downloads, .. } = &components;
+        store.set_bytes_used_by_other_modules(options.generations.disk_usage_bytes());
+        let engine = DownloadEngine::new(
+            store.clone(),
+            upstreams.clone(),
+            site.clone(),
+            telemetry.clone(),
+            clock.clone(),
+            downloads.clone(),
+            options.copy_rate,
+        );
+        Self(Arc::new(FetcherInner {
+            components,
+            unshareable_keys: Cache::new(UNSHAREABLE_URLS_MAX),
+            rfc9111_lock: tokio::sync::Mutex::default(),
+            engine,
+            pending: PendingFetches::default(),
+            pending_rfc9111: PendingFetches::default(),
+        }))
     }
 }

@@ -5,10 +5,10 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Method, StatusCode};
 
+use super::joining::WAIT_BEFORE_SERVING_STALE;
 use super::mirrors::MirrorResponse;
-use super::pending::WAIT_BEFORE_SERVING_STALE;
 use super::response::MirrorResults;
-use super::{FetchOutcome, FetchRequest, Fetcher};
+use super::{FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::cluster::source::PeerObjectInfo;
 use crate::family::ContentClass;
 use crate::rules::packages::{self, FreshnessState, RequestDirectives};
@@ -25,7 +25,7 @@ pub(super) enum PeerCopyRevalidation {
     Unconfirmed,
     /// Upstream no longer has the version that the peer offers. Contains the outcome of upstream's response, if that
     /// response was usable.
-    Outdated(Option<FetchOutcome>),
+    Outdated(Option<SourceOutcome>),
 }
 
 impl Fetcher {
@@ -43,12 +43,13 @@ impl Fetcher {
         // This node cannot detect a rebuild if only the peer has that metadata, or if this node's disk cannot store
         // metadata.
         let lacks_metadata = offer.metadata.digest.is_some() || self.components().store.has_disk_problem();
-        if !(fetch.expected.may_change() || fetch.force_revalidate || lacks_metadata) {
+        if !(fetch.expected.may_change() || fetch.conditions.force_revalidate || lacks_metadata) {
             return false;
         }
         let freshness = FreshnessState { unconfirmed_for: offer.confirmed_age, immutable: false, lifetime: None };
         let class = if fetch.expected.may_change() { ContentClass::MutableMetadata } else { ContentClass::Package };
-        let directives = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
+        let directives =
+            RequestDirectives { revalidate: fetch.conditions.force_revalidate, ..RequestDirectives::default() };
         packages::cache_decision(class, Some(freshness), directives, &self.components().options.freshness)
             != CacheDecision::Serve
     }
@@ -57,6 +58,7 @@ impl Fetcher {
     pub(super) fn revalidate_peer_copy<'a>(
         &'a self,
         fetch: &'a FetchRequest,
+        sources: &'a Sources,
         copy: FileVersion<'a>,
     ) -> BoxFuture<'a, PeerCopyRevalidation> {
         async move {
@@ -77,8 +79,7 @@ impl Fetcher {
             let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
             let is_same = || match has_validators(copy.headers) {
                 true => {
-                    copy.compare(their_version, response.url == source && fetch.sources.len() == 1)
-                        == VersionOrder::Same
+                    copy.compare(their_version, fetch.is_from_only_server(&source, &response.url)) == VersionOrder::Same
                 }
                 // Without validators, a package with the same name and length counts as unchanged.
                 false => !fetch.expected.may_change() && their_version.total == copy.total,
@@ -96,7 +97,8 @@ impl Fetcher {
                     let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
                     let received = MirrorResponse { response, partial: None, exchange };
                     PeerCopyRevalidation::Outdated(
-                        self.evaluate_mirror_response(fetch, &source, received, &mut MirrorResults::default()).await,
+                        self.evaluate_mirror_response(fetch, sources, &source, received, &mut MirrorResults::default())
+                            .await,
                     )
                 }
                 _ => PeerCopyRevalidation::Outdated(None),
@@ -118,6 +120,7 @@ mod tests {
     use crate::family::classify_url;
     use crate::fetch::tests::components_caching_in;
     use crate::os::clock::{Clock, Timestamp};
+    use crate::rules::FetchPurpose;
     use crate::store::CachedResponseHead;
 
     #[tokio::test]
@@ -126,8 +129,9 @@ mod tests {
         let fetcher = Fetcher::new(components_caching_in(&dir, &Clock::manual(Timestamp(1_000_000_000_000))));
         let url = Url::parse("http://example.org/Packages/a-1-1.x86_64.rpm").unwrap();
         let resolved = fetcher.components().options.repos.resolve(&url);
-        let mut fetch = FetchRequest::new(resolved, classify_url(&url).expected_content());
-        fetch.force_revalidate = true;
+        let fetch =
+            fetcher.components().new_fetch(resolved, classify_url(&url).expected_content(), FetchPurpose::Client);
+        let fetch = fetch.forcing_revalidation(true);
         let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
         let description = encode_object_metadata(&url, &head, ContentClass::Package, None).unwrap();
         let needs_revalidation = |confirmed_age| {

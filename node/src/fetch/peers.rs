@@ -1,10 +1,8 @@
 //! Fetches from peers before going upstream.
 //!
 //! If no peer has the content or is downloading it, this node gets a lease: the exclusive right to download or
-//! revalidate the file for the whole cluster. [`DownloadSourceSelector`] chooses the source for the first byte and for
-//! each range that is missing later.
+//! revalidate the file for the whole cluster.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,15 +12,12 @@ use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::download::selector::{
-    DownloadSourceSelector, PeerCandidate, candidates_in_all_zones, candidates_in_own_zone,
-};
+use super::download::{PEER_FIRST_BYTE_TIMEOUT, PeerCandidate, PeerScope};
+use super::joining::WAIT_BEFORE_SERVING_STALE;
 use super::peer_copy::PeerCopyRevalidation;
-use super::pending::WAIT_BEFORE_SERVING_STALE;
-use super::request::new_take_once_cell;
+use super::start::PeerCopyUse;
 use super::{
-    Download, DownloadParameters, DownloadSource, FetchOutcome, FetchRequest, Fetcher, MetadataSource,
-    NewTopLevelMetadata,
+    Download, FetchOutcome, FetchRequest, Fetcher, MetadataSource, NewTopLevelMetadata, SourceOutcome, Sources,
 };
 use crate::cluster::site::{DownloadLease, RevalidationLease, RevalidationQueryOutcome};
 use crate::cluster::source::{PeerDownload, PeerObjectInfo};
@@ -32,11 +27,7 @@ use crate::content::{Digest, KeyHash};
 use crate::family::{ContentClass, classify_url};
 use crate::repository::ResolvedUrl;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::{CacheDecision, FileVersion, cross_server};
-
-/// Timeout for a peer's first message in response to a request for a file. If the peer has no bytes to send yet, it
-/// sends a message within this time to report that it is waiting.
-pub(super) const PEER_FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::rules::{CacheDecision, FetchPurpose, FileVersion, cross_server};
 
 /// How long a revalidation may wait for other nodes in total, before this node contacts upstream itself. The rest of
 /// `WAIT_BEFORE_SERVING_STALE` is left for upstream, so that a failing peer does not cause a stale response.
@@ -47,12 +38,30 @@ const REVALIDATION_VIA_PEERS_TIMEOUT: Duration = WAIT_BEFORE_SERVING_STALE.satur
 /// few seconds on a slow LAN.
 const VERIFY_BEFORE_SERVING_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
+/// How the attempt to get a file from other nodes has ended.
+pub(super) enum PeerStageResult {
+    Obtained(SourceOutcome),
+    /// This node must contact upstream. Any download lease is in the fetch's [`Sources`].
+    UseUpstream(UpstreamAccessLeases),
+}
+
+impl PeerStageResult {
+    fn obtained(outcome: FetchOutcome) -> Self {
+        Self::Obtained(outcome.into())
+    }
+
+    /// Returns `outcome` if there is one, and otherwise sends this node upstream without a lease.
+    fn obtained_or_upstream(outcome: Option<SourceOutcome>) -> Self {
+        outcome.map_or_else(|| Self::UseUpstream(UpstreamAccessLeases::default()), Self::Obtained)
+    }
+}
+
 /// The leases that this node holds for one fetch. A lease makes this node the only node that downloads or revalidates
 /// the file with upstream, while the other nodes wait for the result.
 #[derive(Default)]
 pub(crate) struct UpstreamAccessLeases {
-    /// The lease to download the content from upstream.
-    pub(super) download_lease: Option<DownloadLease>,
+    /// The lease to download new top-level metadata. Other downloads hold their lease themselves.
+    download_lease: Option<DownloadLease>,
     /// The lease to revalidate the content with upstream.
     revalidation_lease: Option<RevalidationLease>,
     /// Makes peer requests for the content wait until the download has started.
@@ -60,6 +69,15 @@ pub(crate) struct UpstreamAccessLeases {
 }
 
 impl UpstreamAccessLeases {
+    pub(super) fn for_download(download_lease: Option<DownloadLease>) -> Self {
+        Self { download_lease, ..Self::default() }
+    }
+
+    /// Adds the leases in `other` to the download lease in `self`.
+    pub(super) fn take_over(&mut self, other: Self) {
+        *self = Self { download_lease: self.download_lease.take(), ..other };
+    }
+
     /// Reports upstream's current version of the file to the other nodes, if this node was chosen to revalidate the
     /// file for all of them.
     pub(crate) fn report_revalidated_version(&mut self, fetch: &FetchRequest, outcome: &FetchOutcome) {
@@ -79,158 +97,146 @@ impl UpstreamAccessLeases {
 }
 
 impl Fetcher {
-    /// Fetches the file from another node. `Err` means that this node must contact upstream, and carries its permission
-    /// to do so. A peer's copy of mutable metadata may be outdated, so it is first cached and put in `fetch.cached`. It
-    /// is then revalidated, or served stale, like any other cached metadata.
+    /// Fetches the file from another node. A peer's copy of mutable metadata may be outdated, so it is first cached and
+    /// put in `fetch.cached`. It is then revalidated, or served stale, like any other cached metadata.
     pub(super) async fn fetch_or_revalidate_via_peers(
         &self,
         fetch: &mut FetchRequest,
-    ) -> Result<FetchOutcome, UpstreamAccessLeases> {
+        sources: &Sources,
+    ) -> PeerStageResult {
         if fetch.cached.is_none() {
-            let download = match self.fetch_from_peers(fetch).await? {
-                FetchOutcome::Downloading(download) if is_possibly_outdated_metadata(fetch, &download) => download,
-                outcome => return Ok(outcome),
+            let download = match self.fetch_from_peers(fetch, sources).await {
+                PeerStageResult::Obtained(SourceOutcome::Final(FetchOutcome::Downloading(download)))
+                    if is_possibly_outdated_metadata(fetch, &download) =>
+                {
+                    download
+                }
+                result => return result,
             };
             let Some(entry) = download.wait_until_stored().await else {
                 if !download.could_not_be_cached() {
-                    return Err(UpstreamAccessLeases::default());
+                    return PeerStageResult::obtained_or_upstream(None);
                 }
-                return match self.revalidate_peer_copy(fetch, download.content_version()).await {
+                return match self.revalidate_peer_copy(fetch, sources, download.content_version()).await {
                     PeerCopyRevalidation::Current | PeerCopyRevalidation::Unconfirmed => {
-                        Ok(FetchOutcome::Downloading(download))
+                        PeerStageResult::obtained(FetchOutcome::Downloading(download))
                     }
-                    PeerCopyRevalidation::Outdated(outcome) => outcome.ok_or_else(UpstreamAccessLeases::default),
+                    PeerCopyRevalidation::Outdated(outcome) => PeerStageResult::obtained_or_upstream(outcome),
                 };
             };
-            let directives = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
+            let directives =
+                RequestDirectives { revalidate: fetch.conditions.force_revalidate, ..RequestDirectives::default() };
             let decision = self.components().cache_decision(&fetch.expected, Some(&entry), directives);
             fetch.cached = Some(entry);
             if decision == CacheDecision::Serve {
-                return Ok(FetchOutcome::Revalidated);
+                return PeerStageResult::obtained(FetchOutcome::Revalidated);
             }
         }
-        self.revalidate_via_peers(fetch).await
+        self.revalidate_via_peers(fetch, sources).await
     }
 
-    /// Fetches from a peer that has the content or is downloading it. `Err` means that this node must download from
-    /// upstream, and carries its permission to do so.
-    async fn fetch_from_peers(&self, fetch: &FetchRequest) -> Result<FetchOutcome, UpstreamAccessLeases> {
+    /// Fetches from a peer that has the content or is downloading it.
+    async fn fetch_from_peers(&self, fetch: &FetchRequest, sources: &Sources) -> PeerStageResult {
+        let site = &self.components().site;
         // If only one node has the file, do not request it from that node directly, because many nodes may need it at
-        // the same time. Let the file's coordinator (the node that decides who downloads it from where) choose the
-        // source.
-        let has_single_source = self.components().site.peers_to_fetch_from(&fetch.key).has_single_source();
-        let candidates = if has_single_source {
-            VecDeque::new()
-        } else {
-            candidates_in_own_zone(&self.components().site, fetch.possible_cache_keys())
-        };
-        let mut selector = DownloadSourceSelector::new(fetch.key, candidates, fetch.download_lease_details());
-        let (mut failed_peer, mut announcement) = (None, None);
+        // the same time. Let the file's coordinator choose the source.
+        let has_single_source = site.peers_to_fetch_from(&fetch.key).has_single_source();
+        let search = sources.search(site, PeerScope::Near, fetch.possible_cache_keys().filter(|_| !has_single_source));
+        let mut search = search.asking_coordinator(fetch.key, fetch.download_lease_details(), None);
+        let mut announcement = None;
         loop {
-            if selector.candidates.is_empty() {
+            if !search.has_known_holders() {
                 announcement.get_or_insert_with(|| self.components().downloads.announce_upcoming_download(fetch.key));
             }
-            match selector.next_source(&self.components().site, failed_peer).await {
-                Ok(mut candidate) => {
-                    if matches!(selector.route, Some(protocol::DownloadRoute::Parent(_))) {
-                        candidate.delegation = fetch.to_delegation_message(false);
-                    }
-                    if let Some((source, mut offer)) = self.request_file_from_peer(fetch, &candidate).await {
-                        if self.peer_copy_needs_revalidation(fetch, &offer) {
-                            let copy =
-                                FileVersion { headers: &offer.metadata.head.headers, total: offer.total, digest: None };
-                            match self.revalidate_peer_copy(fetch, copy).await {
-                                PeerCopyRevalidation::Current => offer.confirmed_age = Duration::ZERO,
-                                PeerCopyRevalidation::Unconfirmed => {}
-                                PeerCopyRevalidation::Outdated(outcome) => {
-                                    return outcome.ok_or_else(UpstreamAccessLeases::default);
-                                }
-                            }
-                        }
-                        if let Some(download) =
-                            self.start_download_from_peer(fetch, &mut candidate, source, offer).await
-                        {
-                            self.log_source_choice(fetch, selector.route, Some(candidate.peer));
-                            return Ok(FetchOutcome::Downloading(download));
-                        }
-                    }
-                    failed_peer = Some(candidate.peer)
-                        .filter(|_| candidate.key == fetch.key || selector.route.is_some())
-                        .or(failed_peer);
-                }
-                Err(None) => return Err(UpstreamAccessLeases::default()),
-                Err(lease) => {
-                    self.log_source_choice(fetch, selector.route, None);
-                    return Err(UpstreamAccessLeases {
-                        download_lease: lease,
-                        revalidation_lease: None,
-                        _announcement: announcement,
-                    });
+            let Some(mut candidate) = search.next_peer().await else { break };
+            if matches!(search.route(), Some(protocol::DownloadRoute::Parent(_))) {
+                candidate.delegation = fetch.to_delegation_message(false);
+            }
+            let Some((body, mut offer)) = self.request_file_from_peer(fetch, &candidate).await else { continue };
+            if self.peer_copy_needs_revalidation(fetch, &offer) {
+                let copy = FileVersion { headers: &offer.metadata.head.headers, total: offer.total, digest: None };
+                match self.revalidate_peer_copy(fetch, sources, copy).await {
+                    PeerCopyRevalidation::Current => offer.confirmed_age = Duration::ZERO,
+                    PeerCopyRevalidation::Unconfirmed => {}
+                    PeerCopyRevalidation::Outdated(outcome) => return PeerStageResult::obtained_or_upstream(outcome),
                 }
             }
+            if let Some(download) = self.start_download_from_peer(fetch, sources, &candidate, (body, offer)).await {
+                self.log_source_choice(fetch, search.route(), Some(candidate.peer));
+                return PeerStageResult::obtained(FetchOutcome::Downloading(download));
+            }
         }
+        if !sources.has_lease() {
+            return PeerStageResult::obtained_or_upstream(None);
+        }
+        self.log_source_choice(fetch, search.route(), None);
+        PeerStageResult::UseUpstream(UpstreamAccessLeases {
+            _announcement: announcement,
+            ..UpstreamAccessLeases::default()
+        })
     }
 
-    /// Revalidates the cached version with the result of another node's recent or running revalidation. `Err` means
-    /// that this node must revalidate with upstream itself, and carries its permission to do so.
-    async fn revalidate_via_peers(&self, fetch: &FetchRequest) -> Result<FetchOutcome, UpstreamAccessLeases> {
+    /// Revalidates the cached version with the result of another node's recent or running revalidation.
+    async fn revalidate_via_peers(&self, fetch: &FetchRequest, sources: &Sources) -> PeerStageResult {
         let Some(entry) = fetch.cached.as_ref().filter(|_| !self.components().site.has_no_peers()) else {
-            return Err(UpstreamAccessLeases::default());
+            return PeerStageResult::obtained_or_upstream(None);
         };
         let freshness = &self.components().options.freshness;
         let window = if fetch.expected.may_change() { freshness.metadata } else { freshness.package };
         let age = match (&fetch.prefetch, window) {
             (Some(prefetch), _) => prefetch.age,
-            (None, FreshnessWindow::For(window)) if !fetch.force_revalidate => window,
+            (None, FreshnessWindow::For(window)) if !fetch.conditions.force_revalidate => window,
             _ => Duration::ZERO,
         };
         let deadline = Instant::now() + REVALIDATION_VIA_PEERS_TIMEOUT;
         match self.components().site.query_peer_revalidation(&fetch.key, age, deadline).await {
-            RevalidationQueryOutcome::Revalidate(revalidation) => {
-                Err(UpstreamAccessLeases { revalidation_lease: Some(revalidation), ..UpstreamAccessLeases::default() })
-            }
+            RevalidationQueryOutcome::Revalidate(revalidation) => PeerStageResult::UseUpstream(UpstreamAccessLeases {
+                revalidation_lease: Some(revalidation),
+                ..UpstreamAccessLeases::default()
+            }),
             RevalidationQueryOutcome::Known { version, age, .. }
                 if Some(version) == version_id_from_validators(&entry.head.headers) =>
             {
                 self.components().store.mark_revalidated_at(entry, self.components().clock.now().earlier_by(age));
-                Ok(FetchOutcome::Revalidated)
+                PeerStageResult::obtained(FetchOutcome::Revalidated)
             }
-            // A peer has received a different version from upstream, so fetch it from that peer.
-            RevalidationQueryOutcome::Known { version, by, .. } => {
-                let candidate = PeerCandidate::for_peer(by, fetch.key);
-                let newer = timeout_at(deadline, self.request_file_from_peer(fetch, &candidate)).await.ok().flatten();
-                // A peer that could not store the new version still offers its old one.
-                let newer = newer
-                    .filter(|(_, offer)| version_id_from_validators(&offer.metadata.head.headers) == Some(version));
-                let (source, offer) = newer.ok_or_else(UpstreamAccessLeases::default)?;
-                let download = self.peer_download_parameters(fetch, fetch.key, source, offer);
-                if self.needs_staged_metadata_update(fetch).await {
-                    let (from, lease) = (MetadataSource::Peer(by), UpstreamAccessLeases::default());
-                    return Ok(FetchOutcome::NewTopLevel(new_take_once_cell(NewTopLevelMetadata {
-                        download,
-                        from,
-                        lease,
-                    })));
-                }
-                self.start_download(download)
-                    .map(FetchOutcome::Downloading)
-                    .map_err(|_| UpstreamAccessLeases::default())
-            }
+            RevalidationQueryOutcome::Known { version, by, .. } => PeerStageResult::obtained_or_upstream(
+                self.fetch_newer_version(fetch, sources, by, version, deadline).await,
+            ),
         }
+    }
+
+    /// Fetches `version` from `peer`, which has just received it from upstream.
+    async fn fetch_newer_version(
+        &self,
+        fetch: &FetchRequest,
+        sources: &Sources,
+        peer: NodeId,
+        version: protocol::ObjectVersion,
+        deadline: Instant,
+    ) -> Option<SourceOutcome> {
+        let candidate = PeerCandidate::new(peer, fetch.key);
+        let response = timeout_at(deadline, self.request_file_from_peer(fetch, &candidate)).await.ok()?;
+        // A peer that could not store the new version still offers its old one.
+        let response =
+            response.filter(|(_, offer)| version_id_from_validators(&offer.metadata.head.headers) == Some(version))?;
+        let download = self.peer_download_parameters(fetch, sources, &candidate, response, PeerCopyUse::ServeAtOnce);
+        if self.needs_staged_metadata_update(fetch).await {
+            let (from, lease) = (MetadataSource::Peer(peer), UpstreamAccessLeases::default());
+            return Some(SourceOutcome::NewTopLevel(Box::new(NewTopLevelMetadata { download, from, lease })));
+        }
+        self.start_download(download).ok().map(|download| FetchOutcome::Downloading(download).into())
     }
 
     /// Starts a download from a peer that has the content or is downloading it. Returns `None` instead of going
     /// upstream.
     pub(crate) async fn fetch_only_from_peers(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        // Do not take metadata from a peer if a keyring is configured. The metadata must then come from a mirror
-        // together with its signature.
-        if self.components().options.keyring_for(&fetch.url).is_some() {
-            return None;
-        }
-        for candidate in candidates_in_all_zones(&self.components().site, fetch.possible_cache_keys()) {
-            let started = self.download_from_candidate_peer(fetch, candidate).await;
+        let sources = self.sources_for(fetch);
+        let mut search = sources.search(&self.components().site, PeerScope::Anywhere, fetch.possible_cache_keys());
+        while let Some(candidate) = search.next_peer().await {
+            let started = self.download_from_candidate_peer(fetch, &sources, &candidate).await;
             // Another request may have started the download in the meantime.
-            if let Some(download) = started.or_else(|| self.components().downloads.find_joinable(&fetch.key)) {
+            if let Some(download) = started.or_else(|| self.find_download_to_join(fetch)) {
                 return Some(download);
             }
         }
@@ -240,12 +246,10 @@ impl Fetcher {
     /// Returns the first peer that has the content, and the headers, size and age of its copy, without transferring the
     /// body.
     pub(crate) async fn fetch_headers_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, PeerObjectInfo)> {
-        for candidate in candidates_in_all_zones(&self.components().site, fetch.possible_cache_keys()) {
-            let offer = self
-                .components()
-                .site
-                .request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout)
-                .await;
+        let (site, sources) = (&self.components().site, self.sources_for(fetch));
+        let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
+        while let Some(candidate) = search.next_peer().await {
+            let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
             if let Some(offer) = offer.filter(|offer| self.is_peer_copy_usable(fetch, &candidate.key, offer)) {
                 return Some((candidate.peer, offer));
             }
@@ -272,9 +276,13 @@ impl Fetcher {
         }
         let ResolvedUrl { sources, .. } = self.components().options.repos.resolve(&url);
         let expected = classify_url(&url).expected_content();
-        let fetch = FetchRequest { key, ..FetchRequest::new(ResolvedUrl { key: url, sources }, expected) };
-        let mut parameters = self.peer_download_parameters(&fetch, key, source, offer);
-        parameters.options.is_replica = true;
+        let fetch = FetchRequest {
+            key,
+            ..self.components().new_fetch(ResolvedUrl { key: url, sources }, expected, FetchPurpose::Node)
+        };
+        let (sources, candidate) = (self.sources_for(&fetch), PeerCandidate::new(from, key));
+        let parameters =
+            self.peer_download_parameters(&fetch, &sources, &candidate, (source, offer), PeerCopyUse::Replicate);
         match self.start_download(parameters) {
             Ok(download) => download.wait_until_stored().await.is_some(),
             Err(_) => false,
@@ -285,10 +293,11 @@ impl Fetcher {
     pub(super) async fn download_from_candidate_peer(
         &self,
         fetch: &FetchRequest,
-        mut candidate: PeerCandidate,
+        sources: &Sources,
+        candidate: &PeerCandidate,
     ) -> Option<Arc<Download>> {
-        let (source, offer) = self.request_file_from_peer(fetch, &candidate).await?;
-        self.start_download_from_peer(fetch, &mut candidate, source, offer).await
+        let response = self.request_file_from_peer(fetch, candidate).await?;
+        self.start_download_from_peer(fetch, sources, candidate, response).await
     }
 
     /// Starts to download the copy that a peer offers. Returns `None` if the download cannot start, or if the copy
@@ -296,21 +305,19 @@ impl Fetcher {
     async fn start_download_from_peer(
         &self,
         fetch: &FetchRequest,
-        candidate: &mut PeerCandidate,
-        source: PeerDownload,
-        offer: PeerObjectInfo,
+        sources: &Sources,
+        candidate: &PeerCandidate,
+        response: (PeerDownload, PeerObjectInfo),
     ) -> Option<Arc<Download>> {
-        // The peer's copy may be an earlier build with the same name and length. Unless it is certainly the right
-        // build, verify the whole file before serving any bytes.
-        let can_serve_immediately =
-            peer_copy_certainly_matches(fetch, &candidate.key, &offer) || offer.is_arriving_from_upstream();
-        let mut download = self.peer_download_parameters(fetch, candidate.key, source, offer);
-        // Always cache metadata, because it is small and every client requests it.
-        download.options.keep =
-            candidate.keep || !can_serve_immediately || fetch.expected.class != ContentClass::Package;
-        download.lease = candidate.lease.take();
-        let download = self.start_download(download).ok()?;
-        if !can_serve_immediately && download.wait_until_stored().await.is_none() {
+        let offer = &response.1;
+        let usage = match peer_copy_certainly_matches(fetch, &candidate.key, offer) || offer.is_arriving_from_upstream()
+        {
+            true => PeerCopyUse::ServeAtOnce,
+            false => PeerCopyUse::VerifyFirst,
+        };
+        let download =
+            self.start_download(self.peer_download_parameters(fetch, sources, candidate, response, usage)).ok()?;
+        if usage == PeerCopyUse::VerifyFirst && download.wait_until_stored().await.is_none() {
             // The failed download may have recorded that upstream's file does not match the checksum. Remove that
             // record, because only a peer's copy was checked.
             if let Some(digest) = fetch.expected.digest() {
@@ -351,30 +358,12 @@ impl Fetcher {
             && may_share
             && !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age)
     }
-
-    fn peer_download_parameters(
-        &self,
-        fetch: &FetchRequest,
-        peer_key: KeyHash,
-        source: PeerDownload,
-        offer: PeerObjectInfo,
-    ) -> DownloadParameters {
-        // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
-        // nodes that join this download.
-        let confirmed_at =
-            (!offer.is_arriving_from_upstream()).then(|| self.components().clock.now().earlier_by(offer.confirmed_age));
-        let head = cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &fetch.url).into_owned();
-        let mut download = self.download_parameters(fetch, head, offer.total, DownloadSource::Peer(Box::new(source)));
-
-        download.metadata.digest = download.metadata.digest.or(offer.metadata.digest);
-        download.metadata.confirmed_at = confirmed_at;
-        DownloadParameters { object: offer.object, peer_key: Some(peer_key), ..download }
-    }
 }
 
 /// Returns whether a download is a peer's stored copy of metadata that may have changed upstream since.
 fn is_possibly_outdated_metadata(fetch: &FetchRequest, download: &Download) -> bool {
-    let may_be_outdated = fetch.expected.may_change() || fetch.force_revalidate && fetch.expected.digest().is_none();
+    let may_be_outdated =
+        fetch.expected.may_change() || fetch.conditions.force_revalidate && fetch.expected.digest().is_none();
     fetch.expected.class != ContentClass::Package && may_be_outdated && download.is_copy_of_cached_file()
 }
 

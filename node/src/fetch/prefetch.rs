@@ -2,10 +2,10 @@
 
 use std::io::Read;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+
 use std::time::Duration;
 
-use super::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle};
+use super::{FetchOutcome, Fetcher, PrefetchThrottle};
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::repository::ExpectedChecksum;
@@ -35,7 +35,7 @@ impl Fetcher {
         throttle: &Arc<PrefetchThrottle>,
     ) -> Result<(), Fault> {
         let (_, expected) = self.components().options.cache_url_and_expected_content(url, checksum);
-        let fetch = FetchRequest::for_prefetch(
+        let fetch = self.components().new_prefetch(
             self.components().options.repos.resolve(url),
             expected,
             Duration::ZERO,
@@ -46,7 +46,7 @@ impl Fetcher {
                 download.wait_until_stored().await.ok_or_else(|| Fault::internal("the download was interrupted"))?;
                 // A download does not wait after its last chunk, so small files would otherwise escape the throttle.
                 // The throttle does not apply to a file that a client has requested.
-                if !download.had_readers.load(Ordering::Relaxed) {
+                if !download.has_had_readers() {
                     let clients_are_downloading = || self.components().downloads.has_clients_reading_upstream();
                     throttle.wait_until_prefetch_may_continue(0, clients_are_downloading).await;
                 }
@@ -58,9 +58,6 @@ impl Fetcher {
             }
             FetchOutcome::Unshared(..) => {
                 Err(Fault::internal("the upstream response cannot be stored in a shared cache"))
-            }
-            FetchOutcome::NewTopLevel(_) => {
-                Err(Fault::internal("the file was not prefetched, because it is new top-level metadata"))
             }
             FetchOutcome::Revalidated
             | FetchOutcome::AlreadyStored

@@ -1,29 +1,19 @@
-//! Describes a fetch ([`FetchRequest`]) and its outcome ([`FetchOutcome`]), and runs the stages of a fetch: first the
-//! other nodes of the site, then upstream.
+//! Describes a fetch.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use http::HeaderMap;
 use http::header::{AUTHORIZATION, COOKIE};
-use http::{HeaderMap, StatusCode};
-use imirror_protocol::NodeId;
-use parking_lot::Mutex;
 
-use super::peers::UpstreamAccessLeases;
-use super::response::MirrorResults;
-use super::stored::matches_digest;
-use super::{Download, DownloadParameters, Fetcher, PrefetchThrottle, Rfc9111FetchState};
+use super::{PrefetchThrottle, Rfc9111FetchState, SharedComponents, matches_digest};
 use crate::content::{KeyHash, Url};
 use crate::family::ExpectedContent;
-use crate::fault::Fault;
-use crate::os::tasks;
-use crate::repository::ResolvedUrl;
+use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
 use crate::rules::version::has_reliable_etag;
+use crate::rules::{FetchConditions, FetchPlan, FetchPurpose};
 use crate::store::{CacheEntry, ObjectId};
-use crate::upstream::UpstreamResponse;
+use crate::upstream::Requester;
 
 /// A request to fetch content, with everything that is known about it in advance.
 #[derive(Clone)]
@@ -35,15 +25,16 @@ pub(crate) struct FetchRequest {
     pub(crate) sources: Vec<Url>,
     pub(crate) expected: ExpectedContent,
     pub(crate) cached: Option<Arc<CacheEntry>>,
-    /// Whether the client requires revalidation. If so, `no-cache` is sent to upstream caches too.
-    pub(crate) force_revalidate: bool,
+    /// The inputs of `plan`, apart from `expected`. They change only through this type's methods, which update the plan.
+    pub(crate) conditions: FetchConditions,
+    pub(crate) plan: FetchPlan,
     /// Whether `Last-Modified` alone is enough to revalidate the cached version. False if the client's request is
     /// unconditional, because without a cache that client would get the current file even if its date had not changed.
     pub(crate) trusts_dates: bool,
     /// The prefetch options, or `None` if this fetch is not a prefetch.
     pub(crate) prefetch: Option<PrefetchOptions>,
-    /// Whether a client requested the content, rather than the node itself.
-    pub(crate) is_for_client: bool,
+    /// The party whose share of the upstream connections the fetch uses.
+    pub(crate) requester: Requester,
     /// The client's headers to forward upstream. For repository content, these are a package manager's `User-Agent`,
     /// and `CDN-Loop` for loop detection. For other content, they are all headers that may affect the response.
     pub(crate) headers: HeaderMap,
@@ -74,32 +65,72 @@ pub(crate) struct PrefetchOptions {
     pub(super) throttle: Arc<PrefetchThrottle>,
 }
 
-impl FetchRequest {
-    /// Creates a fetch without a cached version or a forced revalidation.
-    pub(crate) fn new(ResolvedUrl { key: url, sources }: ResolvedUrl, expected: ExpectedContent) -> Self {
-        Self {
+impl SharedComponents {
+    /// Creates a fetch without a cached version or a forced revalidation, and decides what it is allowed to do.
+    pub(crate) fn new_fetch(
+        &self,
+        resolved: ResolvedUrl,
+        expected: ExpectedContent,
+        purpose: FetchPurpose,
+    ) -> FetchRequest {
+        let ResolvedUrl { key: url, sources } = resolved;
+        let conditions = FetchConditions {
+            purpose,
+            force_revalidate: false,
+            is_top_level: root::locate_top_level_metadata(&url).is_some(),
+            has_keyring: self.options.keyring_for(&url).is_some(),
+        };
+        FetchRequest {
             key: expected.cache_lookup_key(&url),
             url,
             sources,
+            plan: FetchPlan::new(&expected, conditions),
+            conditions,
             expected,
             cached: None,
-            force_revalidate: false,
             trusts_dates: true,
             prefetch: None,
-            is_for_client: false,
+            requester: Requester::default(),
             headers: HeaderMap::new(),
             caching: CachingPolicy::Repository { checked_at: None, damaged: None },
         }
     }
 
     /// Creates a prefetch request, which skips revalidation if any node has revalidated the file within `age`.
-    pub(crate) fn for_prefetch(
+    pub(crate) fn new_prefetch(
+        &self,
         resolved: ResolvedUrl,
         expected: ExpectedContent,
         age: Duration,
         throttle: &Arc<PrefetchThrottle>,
-    ) -> Self {
-        Self { prefetch: Some(PrefetchOptions { age, throttle: throttle.clone() }), ..Self::new(resolved, expected) }
+    ) -> FetchRequest {
+        let prefetch = Some(PrefetchOptions { age, throttle: throttle.clone() });
+        FetchRequest { prefetch, ..self.new_fetch(resolved, expected, FetchPurpose::Prefetch) }
+    }
+}
+
+impl FetchRequest {
+    /// Returns this fetch with or without a forced revalidation.
+    pub(crate) fn forcing_revalidation(self, force_revalidate: bool) -> Self {
+        let conditions = FetchConditions { force_revalidate, ..self.conditions };
+        Self { plan: FetchPlan::new(&self.expected, conditions), conditions, ..self }
+    }
+
+    /// Returns a fetch of the version with `checksum`, which comes from the repository's metadata.
+    pub(crate) fn with_checksum(self, checksum: &ExpectedChecksum) -> Self {
+        let expected = self.expected.clone().with_checksum(checksum);
+        Self {
+            key: expected.cache_lookup_key(&self.url),
+            plan: FetchPlan::new(&expected, self.conditions),
+            expected,
+            ..self
+        }
+    }
+
+    /// Returns whether a response to a request for `mirror`, which came from `final_url`, is certainly from the server
+    /// that sent any cached version, so that a different entity tag means different content.
+    pub(super) fn is_from_only_server(&self, mirror: &Url, final_url: &Url) -> bool {
+        self.sources.len() == 1 && final_url == mirror
     }
 
     /// Returns the cached version to revalidate, or `None` if there is none or it does not match the expected digest.
@@ -116,7 +147,9 @@ impl FetchRequest {
     /// to a request with credentials is private, and a client that demands revalidation needs a request that demands it
     /// too.
     pub(super) fn cannot_share_response_with(&self, other: &Self) -> bool {
-        self.has_credentials() || other.has_credentials() || self.force_revalidate && !other.force_revalidate
+        self.has_credentials()
+            || other.has_credentials()
+            || self.conditions.force_revalidate && !other.conditions.force_revalidate
     }
 
     /// Returns whether the request carries credentials or cookies.
@@ -129,137 +162,5 @@ impl FetchRequest {
         let (key, by_digest) = (self.key, self.expected.digest().and_then(|digest| digest.content_cache_key()));
         let others = by_digest.into_iter().chain([self.url.key_hash()]).filter(move |other| *other != key);
         std::iter::once(key).chain(others)
-    }
-}
-
-/// The result of a fetch.
-#[derive(Clone)]
-pub(crate) enum FetchOutcome {
-    /// The content is being downloaded.
-    Downloading(Arc<Download>),
-    /// The stored version is current.
-    Revalidated,
-    /// The cache has changed since the caller's lookup, so the caller should look again.
-    AlreadyStored,
-    /// Keep serving the cached version, because upstream's version is older or the package indexes that it lists are
-    /// not all cached yet.
-    UpstreamOlder,
-    /// The stored version has been replaced by this newer cache entry.
-    Replaced(Arc<CacheEntry>),
-    /// Upstream is unavailable, so the cached version should be served stale.
-    Stale(Fault),
-    /// An upstream response that is forwarded to all waiting clients without being cached, typically an error. Its body
-    /// is in memory.
-    SmallResponse(Arc<BufferedResponse>),
-    /// A response that must not be cached or shared, and its status. The first waiting client takes the response, and
-    /// the other clients must send their own requests.
-    Unshared(TakeOnce<UpstreamResponse>, StatusCode),
-    /// A new version of top-level metadata has started to arrive. The caller decides when to serve it.
-    NewTopLevel(TakeOnce<NewTopLevelMetadata>),
-    Failed(Fault),
-}
-
-impl FetchOutcome {
-    /// Returns whether the outcome gives a client the content, rather than an error or a refusal.
-    pub(super) fn has_content(&self) -> bool {
-        match self {
-            Self::Failed(_) | Self::SmallResponse(_) => false,
-            Self::Unshared(_, status) => status.is_success(),
-            _ => true,
-        }
-    }
-
-    /// Returns whether the outcome is an upstream response that reaches the client as the server sent it.
-    pub(super) fn is_forwarded_response(&self) -> bool {
-        matches!(self, Self::SmallResponse(_) | Self::Unshared(..))
-    }
-
-    pub(crate) fn for_single_client(response: impl Into<Box<UpstreamResponse>>) -> Self {
-        let response = response.into();
-        let status = response.status;
-        Self::Unshared(new_take_once_cell(response), status)
-    }
-}
-
-/// A shared value that only the first caller can take out.
-pub(crate) type TakeOnce<T> = Arc<Mutex<Option<Box<T>>>>;
-
-pub(super) fn new_take_once_cell<T>(content: impl Into<Box<T>>) -> TakeOnce<T> {
-    Arc::new(Mutex::new(Some(content.into())))
-}
-
-/// A small response that is held in memory.
-pub(crate) struct BufferedResponse {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
-    pub(crate) via: String,
-}
-
-/// Top-level metadata that has started to arrive and may replace the version that clients get.
-pub(crate) struct NewTopLevelMetadata {
-    pub(crate) download: DownloadParameters,
-    pub(crate) from: MetadataSource,
-    /// This node's exclusive rights to download and revalidate the metadata. They are released once the new metadata is
-    /// being served or has been rejected.
-    pub(crate) lease: UpstreamAccessLeases,
-}
-
-/// The mirror or peer that sent new top-level metadata. The signature and the listed files are fetched from the same
-/// source.
-#[derive(Clone)]
-pub(crate) enum MetadataSource {
-    Mirror(Url),
-    Peer(NodeId),
-}
-
-impl Fetcher {
-    /// Fetches content, or joins a pending fetch of the same content. Also returns whether a pending fetch was joined.
-    /// Top-level metadata must go through `RepositorySnapshots::fetch` instead.
-    pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
-        if let CachingPolicy::Rfc9111(state) = &fetch.caching {
-            return self.fetch_non_repository_content(&fetch, state).await;
-        }
-        let (waiter, owner) = self.join_or_register_fetch(&fetch);
-        let (fetcher, mut fetch) = (self.clone(), fetch);
-        let work = owner.map(|owner| {
-            async move {
-                if let Some(owner) = owner.finish_if_already_stored().await {
-                    owner.finish(fetcher.fetch_without_collapsing(&mut fetch).await);
-                }
-            }
-            .boxed()
-        });
-        tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await
-    }
-
-    /// Fetches repository content from a peer or else from upstream, without sharing the fetch with concurrent
-    /// requests. If a peer's copy of metadata needs revalidation, that copy is cached and put in `fetch.cached`.
-    pub(crate) fn fetch_without_collapsing<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, FetchOutcome> {
-        async move {
-            let peer_result = if self.components().options.keyring_for(&fetch.url).is_some() {
-                // Skip the peers, because metadata whose signature is verified must come from the same mirror as that
-                // signature.
-                Err(UpstreamAccessLeases::default())
-            } else {
-                let upstream_fallback = self.fetch_upstream_if_peer_is_silent(fetch.clone());
-                tokio::select! {
-                    biased;
-                    peer_result = self.fetch_or_revalidate_via_peers(fetch) => peer_result,
-                    outcome = upstream_fallback => Ok(outcome),
-                }
-            };
-            match peer_result {
-                Ok(outcome) => outcome,
-                Err(leases) => {
-                    let mut results = MirrorResults::default();
-                    results.lease = leases;
-                    let outcome = self.fetch_from_mirrors_or_other_zone(fetch, &mut results).await;
-                    results.lease.report_revalidated_version(fetch, &outcome);
-                    outcome
-                }
-            }
-        }
-        .boxed()
     }
 }

@@ -9,30 +9,25 @@ use imirror_protocol::Key;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
 
-use super::download::WrongContentCallback;
 use super::mirrors::{MirrorResponse, read_small_response};
 use super::peers::UpstreamAccessLeases;
-use super::request::new_take_once_cell;
 use super::{
-    BufferedResponse, Download, DownloadParameters, DownloadReader, DownloadSource, FetchOutcome, FetchRequest,
-    Fetcher, FileMismatch, MetadataSource, NewTopLevelMetadata, UpdateDelayReason,
+    BufferedResponse, DownloadParameters, FetchOutcome, FetchRequest, Fetcher, FileMismatch, MetadataSource,
+    NewTopLevelMetadata, SourceOutcome, Sources, UpdateDelayReason,
 };
 use crate::content::Url;
-use crate::family::{DigestOrigin, RegistryPath};
+use crate::family::RegistryPath;
 use crate::fault::{ErrorSource, Fault};
 use crate::repository::root;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::version::{FileVersion, VersionOrder, has_several_etags};
-use crate::rules::{CachedResponseHead, NotCachedReason, cross_server, packages};
-use crate::store::{CacheEntry, NewObjectMetadata, Store};
+use crate::rules::{NotCachedReason, packages};
+use crate::store::{CacheEntry, Store};
 use crate::upstream::UpstreamResponse;
 
 /// The results from the mirrors that have been tried so far.
 #[derive(Default)]
 pub(super) struct MirrorResults {
-    pub(super) lease: UpstreamAccessLeases,
-    /// The number of mirrors that will be tried at most.
-    pub(super) sources_tried: usize,
     /// The number of mirrors that responded with 404 or 410.
     not_found_count: usize,
     /// The error response (403, 404, …) to forward if no mirror has the content. The response from the mirror that the
@@ -78,13 +73,13 @@ impl Fetcher {
     pub(super) async fn evaluate_mirror_response(
         &self,
         fetch: &FetchRequest,
+        sources: &Sources,
         source: &Url,
         mut received: MirrorResponse,
         results: &mut MirrorResults,
-    ) -> Option<FetchOutcome> {
-        let has_keyring = self.components().options.keyring_for(&fetch.url).is_some();
+    ) -> Option<SourceOutcome> {
         // A proxy may have modified the content of a 203 response, but the signature check detects that.
-        if has_keyring && received.response.status == StatusCode::NON_AUTHORITATIVE_INFORMATION {
+        if fetch.plan.needs_signature_check && received.response.status == StatusCode::NON_AUTHORITATIVE_INFORMATION {
             received.response.status = StatusCode::OK;
         }
         let got_web_page = is_web_page(fetch, &mut received.response).await;
@@ -102,10 +97,10 @@ impl Fetcher {
                     &entry,
                     Some(packages::merge_not_modified_headers(&entry.head, &response.headers)),
                 );
-                Some(FetchOutcome::Revalidated)
+                Some(FetchOutcome::Revalidated.into())
             }
             StatusCode::OK if got_web_page => {
-                match has_keyring || self.should_keep_cached_version(fetch, source, response) {
+                match !fetch.plan.may_pass_through || self.should_keep_cached_version(fetch, source, response) {
                     true => results.record_failure(Fault::malformed_response(
                         source.authority(),
                         "a web page instead of the file",
@@ -129,18 +124,18 @@ impl Fetcher {
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 match self.compare_with_cached_version(fetch, source, response) {
-                    Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated),
+                    Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated.into()),
                     // The response is older than the cached file, so this mirror may be lagging. Try the other mirrors,
                     // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
                     // or a captive portal's page.
                     Some(VersionOrder::Older)
-                        if root::locate_top_level_metadata(&fetch.url).is_none()
+                        if !fetch.conditions.is_top_level
                             || self.components().options.generations.has_top_level_metadata(&fetch.url) =>
                     {
                         results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
                         None
                     }
-                    _ => Some(self.download_or_pass_through(fetch, source, received, &mut results.lease).await),
+                    _ => Some(self.download_or_pass_through(fetch, sources, source, received).await),
                 }
             }
             status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
@@ -159,12 +154,12 @@ impl Fetcher {
                 None
             }
             // A client would follow a redirect to metadata that the node has not verified.
-            status if has_keyring && (status.is_success() || status.is_redirection()) => {
+            status if !fetch.plan.may_pass_through && (status.is_success() || status.is_redirection()) => {
                 results.record_failure(unverifiable_status_error(source, status));
                 None
             }
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
-            status if status.is_success() => Some(FetchOutcome::for_single_client(received.response)),
+            status if status.is_success() => Some(FetchOutcome::for_single_client(received.response).into()),
             _ => {
                 match read_small_response(received.response).await {
                     Ok(response) => results.record_error_response(response, fetch.sources.first() == Some(source)),
@@ -185,7 +180,7 @@ impl Fetcher {
     ) -> Option<VersionOrder> {
         let entry = fetch.cached_entry_to_revalidate()?;
         let has_multiple_etags = fetch.trusts_dates && has_several_etags(&entry.head.headers);
-        let is_same_server = fetch.sources.len() == 1 && response.url == *source && !has_multiple_etags;
+        let is_same_server = fetch.is_from_only_server(source, &response.url) && !has_multiple_etags;
         let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
         let version = entry.version_identifiers().compare(their_version, is_same_server);
         if version == VersionOrder::Same && !fetch.has_reliable_validators(entry) {
@@ -206,16 +201,16 @@ impl Fetcher {
     async fn download_or_pass_through(
         &self,
         fetch: &FetchRequest,
+        sources: &Sources,
         source: &Url,
         received: MirrorResponse,
-        lease: &mut UpstreamAccessLeases,
-    ) -> FetchOutcome {
+    ) -> SourceOutcome {
         let MirrorResponse { response, partial, .. } = received;
         let storable = packages::check_storable(&fetch.url, response.status, &response.headers);
-        let has_body_end = response.body.has_body_framing() || fetch.expected.digest().is_some();
-        // Only cached metadata can have its signature verified, so metadata with a keyring is never passed through.
+        let has_body_end = response.body.has_body_framing() || fetch.plan.detects_truncation;
+
         if let Err(reason) = storable.and(if has_body_end { Ok(()) } else { Err(NotCachedReason::WithoutEnd) })
-            && self.components().options.keyring_for(&fetch.url).is_none()
+            && fetch.plan.may_pass_through
         {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             // If this file is top-level metadata (`InRelease`, `repomd.xml`), the client now gets a version that the
@@ -223,124 +218,56 @@ impl Fetcher {
             if self.components().options.generations.has_top_level_metadata(&fetch.url) {
                 self.components().options.generations.remove_top_level_metadata(&fetch.url);
             }
-            return FetchOutcome::for_single_client(response);
+            return FetchOutcome::for_single_client(response).into();
         }
         let is_whole = response.status == StatusCode::OK;
         if !is_whole && partial.is_none() {
-            return FetchOutcome::Failed(Fault::malformed_response(
-                source.authority(),
-                "206 with content other than the requested range",
-            ));
+            let detail = "206 with content other than the requested range";
+            return FetchOutcome::Failed(Fault::malformed_response(source.authority(), detail)).into();
         }
-        let (head, total) = (
-            packages::status_and_headers_to_cache(&response.headers, self.components().clock.now()),
-            response.body.length(),
-        );
-        let head = if fetch.sources.contains(source) {
-            head
-        } else {
-            cross_server::head_for_url(&head, source, &fetch.url).into_owned()
-        };
-        let mut download = self.download_parameters(fetch, head, total, DownloadSource::Upstream(Box::new(response)));
-        download.options.sources.sort_by_key(|other| other != source);
-
         if is_whole && self.needs_staged_metadata_update(fetch).await {
-            let (from, lease) = (MetadataSource::Mirror(source.clone()), std::mem::take(lease));
-            return FetchOutcome::NewTopLevel(new_take_once_cell(NewTopLevelMetadata { download, from, lease }));
+            // Other nodes keep waiting until the metadata is being served, so the lease must outlast the download.
+            let lease = UpstreamAccessLeases::for_download(sources.take_lease());
+            let download = self.upstream_download_parameters(fetch, sources, source, response);
+            let from = MetadataSource::Mirror(source.clone());
+            return SourceOutcome::NewTopLevel(Box::new(NewTopLevelMetadata { download, from, lease }));
         }
+        let download = self.upstream_download_parameters(fetch, sources, source, response);
         // Another request may have started to download the same digest while the node was waiting for this response.
         if download.metadata.has_byte_exact_digest()
             && let Some(other) = self.components().downloads.find_joinable(&fetch.key)
             && other.object_metadata().digest == download.metadata.digest
         {
-            return FetchOutcome::Downloading(other);
+            return FetchOutcome::Downloading(other).into();
         }
-        self.start_download_or_pass_through(DownloadParameters {
-            resumed: partial,
-            lease: lease.download_lease.take(),
-            ..download
-        })
-    }
-
-    /// Starts a download. If the cache cannot accept the content, the upstream response is passed through.
-    pub(super) fn start_download_or_pass_through(&self, download: DownloadParameters) -> FetchOutcome {
-        match self.start_download(download) {
-            Ok(download) => FetchOutcome::Downloading(download),
-            Err((fault, None)) => FetchOutcome::Failed(fault),
-            Err((_, Some(response))) => FetchOutcome::for_single_client(response),
-        }
-    }
-
-    /// Streams a complete upstream response to one client without storing it. The reader resumes after a failure and
-    /// checks the digest that `fetch` expects.
-    pub(crate) fn stream_response_uncached(&self, fetch: &FetchRequest, response: UpstreamResponse) -> DownloadReader {
-        let (head, total) = (
-            packages::status_and_headers_to_cache(&response.headers, self.components().clock.now()),
-            response.body.length(),
-        );
-        Download::stream_without_caching(
-            self,
-            self.download_parameters(fetch, head, total, DownloadSource::Upstream(Box::new(response))),
-        )
-    }
-
-    /// Builds the parameters for downloading the content of `fetch` from `source`.
-    pub(super) fn download_parameters(
-        &self,
-        fetch: &FetchRequest,
-        head: CachedResponseHead,
-        total: Option<u64>,
-        source: DownloadSource,
-    ) -> DownloadParameters {
-        let (url, digest) = (fetch.url.clone(), fetch.expected.digest().cloned());
-        let metadata =
-            NewObjectMetadata { digest, ..NewObjectMetadata::new(url, fetch.key, fetch.expected.class, head, total) };
-        let mut download = DownloadParameters::new(
-            metadata,
-            source,
-            self.components().mirrors_to_try(fetch),
-            fetch.request_headers(&self.components().hops),
-        );
-        // Withhold the last bytes of top-level metadata (`InRelease`, `repomd.xml`) until the node has started to parse
-        // it. The client then requests the files that it lists, and the node needs their checksums.
-        download.options.withhold_tail = root::locate_top_level_metadata(&fetch.url).is_some();
-        download.options.listed_size = fetch.expected.size();
-        download.options.on_complete = Some(self.download_completion_callback(fetch));
-        download.options.on_wrong_content = self.wrong_content_callback(fetch);
-        download.options.throttle = fetch.prefetch.as_ref().map(|prefetch| prefetch.throttle.clone());
-        download
-    }
-
-    /// Returns the callback for a mirror that delivers content with a wrong digest. The mismatch counts against the
-    /// mirror's host only if the host has contradicted the metadata of its own repository.
-    fn wrong_content_callback(&self, fetch: &FetchRequest) -> Option<WrongContentCallback> {
-        let (fetcher, digest) = (self.clone(), fetch.expected.digest()?.clone());
-        let is_from_metadata = fetch.expected.digest_origin() == Some(DigestOrigin::Metadata);
-        let accountable = if is_from_metadata { fetch.sources.clone() } else { Vec::new() };
-        Some(Box::new(move |mirror, fault| {
-            fetcher.components().checksum_mismatches.record_mirror(mirror, &digest);
-            if accountable.contains(mirror) {
-                tracing::warn!(source = %mirror, %fault, "a server sent wrong bytes; other servers will be tried first");
-                fetcher.components().upstreams.record_wrong_content_from_host(mirror, fault);
-            }
-        }))
+        self.start_download_or_pass_through(DownloadParameters { resumed: partial, ..download }).into()
     }
 
     /// Chooses the outcome when no mirror had the current content: the cached version, an error response or a failure.
     pub(super) async fn outcome_after_all_mirrors(
         &self,
         fetch: &FetchRequest,
-        results: &mut MirrorResults,
-    ) -> FetchOutcome {
-        if let Some((older, source)) = results.older_response.take() {
-            let all_mirrors_are_older = results.reason_to_serve_stale().is_none() && results.error_response.is_none();
-            return match &fetch.cached {
-                Some(entry) if !all_mirrors_are_older || self.should_ignore_older_version(fetch, entry) => {
-                    FetchOutcome::UpstreamOlder
-                }
-                _ => self.download_or_pass_through(fetch, &source, *older, &mut results.lease).await,
-            };
+        sources: &Sources,
+        mut results: MirrorResults,
+    ) -> SourceOutcome {
+        let Some((older, source)) = results.older_response.take() else {
+            return self.outcome_without_content(fetch, sources.mirrors().len(), results).await.into();
+        };
+        let all_mirrors_are_older = results.reason_to_serve_stale().is_none() && results.error_response.is_none();
+        match &fetch.cached {
+            Some(entry) if !all_mirrors_are_older || self.should_ignore_older_version(fetch, entry) => {
+                FetchOutcome::UpstreamOlder.into()
+            }
+            _ => self.download_or_pass_through(fetch, sources, &source, *older).await,
         }
+    }
+
+    async fn outcome_without_content(
+        &self,
+        fetch: &FetchRequest,
+        mirrors_tried: usize,
+        mut results: MirrorResults,
+    ) -> FetchOutcome {
         if let Some(digest) = fetch.expected.digest().filter(|_| results.has_size_mismatch) {
             self.components().checksum_mismatches.record_file(&fetch.url, digest, FileMismatch::AllMirrorsTried);
         }
@@ -349,7 +276,7 @@ impl Fetcher {
         let is_still_listed =
             fetch.cached.is_some() && self.components().options.generations.is_listed_in_retained_metadata(&fetch.url);
         let is_deleted_upstream =
-            results.not_found_count == results.sources_tried && results.not_found_count > 0 && !is_still_listed;
+            results.not_found_count == mirrors_tried && results.not_found_count > 0 && !is_still_listed;
         if fetch.cached.is_some() && !is_deleted_upstream {
             let not_found_error = || {
                 (results.not_found_count > 0)
@@ -398,7 +325,7 @@ impl Fetcher {
     /// of being streamed to clients at once. This applies to top-level metadata (`InRelease`, `repomd.xml`) that is
     /// already in use or whose signature must be verified.
     pub(super) async fn needs_staged_metadata_update(&self, fetch: &FetchRequest) -> bool {
-        if self.components().options.keyring_for(&fetch.url).is_some() {
+        if fetch.plan.needs_signature_check {
             return true;
         }
         if fetch.cached.is_none() || !self.components().options.generations.has_top_level_metadata(&fetch.url) {

@@ -10,16 +10,17 @@ use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 
 use super::mirrors::{MirrorResponse, discard_partial_download, find_resumable_download};
+use super::outcome::{TakeOnce, new_take_once_cell};
 use super::prefetch::copy_into_cache;
-use super::request::TakeOnce;
-use super::{CachingPolicy, DownloadParameters, DownloadSource, FetchOutcome, FetchRequest, Fetcher};
+use super::{CachingPolicy, Download, DownloadParameters, DownloadSource, FetchRequest, Fetcher, SharedFetchKey};
 use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::os::{entropy, tasks};
+use crate::os::entropy;
 use crate::rules::{self, AddedVariant, CachedResponseHead, RequestResponseTimes, Variants};
 use crate::store::{CacheEntry, NewObjectMetadata};
+use crate::upstream::UpstreamResponse;
 
 /// Maximum number of URLs that are remembered as having unshareable responses.
 pub(super) const UNSHAREABLE_URLS_MAX: usize = 8192;
@@ -39,57 +40,79 @@ pub(crate) struct Rfc9111FetchState {
     pub(crate) is_invalidated: Arc<AtomicBool>,
 }
 
+/// The result of a fetch of non-repository content.
+#[derive(Clone)]
+pub(crate) enum Rfc9111Outcome {
+    /// The response is being cached.
+    Downloading(Arc<Download>),
+    /// The cached response is current, and its headers have been updated.
+    Revalidated,
+    /// The cache has changed, or the response was of no use. The caller must start again with a cache lookup.
+    StartAgain,
+    /// A response that must not be cached or shared, and its status. It belongs to the request that was sent upstream.
+    Unshared(TakeOnce<UpstreamResponse>, StatusCode),
+    /// The request cannot share the pending fetch, and must be passed through.
+    Bypass,
+    Failed(Fault),
+}
+
+impl Rfc9111Outcome {
+    fn for_single_client(response: impl Into<Box<UpstreamResponse>>) -> Self {
+        let response = response.into();
+        let status = response.status;
+        Self::Unshared(new_take_once_cell(response), status)
+    }
+}
+
 impl Fetcher {
-    /// Fetches non-repository content according to RFC 9111, or joins a pending fetch of the same URL and variant. A
-    /// request that cannot share the pending fetch gets an empty [`FetchOutcome::Unshared`], and must send its own
-    /// request.
-    pub(super) async fn fetch_non_repository_content(
-        &self,
-        fetch: &FetchRequest,
-        state: &Rfc9111FetchState,
-    ) -> (FetchOutcome, bool) {
-        let not_shareable = || FetchOutcome::Unshared(TakeOnce::default(), StatusCode::OK);
-        let (waiter, owner) = self.join_or_register_under_key(fetch.key, fetch);
-        let Some(joined) = &waiter.joined else {
-            let (fetcher, fetch, state) = (self.clone(), fetch.clone(), state.clone());
-            let work = owner.map(|owner| {
-                async move {
-                    if let Some(owner) = owner.finish_if_already_stored().await {
-                        owner.finish(fetcher.request_non_repository_content(&fetch, &state).await);
-                    }
-                }
-                .boxed()
-            });
-            return (tasks::run_work_while_awaiting("fetch", work, waiter.wait_without_timeout()).await, false);
+    /// Fetches non-repository content according to RFC 9111, or joins a pending fetch of the same URL and variant. Also
+    /// returns whether another request was pending.
+    pub(crate) async fn fetch_non_repository_content(&self, fetch: &FetchRequest) -> (Rfc9111Outcome, bool) {
+        let CachingPolicy::Rfc9111(state) = fetch.caching.clone() else { return (Rfc9111Outcome::Bypass, false) };
+        let shared = self.0.pending_rfc9111.join(SharedFetchKey::Content(fetch.key), fetch);
+        let joined = shared.joined().cloned();
+        if joined.as_ref().is_some_and(|joined| {
+            fetch.cannot_share_response_with(joined) || self.0.unshareable_keys.get(&fetch.key).is_some()
+        }) {
+            return (Rfc9111Outcome::Bypass, true);
+        }
+        let (fetcher, request) = (self.clone(), fetch.clone());
+        let work = async move {
+            match fetcher.has_changed_since_lookup(&request, &state).await {
+                true => Rfc9111Outcome::StartAgain,
+                false => fetcher.request_non_repository_content(&request, &state).await,
+            }
         };
-        if fetch.cannot_share_response_with(joined) || self.0.unshareable_keys.get(&fetch.key).is_some() {
-            return (not_shareable(), true);
+        let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(Rfc9111Outcome::Failed));
+        if joined.is_none() || fetch.cached.is_some() {
+            return (outcome.await, joined.is_some());
         }
-        if fetch.cached.is_some() {
-            return (waiter.wait_without_timeout().await, true);
-        }
-        let outcome = tokio::time::timeout(COLLAPSED_REQUEST_TIMEOUT, waiter.wait_without_timeout()).await;
         // If the other request's response does not arrive in time, record the URL as unshareable. Later requests for
         // the URL then go upstream without waiting for each other, until a response turns out to be cacheable.
-        (
-            outcome.inspect_err(|_| self.0.unshareable_keys.insert(fetch.key, ())).unwrap_or_else(|_| not_shareable()),
-            true,
-        )
+        let outcome = tokio::time::timeout(COLLAPSED_REQUEST_TIMEOUT, outcome).await;
+        (outcome.inspect_err(|_| self.0.unshareable_keys.insert(fetch.key, ())).unwrap_or(Rfc9111Outcome::Bypass), true)
     }
 
-    async fn request_non_repository_content(&self, fetch: &FetchRequest, state: &Rfc9111FetchState) -> FetchOutcome {
+    /// Returns whether another fetch has obtained a response since the caller's cache lookup.
+    async fn has_changed_since_lookup(&self, fetch: &FetchRequest, state: &Rfc9111FetchState) -> bool {
+        let is_downloading = self.components().downloads.is_downloading(&fetch.key);
+        let stored = self.components().store.lookup(fetch.key).await.unwrap_or_default();
+        is_downloading || stored.is_some_and(|entry| Some(entry.revalidated_at()) > state.confirmed_at)
+    }
+
+    async fn request_non_repository_content(&self, fetch: &FetchRequest, state: &Rfc9111FetchState) -> Rfc9111Outcome {
         if fetch.cached.is_some() {
             self.components().telemetry.count_revalidation();
         }
         let Some(source) = fetch.sources.first() else {
-            return FetchOutcome::Failed(Fault::internal("no upstream URL is known for this file"));
+            return Rfc9111Outcome::Failed(Fault::internal("no upstream URL is known for this file"));
         };
         match self
             .fetch_from_mirror(fetch, source, find_resumable_download(&self.components().store, fetch).await)
             .await
         {
             Ok(received) => self.evaluate_response_by_rfc9111(fetch, state, received).await,
-            Err(fault) => FetchOutcome::Failed(fault),
+            Err(fault) => Rfc9111Outcome::Failed(fault),
         }
     }
 
@@ -97,9 +120,8 @@ impl Fetcher {
     pub(crate) async fn invalidate_url_variants(&self, url: &Url) {
         let key = url.key_hash();
         let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
-        for pending in self.components().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url)
-        {
-            if let CachingPolicy::Rfc9111(state) = &pending.fetch.caching {
+        for pending in self.0.pending_rfc9111.requests_where(|fetch| fetch.url == *url) {
+            if let CachingPolicy::Rfc9111(state) = &pending.caching {
                 state.is_invalidated.store(true, Ordering::Relaxed);
             }
         }
@@ -115,7 +137,7 @@ impl Fetcher {
         fetch: &FetchRequest,
         state: &Rfc9111FetchState,
         mut received: MirrorResponse,
-    ) -> FetchOutcome {
+    ) -> Rfc9111Outcome {
         let MirrorResponse { response, exchange, .. } = &mut received;
         // `Expires` is relative to `Date`, so add that header if it is missing.
         rules::ensure_date_header(&mut response.headers, exchange.responded_at);
@@ -124,8 +146,8 @@ impl Fetcher {
             None => self.download_if_shareable(fetch, state, received).await,
         };
         match &outcome {
-            FetchOutcome::Unshared(..) if !fetch.has_credentials() => self.0.unshareable_keys.insert(fetch.key, ()),
-            FetchOutcome::Downloading(_) | FetchOutcome::Revalidated => {
+            Rfc9111Outcome::Unshared(..) if !fetch.has_credentials() => self.0.unshareable_keys.insert(fetch.key, ()),
+            Rfc9111Outcome::Downloading(_) | Rfc9111Outcome::Revalidated => {
                 self.0.unshareable_keys.remove(&fetch.key);
             }
             _ => {}
@@ -143,7 +165,7 @@ impl Fetcher {
         entry: &Arc<CacheEntry>,
         headers: &HeaderMap,
         exchange: RequestResponseTimes,
-    ) -> FetchOutcome {
+    ) -> Rfc9111Outcome {
         let mut client_headers = rules::client_specific_headers(headers);
         let shared_headers = match fetch.has_credentials() {
             true => {
@@ -159,22 +181,22 @@ impl Fetcher {
         };
         let storable = rules::check_storable(&fetch.headers, head.status, &head.headers);
         if storable.is_err() && fetch.has_credentials() {
-            return FetchOutcome::Revalidated;
+            return Rfc9111Outcome::Revalidated;
         }
         let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
         let existing = self.components().store.lookup(entry.key).await.unwrap_or_default();
         if state.is_invalidated.load(Ordering::Relaxed)
             || existing.is_none_or(|existing| existing.object != entry.object)
         {
-            return FetchOutcome::AlreadyStored;
+            return Rfc9111Outcome::StartAgain;
         }
         if let Err(reason) = storable {
             tracing::debug!(url = %fetch.url, ?reason, "removing the file from the cache because it is no longer cacheable");
             let _ = self.components().store.remove(entry.key).await;
-            return FetchOutcome::AlreadyStored;
+            return Rfc9111Outcome::StartAgain;
         }
         self.components().store.mark_revalidated(entry, Some(head));
-        FetchOutcome::Revalidated
+        Rfc9111Outcome::Revalidated
     }
 
     /// Starts a download from a full or resumed response, unless the response must not be shared.
@@ -183,15 +205,14 @@ impl Fetcher {
         fetch: &FetchRequest,
         state: &Rfc9111FetchState,
         received: MirrorResponse,
-    ) -> FetchOutcome {
+    ) -> Rfc9111Outcome {
         let MirrorResponse { response, partial: mut resumed, exchange } = received;
         let is_resumed = resumed.is_some();
         let status = if is_resumed { StatusCode::OK } else { response.status };
         let unshared = |response| match is_resumed {
-            // The node requested this range to resume a download, but the client needs the whole file. `AlreadyStored`
-            // makes the caller start again with a cache lookup.
-            true => FetchOutcome::AlreadyStored,
-            false => FetchOutcome::for_single_client(response),
+            // The node requested this range to resume a download, but the client needs the whole file.
+            true => Rfc9111Outcome::StartAgain,
+            false => Rfc9111Outcome::for_single_client(response),
         };
         // Keep the cached response after a server error, because it may be served stale.
         if fetch.cached.is_some() && status.is_server_error() {
@@ -224,7 +245,7 @@ impl Fetcher {
         };
         if let Some(partial) = resumed.take_if(|partial| partial.metadata().key != key) {
             discard_partial_download(partial).await;
-            return FetchOutcome::AlreadyStored;
+            return Rfc9111Outcome::StartAgain;
         }
         if self.components().downloads.is_downloading(&key) {
             return unshared(response);
@@ -235,10 +256,13 @@ impl Fetcher {
         *state.client_headers.lock() = rules::client_specific_headers(&response.headers);
         let (source, headers) =
             (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.components().hops));
-        self.start_download_or_pass_through(DownloadParameters {
-            resumed,
-            ..DownloadParameters::new(metadata, source, fetch.sources.clone(), headers)
-        })
+        let mut download = DownloadParameters::new(metadata, source, fetch.sources.clone(), headers);
+        (download.resumed, download.options.requester) = (resumed, fetch.requester.clone());
+        match self.start_download(download) {
+            Ok(download) => Rfc9111Outcome::Downloading(download),
+            Err((fault, None)) => Rfc9111Outcome::Failed(fault),
+            Err((_, Some(response))) => Rfc9111Outcome::for_single_client(response),
+        }
     }
 
     /// Returns the cache key for a response. If the response has `Vary`, adds it to the URL's variant list and returns

@@ -108,14 +108,10 @@ impl SharedComponents {
 
 impl Fetcher {
     /// Returns the callback to run when the download for `fetch` ends.
-    ///
-    /// A prefetched package index is cached only under its digest until a client requests it. An index that is also
-    /// cached under its URL is therefore known to be in use, and is prefetched again when the repository's metadata
-    /// changes.
     pub(super) fn download_completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
         let (fetcher, url, previous) = (self.clone(), fetch.url.clone(), fetch.cached.clone());
         let expected = fetch.expected.clone();
-        let links_url_and_digest = fetch.is_for_client || fetch.expected.class == ContentClass::Package;
+        let links_url_and_digest = fetch.plan.registers_url;
         Box::new(move |completed| {
             let entry = match completed {
                 Ok(entry) => entry,
@@ -149,7 +145,7 @@ impl Fetcher {
                 return;
             }
             let (fetcher, entry) = (fetcher.clone(), entry.clone());
-            tasks::spawn("landed", async move {
+            tasks::spawn("register a cached file", async move {
                 if links_url_and_digest {
                     fetcher.components().store.link_url_and_digest(&entry).await;
                 }
@@ -180,7 +176,7 @@ impl Fetcher {
         async move {
             let Ok(blob) = self.components().store.open_blob(entry).await else { return };
             let now = self.components().clock.now();
-            let parsed = tasks::run_blocking("read metadata", move || parse_job.run(blob.reader(), now)).await;
+            let parsed = tasks::run_blocking("parse metadata", move || parse_job.run(blob.reader(), now)).await;
             match parsed.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
                     self.components()

@@ -14,14 +14,14 @@ use imirror_protocol::transfer::DelegatedDownload;
 use imirror_protocol::wire::BoundedBytes;
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId};
 
-use super::download::selector::{PeerCandidate, candidates_in_other_zones};
-use super::response::MirrorResults;
-use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher};
+use super::download::{PeerCandidate, PeerScope};
+use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::cluster::description::{ObjectMetadata, decode_object_metadata, encode_object_metadata};
 use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url};
 use crate::fault::Fault;
-use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
+use crate::repository::{ExpectedChecksum, ResolvedUrl};
+use crate::rules::FetchPurpose;
 use crate::store::CachedResponseHead;
 use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
 
@@ -39,24 +39,12 @@ impl FetchRequest {
     }
 
     pub(super) fn download_lease_details(&self) -> LeaseRequestDetails {
-        // Never let a node in another zone perform a prefetch, because that node would not apply this node's rate limit
-        // for prefetching.
-        let is_not_prefetch = self.prefetch.is_none();
         LeaseRequestDetails {
             alias: self.alternative_cache_key_by_url().map(|alias| Key(alias.0)),
-            size: self.expected.size().filter(|_| is_not_prefetch),
-            can_delegate: is_not_prefetch && self.can_other_zone_download(),
+            // Without a size, the coordinator does not weigh another zone's link against this zone's uplink.
+            size: self.expected.size().filter(|_| self.plan.may_fall_back_to_other_zone),
+            can_delegate: self.plan.may_delegate,
         }
-    }
-
-    /// Returns whether a node in another zone can perform this fetch on this node's behalf. This requires repository
-    /// content that is the same for every node and needs neither credentials nor revalidation.
-    fn can_other_zone_download(&self) -> bool {
-        let is_immutable = self.expected.digest().is_some() || !(self.expected.may_change() || self.force_revalidate);
-        is_immutable
-            && self.expected.class.is_repository_content()
-            && !self.has_credentials()
-            && root::locate_top_level_metadata(&self.url).is_none()
     }
 
     /// Builds the message that asks a node of another zone to perform this fetch. See [`DelegatedDownload::is_direct`].
@@ -85,11 +73,7 @@ impl Fetcher {
         let components = self.components();
         let mut entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
         if entry.is_none() {
-            let (outcome, _) = match components
-                .downloads
-                .find_joinable(key)
-                .filter(|it| self.may_join_download(it, &fetch.url, &fetch.expected))
-            {
+            let (outcome, _) = match self.find_download_to_join(&fetch) {
                 Some(download) => (FetchOutcome::Downloading(download), true),
                 None if delegation.is_direct => self.fetch_upstream_without_lease(&fetch).await,
                 None => self.fetch(fetch.clone()).await,
@@ -121,8 +105,11 @@ impl Fetcher {
             return None;
         }
         let resolved = ResolvedUrl { key: url, sources: resolved.sources };
-        let fetch = FetchRequest { headers: head.headers, ..FetchRequest::new(resolved, expected) };
-        (fetch.key == *key && fetch.can_other_zone_download()).then_some(fetch)
+        let fetch = FetchRequest {
+            headers: head.headers,
+            ..self.components().new_fetch(resolved, expected, FetchPurpose::Node)
+        };
+        (fetch.key == *key && fetch.plan.may_delegate && !fetch.has_credentials()).then_some(fetch)
     }
 
     /// Like [`Self::fetch_from_mirrors`], but falls back to another zone if upstream is unreachable or does not
@@ -130,28 +117,28 @@ impl Fetcher {
     pub(super) fn fetch_from_mirrors_or_other_zone<'a>(
         &'a self,
         fetch: &'a FetchRequest,
-        results: &'a mut MirrorResults,
-    ) -> BoxFuture<'a, FetchOutcome> {
+        sources: &'a Sources,
+    ) -> BoxFuture<'a, SourceOutcome> {
         let components = self.components();
-        let has_alternative =
-            fetch.cached.is_none() && fetch.prefetch.is_none() && components.site.has_multiple_zones();
-        if !has_alternative || components.options.keyring_for(&fetch.url).is_some() {
-            return self.fetch_from_mirrors(fetch, results);
+        if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() || !components.site.has_multiple_zones() {
+            return self.fetch_from_mirrors(fetch, sources);
         }
         async move {
-            let is_down = fetch.sources.iter().all(|source| components.upstreams.known_outage_error(source).is_some());
+            let is_down =
+                sources.mirrors().iter().all(|source| components.upstreams.known_outage_error(source).is_some());
             let upstream_failed = tokio::sync::Notify::new();
             let other_zone = async {
-                let _ = tokio::time::timeout(if is_down { Duration::ZERO } else { OTHER_ZONE_FALLBACK_DELAY }, upstream_failed.notified()).await;
+                let delay = if is_down { Duration::ZERO } else { OTHER_ZONE_FALLBACK_DELAY };
+                let _ = tokio::time::timeout(delay, upstream_failed.notified()).await;
                 self.fetch_from_other_zone(fetch).await
             };
             let mut other_zone = std::pin::pin!(other_zone.fuse());
             let mut has_other_zone_failed = false;
-            let mut upstream = self.fetch_from_mirrors(fetch, results);
+            let mut upstream = self.fetch_from_mirrors(fetch, sources);
             let download = loop {
                 tokio::select! {
                     outcome = &mut upstream => {
-                        if has_other_zone_failed || !matches!(&outcome, FetchOutcome::Failed(fault) if fault.is_upstream_unreachable()) {
+                        if has_other_zone_failed || !is_upstream_unreachable(&outcome) {
                             return outcome;
                         }
                         upstream_failed.notify_one();
@@ -167,22 +154,25 @@ impl Fetcher {
                 }
             };
             drop(upstream);
-            download.attach_download_lease(results.lease.download_lease.take());
-            FetchOutcome::Downloading(download)
+            download.adopt_lease(sources.take_lease());
+            FetchOutcome::Downloading(download).into()
         }
         .boxed()
     }
 
     async fn fetch_from_other_zone(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let site = &self.components().site;
-        let delegate = site.fallback_node_in_other_zone(&fetch.key).filter(|_| fetch.can_other_zone_download());
+        let delegate = site.fallback_node_in_other_zone(&fetch.key).filter(|_| fetch.plan.may_delegate);
         let delegate = delegate.map(|peer| PeerCandidate {
             delegation: fetch.to_delegation_message(true),
-            ..PeerCandidate::for_peer(peer, fetch.key)
+            ..PeerCandidate::new(peer, fetch.key)
         });
-        for candidate in candidates_in_other_zones(site, fetch.possible_cache_keys()).into_iter().chain(delegate) {
+        // This search runs beside the upstream request, which keeps the fetch's own sources and the lease.
+        let sources = self.sources_for(fetch);
+        let mut search = sources.search(site, PeerScope::Far, fetch.possible_cache_keys()).ending_with(delegate);
+        while let Some(candidate) = search.next_peer().await {
             let peer = candidate.peer;
-            if let Some(download) = self.download_from_candidate_peer(fetch, candidate).await {
+            if let Some(download) = self.download_from_candidate_peer(fetch, &sources, &candidate).await {
                 self.log_source_reason(
                     fetch,
                     format_args!("read from {}, because upstream did not respond", self.describe_peer(peer)),
@@ -244,4 +234,8 @@ impl Fetcher {
             details => format!("{} in zone {}", site.node_display_name(peer), details.zone),
         }
     }
+}
+
+fn is_upstream_unreachable(outcome: &SourceOutcome) -> bool {
+    matches!(outcome, SourceOutcome::Final(FetchOutcome::Failed(fault)) if fault.is_upstream_unreachable())
 }

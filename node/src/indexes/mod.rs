@@ -25,6 +25,7 @@ use crate::fetch::{BufferedResponse, Download, FetchOutcome, FetchRequest, copy_
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, StoredContent};
 use crate::repository::ResolvedUrl;
+use crate::rules::FetchPurpose;
 use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
 use crate::store::{CacheEntry, NewObjectMetadata};
@@ -121,7 +122,8 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
     let resolved = ResolvedUrl { key, sources: vec![request.url.clone()] };
     let headers = hops::cdn_loop_headers(&request.headers);
-    let fetch = FetchRequest { cached: cached.clone(), headers, ..FetchRequest::new(resolved, expected) };
+    let fetch = proxy.components().new_fetch(resolved, expected, FetchPurpose::Node);
+    let fetch = FetchRequest { cached: cached.clone(), headers, requester: request.requester(), ..fetch };
     // A response to a request with credentials must not be cached or shared.
     if let Some(credentials) = request.headers.get(AUTHORIZATION) {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);
@@ -131,17 +133,9 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
             &read_page_and_rewrite_links(proxy, response, Some(request.url.clone())).await?,
         )));
     }
-    let (waiter, leader) = fetcher.join_or_register_fetch(&fetch);
     let (task_proxy, task_fetch) = (proxy.clone(), fetch.clone());
-    let work = leader.map(|leader| {
-        async move {
-            if let Some(leader) = leader.finish_if_already_stored().await {
-                leader.finish(revalidate_and_cache_page(&task_proxy, &task_fetch, accept).await);
-            }
-        }
-        .boxed()
-    });
-    let (fetch_outcome, has_joined) = tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await;
+    let work = async move { revalidate_and_cache_page(&task_proxy, &task_fetch, accept).await };
+    let (fetch_outcome, has_joined) = fetcher.share_fetch(&fetch, work.boxed()).await;
     let (entry, outcome) = match fetch_outcome {
         FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.forward_buffered_response(request, &response))),
         FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
@@ -253,7 +247,7 @@ async fn request_page_from_upstream(
         .first()
         .cloned()
         .ok_or_else(|| Fault::internal("no upstream URL is known for this Python index page"))?;
-    let request = Request::new(Method::GET, url, headers);
+    let request = Request { requester: fetch.requester.clone(), ..Request::new(Method::GET, url, headers) };
     proxy.components().upstreams.fetch(request).await
 }
 

@@ -61,7 +61,7 @@ impl Proxy {
         by_path: &ExpectedContent,
     ) -> Option<ProxyResponse> {
         let entry = self.components().find_cached_entry(&request.key, by_path).await?;
-        let fetch = request.to_fetch_request(expected);
+        let fetch = self.fetch_for(request, expected);
         let is_same =
             tokio::time::timeout(SAME_FILE_CHECK_TIMEOUT, self.fetcher.mirror_has_same_file(&fetch, &entry)).await;
         if !is_same.unwrap_or_default() {
@@ -76,7 +76,7 @@ impl Proxy {
     pub(super) fn compute_digest_after_download(&self, url: &Url, by_path: &ExpectedContent) {
         let Some(algorithm) = by_path.digest().map(Digest::algorithm) else { return };
         let (proxy, key) = (self.clone(), url.key_hash());
-        tasks::spawn("name by content", async move {
+        tasks::spawn("compute a package's digest", async move {
             if let Some(download) = proxy.components().downloads.find_joinable(&key) {
                 download.wait_for_completion().await;
             }

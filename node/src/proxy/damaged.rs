@@ -8,11 +8,12 @@ use super::Proxy;
 use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
-    CachingPolicy, DownloadReader, FetchOutcome, FetchRequest, Rfc9111FetchState, default_request_headers,
+    CachingPolicy, DownloadReader, FetchOutcome, FetchRequest, Rfc9111FetchState, Rfc9111Outcome,
+    default_request_headers,
 };
 use crate::repository::ResolvedUrl;
-use crate::rules::FileVersion;
 use crate::rules::version::VersionOrder;
+use crate::rules::{FetchPurpose, FileVersion};
 use crate::store::CacheEntry;
 
 impl Proxy {
@@ -41,35 +42,40 @@ impl Proxy {
         let mut classification = classify_url(&entry.url);
         classification.digest = classification.digest.or_else(|| entry.digest.clone());
         let sources = self.components().options.repos.resolve(&entry.url).sources;
-        let mut fetch =
-            FetchRequest::new(ResolvedUrl { key: entry.url.clone(), sources }, classification.expected_content());
-        (fetch.key, fetch.is_for_client) = (entry.key, true);
-        let (outcome, _) = if classification.class.is_repository_content() {
+        let resolved = ResolvedUrl { key: entry.url.clone(), sources };
+        let fetch = self.components().new_fetch(resolved, classification.expected_content(), FetchPurpose::Client);
+        let mut fetch = FetchRequest { key: entry.key, ..fetch };
+        // There is no response if another request has stored the content again in the meantime.
+        let response = if classification.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
-            self.snapshots.fetch(fetch.clone()).await
+            match self.snapshots.fetch(fetch.clone()).await.0 {
+                FetchOutcome::Downloading(download) => return Ok(download.reader()),
+                FetchOutcome::Failed(fault) => return Err(fault),
+                FetchOutcome::Unshared(response, StatusCode::OK) => response.lock().take(),
+                FetchOutcome::AlreadyStored => None,
+                _ => return Err(unavailable()),
+            }
         } else if entry.key == entry.url.key_hash() {
             (fetch.caching, fetch.headers) =
                 (CachingPolicy::Rfc9111(Rfc9111FetchState::default()), default_request_headers());
-            self.fetcher.fetch(fetch.clone()).await
+            match self.fetcher.fetch_non_repository_content(&fetch).await.0 {
+                Rfc9111Outcome::Downloading(download) => return Ok(download.reader()),
+                Rfc9111Outcome::Failed(fault) => return Err(fault),
+                Rfc9111Outcome::Unshared(response, StatusCode::OK) => response.lock().take(),
+                Rfc9111Outcome::StartAgain | Rfc9111Outcome::Bypass => None,
+                Rfc9111Outcome::Unshared(..) | Rfc9111Outcome::Revalidated => return Err(unavailable()),
+            }
         } else {
             // The damaged file is a `Vary` variant. It cannot be requested again, because the request headers that
             // selected it are no longer known.
             return Err(unavailable());
-        };
-        let response = match outcome {
-            FetchOutcome::Downloading(download) => return Ok(download.reader()),
-            FetchOutcome::Failed(fault) => return Err(fault),
-            FetchOutcome::Unshared(response, StatusCode::OK) => response.lock().take(),
-            // Another request has stored the content again in the meantime.
-            FetchOutcome::AlreadyStored => None,
-            _ => return Err(unavailable()),
         };
         let response = match response {
             Some(response) => *response,
             None => self.fetcher.fetch_for_single_client(&fetch, &Method::GET).await?,
         };
         if response.status == StatusCode::OK {
-            Ok(self.fetcher.stream_response_uncached(&fetch, response))
+            self.fetcher.stream_response_uncached(&fetch, response)
         } else {
             Err(unavailable())
         }

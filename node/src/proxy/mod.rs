@@ -48,11 +48,11 @@ use crate::repository::ResolvedUrl;
 use crate::repository::signature::MetadataSignature;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::quirks::is_above_repository_base;
-use crate::rules::{CacheDecision, carries_credentials, hops};
+use crate::rules::{CacheDecision, FetchPurpose, carries_credentials, hops};
 use crate::snapshots::{ChecksumMismatchDecision, PreviousNodeChecksum, RepositorySnapshots, ServedMetadata};
 use crate::store::{Blob, CacheEntry};
 use crate::telemetry::Outcome;
-use crate::upstream::{RequestBody, package_manager_user_agent};
+use crate::upstream::{RequestBody, Requester, package_manager_user_agent};
 use fail_fast::fail_fast_for_ostree;
 use fast_path::FAST_PATH_ENTRIES_MAX;
 
@@ -76,14 +76,9 @@ pub struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Builds the fetch for this request, assuming that nothing is cached.
-    fn to_fetch_request(&self, expected: &ExpectedContent) -> FetchRequest {
-        let resolved = ResolvedUrl { key: self.key.clone(), sources: self.sources.clone() };
-        let mut headers = hops::cdn_loop_headers(&self.headers);
-        headers.extend(package_manager_user_agent(&self.headers));
-        let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| self.headers.contains_key(name));
-        let trusts_dates = is_conditional || self.method == Method::HEAD;
-        FetchRequest { headers, trusts_dates, is_for_client: true, ..FetchRequest::new(resolved, expected.clone()) }
+    /// Returns the party for which upstream requests are sent on behalf of this request.
+    pub(crate) fn requester(&self) -> Requester {
+        self.client.map_or_else(Requester::default, |client| Requester::for_client(client.address()))
     }
 
     /// Returns this request without `Range`, unless it has `If-Range`. Used for content that upstream has not
@@ -118,6 +113,21 @@ impl Proxy {
         let fetcher = Fetcher::new(components);
         let fast_path_entries = Arc::new(Cache::new(FAST_PATH_ENTRIES_MAX));
         Self { snapshots: RepositorySnapshots::new(fetcher.clone()), fetcher, fast_path_entries }
+    }
+
+    /// Builds the fetch for a request for repository content, assuming that nothing is cached.
+    fn fetch_for(&self, request: &ClientRequest, expected: &ExpectedContent) -> FetchRequest {
+        let resolved = ResolvedUrl { key: request.key.clone(), sources: request.sources.clone() };
+        let mut headers = hops::cdn_loop_headers(&request.headers);
+        headers.extend(package_manager_user_agent(&request.headers));
+        let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| request.headers.contains_key(name));
+        let (trusts_dates, requester) = (is_conditional || request.method == Method::HEAD, request.requester());
+        FetchRequest {
+            headers,
+            trusts_dates,
+            requester,
+            ..self.components().new_fetch(resolved, expected.clone(), FetchPurpose::Client)
+        }
     }
 
     /// Handles a request. Errors are converted into error responses.
@@ -273,7 +283,7 @@ impl Proxy {
             }
             // `only-if-cached` rules out upstream, but a peer may have the content or be downloading it.
             (CacheDecision::NotCached, ..) => {
-                match self.fetcher.fetch_only_from_peers(&request.to_fetch_request(&expected)).await {
+                match self.fetcher.fetch_only_from_peers(&self.fetch_for(request, &expected)).await {
                     Some(download) => Ok(self.respond_from_running_download(request, &download, Outcome::PeerHit)),
                     None => Ok(ProxyResponse::only_if_cached_miss(request)),
                 }
@@ -289,9 +299,9 @@ impl Proxy {
                 {
                     return Ok(response);
                 }
-                let mut fetch = request.to_fetch_request(&expected);
+                let mut fetch = self.fetch_for(request, &expected).forcing_revalidation(directives.revalidate);
                 fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
-                fetch.force_revalidate = directives.revalidate;
+
                 fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
                 if fetch.cached.is_some() {
                     self.components().telemetry.count_revalidation();
@@ -314,7 +324,7 @@ impl Proxy {
         directives: RequestDirectives,
     ) -> Option<ProxyResponse> {
         let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
-        let fetch = request.to_fetch_request(expected);
+        let fetch = self.fetch_for(request, expected);
         let (entry, outcome) = self.snapshots.find_signature(&top_level, fetch, request.client, directives).await?;
         let blob = self.components().store.open_blob(&entry).await.ok()?;
         Some(self.respond_from_cache(request, entry, blob, outcome))
@@ -330,7 +340,7 @@ impl Proxy {
         epoch: u64,
     ) -> Option<ProxyResponse> {
         let hot = self.components().store.lookup_open_object(&request.key.key_hash())?;
-        if self.components().options.keyring_for(&request.key).is_some()
+        if self.snapshots.checks_signature_of(&request.key)
             || !matches_digest(&hot.entry, expected)
             || self.components().cache_decision(expected, Some(&hot.entry), directives) != CacheDecision::Serve
         {
@@ -397,12 +407,7 @@ impl Proxy {
         };
         match fetch_outcome {
             FetchOutcome::Downloading(download) => {
-                let outcome = match (has_joined, was_cached) {
-                    (true, _) => Outcome::Collapsed,
-                    (false, _) if download.source_peer().is_some() => Outcome::PeerHit,
-                    (false, true) => Outcome::RefreshModified,
-                    (false, false) => Outcome::Miss,
-                };
+                let outcome = outcome_of_download(&download, has_joined, was_cached);
                 Ok(self.respond_from_running_download(request, &download, outcome))
             }
             FetchOutcome::Revalidated => respond_with_cached(request, cached, Outcome::RefreshUnmodified).await,
@@ -423,9 +428,6 @@ impl Proxy {
                     Some(response) => self.uncached_repository_response(request, expected, *response),
                     None => self.fetch_for_client_uncached(request, expected).await,
                 }
-            }
-            FetchOutcome::NewTopLevel(_) => {
-                Err(Fault::internal("new repository metadata was downloaded but not activated; please report this bug"))
             }
             FetchOutcome::Failed(fault) => Err(fault),
         }
@@ -481,6 +483,16 @@ impl Proxy {
     /// Returns `ForwardingLoop` if the request is in a loop.
     pub fn check_for_forwarding_loop(&self, headers: &HeaderMap) -> Result<(), Fault> {
         self.components().hops.check_for_loop(headers, |name| self.components().site.has_peer_named(name))
+    }
+}
+
+/// Returns how a request that reads `download` after a fetch is counted and logged.
+fn outcome_of_download(download: &Download, has_joined: bool, was_cached: bool) -> Outcome {
+    match (has_joined, was_cached) {
+        (true, _) => Outcome::Collapsed,
+        (false, _) if download.source_peer().is_some() => Outcome::PeerHit,
+        (false, true) => Outcome::RefreshModified,
+        (false, false) => Outcome::Miss,
     }
 }
 

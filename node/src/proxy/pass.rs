@@ -31,7 +31,7 @@ impl Proxy {
         if let Some(response) = response_if_not_forwardable(&client_request) {
             return Ok(response);
         }
-        let mut headers = client_request.headers;
+        let (requester, mut headers) = (client_request.requester(), client_request.headers);
         // Remove `X-HTTP-Method-Override`, which would change the method without caches or filters noticing.
         headers.remove("x-http-method-override");
         if client_request.method == Method::OPTIONS
@@ -42,7 +42,8 @@ impl Proxy {
         self.components().hops.add_via_and_cdn_loop(&mut headers);
         let timeouts =
             Timeouts { head: PASS_THROUGH_TIMEOUT, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::PACKAGE_MANAGER_DEFAULTS };
-        let request = Request { body, timeouts, ..Request::new(client_request.method, client_request.url, headers) };
+        let request =
+            Request { body, timeouts, requester, ..Request::new(client_request.method, client_request.url, headers) };
         Ok(self.pass_through_response(self.components().upstreams.send(request).await?))
     }
 
@@ -56,7 +57,7 @@ impl Proxy {
         async move {
             let is_condition = |name: &HeaderName| name.as_str().starts_with("if-") || *name == RANGE;
             let conditions = request.headers.iter().filter(|(name, _)| is_condition(name));
-            let mut fetch = request.to_fetch_request(expected);
+            let mut fetch = self.fetch_for(request, expected);
             fetch.headers.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
             let response = self.fetcher.fetch_for_single_client(&fetch, &request.method).await?;
             self.uncached_repository_response(request, expected, response)
@@ -98,7 +99,7 @@ impl Proxy {
             }
         }
         let (headers, from, length) = (response.headers.clone(), response.via.to_string(), response.body.length());
-        let reader = Box::new(self.fetcher.stream_response_uncached(&request.to_fetch_request(expected), response));
+        let reader = Box::new(self.fetcher.stream_response_uncached(&self.fetch_for(request, expected), response)?);
         let content = ResponseContent::Partial(reader, RemainingBodySegments::whole(length));
         Ok(self.build_forwarded_response(status, headers, from, content))
     }

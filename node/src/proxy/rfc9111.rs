@@ -9,16 +9,16 @@ use imirror_protocol::Key;
 use imirror_protocol::message::PurgeTarget;
 use imirror_protocol::wire::BoundedVec;
 
-use super::{ClientRequest, OpenedCacheEntry, Proxy, ProxyResponse};
+use super::{ClientRequest, OpenedCacheEntry, Proxy, ProxyResponse, outcome_of_download};
 use crate::content::Url;
 use crate::family::{cache_key_url, classify_url};
 use crate::fault::Fault;
-use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, Rfc9111FetchState};
+use crate::fetch::{CachingPolicy, Download, FetchRequest, Rfc9111FetchState, Rfc9111Outcome};
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::cache_control::Directives;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::{self, CacheDecision, FileVersion, RevalidationFailure, StoredResponse, Variants};
+use crate::rules::{self, CacheDecision, FetchPurpose, FileVersion, RevalidationFailure, StoredResponse, Variants};
 use crate::store::CacheEntry;
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
@@ -36,7 +36,7 @@ impl Proxy {
         if body.is_some() || request.method != Method::GET && request.method != Method::HEAD {
             return self.pass_through_and_invalidate(request, body).await;
         }
-        let mut fetch = to_fetch_request(&request);
+        let mut fetch = self.non_repository_fetch_for(&request);
         for _ in 0..CACHE_LOOKUP_ATTEMPTS_MAX {
             let (cached, download) = self.look_up_non_repository_content(&mut fetch).await;
             let usable = cached.clone().filter(|(entry, _)| may_share_response_with(&request, &entry.head.headers));
@@ -59,7 +59,9 @@ impl Proxy {
                 (CacheDecision::ServeAndValidate, Some((entry, blob)), _) => {
                     if !fetch.sources.is_empty() && !self.components().downloads.is_downloading(&fetch.key) {
                         let fetcher = self.fetcher.clone();
-                        tasks::spawn("validate", async move { fetcher.fetch(fetch).await });
+                        tasks::spawn("revalidate in the background", async move {
+                            fetcher.fetch_non_repository_content(&fetch).await
+                        });
                     }
                     return Ok(self.respond_from_cache(&request, entry, blob, Outcome::Stale));
                 }
@@ -98,10 +100,8 @@ impl Proxy {
 
     /// Returns the cached entry for an unconditional request for `url`, and whether it could be reused.
     pub(super) async fn rfc9111_cache_decision(&self, url: &Url) -> (Option<Arc<CacheEntry>>, CacheDecision) {
-        let mut fetch = FetchRequest::new(
-            ResolvedUrl { key: url.clone(), sources: Vec::new() },
-            classify_url(url).expected_content(),
-        );
+        let resolved = ResolvedUrl { key: url.clone(), sources: Vec::new() };
+        let mut fetch = self.components().new_fetch(resolved, classify_url(url).expected_content(), FetchPurpose::Node);
         let entry = self.look_up_non_repository_content(&mut fetch).await.0.map(|(entry, _)| entry);
         let decision = rules::decide_cached_response_use(
             &fetch.headers,
@@ -147,10 +147,10 @@ impl Proxy {
             CachingPolicy::Rfc9111(state) => state.client_headers.clone(),
             CachingPolicy::Repository { .. } => Arc::default(),
         };
-        let (outcome, has_joined) = self.fetcher.fetch(fetch.clone()).await;
+        let (outcome, has_joined) = Box::pin(self.fetcher.fetch_non_repository_content(fetch)).await;
         let failure = match &outcome {
-            FetchOutcome::Unshared(_, status) => Some(RevalidationFailure::Status(*status)),
-            FetchOutcome::Failed(fault) if fault.is_upstream_unreachable() => Some(RevalidationFailure::Unreachable),
+            Rfc9111Outcome::Unshared(_, status) => Some(RevalidationFailure::Status(*status)),
+            Rfc9111Outcome::Failed(fault) if fault.is_upstream_unreachable() => Some(RevalidationFailure::Unreachable),
             _ => None,
         };
         if let (Some(failure), Some((entry, blob))) = (failure, &cached)
@@ -165,26 +165,32 @@ impl Proxy {
         {
             return Ok(Some(self.respond_from_cache(request, entry.clone(), blob.clone(), Outcome::Stale)));
         }
-        let mut cached = cached;
-        match &outcome {
-            FetchOutcome::AlreadyStored => return Ok(None),
-            FetchOutcome::Revalidated => {
+        let response = match outcome {
+            Rfc9111Outcome::StartAgain => return Ok(None),
+            Rfc9111Outcome::Failed(fault) => return Err(fault),
+            Rfc9111Outcome::Bypass => return self.pass_through(request.clone(), None).await.map(Some),
+            Rfc9111Outcome::Revalidated => {
                 // Look the cache entry up again, because revalidation has updated its headers.
-                cached = self.look_up_non_repository_content(fetch).await.0;
-                if cached.is_none() {
-                    return Ok(None);
-                }
+                let Some((entry, blob)) = self.look_up_non_repository_content(fetch).await.0 else { return Ok(None) };
+                self.respond_from_cache(request, entry, blob, Outcome::RefreshUnmodified)
             }
-            FetchOutcome::Downloading(download) if has_joined => {
-                // The `Vary` header is known now, so check that the download is this client's variant.
-                self.look_up_non_repository_content(fetch).await;
-                if fetch.key != download.cache_key()
-                    || !may_share_response_with(request, &download.object_metadata().head.headers)
-                {
-                    return Ok(None);
+            Rfc9111Outcome::Downloading(download) => {
+                if has_joined {
+                    // The `Vary` header is known now, so check that the download is this client's variant.
+                    self.look_up_non_repository_content(fetch).await;
+                    if fetch.key != download.cache_key()
+                        || !may_share_response_with(request, &download.object_metadata().head.headers)
+                    {
+                        return Ok(None);
+                    }
                 }
+                self.respond_from_running_download(
+                    request,
+                    &download,
+                    outcome_of_download(&download, has_joined, cached.is_some()),
+                )
             }
-            FetchOutcome::Unshared(response, _) => {
+            Rfc9111Outcome::Unshared(response, _) => {
                 // The uncacheable response was requested without the client's `If-Match` or `If-Unmodified-Since`. If
                 // the client sent either, repeat the request so that upstream can respond with 412.
                 let has_preconditions =
@@ -195,9 +201,7 @@ impl Proxy {
                     None => self.pass_through(request.clone(), None).await?,
                 }));
             }
-            _ => {}
-        }
-        let response = self.respond_with_fetch_outcome(request, &fetch.expected, cached, outcome, has_joined).await?;
+        };
         let client_headers = std::mem::take(&mut *client_headers.lock());
         Ok(Some(add_client_specific_headers(response, client_headers)))
     }
@@ -229,20 +233,24 @@ impl Proxy {
         }
         Ok(response)
     }
-}
 
-/// Builds the fetch for a request. The fetch has no upstream URLs if the request headers make the response unshareable.
-fn to_fetch_request(request: &ClientRequest) -> FetchRequest {
-    let mut headers = request.headers.clone();
-    strip_hop_by_hop(&mut headers);
-    let shared = rules::shareable_request_headers(&headers);
-    let sources = shared.iter().map(|_| request.url.clone()).collect();
-    let resolved = ResolvedUrl { key: request.key.clone(), sources };
-    let mut fetch = FetchRequest::new(resolved, classify_url(&request.key).expected_content());
-    fetch.caching = CachingPolicy::Rfc9111(Rfc9111FetchState::default());
-    fetch.force_revalidate = RequestDirectives::from_headers(&request.headers).revalidate;
-    fetch.headers = shared.unwrap_or(headers);
-    fetch
+    /// Builds the fetch for a request. The fetch has no upstream URLs if the request headers make the response
+    /// unshareable.
+    fn non_repository_fetch_for(&self, request: &ClientRequest) -> FetchRequest {
+        let mut headers = request.headers.clone();
+        strip_hop_by_hop(&mut headers);
+        let shared = rules::shareable_request_headers(&headers);
+        let sources = shared.iter().map(|_| request.url.clone()).collect();
+        let resolved = ResolvedUrl { key: request.key.clone(), sources };
+        let fetch =
+            self.components().new_fetch(resolved, classify_url(&request.key).expected_content(), FetchPurpose::Client);
+        FetchRequest {
+            caching: CachingPolicy::Rfc9111(Rfc9111FetchState::default()),
+            headers: shared.unwrap_or(headers),
+            requester: request.requester(),
+            ..fetch.forcing_revalidation(RequestDirectives::from_headers(&request.headers).revalidate)
+        }
+    }
 }
 
 /// Adds the response headers that are meant only for this client. `Date` and `Via` are skipped, because the node sets
@@ -276,11 +284,11 @@ mod tests {
         let (proxy, request) = (&lab.proxy, lab.client_request("/page", HeaderMap::new()));
         assert_eq!(proxy.serve_non_repository_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
         proxy.components().downloads.wait_for_running_downloads().await;
-        let mut fetch = to_fetch_request(&request);
+        let mut fetch = self.non_repository_fetch_for(&request);
         let (cached, _) = proxy.look_up_non_repository_content(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
         proxy.components().store.mark_revalidated(&cached.as_ref().unwrap().0, None);
-        assert!(matches!(proxy.fetcher.fetch(fetch).await, (FetchOutcome::AlreadyStored, false)));
+        assert!(matches!(proxy.fetcher.fetch(fetch).await, (Rfc9111Outcome::AlreadyStored, false)));
     }
 }

@@ -81,7 +81,7 @@ impl Proxy {
         let age = head.headers.contains_key(AGE).then(age);
         let cache_status = match download.source_peer().map(|peer| self.components().site.node_display_name(peer)) {
             Some(peer) => {
-                let stored = outcome == Outcome::PeerHit && download.options.keep;
+                let stored = outcome == Outcome::PeerHit && download.destination().is_cache();
                 self.components().hops.cache_status_via_peer(
                     &peer,
                     download.expected_object_id().is_some(),
@@ -99,7 +99,7 @@ impl Proxy {
             // Hold a reader until the download ends. Otherwise a later client could resume the paused download and get
             // a version that is outdated by then.
             let (download, reader) = (download.clone(), download.reader());
-            tasks::spawn("read to the end", async move {
+            tasks::spawn("finish an unread download", async move {
                 download.wait_for_completion().await;
                 drop(reader);
             });
@@ -116,18 +116,13 @@ impl Proxy {
         expected: &ExpectedContent,
         directives: RequestDirectives,
     ) -> Result<ProxyResponse, Fault> {
-        // Apply the same rules as for GET. Metadata whose signature must be verified never comes from a peer, and a
-        // peer's copy of an immutable file needs no revalidation.
-        let may_use_peers = self.components().options.keyring_for(&request.key).is_none();
+        // As for GET, a peer's copy of an immutable file needs no revalidation.
         let is_current = !expected.may_change() && !directives.revalidate;
-        if may_use_peers
-            && is_current
-            && let Some(response) = self.head_response_from_peer(request, expected, Outcome::PeerHit).await
-        {
+        if is_current && let Some(response) = self.head_response_from_peer(request, expected, Outcome::PeerHit).await {
             return Ok(response);
         }
         let upstream_result = self.fetch_for_client_uncached(request, expected).await;
-        if upstream_result.is_ok() || !may_use_peers || is_current {
+        if upstream_result.is_ok() || is_current {
             return upstream_result;
         }
         // Upstream is unavailable, so fall back to a peer's possibly stale headers.
@@ -141,7 +136,7 @@ impl Proxy {
         expected: &ExpectedContent,
         outcome: Outcome,
     ) -> Option<ProxyResponse> {
-        let (peer, offer) = self.fetcher.fetch_headers_from_peers(&request.to_fetch_request(expected)).await?;
+        let (peer, offer) = self.fetcher.fetch_headers_from_peers(&self.fetch_for(request, expected)).await?;
         let peer = self.components().site.node_display_name(peer);
         let head = &cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &request.key);
         let cache_status = self.components().hops.cache_status_via_peer(&peer, offer.object.is_some(), outcome, false);

@@ -28,7 +28,8 @@ async fn read_and_verify_manifest(
     request: &ClientRequest,
     digest: &Digest,
 ) -> Result<ProxyResponse, Fault> {
-    let mut response = proxy.handle(request.as_unconditional_get(), None).await;
+    // Without boxing, the nested futures for a tag overflow the stack of an unoptimised build.
+    let mut response = Box::pin(proxy.handle(request.as_unconditional_get(), None)).await;
     if response.status != StatusCode::OK {
         return Ok(response);
     }

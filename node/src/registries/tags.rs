@@ -13,9 +13,10 @@ use super::{CONTENT_DIGEST_HEADER, digest_header, manifest};
 use crate::content::{Digest, Url};
 use crate::family::{ContentClass, ExpectedContent, RegistryPath, VersionSelector, classify_url};
 use crate::fault::{Cause, Fault};
-use crate::fetch::{FetchRequest, default_request_headers};
+use crate::fetch::default_request_headers;
 use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, ResponseContent};
 use crate::repository::ResolvedUrl;
+use crate::rules::FetchPurpose;
 use crate::store::{CacheEntry, CachedResponseHead};
 use crate::telemetry::Outcome;
 use crate::upstream::{Request, UpstreamResponse};
@@ -27,7 +28,7 @@ const TAG_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serves the manifest that a tag currently points to.
 pub(super) async fn serve_manifest_by_tag(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
     if request.headers.contains_key(AUTHORIZATION) {
-        return Ok(proxy.handle(request.clone(), None).await);
+        return Ok(Box::pin(proxy.handle(request.clone(), None)).await);
     }
     let last_known = LastKnownTagManifest::for_tag(&request.url)?;
     let cached = last_known.find(proxy).await;
@@ -85,7 +86,10 @@ async fn resolve_tag(
         client_request.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
     headers
         .extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
-    let request = Request::new(Method::HEAD, client_request.url.clone(), headers);
+    let request = Request {
+        requester: client_request.requester(),
+        ..Request::new(Method::HEAD, client_request.url.clone(), headers)
+    };
     let upstreams = &proxy.components().upstreams;
     if !has_cached_manifest {
         return upstreams.fetch(request).await;
@@ -142,7 +146,8 @@ impl LastKnownTagManifest {
         request: &ClientRequest,
     ) -> Option<(CachedResponseHead, Option<Digest>)> {
         let expected = ExpectedContent { class: ContentClass::ImmutableMetadata, selector: VersionSelector::Immutable };
-        let fetch = FetchRequest::new(ResolvedUrl { key: self.0.clone(), sources: Vec::new() }, expected);
+        let resolved = ResolvedUrl { key: self.0.clone(), sources: Vec::new() };
+        let fetch = proxy.components().new_fetch(resolved, expected, FetchPurpose::Node);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
         proxy.buffered_response(request, &download, Outcome::Stale, RegistryPath::MANIFEST_BYTES_MAX).await.ok()?;
         Some((download.object_metadata().head.clone(), download.object_metadata().digest.clone()))

@@ -15,13 +15,15 @@
 //! 5. `storing` decides whether a new response is cached.
 //! 6. `conditional` evaluates the client's preconditions.
 //!
-//! In addition, `version` compares versions of a file, `resume` continues interrupted downloads, and `cross_server`
-//! limits what clients share if they request the same digest from different servers.
+//! In addition, [`FetchPlan`] states what a fetch is allowed to do, `version` compares versions of a file, `resume`
+//! continues interrupted downloads, and `cross_server` limits what clients share if they request the same digest from
+//! different servers.
 
 mod age;
 pub mod cache_control;
 pub mod conditional;
 pub mod cross_server;
+mod fetch_plan;
 pub mod hops;
 pub mod packages;
 pub mod quirks;
@@ -33,6 +35,7 @@ mod variant;
 pub mod version;
 
 pub use age::{RequestResponseTimes, current_age, freshness_lifetime};
+pub use fetch_plan::{FetchConditions, FetchPlan, FetchPurpose};
 pub use reuse::{
     CacheDecision, RevalidationFailure, StoredResponse, age_if_servable_after_error, decide_cached_response_use,
 };

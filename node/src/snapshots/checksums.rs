@@ -233,7 +233,7 @@ impl RepositorySnapshots {
         let snapshots = self.clone();
         let directives =
             RequestDirectives { revalidate: *inherited == PreviousNodeChecksum::Unavailable, ..Default::default() };
-        let revalidation_task = tasks::spawn("follow", async move {
+        let revalidation_task = tasks::spawn("revalidate metadata for a client", async move {
             let mut revalidation = pin!(snapshots.revalidate_top_level_metadata(&top_level, directives));
             let responded = timeout(METADATA_REVALIDATION_TIMEOUT, &mut revalidation).await;
             snapshots.state.refreshes.record_revalidation_result(
@@ -315,7 +315,7 @@ impl RepositorySnapshots {
                     return;
                 };
                 let (snapshots, key) = (self.clone(), entry.key);
-                tasks::spawn("relearn", async move {
+                tasks::spawn("parse metadata again", async move {
                     if let Some(entry) = snapshots.components().store.lookup(key).await.unwrap_or_default() {
                         snapshots.fetcher.run_metadata_parse_job(&entry, parse_job).await;
                     }
@@ -326,7 +326,7 @@ impl RepositorySnapshots {
                 // Record which version the client received, identified by its hash, once the download is cached. The
                 // hash is known before the client has received the last byte.
                 let (snapshots, download, top_level) = (self.clone(), download.clone(), url.clone());
-                tasks::spawn("handed", async move {
+                tasks::spawn("record served metadata", async move {
                     if let Some(entry) = download.wait_until_stored().await {
                         snapshots.state.client_generations.record(client, &top_level, Some(entry.object.0), now);
                     } else if download.could_not_be_cached() {

@@ -42,7 +42,7 @@ impl ClientConnection {
         Self { address, connection: Some(u64::MAX) }
     }
 
-    pub(super) fn address(self) -> IpAddr {
+    pub(crate) fn address(self) -> IpAddr {
         self.address
     }
 

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use quick_cache::sync::Cache;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
@@ -24,10 +25,10 @@ use crate::content::{Algorithm, Digest, Url};
 use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, SharedComponents};
-use crate::os::tasks;
+
 use crate::repository::{ListedFile, metalink, root};
-use crate::rules::CacheDecision;
 use crate::rules::packages::RequestDirectives;
+use crate::rules::{CacheDecision, FetchPurpose};
 use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
 use previous_node::PreviousNodeByClient;
 use signatures::read_metadata_into_memory;
@@ -83,18 +84,11 @@ impl RepositorySnapshots {
 
     /// Fetches a file. New top-level metadata (`InRelease`, `repomd.xml`) is served only after the package indexes that
     /// it lists and that clients use are cached. Also returns whether the request joined another request's fetch.
-    pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
-        let (waiter, owner) = self.fetcher.join_or_register_fetch(&fetch);
-        let snapshots = self.clone();
-        let work = owner.map(|owner| {
-            async move {
-                if let Some(owner) = owner.finish_if_already_stored().await {
-                    owner.finish(snapshots.fetch_without_collapsing(fetch).await);
-                }
-            }
-            .boxed()
-        });
-        tasks::run_work_while_awaiting("fetch", work, waiter.wait_for_outcome()).await
+    pub(crate) fn fetch(&self, fetch: FetchRequest) -> BoxFuture<'_, (FetchOutcome, bool)> {
+        let (snapshots, request) = (self.clone(), fetch.clone());
+        let work = async move { snapshots.fetch_without_collapsing(request).await }.boxed();
+        // Boxing keeps the state of a miss out of the future of every request, which would have to be copied for hits.
+        async move { self.fetcher.share_fetch(&fetch, work).await }.boxed()
     }
 
     /// Fetches a file without joining a concurrent fetch of the same key.
@@ -114,10 +108,14 @@ impl RepositorySnapshots {
         if self.components().cache_decision(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
             return true;
         }
-        let fetch = FetchRequest::new(self.components().options.repos.resolve(top_level), expected);
+        let fetch = self.components().new_fetch(
+            self.components().options.repos.resolve(top_level),
+            expected,
+            FetchPurpose::Node,
+        );
         // Do not revalidate by date alone, because some repositories send the same `Last-Modified` date for every
         // version.
-        let fetch = FetchRequest { cached, force_revalidate: directives.revalidate, trusts_dates: false, ..fetch };
+        let fetch = FetchRequest { cached, trusts_dates: false, ..fetch.forcing_revalidation(directives.revalidate) };
         let outcome = self.fetch(fetch).await.0;
         if let FetchOutcome::Downloading(download) = &outcome {
             download.wait_for_completion().await;
@@ -164,7 +162,7 @@ impl RepositorySnapshots {
         let (key, expected) = fetcher.components().options.cache_url_and_expected_content(top_level, None);
         let cached = fetcher.components().find_cached_entry(&key, &expected).await;
         let fetch =
-            FetchRequest::for_prefetch(self.components().options.repos.resolve(top_level), expected, age, throttle);
+            self.components().new_prefetch(self.components().options.repos.resolve(top_level), expected, age, throttle);
         // Do not share this fetch with client requests, which may require a fresher result than `age` allows.
         match self.fetch_without_collapsing(FetchRequest { cached, ..fetch }).await {
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => return Err(fault),

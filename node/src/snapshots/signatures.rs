@@ -18,8 +18,8 @@ use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, copy_into_cache, 
 use crate::os::tasks;
 use crate::repository::signature::{MetadataSignature, verify_metadata_signature};
 use crate::repository::{ContentId, root};
-use crate::rules::CacheDecision;
 use crate::rules::packages::{self, RequestDirectives};
+use crate::rules::{CacheDecision, FetchPurpose};
 use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
 use crate::telemetry::Outcome;
 use crate::upstream::Request;
@@ -102,10 +102,9 @@ impl RepositorySnapshots {
         else {
             return Ok(None);
         };
-        let request = Request::new(Method::GET, url, fetch.request_headers(&self.components().hops));
+        let request = Request { checksum: None, ..fetch.upstream_request(Method::GET, &url, &self.components().hops) };
         let response = self.components().upstreams.fetch(request).await?;
-        let has_body_end =
-            response.body.has_body_framing() || self.components().options.keyring_for(&fetch.url).is_some();
+        let has_body_end = response.body.has_body_framing() || fetch.plan.needs_signature_check;
         let response = read_small_response(response).await?;
         if response.status != StatusCode::OK || !has_body_end || is_html(&response.body) {
             return Ok(None);
@@ -122,6 +121,11 @@ impl RepositorySnapshots {
         let entry = copy_into_cache(&self.components().store, metadata, Cursor::new(response.body.clone())).await?;
         self.components().store.add_key_for_object(&entry, signature_url.key_hash(), signature_url).await;
         Ok(Some(response.body.to_vec()))
+    }
+
+    /// Returns whether the cached file at `url` must pass [`Self::passes_signature_check`] each time it is served.
+    pub(crate) fn checks_signature_of(&self, url: &Url) -> bool {
+        self.components().options.keyring_for(url).is_some()
     }
 
     /// Returns whether cached top-level metadata has a valid signature, or needs none. The metadata may have been
@@ -161,9 +165,10 @@ impl RepositorySnapshots {
         let bytes =
             read_metadata_into_memory(&self.components().store, top_level).await.map_err(|fault| fault.to_string())?;
         let (keyring, _permit) = (keyring.to_owned(), self.state.verification_slots.acquire().await);
-        let verified =
-            tasks::run_blocking("verify", move || verify_metadata_signature(&keyring, &bytes, signature.as_deref()))
-                .await;
+        let verified = tasks::run_blocking("verify a signature", move || {
+            verify_metadata_signature(&keyring, &bytes, signature.as_deref())
+        })
+        .await;
         verified.map_err(|panic| panic.to_string())??;
         self.state.trusted.insert(top_level.object.0, ());
         Ok(())
@@ -200,7 +205,7 @@ impl RepositorySnapshots {
             return Some((cached, Outcome::Hit));
         }
         self.components().telemetry.count_revalidation();
-        let fetch = FetchRequest { cached: Some(cached.clone()), force_revalidate: directives.revalidate, ..fetch };
+        let fetch = FetchRequest { cached: Some(cached.clone()), ..fetch.forcing_revalidation(directives.revalidate) };
         match self.fetch(fetch).await.0 {
             FetchOutcome::Downloading(download) => match download.wait_until_stored().await {
                 Some(new) if self.signature_belongs_to_metadata(&new, top_level, &object).await => {
@@ -227,11 +232,12 @@ impl RepositorySnapshots {
         let Some(stored) = self.components().store.lookup(top_level.key_hash()).await.unwrap_or_default() else {
             return true;
         };
-        let fetch = FetchRequest::new(
+        let fetch = self.components().new_fetch(
             self.components().options.repos.resolve(top_level),
             classify_url(top_level).expected_content(),
+            FetchPurpose::Node,
         );
-        let fetch = FetchRequest { cached: Some(stored.clone()), force_revalidate: true, ..fetch };
+        let fetch = FetchRequest { cached: Some(stored.clone()), ..fetch.forcing_revalidation(true) };
         let is_current = match self.fetch(fetch).await.0 {
             FetchOutcome::Revalidated => stored.object.0 == *object,
             FetchOutcome::Replaced(new) => new.object.0 == *object,

@@ -17,13 +17,14 @@ use crate::content::{KeyHash, Url};
 use crate::family::{self, MetadataListing, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
-    Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, UpdateDelayReason,
-    is_caching_failure, merge_etags_and_mark_revalidated,
+    Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, SharedFetchKey,
+    SourceOutcome, UpdateDelayReason, is_caching_failure, merge_etags_and_mark_revalidated,
 };
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::metalink::RepomdVersions;
 use crate::repository::{ExpectedChecksum, ListedFile, root};
+use crate::rules::FetchPurpose;
 use crate::store::{CacheEntry, NewObjectMetadata, Store};
 
 /// How long a client waits for new repository metadata and its package indexes to be cached before it is served the old
@@ -47,8 +48,9 @@ impl RepositorySnapshots {
     ) -> FetchOutcome {
         let mut first_failure = None;
         for (digest, size) in permitted.digests_and_sizes().take(REPOMD_VERSIONS_TRIED_MAX) {
-            let expected = fetch.expected.clone().with_checksum(&ExpectedChecksum { digest, size });
-            if let Some(entry) = self.components().find_cached_entry(&fetch.url, &expected).await {
+            // Fetch by digest, because peers may have a different version under the same URL.
+            let listed = fetch.clone().with_checksum(&ExpectedChecksum { digest, size });
+            if let Some(entry) = self.components().find_cached_entry(&fetch.url, &listed.expected).await {
                 if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
                     return FetchOutcome::Revalidated;
                 }
@@ -65,10 +67,8 @@ impl RepositorySnapshots {
                 self.fetcher.parse_metadata_if_new(url, &linked).await;
                 return FetchOutcome::Replaced(linked);
             }
-            // Fetch by digest, because peers may have a different version under the same URL.
-            let key = expected.cache_lookup_key(&fetch.url);
-            let outcome = match self.fetch_and_activate_metadata(FetchRequest { key, expected, ..fetch.clone() }).await
-            {
+
+            let outcome = match self.fetch_and_activate_metadata(listed).await {
                 FetchOutcome::Downloading(download) => {
                     // The file is small, so verify it completely before serving any of it.
                     if let Some(entry) = download.wait_until_stored().await {
@@ -108,10 +108,10 @@ impl RepositorySnapshots {
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also fetches the
     /// listed package indexes that clients use, and then starts to serve the new version.
     pub(super) async fn fetch_and_activate_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
-        let outcome = self.fetcher.fetch_without_collapsing(&mut fetch).await;
-        let FetchOutcome::NewTopLevel(next) = &outcome else { return outcome };
-        let Some(next) = next.lock().take() else { return FetchOutcome::UpstreamOlder };
-        self.switch_to_new_metadata(&fetch, *next).await
+        match self.fetcher.fetch_from_sources(&mut fetch).await {
+            SourceOutcome::Final(outcome) => outcome,
+            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
+        }
     }
 
     /// Downloads the new top-level metadata `next` and the listed package indexes that clients use, and then starts to
@@ -124,12 +124,13 @@ impl RepositorySnapshots {
         download.metadata = NewObjectMetadata { key, digest: fetch.expected.digest().cloned(), ..download.metadata };
         (download.options.withhold_tail, download.options.on_complete, download.options.throttle) = (false, None, None);
         // If another request is already downloading new metadata for this repository, keep serving the cached version.
-        let (waiter, Some(owner)) = self.fetcher.join_or_register_under_key(key, fetch) else {
+        let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(fetch.url.key_hash()), fetch);
+        if shared.joined().is_some() {
             return FetchOutcome::UpstreamOlder;
-        };
+        }
         let (snapshots, old) = (self.clone(), fetch.clone());
-        let work = async move { owner.finish(snapshots.cache_metadata_or_pass_through(&old, &from, download).await) };
-        let switch = tasks::run_work_while_awaiting("fetch", Some(work.boxed()), waiter.wait_without_timeout());
+        let work = async move { snapshots.cache_metadata_or_pass_through(&old, &from, download).await };
+        let switch = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
         let outcome = match fetch.cached {
             Some(_) => match tokio::time::timeout(NEW_METADATA_WAIT_TIMEOUT, switch).await {
                 Ok(FetchOutcome::Failed(fault)) => FetchOutcome::Stale(fault),
@@ -160,9 +161,7 @@ impl RepositorySnapshots {
             },
             Err((fault, response)) => (fault, response.map(FetchOutcome::for_single_client)),
         };
-        // Do not pass uncached metadata through if a keyring is configured, because only cached metadata can have its
-        // signature verified.
-        match pass_through.filter(|_| self.components().options.keyring_for(&fetch.url).is_none()) {
+        match pass_through.filter(|_| fetch.plan.may_pass_through) {
             Some(outcome) => {
                 // Discard the parsed old metadata, because clients now request the files that the new metadata lists.
                 // The old checksums may not match those files.
@@ -315,7 +314,8 @@ impl RepositorySnapshots {
             // URL.
             resolved.sources.splice(0..0, self.components().options.repos.resolve(&hashed).sources);
         }
-        let delay_reason = match fetcher.fetch(FetchRequest::new(resolved, expected.clone())).await.0 {
+        let fetch = self.components().new_fetch(resolved, expected.clone(), FetchPurpose::Node);
+        let delay_reason = match fetcher.fetch(fetch).await.0 {
             FetchOutcome::Downloading(download) => {
                 download.wait_for_completion().await;
                 if download.could_not_be_cached() {

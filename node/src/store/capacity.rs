@@ -63,9 +63,33 @@ impl Store {
     /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit. Blocks
     /// the calling thread.
     pub fn begin_download(&self, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
+        self.begin_download_with(|| self.reserve_space_and_begin_download(metadata))
+    }
+
+    /// Like [`Self::begin_download`], but evicts nothing that only this node holds. Fails with `TooLarge` if that
+    /// cannot free enough space.
+    pub fn begin_download_sparing_sole_copies(&self, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
+        self.begin_download_with(|| {
+            let _guard = self.lock_eviction();
+            let size = metadata.total.unwrap_or(0);
+            match self.evict_to_fit(size, EvictionTier::Kept(ReplicationStatus::Duplicate)) {
+                Ok(()) => Ok(PartialObject::begin(self, metadata)),
+                // Do not report a full disk, because downloads that may evict any object can still be cached.
+                Err(_) => {
+                    let shortfall = self.usage_and_limits()?.bytes_to_evict_for(size);
+                    Err(Fault::new(Cause::TooLarge { limit: size.saturating_sub(shortfall) }))
+                }
+            }
+        })
+    }
+
+    fn begin_download_with(
+        &self,
+        reserve: impl FnOnce() -> Result<Arc<PartialObject>, Fault>,
+    ) -> Result<Arc<PartialObject>, Fault> {
         let begin = || {
             self.reopen_cache_dir_if_replaced()?;
-            let partial = self.reserve_space_and_begin_download(metadata)?;
+            let partial = reserve()?;
             partial.create_file_now_if_disk_is_suspect().map(|()| partial)
         };
         let result = begin();
@@ -73,10 +97,9 @@ impl Store {
         result
     }
 
-    /// Creates a placeholder for a download that cannot be cached, for example because the disk is full. The
-    /// placeholder stores no data, and every write to it fails with `reason`.
-    pub fn begin_uncached_download(&self, metadata: NewObjectMetadata, reason: Fault) -> Arc<PartialObject> {
-        PartialObject::new_uncached(self, metadata, reason)
+    /// Creates a placeholder for content that is streamed without being stored. Every write to the placeholder fails.
+    pub fn begin_uncached_download(&self, metadata: NewObjectMetadata) -> Arc<PartialObject> {
+        PartialObject::new_uncached(self, metadata, Fault::internal("an uncached stream has no file to write to"))
     }
 
     /// Frees and reserves disk space for a download.
@@ -87,13 +110,9 @@ impl Store {
         self.evict_to_fit(min_bytes, EvictionTier::LAST).map(|()| PartialObject::begin(self, metadata))
     }
 
-    /// Frees disk space for a new object that a peer also holds, without evicting anything that only this node holds.
-    /// Returns false if that cannot free enough space. Blocks on the disk.
-    pub fn make_space_for_replica(&self, key: &KeyHash, bytes: u64) -> bool {
-        let is_duplicate =
-            self.0.observer.get().is_some_and(|observer| observer.copies(key) != ReplicationStatus::Sole);
-        let _guard = self.lock_eviction();
-        !is_duplicate || self.evict_to_fit(bytes, EvictionTier::Kept(ReplicationStatus::Duplicate)).is_ok()
+    /// Returns whether the site has a copy of `key` on another node that is expected to stay.
+    pub fn is_held_by_peer(&self, key: &KeyHash) -> bool {
+        self.0.observer.get().is_some_and(|observer| observer.copies(key) != ReplicationStatus::Sole)
     }
 
     pub(super) fn size_limit_bytes(&self) -> u64 {
@@ -486,11 +505,20 @@ mod tests {
         let (store, _) = open_store_in(&dir);
         let candidates = Arc::new(CandidateCounter::default());
         store.set_observer(candidates.clone());
-        cache_content(&store, "http://example.org/sole", &[1; 1000]).await;
+        let sole = cache_content(&store, "http://example.org/sole", &[1; 1000]).await;
         while store.0.index.has_pending_entries() {
             store.wait_until_entries_written();
         }
-        assert!(!store.make_space_for_replica(&key_of_url(REPLICA_URL), store.size_limit_bytes()));
+        let url = crate::content::Url::parse(REPLICA_URL).unwrap();
+        let replica = NewObjectMetadata::new(
+            url,
+            key_of_url(REPLICA_URL),
+            sole.class,
+            sole.head.clone(),
+            Some(store.size_limit_bytes()),
+        );
+        assert!(store.is_held_by_peer(&replica.key) && store.begin_download_sparing_sole_copies(replica).is_err());
+        assert!(!store.has_disk_problem());
         assert_eq!(candidates.0.load(Ordering::Relaxed), 1);
     }
 }

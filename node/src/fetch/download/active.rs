@@ -1,4 +1,4 @@
-//! The table of pending fetches and running downloads, and the lookup of local content for peers.
+//! The table of running downloads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,27 +7,22 @@ use std::sync::atomic::Ordering;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
+use super::Download;
 use crate::content::{Digest, KeyHash};
 use crate::family::ContentClass;
-use crate::fault::Fault;
-use crate::fetch::pending::PendingFetch;
-use crate::fetch::{Download, DownloadReader, Fetcher};
 use crate::os::clock::Timestamp;
-use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::telemetry::status;
 
 /// Once a download of unknown length exceeds this many bytes, new requests no longer share it, because it may be an
 /// endless stream.
 const JOINABLE_UNKNOWN_LENGTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
-/// The node's pending fetches and running downloads, by key. Cheap to clone.
+/// The node's running downloads, by key. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct ActiveDownloads(pub(in crate::fetch) Arc<ActiveDownloadsInner>);
+pub struct ActiveDownloads(Arc<ActiveDownloadsInner>);
 
 #[derive(Default)]
-pub(in crate::fetch) struct ActiveDownloadsInner {
-    /// Fetches that are still waiting for a response.
-    pub(in crate::fetch) pending: Mutex<BTreeMap<KeyHash, PendingFetch>>,
+struct ActiveDownloadsInner {
     in_progress: Mutex<BTreeMap<KeyHash, Arc<Download>>>,
     /// The downloads that this node is about to start. A peer's request for one of these files waits on the channel,
     /// whose sender is dropped when the download starts. The next call of `announce_upcoming_download` removes the map
@@ -38,8 +33,24 @@ pub(in crate::fetch) struct ActiveDownloadsInner {
 }
 
 impl ActiveDownloads {
-    pub(in crate::fetch) fn lock_running_downloads(&self) -> MutexGuard<'_, BTreeMap<KeyHash, Arc<Download>>> {
+    fn lock_running_downloads(&self) -> MutexGuard<'_, BTreeMap<KeyHash, Arc<Download>>> {
         self.0.in_progress.lock()
+    }
+
+    pub(super) fn register(&self, download: &Arc<Download>) {
+        self.lock_running_downloads().insert(download.cache_key(), download.clone());
+    }
+
+    /// Removes `download`, unless a newer download has been registered under the same key.
+    pub(super) fn unregister(&self, download: &Arc<Download>) {
+        let mut running = self.lock_running_downloads();
+        if running.get(&download.cache_key()).is_some_and(|other| Arc::ptr_eq(other, download)) {
+            running.remove(&download.cache_key());
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.lock_running_downloads().len()
     }
 
     /// Returns the running download for `key`, if a new reader may join it.
@@ -67,23 +78,14 @@ impl ActiveDownloads {
     }
 
     /// Given the cache key of a package's URL (`url_key`), returns the cache key of the package's digest, if this node
-    /// is fetching the package under that digest.
-    fn digest_key_for_url_key(&self, url_key: &KeyHash) -> Option<KeyHash> {
-        // Search `pending` first. A download is added to `in_progress` before its fetch is removed from `pending`, so
-        // this order cannot miss both.
-        let pending = self
-            .0
-            .pending
-            .lock()
-            .values()
-            .find(|it| it.fetch.alternative_cache_key_by_url() == Some(*url_key))
-            .map(|it| it.fetch.key);
+    /// is downloading the package under that digest.
+    pub(crate) fn digest_key_for_url_key(&self, url_key: &KeyHash) -> Option<KeyHash> {
         let is_match = |it: &&Arc<Download>| {
             it.object_metadata().class == ContentClass::Package
                 && it.cache_key() != *url_key
                 && it.object_metadata().url.key_hash() == *url_key
         };
-        pending.or_else(|| self.lock_running_downloads().values().find(is_match).map(|download| download.cache_key()))
+        self.lock_running_downloads().values().find(is_match).map(|download| download.cache_key())
     }
 
     /// Returns whether a download of `key` is running, even one that cannot be joined.
@@ -121,7 +123,7 @@ impl ActiveDownloads {
     }
 
     /// Returns whether any download from upstream has a reader.
-    pub(in crate::fetch) fn has_clients_reading_upstream(&self) -> bool {
+    pub(crate) fn has_clients_reading_upstream(&self) -> bool {
         self.lock_running_downloads()
             .values()
             .any(|download| download.has_readers() && download.source_peer().is_none())
@@ -148,7 +150,7 @@ impl ActiveDownloads {
 
     /// Runs `work`, or returns `None` if the node shuts down first. A download that has all its bytes is still
     /// committed.
-    pub(in crate::fetch) async fn run_unless_shutting_down<T>(
+    pub(super) async fn run_unless_shutting_down<T>(
         &self,
         download: &Download,
         work: impl Future<Output = T>,
@@ -168,6 +170,15 @@ impl ActiveDownloads {
         }
     }
 
+    /// Waits until the download of `key` has started, if one has been announced.
+    pub(crate) async fn wait_for_announced_download(&self, key: &KeyHash) {
+        let announcement = self.0.announcements.lock().get(key).cloned();
+        if let Some(mut receiver) = announcement {
+            // The sender never sends, so `changed` returns when the sender is dropped.
+            let _ = receiver.changed().await;
+        }
+    }
+
     /// Announces that this node is about to download `key`, from upstream or from a peer that is still downloading it.
     /// Peer requests for the key wait until the returned sender is dropped.
     pub(crate) fn announce_upcoming_download(&self, key: KeyHash) -> watch::Sender<()> {
@@ -176,70 +187,5 @@ impl ActiveDownloads {
         announcements.retain(|_, receiver| receiver.has_changed().is_ok());
         announcements.insert(key, receiver);
         announcement
-    }
-}
-
-/// The content that this node can send to a peer for a cache key: nothing, a cached file or a running download.
-pub enum ContentForPeer {
-    Nothing,
-    Stored(Arc<CacheEntry>, Arc<Blob>),
-    Partial(Box<DownloadReader>),
-}
-
-impl Fetcher {
-    /// Returns this node's content for `key` to serve a peer, without contacting any other source. If `known_object` is
-    /// set, only that object is acceptable. A running download takes precedence, because it is newer than the cached
-    /// object.
-    ///
-    /// # Errors
-    /// Fails if the cached object cannot be read.
-    pub async fn find_content_for_peer(
-        &self,
-        key: &KeyHash,
-        known_object: Option<ObjectId>,
-    ) -> Result<ContentForPeer, Fault> {
-        let content = self.local_content_for_exact_key(key, known_object).await?;
-        if !matches!(content, ContentForPeer::Nothing) {
-            return Ok(content);
-        }
-        // A peer that does not know a package's digest requests the package by URL, while this node may be fetching it
-        // by digest. Try the digest's key too.
-        let Some(by_digest) = self.components().downloads.digest_key_for_url_key(key) else { return Ok(content) };
-        let content = self.local_content_for_exact_key(&by_digest, known_object).await?;
-        let (url, digest) = match &content {
-            ContentForPeer::Nothing => return Ok(content),
-            ContentForPeer::Stored(entry, _) => (&entry.url, &entry.digest),
-            ContentForPeer::Partial(reader) => {
-                (&reader.download.object_metadata().url, &reader.download.object_metadata().digest)
-            }
-        };
-        // The peer requested the package by URL, so it needs the build that the current repository metadata lists. This
-        // node may be fetching an older build for a client with older metadata.
-        let current = self.components().options.generations.current_checksum(url);
-        let is_current = current.is_none_or(|checksum| Some(&checksum.digest) == digest.as_ref());
-        Ok(if is_current && url.key_hash() == *key { content } else { ContentForPeer::Nothing })
-    }
-
-    async fn local_content_for_exact_key(
-        &self,
-        key: &KeyHash,
-        known_object: Option<ObjectId>,
-    ) -> Result<ContentForPeer, Fault> {
-        let announcement = self.components().downloads.0.announcements.lock().get(key).cloned();
-        if let Some(mut receiver) = announcement {
-            // The sender never sends, so `changed` returns when the sender is dropped.
-            let _ = receiver.changed().await;
-        }
-        if let Some(download) = self.components().downloads.join_or_wait_for_commit(key).await
-            && (known_object.is_none() || known_object == download.expected_object_id())
-        {
-            return Ok(ContentForPeer::Partial(Box::new(download.reader())));
-        }
-        let Some(entry) = self.components().store.lookup(*key).await? else { return Ok(ContentForPeer::Nothing) };
-        if known_object.is_some_and(|known_object| known_object != entry.object) {
-            return Ok(ContentForPeer::Nothing);
-        }
-        let blob = self.components().store.open_blob(&entry).await?;
-        Ok(ContentForPeer::Stored(entry, blob))
     }
 }

@@ -5,15 +5,13 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
 
-use crate::content::Url;
+use super::sources::Source;
+use super::{Download, DownloadSource};
 use crate::fault::Fault;
-use crate::fetch::peers::PEER_FIRST_BYTE_TIMEOUT;
-use crate::fetch::{Download, DownloadSource};
 use crate::os::tasks;
 use crate::rules::resume;
 
@@ -37,11 +35,11 @@ const QUEUED_RANGE_REQUESTS_MAX: usize = 256;
 /// The range requests of a download that run in parallel with its main response, for clients that read far ahead or
 /// after a stall.
 #[derive(Default)]
-pub(in crate::fetch) struct ParallelRangeRequests {
+pub(super) struct ParallelRangeRequests {
     queued: VecDeque<Range<u64>>,
     /// Whether a range request for the rest of the file has been queued because the source stalled.
     is_source_stalled: bool,
-    pub(in crate::fetch) in_progress: Vec<Range<u64>>,
+    pub(super) in_progress: Vec<Range<u64>>,
     /// Whether a parallel range request has failed, after which no more are queued. Typical causes are a server that
     /// ignores `Range` or has no validator for `If-Range`.
     has_failed: bool,
@@ -49,19 +47,8 @@ pub(in crate::fetch) struct ParallelRangeRequests {
 }
 
 impl Download {
-    /// Returns the URL for `source`, an index that wraps around the list of upstream URLs.
-    pub(in crate::fetch) fn upstream_url(&self, source: usize) -> Option<&Url> {
-        self.options.sources.get(source % self.options.sources.len().max(1))
-    }
-
-    /// Returns whether `source`, an index that wraps around the list of upstream URLs, refers to the download's first
-    /// URL.
-    pub(in crate::fetch) fn is_first_upstream_url(&self, source: usize) -> bool {
-        source.is_multiple_of(self.options.sources.len().max(1))
-    }
-
     /// Returns the first part of `gap` that no parallel range request is fetching.
-    pub(in crate::fetch) fn first_unrequested_subrange(&self, gap: Range<u64>) -> Option<Range<u64>> {
+    pub(super) fn first_unrequested_subrange(&self, gap: Range<u64>) -> Option<Range<u64>> {
         let range_requests = self.range_requests.lock();
         let mut start = gap.start;
         while let Some(requested) = range_requests.in_progress.iter().find(|r| r.contains(&start)) {
@@ -80,7 +67,7 @@ impl Download {
 
     /// Returns all missing ranges that no parallel range request is fetching. The result is empty if the file's length
     /// is unknown.
-    pub(in crate::fetch) fn unrequested_gaps(&self) -> Vec<Range<u64>> {
+    pub(super) fn unrequested_gaps(&self) -> Vec<Range<u64>> {
         let (mut gaps, mut at) = (Vec::new(), 0);
         let total = self.partial.total_length().unwrap_or(0);
         while let Some(gap) = self.partial.first_missing_range(at..total) {
@@ -96,7 +83,7 @@ impl Download {
     }
 
     /// Returns how many bytes can be written at offset `at` before reaching bytes that are already present.
-    pub(in crate::fetch) fn gap_length_at(&self, at: u64) -> u64 {
+    pub(super) fn gap_length_at(&self, at: u64) -> u64 {
         let Some(total) = self.partial.total_length() else { return u64::MAX };
         match self.partial.first_missing_range(at..total) {
             Some(gap) if gap.start == at => gap.end - at,
@@ -104,18 +91,18 @@ impl Download {
         }
     }
 
-    pub(in crate::fetch) async fn wait_for_state_change(&self) {
+    pub(super) async fn wait_for_state_change(&self) {
         // Use a timeout, so that a missed notification delays the caller by at most 100 ms.
         let _ = tokio::time::timeout(Duration::from_millis(100), self.updates.notified()).await;
     }
 
     /// Pauses a download that no client reads and that is not worth caching otherwise. Returns when the download is
     /// needed again, usually because a client has started to read it. Fails after a timeout.
-    pub(in crate::fetch) async fn wait_for_reader(&self) -> Result<(), Fault> {
+    pub(super) async fn wait_for_reader(&self) -> Result<(), Fault> {
         let needed_again = self.wait_until(|| self.should_continue().then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
-        let may_be_endless = self.partial.total_length().is_none() && self.had_readers.load(Ordering::Relaxed);
+        let may_be_endless = self.partial.total_length().is_none() && self.has_had_readers();
         let timeout = if may_be_endless { UNREAD_UNKNOWN_LENGTH_TIMEOUT } else { UNREAD_DOWNLOAD_TIMEOUT };
         tokio::time::timeout(timeout, needed_again)
             .await
@@ -124,7 +111,7 @@ impl Download {
 
     /// Queues a parallel range request for a range that a client is waiting for, if the range starts far beyond the
     /// bytes downloaded so far.
-    pub(in crate::fetch) fn queue_range_if_far_ahead(&self, range: Range<u64>) {
+    pub(super) fn queue_range_if_far_ahead(&self, range: Range<u64>) {
         let contiguous_end = self.partial.end_of_received_data_at(0);
         let Some(total) = self.partial.total_length() else { return };
         if range.start < contiguous_end.saturating_add(PARALLEL_RANGE_DISTANCE_BYTES_MIN) || range.start >= total {
@@ -142,7 +129,7 @@ impl Download {
 
     /// Queues a parallel range request for the rest of the file, if possible, because the source has stalled at offset
     /// `at`.
-    pub(in crate::fetch) fn queue_request_for_remainder(&self, at: u64) {
+    pub(super) fn queue_request_for_remainder(&self, at: u64) {
         let Some(total) = self.partial.total_length() else { return };
         let mut range_requests = self.range_requests.lock();
         if !range_requests.has_failed {
@@ -154,7 +141,7 @@ impl Download {
 }
 
 /// Runs the queued parallel range requests for as long as the download is in progress.
-pub(in crate::fetch) async fn run_parallel_range_requests(download: Arc<Download>) {
+pub(super) async fn run_parallel_range_requests(download: Arc<Download>) {
     let permits = Arc::new(Semaphore::new(CONCURRENT_RANGE_REQUESTS_MAX));
     let wakeup = download.range_requests.lock().wakeup.clone();
     loop {
@@ -176,9 +163,8 @@ pub(in crate::fetch) async fn run_parallel_range_requests(download: Arc<Download
                 let (download, gap) = (download.clone(), gap.clone());
                 tasks::run_on_own_thread("extra range request", async move {
                     download
-                        .fetcher
-                        .components()
-                        .downloads
+                        .engine
+                        .active
                         .run_unless_shutting_down(&download, fetch_parallel_range(&download, gap))
                         .await
                 })
@@ -195,28 +181,25 @@ pub(in crate::fetch) async fn run_parallel_range_requests(download: Arc<Download
 }
 
 async fn fetch_parallel_range(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
-    if let Some(peer) = download.source_peer() {
-        let opened = download.request_range_from_peer(peer, &gap, PEER_FIRST_BYTE_TIMEOUT).await;
-        let (peer, _) = opened.ok_or_else(|| Fault::internal("the peer did not serve the requested range"))?;
-        return write_range_to_download(download, DownloadSource::Peer(Box::new(peer)), gap).await;
-    }
     let version = download.content_version();
-    if resume::strong_validator(version.headers).is_none() && version.digest.is_none() {
-        return Err(Fault::internal("cannot request a range: the file has no strong validator or digest"));
-    }
-    // Switch to another mirror only if a digest can confirm that it has the same content.
-    let use_other_mirror = download.range_requests.lock().is_source_stalled && version.digest.is_some();
-    let source = usize::from(use_other_mirror);
-    let Some(url) = download.upstream_url(source) else {
-        return Err(Fault::internal("the download has no upstream URL to request the missing range from"));
+    let source = match download.current_peer_candidate() {
+        Some(candidate) => Source::Peer(candidate),
+        None if resume::strong_validator(version.headers).is_none() && version.digest.is_none() => {
+            return Err(Fault::internal("cannot request a range: the file has no strong validator or digest"));
+        }
+        None => {
+            // Switch to another mirror only if a digest can confirm that it has the same content.
+            let avoid_first = download.range_requests.lock().is_source_stalled && version.digest.is_some();
+            let no_mirror = || Fault::internal("the download has no upstream URL to request the missing range from");
+            Source::Upstream(download.sources.mirror_for_parallel_request(avoid_first).ok_or_else(no_mirror)?)
+        }
     };
-    let same_source = download.is_first_upstream_url(source);
-    let request = resume::build_resume_request(version, gap.start, Some(gap.end), same_source);
-    let (response, position) = download.request_range(url, version, &request, same_source).await?;
-    if position.at != gap.start {
+    let response = download.open_range(&source, &gap, version).await?;
+    if response.position.at != gap.start {
         return Err(Fault::internal("the upstream server does not support range requests"));
     }
-    write_range_to_download(download, DownloadSource::Upstream(Box::new(response)), gap).await
+    download.add_supplier(&response.supplier);
+    write_range_to_download(download, response.body, gap).await
 }
 
 async fn write_range_to_download(
@@ -225,7 +208,7 @@ async fn write_range_to_download(
     gap: Range<u64>,
 ) -> Result<(), Fault> {
     let mut at = gap.start;
-    while let Some(chunk) = source.next_chunk(Some(&download.fetcher.components().telemetry)).await? {
+    while let Some(chunk) = source.next_chunk(Some(&download.engine.telemetry)).await? {
         let write_len = chunk.len().min(usize::try_from(gap.end - at).unwrap_or(usize::MAX));
         let is_new = download.partial.write_at(at, &chunk[..write_len])?;
         at += write_len as u64;

@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::Download;
 use crate::fault::Fault;
-use crate::fetch::Download;
 use crate::os::tasks;
 use crate::store::PartialObject;
 
@@ -20,7 +20,7 @@ const BACKGROUND_HASH_BYTES_MIN: u64 = 1024 * 1024;
 /// The digest from the repository metadata, such as SHA-256, takes several times longer to compute than the BLAKE3 hash
 /// that identifies cached files. For large content a background thread therefore does the hashing, and only the commit
 /// to the cache waits for it. That thread also saves the download's progress for resuming, which blocks on the disk.
-pub(in crate::fetch) struct DownloadHasher {
+pub(super) struct DownloadHasher {
     partial: Arc<PartialObject>,
     background: OnceLock<BackgroundHasher>,
 }
@@ -29,12 +29,12 @@ pub(in crate::fetch) struct DownloadHasher {
 type BackgroundHasher = (mpsc::SyncSender<()>, tokio::task::JoinHandle<Result<(), Fault>>);
 
 impl DownloadHasher {
-    pub(in crate::fetch) fn new(download: &Download) -> Self {
+    pub(super) fn new(download: &Download) -> Self {
         Self { partial: download.partial.clone(), background: OnceLock::new() }
     }
 
     /// Hashes `parts`, which have just been written at `offset`, or wakes the background thread to do so.
-    pub(in crate::fetch) fn hash_written_bytes(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
+    pub(super) fn hash_written_bytes(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
         let has_digest = self.partial.metadata().digest.is_some();
         let is_large = self.partial.total_length().is_none_or(|total| total > BACKGROUND_HASH_BYTES_MIN);
         if !has_digest || !is_large {
@@ -50,7 +50,7 @@ impl DownloadHasher {
         Ok(())
     }
 
-    pub(in crate::fetch) async fn finish(self) -> Result<(), Fault> {
+    pub(super) async fn finish(self) -> Result<(), Fault> {
         if let Some((wakeup_sender, thread)) = self.background.into_inner() {
             drop(wakeup_sender);
             thread.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))?;

@@ -1,45 +1,63 @@
-//! A download in progress. It writes to a file at the speed of its source, while any number of readers (responses to
-//! clients or peers) read that file at their own speed.
+//! The download engine. It gets a response, the [`Sources`] at which to continue if that response fails, and a
+//! [`Destination`] for the bytes, and knows nothing about repositories.
+//!
+//! A [`Download`] writes to a file at the speed of its source, while any number of readers (responses to clients or
+//! peers) read that file at their own speed. `engine.rs` starts a download, `pump.rs` drives it, and `reader.rs` reads
+//! it. A reader that the file cannot serve continues in `stream.rs`.
 
-pub(super) mod active;
-pub(super) mod gaps;
-pub(super) mod hasher;
-pub(super) mod multi_peer;
-pub(super) mod peer_ranges;
-pub(super) mod pump;
-pub(super) mod reader;
-pub(super) mod selector;
-pub(super) mod stream;
-pub(super) mod throttle;
-pub(super) mod transfer;
-pub(super) mod verifier;
-pub(super) mod write_buffer;
+mod active;
+mod connect;
+mod destination;
+mod engine;
+mod gaps;
+mod hasher;
+mod multi_peer;
+mod parameters;
+mod pump;
+mod reader;
+mod retries;
+mod sources;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod throttle;
+mod timeouts;
+mod transfer;
+mod verifier;
+mod write_buffer;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http::{HeaderMap, Method};
+use imirror_protocol::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub use active::ActiveDownloads;
+pub use connect::DownloadSource;
+pub use destination::{Destination, EvictionScope};
+pub(crate) use destination::{PeerCopyFacts, is_caching_failure};
+pub(crate) use engine::{DownloadEngine, StartFailure};
+pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
+pub use parameters::{DownloadOptions, DownloadParameters};
+pub use reader::DownloadReader;
+pub use sources::Sources;
+pub(crate) use sources::{PeerCandidate, PeerScope};
+pub use throttle::PrefetchThrottle;
+pub(crate) use timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, PEER_FIRST_BYTE_TIMEOUT, silent_peer_timeout};
+
 use crate::cluster::site::DownloadLease;
-use crate::cluster::source::PeerDownload;
-use crate::content::{KeyHash, Url};
+use crate::content::KeyHash;
 use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
-use crate::fetch::{DownloadReader, Fetcher, PrefetchThrottle};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::rules::FileVersion;
-use crate::rules::resume::{self, BodyPositionInFile, RangeRequest};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
-use crate::telemetry::{SquidHierarchy, Telemetry, status};
-use crate::upstream::{Request, Timeouts, UpstreamResponse};
+use crate::telemetry::status;
+use connect::{OpenResponse, ReportedHashes, Supplier};
 use gaps::ParallelRangeRequests;
-use peer_ranges::DownloadClusterState;
-use reader::is_caching_failure;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content.
@@ -54,244 +72,60 @@ const SLOW_DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// body may be endless, and would then evict the whole cache. The node does not parse larger top-level metadata.
 const UNREAD_UNKNOWN_LENGTH_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// With this many downloads in progress, clients get the last bytes of a new download only after it is committed to the
-/// cache. This keeps a client that requests many small files from outrunning the disk.
-pub(in crate::fetch) const BACKPRESSURE_DOWNLOAD_COUNT: usize = 64;
-
-/// The source of a download: an upstream server, or a peer.
-pub enum DownloadSource {
-    Upstream(Box<UpstreamResponse>),
-    Peer(Box<PeerDownload>),
-}
-
-impl DownloadSource {
-    /// Returns the next bytes, or `None` at the end of a complete body. The bytes are counted in `telemetry`, if given.
-    pub(in crate::fetch) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
-        let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
-            Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::count_bytes_from_upstream),
-            Self::Peer(peer) => (peer.next_chunk().await?, Telemetry::count_bytes_from_peers),
-        };
-        if let (Some(chunk), Some(telemetry)) = (&chunk, telemetry) {
-            count(telemetry, chunk.len() as u64);
-        }
-        Ok(chunk)
-    }
-
-    /// Returns whether the end of the body is marked by something other than the connection closing.
-    pub(in crate::fetch) fn has_body_framing(&self) -> bool {
-        match self {
-            Self::Upstream(response) => response.body.has_body_framing(),
-            Self::Peer(_) => true,
-        }
-    }
-
-    /// Returns the host or peer name to use in error messages.
-    pub(in crate::fetch) fn host_or_peer_name(&self) -> String {
-        match self {
-            Self::Upstream(response) => response.url.host().to_owned(),
-            Self::Peer(peer) => peer.name().to_owned(),
-        }
-    }
-
-    /// Describes the upstream server or peer for `imirror status` and the access log.
-    pub(in crate::fetch) fn describe_for_log(&self) -> String {
-        match self {
-            Self::Upstream(response) => response.via.to_string(),
-            Self::Peer(peer) => SquidHierarchy::Sibling(peer.name()).to_string(),
-        }
-    }
-}
-
-/// The parameters for starting a download.
-pub struct DownloadParameters {
-    pub metadata: NewObjectMetadata,
-    /// The server or peer that supplies the content, or only the missing rest if `resumed` is set.
-    pub source: DownloadSource,
-    /// A partial download to resume.
-    pub resumed: Option<Arc<PartialObject>>,
-    /// The download lease, if one was needed. The lease makes this node the only node in the cluster, or in its network
-    /// zone, that downloads the file from upstream or from another zone.
-    pub lease: Option<DownloadLease>,
-    /// The BLAKE3 hash (object ID) that the content must have, if a peer has reported it.
-    pub object: Option<ObjectId>,
-    /// The cache key under which the source peer has the content. The peer may have cached the file by its URL even if
-    /// this node caches it by its digest.
-    pub peer_key: Option<KeyHash>,
-    pub options: DownloadOptions,
-}
-
-/// Options that stay fixed for the lifetime of a download.
-pub struct DownloadOptions {
-    /// All URLs of the content, in order of preference. A retry starts with the first URL.
-    pub sources: Vec<Url>,
-    /// The headers of the original request, without ranges and conditions. Requests for missing ranges reuse these
-    /// headers.
-    pub headers: HeaderMap,
-    /// The size that the repository's metadata lists for the file, if any.
-    pub listed_size: Option<u64>,
-    /// Whether to cache the content. Content that peers have and that is rarely requested here is only passed through.
-    pub keep: bool,
-    /// Whether the download is a replica that no client requested. A replica is copied from a peer, and falls back to
-    /// upstream only if a client starts to read it.
-    pub is_replica: bool,
-    /// Whether clients get the last bytes of the file only after it has been committed to the cache. The last bytes are
-    /// always withheld if a digest must be verified.
-    pub withhold_tail: bool,
-    /// Called when the download ends, before readers are notified or get the withheld bytes.
-    pub on_complete: Option<CompletionCallback>,
-    /// Called with the upstream URL that has delivered content with a wrong digest.
-    pub on_wrong_content: Option<WrongContentCallback>,
-    /// Limits the speed of a prefetch for as long as no client reads the download. `None` means full speed.
-    pub throttle: Option<Arc<PrefetchThrottle>>,
-}
-
-/// A callback that receives the cached entry or the error when a download ends. It must not block.
-pub(in crate::fetch) type CompletionCallback = Box<dyn Fn(Result<&Arc<CacheEntry>, &Fault>) + Send + Sync>;
-
-/// A callback that receives an upstream URL and the error about its content. It must not block.
-pub(in crate::fetch) type WrongContentCallback = Box<dyn Fn(&Url, &Fault) + Send + Sync>;
-
-/// The reason why a download could not start, and the upstream response if it can still be passed through.
-pub(in crate::fetch) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
-
-impl DownloadParameters {
-    /// Creates the parameters for an unthrottled download that starts from the beginning and is cached.
-    pub fn new(metadata: NewObjectMetadata, source: DownloadSource, sources: Vec<Url>, headers: HeaderMap) -> Self {
-        let options = DownloadOptions {
-            sources,
-            headers,
-            listed_size: None,
-            keep: true,
-            is_replica: false,
-            withhold_tail: false,
-            on_complete: None,
-            on_wrong_content: None,
-            throttle: None,
-        };
-        Self { metadata, source, resumed: None, lease: None, object: None, peer_key: None, options }
-    }
-}
-
 /// A download that is in progress or has just ended.
 pub struct Download {
-    pub(in crate::fetch) fetcher: Fetcher,
-    pub(in crate::fetch) partial: Arc<PartialObject>,
-    pub options: DownloadOptions,
+    engine: Arc<DownloadEngine>,
+    partial: Arc<PartialObject>,
+    sources: Sources,
+    destination: Destination,
+    options: DownloadOptions,
     pub started: Timestamp,
-    /// The cached entry or the error, which is set when the download ends.
-    pub(in crate::fetch) outcome: OnceLock<Result<Arc<CacheEntry>, Fault>>,
-    pub(in crate::fetch) cluster: Mutex<DownloadClusterState>,
+    ending: OnceLock<Ending>,
+    /// The original response of a [`Destination::Stream`], until the first reader takes it.
+    unread_response: Mutex<Option<OpenResponse>>,
+    suppliers: Mutex<Suppliers>,
+    reported_hashes: Mutex<ReportedHashes>,
     /// Notified when bytes arrive, when readers join or leave, and when the download ends.
-    pub(in crate::fetch) updates: Notify,
-    pub(in crate::fetch) readers: AtomicUsize,
-    pub(in crate::fetch) had_readers: AtomicBool,
+    updates: Notify,
+    readers: AtomicUsize,
+    had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
-    pub(in crate::fetch) is_too_slow: AtomicBool,
+    is_too_slow: AtomicBool,
     /// Whether any bytes have been requested from an upstream URL other than the first.
-    pub(in crate::fetch) has_changed_source: AtomicBool,
-    pub(in crate::fetch) range_requests: Mutex<ParallelRangeRequests>,
-    source: Mutex<Arc<str>>,
+    has_changed_mirror: AtomicBool,
+    range_requests: Mutex<ParallelRangeRequests>,
+}
+
+/// How a download has ended.
+enum Ending {
+    /// The file is complete and verified. Lookups find the entry only if the destination is the cache.
+    Complete(Arc<CacheEntry>),
+    /// There never was a file, because the destination is [`Destination::Stream`].
+    Streamed,
+    /// The store could not accept all bytes, so each reader streams the rest from a source.
+    StoreFailed(Fault),
+    /// No source could deliver the right content.
+    Failed(Fault),
+}
+
+/// The peers and servers that have supplied the bytes in a download's file.
+struct Suppliers {
+    /// The supplier of the main transfer.
+    current: Supplier,
+    /// Whether there has been more than one, so that wrong content cannot be attributed.
+    are_several: bool,
 }
 
 impl Download {
-    /// Creates the partial file and adds the download to the table of running downloads. Blocks on disk I/O.
-    pub(in crate::fetch) fn start(
-        fetcher: &Fetcher,
-        parameters: DownloadParameters,
-    ) -> Result<(Arc<Self>, DownloadSource), StartFailure> {
-        let (store, metadata, mut source, mut options) =
-            (&fetcher.components().store, parameters.metadata, parameters.source, parameters.options);
-        let is_from_peer = matches!(source, DownloadSource::Peer(_));
-        // Do not cache a package that a peer already has if making space for it would evict a file that no other node
-        // has.
-        let is_duplicate = is_from_peer && metadata.class == ContentClass::Package;
-        options.keep &= !is_duplicate || store.make_space_for_replica(&metadata.key, metadata.total.unwrap_or(0));
-        if options.is_replica && !options.keep {
-            let detail = "storing a replica of a peer's file would evict files that no other node has".into();
-            return Err((Fault::new(Cause::DiskFull { detail }), None));
-        }
-        // If the content cannot be written to disk, readers can still stream it from the peers that have it.
-        let uncached_metadata = (is_from_peer && !options.is_replica).then(|| metadata.clone());
-        let partial = match (parameters.resumed.map_or_else(|| store.begin_download(metadata), Ok), uncached_metadata) {
-            (Ok(partial), _) => partial,
-            (Err(fault), Some(metadata)) if is_caching_failure(&fault) => {
-                options.keep = false;
-                store.begin_uncached_download(metadata, fault)
-            }
-            (Err(fault), _) => {
-                let response = match source {
-                    DownloadSource::Upstream(response) => Some(response),
-                    DownloadSource::Peer(_) => None,
-                };
-                return Err((fault, response));
-            }
-        };
-        if !options.keep {
-            // The content will not be cached. Readers use the open file descriptor, so the file can be unlinked now.
-            partial.discard();
-        }
-        // Use the normal timeout for a stalled body from now on. The request may have been sent with the longer timeout
-        // for responses that are passed through uncached.
-        if let DownloadSource::Upstream(response) = &mut source {
-            response.body.set_stall_timeout(Timeouts::PACKAGE_MANAGER_DEFAULTS.stall);
-        }
-        let needs_backpressure =
-            fetcher.components().downloads.lock_running_downloads().len() >= BACKPRESSURE_DOWNLOAD_COUNT;
-        options.withhold_tail |= partial.metadata().digest.is_some() || needs_backpressure;
-        let cluster =
-            DownloadClusterState::for_new_download(&source, parameters.lease, parameters.object, parameters.peer_key);
-        let download = Self::new(fetcher, partial, options, cluster, &source);
-        fetcher.components().downloads.lock_running_downloads().insert(download.cache_key(), download.clone());
-        Ok((download, source))
+    /// Returns where the bytes go.
+    pub fn destination(&self) -> Destination {
+        self.destination
     }
 
-    /// Streams content to a single reader without caching it, and returns that reader. No other request can join.
-    pub(in crate::fetch) fn stream_without_caching(
-        fetcher: &Fetcher,
-        parameters: DownloadParameters,
-    ) -> DownloadReader {
-        // Mark the download as failed with `TooLarge`. A reader handles that error, like a full disk, by streaming from
-        // the source instead of reading the cache file.
-        let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
-        let partial = fetcher.components().store.begin_uncached_download(parameters.metadata, not_stored.clone());
-        let download = Self::new(
-            fetcher,
-            partial,
-            DownloadOptions { keep: false, ..parameters.options },
-            DownloadClusterState::default(),
-            &parameters.source,
-        );
-        let _ = download.outcome.set(Err(not_stored));
-        DownloadReader::from_response(download, parameters.source)
-    }
-
-    fn new(
-        fetcher: &Fetcher,
-        partial: Arc<PartialObject>,
-        options: DownloadOptions,
-        cluster: DownloadClusterState,
-        source: &DownloadSource,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            fetcher: fetcher.clone(),
-            options,
-            started: fetcher.components().clock.now(),
-            outcome: OnceLock::new(),
-            cluster: Mutex::new(cluster),
-            updates: Notify::new(),
-            readers: AtomicUsize::new(0),
-            had_readers: AtomicBool::new(false),
-            is_too_slow: AtomicBool::new(false),
-            has_changed_source: AtomicBool::new(false),
-            range_requests: Mutex::default(),
-            source: Mutex::new(source.describe_for_log().into()),
-            partial,
-        })
-    }
-
-    /// Returns whether the download has ended because the store could not cache it. Its readers still get the content.
+    /// Returns whether the download has ended without a complete file because the store could not cache it. Its readers
+    /// still get the content.
     pub fn could_not_be_cached(&self) -> bool {
-        self.outcome.get().is_some_and(|outcome| outcome.as_ref().is_err_and(is_caching_failure))
+        matches!(self.ending.get(), Some(Ending::Streamed | Ending::StoreFailed(_)))
     }
 
     pub fn cache_key(&self) -> KeyHash {
@@ -318,46 +152,69 @@ impl Download {
 
     /// Describes the upstream server or peer that currently supplies the download's bytes.
     pub fn source_name(&self) -> String {
-        self.source.lock().to_string()
+        self.suppliers.lock().current.log_name.to_string()
     }
 
-    pub(in crate::fetch) fn set_source_name(&self, source: String) {
-        *self.source.lock() = source.into();
+    /// Returns the peer that currently supplies the download's bytes, if any.
+    pub fn source_peer(&self) -> Option<NodeId> {
+        self.suppliers.lock().current.peer
     }
 
-    /// Reports that the content from `mirror` does not match the expected digest.
-    pub(in crate::fetch) fn report_wrong_content(&self, mirror: &Url, fault: &Fault) {
-        if let Some(on_wrong_content) = &self.options.on_wrong_content {
+    /// Returns the name of the host or peer that currently supplies the download's bytes, for error messages.
+    fn source_host(&self) -> Arc<str> {
+        self.suppliers.lock().current.host.clone()
+    }
+
+    /// Records that `supplier` is about to write to the file.
+    fn add_supplier(&self, supplier: &Supplier) {
+        let Suppliers { current, are_several } = &mut *self.suppliers.lock();
+        *are_several |= (current.peer, &current.mirror) != (supplier.peer, &supplier.mirror);
+    }
+
+    /// Records that `supplier` takes over the main transfer.
+    fn change_supplier(&self, supplier: Supplier) {
+        self.add_supplier(&supplier);
+        let mut suppliers = self.suppliers.lock();
+        suppliers.current = supplier;
+        suppliers.are_several &= self.partial.received_byte_count() > 0;
+    }
+
+    /// Returns the supplier of the file's bytes, if there has been only one.
+    fn sole_supplier(&self) -> Option<Supplier> {
+        let suppliers = self.suppliers.lock();
+        (!suppliers.are_several).then(|| suppliers.current.clone())
+    }
+
+    /// Reports that the content from `supplier` does not match the expected digest.
+    fn report_wrong_content(&self, supplier: &Supplier, fault: &Fault) {
+        if let (Some(on_wrong_content), Some(mirror)) = (&self.options.on_wrong_content, &supplier.mirror) {
             on_wrong_content(mirror, fault);
         }
     }
 
-    /// Requests a byte range of `version` from upstream, with the headers of the original request.
-    pub(in crate::fetch) async fn request_range(
-        &self,
-        url: &Url,
-        version: FileVersion<'_>,
-        range_request: &RangeRequest,
-        same_source: bool,
-    ) -> Result<(UpstreamResponse, BodyPositionInFile), Fault> {
-        self.has_changed_source.fetch_or(self.options.sources.first() != Some(url), Ordering::Relaxed);
-        let mut headers = self.options.headers.clone();
-        headers.extend(range_request.headers.clone());
-        let request = Request::new(Method::GET, url.clone(), headers);
-        let response =
-            self.fetcher.components().upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
-        let position = resume::locate_response_body_in_file(
-            version,
-            range_request,
-            url.host(),
-            response.status,
-            &response.headers,
-            same_source,
-        )?;
-        Ok((response, position))
+    /// Returns the BLAKE3 hash (object ID) that the content must have, if a peer that has the complete file has
+    /// reported it.
+    pub fn expected_object_id(&self) -> Option<ObjectId> {
+        self.reported_hashes.lock().object
     }
 
-    pub(in crate::fetch) fn status(&self, now: Timestamp) -> status::DownloadProgress {
+    /// Returns whether this download copies a file that another node has cached, directly or through further nodes.
+    /// Unlike content that is arriving from upstream, such a file may be outdated.
+    pub fn is_copy_of_cached_file(&self) -> bool {
+        self.expected_object_id().is_some() || self.object_metadata().confirmed_at.is_some()
+    }
+
+    /// Gives this download from a peer the download lease that was granted for it, unless the download has ended.
+    pub(super) fn adopt_lease(&self, lease: Option<DownloadLease>) {
+        self.sources.relay_with_lease(lease.filter(|_| self.ending.get().is_none()));
+    }
+
+    /// Returns whether any client or peer has started to read the download.
+    pub(super) fn has_had_readers(&self) -> bool {
+        self.had_readers.load(Ordering::Relaxed)
+    }
+
+    fn status(&self, now: Timestamp) -> status::DownloadProgress {
         let (bytes, seconds) = (self.partial.received_byte_count(), now.since(self.started).as_secs_f64().max(0.001));
         status::DownloadProgress {
             url: self.object_metadata().url.to_string(),
@@ -371,11 +228,9 @@ impl Download {
 
     /// Reports progress to the nodes that wait for this download, and records whether the download is too slow to
     /// finish.
-    pub(in crate::fetch) fn report_progress(&self) {
-        if let Some(lease) = &mut self.cluster.lock().download_lease {
-            lease.report_progress();
-        }
-        let elapsed = self.fetcher.components().clock.now().since(self.started);
+    fn report_progress(&self) {
+        self.sources.renew_lease();
+        let elapsed = self.engine.clock.now().since(self.started);
         let is_too_slow = elapsed >= SLOW_DOWNLOAD_GRACE_PERIOD
             && self.partial.received_byte_count() < DOWNLOAD_BYTES_PER_SECOND_MIN * elapsed.as_secs();
         self.is_too_slow.store(is_too_slow, Ordering::Relaxed);
@@ -383,29 +238,29 @@ impl Download {
 
     /// Returns the offset up to which a client that is at `offset` may read. This is the end of the received bytes,
     /// except that the last bytes of the file are withheld until its digest has been verified.
-    pub(in crate::fetch) fn readable_end_offset(&self, offset: u64) -> u64 {
+    fn readable_end_offset(&self, offset: u64) -> u64 {
         let received = self.partial.end_of_received_data_at(offset);
-        if matches!(self.outcome.get(), Some(Ok(_))) || !self.options.withhold_tail {
+        if matches!(self.ending.get(), Some(Ending::Complete(_))) || !self.options.withhold_tail {
             return received;
         }
         let limit = self.partial.total_length().unwrap_or(received).saturating_sub(WITHHELD_TAIL_BYTES);
         received.min(limit).max(offset)
     }
 
-    pub(in crate::fetch) fn has_readers(&self) -> bool {
+    fn has_readers(&self) -> bool {
         self.readers.load(Ordering::Relaxed) > 0
     }
 
     /// Returns whether the download should continue. A package is normally finished even without readers, because it is
     /// likely to be requested again.
-    pub(in crate::fetch) fn should_continue(&self) -> bool {
+    fn should_continue(&self) -> bool {
         let received = self.partial.received_byte_count();
         match self.partial.total_length() {
             _ if self.has_readers() => true,
             // Commit a download that has all its bytes even if no client reads it. New requests wait for that commit
             // before they start to read, so pausing until a client reads would deadlock.
             _ if self.has_all_bytes() => true,
-            _ if !self.options.keep || self.is_too_slow.load(Ordering::Relaxed) => false,
+            _ if !self.destination.is_cache() || self.is_too_slow.load(Ordering::Relaxed) => false,
             // The length is unknown. New metadata and prefetched files are downloaded before any client reads them, so
             // such a download must continue without a reader, up to a size limit.
             None => {
@@ -419,25 +274,25 @@ impl Download {
 
     /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether they were
     /// discarded.
-    pub(in crate::fetch) fn discard_bytes_if_unread(&self) -> bool {
+    fn discard_bytes_if_unread(&self) -> bool {
         let may_have_been_read = self.partial.total_length().is_none_or(|total| total > WITHHELD_TAIL_BYTES)
             && self.had_readers.load(Ordering::Relaxed);
         !may_have_been_read && self.partial.reset()
     }
 
     /// Returns whether all bytes have been received.
-    pub(in crate::fetch) fn has_all_bytes(&self) -> bool {
+    fn has_all_bytes(&self) -> bool {
         self.partial.total_length().is_some_and(|total| self.partial.first_missing_range(0..total).is_none())
     }
 
     /// Returns the cache entry of the downloaded file, or `None` if the download has not been committed.
     pub fn committed_cache_entry(&self) -> Option<Arc<CacheEntry>> {
-        self.outcome.get()?.as_ref().ok().cloned()
+        if let Ending::Complete(entry) = self.ending.get()? { Some(entry.clone()) } else { None }
     }
 
     /// Waits until `check` returns a value. `check` is called again whenever bytes arrive, readers join or leave, or
     /// the download ends.
-    pub(in crate::fetch) async fn wait_until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
+    async fn wait_until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
         loop {
             let mut updated = std::pin::pin!(self.updates.notified());
             updated.as_mut().enable();
@@ -450,7 +305,7 @@ impl Download {
 
     /// Waits until the download has succeeded or failed.
     pub async fn wait_for_completion(&self) {
-        self.wait_until(|| self.outcome.get().map(drop)).await;
+        self.wait_until(|| self.ending.get().map(drop)).await;
     }
 
     /// Waits until the download has ended, and returns the cached entry if there is one.
@@ -463,12 +318,12 @@ impl Download {
     pub(crate) async fn is_stored_within(&self, limit: Duration) -> bool {
         tokio::time::timeout(limit, self.wait_until_stored())
             .await
-            .is_ok_and(|entry| entry.is_some() && self.options.keep)
+            .is_ok_and(|entry| entry.is_some() && self.destination.is_cache())
     }
 
     /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept
     /// for resuming or discarded.
-    pub(in crate::fetch) async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
+    async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
         if let Err(fault) = &outcome {
             // Resuming cannot fix these errors. Disk errors are included, because bytes that the disk cannot read now
             // will be unreadable next time too.
@@ -479,30 +334,28 @@ impl Download {
             // An interrupted body of unknown length cannot be resumed, because the missing range is unknown.
             let cannot_resume = cannot_resume || self.partial.total_length().is_none();
             let partial = self.partial.clone();
-            let _ = tasks::run_blocking("end a download", move || {
+            let _ = tasks::run_blocking("suspend a download", move || {
                 if cannot_resume || partial.suspend().is_err() {
                     partial.discard();
                 }
             })
             .await;
         }
-        if let Some(on_complete) = self.options.on_complete.as_ref().filter(|_| self.options.keep) {
+        if let Some(on_complete) = self.options.on_complete.as_ref().filter(|_| self.destination.is_cache()) {
             on_complete(outcome.as_ref());
         }
-        let mut in_progress = self.fetcher.components().downloads.lock_running_downloads();
-        // A newer download may have been registered under the same key by now.
-        if in_progress.get(&self.cache_key()).is_some_and(|other| Arc::ptr_eq(other, self)) {
-            in_progress.remove(&self.cache_key());
-        }
-        drop(in_progress);
-        // Release the download lease (this node's exclusive right to download the file) only after the table of
-        // downloads is unlocked. Releasing the lease locks the cluster state in `Site`, and the two locks must not be
-        // nested.
-        let lease = self.cluster.lock().download_lease.take();
-        if let (Some(lease), Ok(_), true) = (lease, &outcome, self.options.keep) {
+        self.engine.active.unregister(self);
+        if let Some(lease) = self.sources.take_lease()
+            && outcome.is_ok()
+            && self.destination.is_cache()
+        {
             lease.release_as_cached();
         }
-        let _ = self.outcome.set(outcome);
+        let _ = self.ending.set(match outcome {
+            Ok(entry) => Ending::Complete(entry),
+            Err(fault) if is_caching_failure(&fault) => Ending::StoreFailed(fault),
+            Err(fault) => Ending::Failed(fault),
+        });
         self.updates.notify_waiters();
     }
 }

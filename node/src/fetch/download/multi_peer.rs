@@ -12,17 +12,16 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt};
 use imirror_protocol::sources::{RangeAction, RangeScheduler, RequestId};
 use imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
-use imirror_protocol::{self as protocol, NodeId};
+use imirror_protocol::{self as protocol, NodeId, SourcePeer};
 use tokio::time::Instant;
 
+use super::Download;
+use super::connect::{Supplier, peer_unavailable_error};
 use super::hasher::DownloadHasher;
+use super::timeouts::PEER_FIRST_BYTE_TIMEOUT;
 use crate::cluster::source::PeerDownload;
-use crate::cluster::transfer::{self, TransferError};
 use crate::fault::Fault;
-use crate::fetch::Download;
-use crate::fetch::peers::PEER_FIRST_BYTE_TIMEOUT;
 use crate::os::rate::RateLimiter;
-use crate::telemetry::SquidHierarchy;
 
 /// How often to look for more peers with the object while there are too few usable peers.
 const PEER_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -31,7 +30,7 @@ const PEER_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A download from several peers.
-pub(in crate::fetch) struct MultiPeerDownload<'a> {
+pub(super) struct MultiPeerDownload<'a> {
     download: &'a Download,
     scheduler: RangeScheduler,
     /// The response from a peer that was already open when this download started. It is reused if it covers the first
@@ -57,14 +56,11 @@ type PeerEvent = (usize, Option<Result<Bytes, Fault>>);
 
 impl<'a> MultiPeerDownload<'a> {
     /// Creates the download. `first` is an open transfer that starts at the first missing byte.
-    pub(in crate::fetch) fn new(download: &'a Download, first: PeerDownload) -> Self {
+    pub(super) fn new(download: &'a Download, first: PeerDownload) -> Self {
         let now = Instant::now();
         Self {
             download,
-            scheduler: RangeScheduler::new(
-                download.unrequested_gaps(),
-                download.peers_with_complete_object(first.peer()),
-            ),
+            scheduler: RangeScheduler::new(download.unrequested_gaps(), usable_peers(download, first.peer())),
             last_error: peer_unavailable_error(first.peer()),
             initial_response: Some(first),
             requests: Vec::new(),
@@ -79,7 +75,7 @@ impl<'a> MultiPeerDownload<'a> {
     /// # Errors
     /// Returns the last peer's error if no peer is left. Also fails if the bytes cannot be written to disk or the
     /// download is abandoned.
-    pub(in crate::fetch) async fn run(mut self, hasher: &DownloadHasher) -> Result<(), Fault> {
+    pub(super) async fn run(mut self, hasher: &DownloadHasher) -> Result<(), Fault> {
         let mut has_yielded = false;
         loop {
             // Skip the ranges that are already being fetched separately for clients that read far ahead.
@@ -139,15 +135,15 @@ impl<'a> MultiPeerDownload<'a> {
             && self.searched_at.elapsed() >= PEER_SEARCH_INTERVAL
         {
             self.searched_at = Instant::now();
-            let holders = self.download.peers_with_complete_object(request.peer);
+            let holders = usable_peers(self.download, request.peer);
             holders.into_iter().for_each(|holder| self.scheduler.add_peer(holder));
         }
     }
 
     fn request_range(&mut self, id: RequestId, peer: NodeId, bytes: Range<u64>) {
-        let site = &self.download.fetcher.components().site;
+        let site = &self.download.engine.site;
         if self.requests.is_empty() {
-            self.download.set_source_name(SquidHierarchy::Sibling(&site.node_display_name(peer)).to_string());
+            self.download.change_supplier(Supplier::peer(peer, &site.node_display_name(peer)));
         }
         let at = bytes.start;
         let initial_response =
@@ -156,8 +152,11 @@ impl<'a> MultiPeerDownload<'a> {
             Some(source) => peer_chunk_stream(source).boxed(),
             None => {
                 tracing::debug!(url = %self.download.object_metadata().url, %peer, ?bytes, "requesting a range from a peer");
-                let (site, key, known_hashes) =
-                    (site.clone(), self.download.cache_key_at_peer(peer), self.download.begin_request_to_peer(peer));
+                let (site, key, known_hashes) = (
+                    site.clone(),
+                    self.download.sources.key_at_peer(peer, self.download.cache_key()),
+                    self.download.known_hashes(),
+                );
                 let expected = self.download.expected_object_id();
                 let open = move |slice| {
                     let (site, known_hashes) = (site.clone(), known_hashes.clone());
@@ -173,7 +172,7 @@ impl<'a> MultiPeerDownload<'a> {
                     opened.map_ok(peer_chunk_stream)
                 };
                 let limiter =
-                    self.download.options.is_replica.then(|| self.download.fetcher.0.replication_limiter.clone());
+                    self.download.destination.is_replica().then(|| self.download.engine.replication_limiter.clone());
                 rate_limited_ranges(bytes, limiter).then(open).try_flatten().boxed()
             }
         };
@@ -186,7 +185,7 @@ impl<'a> MultiPeerDownload<'a> {
         match received {
             Some(Ok(chunk)) => {
                 let bytes = request.at..request.at + chunk.len() as u64;
-                self.download.fetcher.components().telemetry.count_bytes_from_peers(chunk.len() as u64);
+                self.download.engine.telemetry.count_bytes_from_peers(chunk.len() as u64);
                 let written = self.download.partial.write_at(bytes.start, &chunk)?;
                 self.download.report_progress();
                 self.download.updates.notify_waiters();
@@ -202,7 +201,7 @@ impl<'a> MultiPeerDownload<'a> {
                 // because the scheduler ignores requests that have delivered all their bytes.
                 if let Some(Err(fault)) = ended {
                     tracing::info!(url = %self.download.object_metadata().url, %fault, "a peer failed during a download");
-                    self.download.cluster.lock().peers.insert(peer);
+                    self.download.sources.record_failed_peer(peer, self.download.cache_key());
                     self.last_error = fault;
                 }
                 self.scheduler.record_failure(id);
@@ -210,6 +209,15 @@ impl<'a> MultiPeerDownload<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the peers to download from, starting with `first`. Replication is not urgent, so it uses only that peer.
+fn usable_peers(download: &Download, first: NodeId) -> Vec<SourcePeer> {
+    let mut peers = download.sources.peers_for_parallel_transfer(&download.engine.site, download.cache_key(), first);
+    if download.destination.is_replica() {
+        peers.truncate(1);
+    }
+    peers
 }
 
 /// Waits for the next chunk, error or end of stream from any of the peer requests. Never returns if `requests` is
@@ -248,9 +256,4 @@ fn rate_limited_ranges(bytes: Range<u64>, limiter: Option<Arc<RateLimiter>>) -> 
 
 fn peer_chunk_stream(source: PeerDownload) -> impl Stream<Item = Result<Bytes, Fault>> {
     stream::try_unfold(source, async |mut source| Ok(source.next_chunk().await?.map(|chunk| (chunk, source))))
-}
-
-/// Returns the error for a peer that no longer has the object or does not respond.
-fn peer_unavailable_error(peer: NodeId) -> Fault {
-    TransferError { peer, kind: transfer::TransferErrorKind::Broken }.into()
 }

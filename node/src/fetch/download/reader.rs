@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::stream::UncachedStream;
+use super::timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, silent_peer_timeout};
+use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
 use crate::content::Url;
-use crate::fault::{Cause, ErrorSource, Fault};
-use crate::fetch::own_sources::{OTHER_CLIENTS_MIRROR_TIMEOUT, silent_peer_timeout};
-use crate::fetch::{Download, DownloadSource, WITHHELD_TAIL_BYTES};
+use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
 use crate::store::run_blocking;
 
@@ -34,18 +34,14 @@ struct ClientFallbackSources {
 }
 
 impl DownloadReader {
-    pub(in crate::fetch) fn new(download: Arc<Download>) -> Self {
+    pub(super) fn new(download: Arc<Download>) -> Self {
         download.readers.fetch_add(1, Ordering::Relaxed);
         download.had_readers.store(true, Ordering::Relaxed);
         // Wake the download, because some downloads pause while no client reads them.
         download.updates.notify_waiters();
-        Self { download, direct_stream: None, fallback_sources: None, accepts_mismatch: false }
-    }
-
-    pub(in crate::fetch) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
-        let mut reader = Self::new(download.clone());
-        reader.direct_stream = Some(Box::new(UncachedStream::from_response(download, source)));
-        reader
+        let response = download.unread_response.lock().take();
+        let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
+        Self { download, direct_stream, fallback_sources: None, accepts_mismatch: false }
     }
 
     /// Sets `urls` as this reader's fallback, in case the shared download comes from another client's server or from a
@@ -54,7 +50,7 @@ impl DownloadReader {
     pub fn with_fallback_urls(mut self, urls: &[Url]) -> Self {
         let download = &self.download;
         let timeout = match urls.first().filter(|_| download.object_metadata().has_byte_exact_digest()) {
-            Some(url) if !download.options.sources.contains(url) => OTHER_CLIENTS_MIRROR_TIMEOUT,
+            Some(url) if !download.sources.mirrors().contains(url) => OTHER_CLIENTS_MIRROR_TIMEOUT,
             Some(url) if download.source_peer().is_some() && download.expected_object_id().is_none() => {
                 silent_peer_timeout(url)
             }
@@ -67,7 +63,7 @@ impl DownloadReader {
     /// Lets the reader receive the whole content despite a digest mismatch, provided that the content comes from one of
     /// `urls`. The client would get the same bytes without a node. Mismatching content is still not cached.
     pub(crate) fn accept_digest_mismatch_from(&mut self, urls: &[Url]) {
-        let source = self.download.options.sources.first().filter(|_| self.download.source_peer().is_none());
+        let source = self.download.sources.mirrors().first().filter(|_| self.download.source_peer().is_none());
         self.accepts_mismatch = source.is_some_and(|source| urls.contains(source));
         if let Some(stream) = self.direct_stream.as_mut().filter(|_| self.accepts_mismatch) {
             stream.skip_digest_check();
@@ -106,9 +102,7 @@ impl DownloadReader {
         range: Range<u64>,
         needs_memory: bool,
     ) -> Result<Option<Bytes>, Fault> {
-        // Drop the direct (uncached) stream if the client requests a range before its position, because the stream
-        // cannot seek backwards.
-        self.direct_stream.take_if(|stream| range.start < stream.position());
+        self.direct_stream.take_if(|stream| !stream.can_continue_at(range.start));
         if let Some(stream) = &mut self.direct_stream {
             return stream.next_chunk(range).await;
         }
@@ -120,7 +114,7 @@ impl DownloadReader {
                 Err(fault) if self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) => {
                     // The download has switched to another mirror. A client may get mismatching bytes only from the
                     // mirror that it requested, so stream the file from the first mirror again.
-                    if download.has_changed_source.load(Ordering::Relaxed) {
+                    if download.has_changed_mirror.load(Ordering::Relaxed) {
                         let stream = Box::pin(stream_without_digest_check(download, range.start, fault)).await?;
                         return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await;
                     }
@@ -148,22 +142,21 @@ impl Drop for DownloadReader {
     }
 }
 
-/// Returns whether the error means that the cache could not accept the content, rather than that the source failed.
-pub(crate) fn is_caching_failure(fault: &Fault) -> bool {
-    fault.error_source == ErrorSource::Disk || matches!(fault.cause, Cause::TooLarge { .. })
-}
-
 async fn wait_for_bytes_and_read(
     download: &Download,
     range: Range<u64>,
     needs_memory: bool,
 ) -> Result<Option<Bytes>, Fault> {
     let end = download.wait_until(|| {
-        let outcome = download.outcome.get();
+        let ending = download.ending.get();
         let end = download.readable_end_offset(range.start);
-        match outcome {
+        match ending {
             _ if end > range.start => Some(Ok(Some(end))),
-            Some(outcome) => Some(outcome.clone().map(|_| None)),
+            Some(Ending::Complete(_)) => Some(Ok(None)),
+            Some(Ending::Streamed) => {
+                Some(Err(Fault::internal("the file is not stored on this node, and no source is available")))
+            }
+            Some(Ending::StoreFailed(fault) | Ending::Failed(fault)) => Some(Err(fault.clone())),
             None => {
                 download.queue_range_if_far_ahead(range.clone());
                 None
@@ -194,7 +187,7 @@ async fn stream_directly_after_failure(
     from: u64,
     mut fault: Fault,
 ) -> Result<UncachedStream, Fault> {
-    if is_caching_failure(&fault) {
+    if download.could_not_be_cached() || is_caching_failure(&fault) {
         match UncachedStream::after_caching_failure(download, from, fault).await {
             Ok(stream) => return Ok(stream),
             Err(next) => fault = next,
@@ -242,7 +235,7 @@ async fn stream_without_digest_check(
     if from > 0 && download.partial.total_length().is_none_or(|total| total > WITHHELD_TAIL_BYTES) {
         return Err(fault);
     }
-    let first = download.options.sources.get(..1).unwrap_or_default();
+    let first = download.sources.mirrors().get(..1).unwrap_or_default();
     let mut stream = UncachedStream::from_fallback_urls(download, first, from, fault).await?;
     stream.skip_digest_check();
     Ok(stream)

@@ -5,26 +5,21 @@
 //! failure, never mixes two versions of a file, and withholds the last bytes until the expected digest matches. A
 //! reader that skips the beginning of the content, or stops before its end, gets no digest check.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use imirror_protocol::NodeId;
 
+use super::connect::OpenResponse;
+use super::sources::{PeerScope, Source};
+use super::timeouts::silent_peer_timeout;
 use super::verifier::StreamVerifier;
+use super::{Download, DownloadSource, Sources};
 use crate::content::Url;
 use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
-use crate::fetch::own_sources::silent_peer_timeout;
-use crate::fetch::{Download, DownloadSource};
-
 use crate::rules::{FileVersion, resume};
 use crate::store::{PartialObject, run_blocking};
-use crate::telemetry::SquidHierarchy;
-
-/// An uncached stream fails only after at least this many consecutive upstream requests have delivered no bytes.
-const ATTEMPTS_BEFORE_GIVING_UP_MIN: usize = 2;
 
 /// Size in bytes of each read when the part of a file that is already on disk is hashed, before the rest is streamed
 /// without caching.
@@ -32,14 +27,14 @@ const HASH_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// Streams a file from a peer or upstream to one client without caching it. The stream cannot seek backwards, and
 /// delivers the same version of the file as its [`Download`].
-pub(in crate::fetch) struct UncachedStream {
+pub(super) struct UncachedStream {
     download: Arc<Download>,
-    /// The peers that have been tried, or `None` if this stream must not use peers.
-    tried_peers: Option<BTreeSet<NodeId>>,
-    upstreams: Vec<Url>,
-    /// Number of upstream requests since the last new byte arrived.
-    attempts: usize,
-    connection: Option<UncachedStreamSource>,
+    sources: Sources,
+    /// The current response. Its `position.at` is the offset of its next byte, which is lower than the offset that the
+    /// client has reached if the server has ignored `Range`.
+    connection: Option<OpenResponse>,
+    /// Whether all bytes so far have come from the current response, so that wrong content can be attributed.
+    has_one_supplier: bool,
     /// Bytes that have been received but not yet read.
     buffer: Bytes,
     /// The chunk after `buffer`. If the length is unknown, any chunk may be the last, so each is withheld until the next
@@ -55,23 +50,16 @@ pub(in crate::fetch) struct UncachedStream {
     counts_bytes: bool,
 }
 
-/// An open response from a peer or from upstream.
-struct UncachedStreamSource {
-    source: DownloadSource,
-    /// The requested URL, if the source is upstream.
-    url: Option<Url>,
-    /// Offset in the file of the next byte in this response. If the server has ignored `Range`, this is lower than the
-    /// offset that the client has reached.
-    offset: u64,
-}
-
 impl UncachedStream {
-    /// Creates a stream from an upstream response whose body has not been read yet.
-    pub(in crate::fetch) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
-        let upstreams = download.options.sources.clone();
-        let connection = UncachedStreamSource { source, url: upstreams.first().cloned(), offset: 0 };
-        let verifier = StreamVerifier::new(download.object_metadata());
-        Self { connection: Some(connection), verifier, counts_bytes: false, ..Self::new(download, upstreams, 0) }
+    /// Creates a stream from the original response of `download`.
+    pub(super) fn from_response(download: &Arc<Download>, response: OpenResponse) -> Self {
+        Self {
+            counts_bytes: response.supplier.peer.is_some(),
+            connection: Some(response),
+            has_one_supplier: true,
+            verifier: StreamVerifier::new(download.object_metadata()),
+            ..Self::new(download, download.sources.for_stream(has_digest(download)), 0)
+        }
     }
 
     /// Creates an uncached stream that continues at offset `from` with the download's sources, after the content could
@@ -79,12 +67,12 @@ impl UncachedStream {
     ///
     /// # Errors
     /// No source can deliver the rest. The error is `fault` if no source could even be tried.
-    pub(in crate::fetch) async fn after_caching_failure(
+    pub(super) async fn after_caching_failure(
         download: &Arc<Download>,
         from: u64,
         fault: Fault,
     ) -> Result<Self, Fault> {
-        Self::new(download.clone(), download.options.sources.clone(), from).start(fault).await
+        Self::new(download, download.sources.for_stream(has_digest(download)), from).start(fault).await
     }
 
     /// Creates an uncached stream that continues at offset `from` with the upstream URLs from the client's own request.
@@ -92,23 +80,24 @@ impl UncachedStream {
     ///
     /// # Errors
     /// As for [`Self::after_caching_failure`].
-    pub(in crate::fetch) async fn from_fallback_urls(
+    pub(super) async fn from_fallback_urls(
         download: &Arc<Download>,
         urls: &[Url],
         from: u64,
         fault: Fault,
     ) -> Result<Self, Fault> {
-        Self { tried_peers: None, ..Self::new(download.clone(), urls.to_vec(), from) }.start(fault).await
+        Self::new(download, Sources::for_stream_from_mirrors(urls.to_vec(), has_digest(download)), from)
+            .start(fault)
+            .await
     }
 
-    fn new(download: Arc<Download>, upstreams: Vec<Url>, position: u64) -> Self {
+    fn new(download: &Arc<Download>, sources: Sources, position: u64) -> Self {
         Self {
             total: download.partial.total_length(),
-            download,
-            tried_peers: Some(BTreeSet::new()),
-            upstreams,
-            attempts: 0,
+            download: download.clone(),
+            sources,
             connection: None,
+            has_one_supplier: false,
             buffer: Bytes::new(),
             withheld: Bytes::new(),
             position,
@@ -123,21 +112,22 @@ impl UncachedStream {
         Ok(self)
     }
 
-    pub(in crate::fetch) fn skip_digest_check(&mut self) {
+    pub(super) fn skip_digest_check(&mut self) {
         self.verifier = None;
     }
 
-    /// Returns the lowest offset that can still be read.
-    pub(in crate::fetch) fn position(&self) -> u64 {
-        self.position
+    /// Returns whether the next read may start at `offset`. The stream cannot seek backwards. If nothing has been read
+    /// yet, a new request for a later offset is cheaper than skipping to it.
+    pub(super) fn can_continue_at(&self, offset: u64) -> bool {
+        offset == self.position || offset > self.position && self.position > 0
     }
 
-    /// Returns the next bytes of `range`, which must not start before [`Self::position`], or `None` at the end of the
+    /// Returns the next bytes of `range`, whose start [`Self::can_continue_at`] must accept, or `None` at the end of the
     /// content.
     ///
     /// # Errors
     /// No source can deliver the rest of this version, or the content does not match its digest.
-    pub(in crate::fetch) async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+    pub(super) async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         loop {
             self.take_buffered(range.start.saturating_sub(self.position));
             if !self.buffer.is_empty() {
@@ -186,7 +176,7 @@ impl UncachedStream {
         while self.total.is_none_or(|total| self.received_end() < total) {
             match self.receive_from_connection().await {
                 Ok(chunk) => {
-                    self.attempts = 0;
+                    self.sources.record_progress();
                     return Ok(chunk);
                 }
                 Err(fault) => self.connect(fault).await?,
@@ -199,8 +189,9 @@ impl UncachedStream {
         let host = self.host_or_peer_name().into();
         let ended_early = Fault::new(Cause::Truncated { host, detail: "the rest of the file did not arrive".into() });
         let received_end = self.received_end();
-        let Some(UncachedStreamSource { source, offset, .. }) = &mut self.connection else { return Err(ended_early) };
-        let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.components().telemetry);
+        let Some(connection) = &mut self.connection else { return Err(ended_early) };
+        let (source, offset) = (&mut connection.body, &mut connection.position.at);
+        let telemetry = self.counts_bytes.then_some(&*self.download.engine.telemetry);
         loop {
             let chunk = match source {
                 // Limit the wait for a peer. A peer whose own download has stalled keeps reporting that it is waiting,
@@ -225,53 +216,43 @@ impl UncachedStream {
         }
     }
 
-    /// Connects to the next source after those received so far. `fault` is the error that ended the previous source.
+    /// Requests the bytes after those received so far from the next source. `fault` is the error that ended the
+    /// previous source.
     async fn connect(&mut self, mut fault: Fault) -> Result<(), Fault> {
         self.connection = None;
-        let rest = self.received_end()..self.total.unwrap_or(u64::MAX);
-        if let Some(tried) = &mut self.tried_peers
-            && let Some(peer) = self.download.request_range_from_untried_peer(rest, tried).await
-        {
-            let source = DownloadSource::Peer(Box::new(peer));
-            self.connection = Some(UncachedStreamSource { source, url: None, offset: self.received_end() });
-            return Ok(());
-        }
-        let usable =
-            resumable_upstream_count(self.download.content_version(), self.received_end(), self.upstreams.len());
-        while usable > 0 && self.attempts < usable.max(ATTEMPTS_BEFORE_GIVING_UP_MIN) {
-            let index = self.attempts % usable;
-            self.attempts += 1;
-            match self.connect_upstream(index).await {
-                Ok(()) => return Ok(()),
-                Err(next) => fault = next,
+        let (download, rest) = (&self.download, self.received_end()..self.total.unwrap_or(u64::MAX));
+        let (version, url) = (download.content_version(), &download.object_metadata().url);
+        let usable_mirrors = resumable_upstream_count(version, rest.start, self.sources.mirrors().len());
+        // If the digest will not be checked and is not part of the URL, the validators must identify the version.
+        let is_identified = self.verifier.is_some() || classify_url(url).digest.is_some();
+        let version = FileVersion { digest: version.digest.filter(|_| is_identified), ..version };
+        // Try the peer that supplies the download first, because gossip may not have reported its copy yet.
+        let search =
+            self.sources.search(&download.engine.site, PeerScope::Anywhere, [download.cache_key(), url.key_hash()]);
+        let mut search = search.starting_with(download.current_peer_candidate()).with_usable_mirrors(usable_mirrors);
+        while let Some(source) = search.next_source().await {
+            match (download.open_range(&source, &rest, version).await, source) {
+                (Ok(response), _) => {
+                    self.total = self.total.or(response.position.total);
+                    (self.connection, self.has_one_supplier) = (Some(response), rest.start == 0);
+                    return Ok(());
+                }
+                (Err(next), Source::Upstream(_)) => fault = next,
+                (Err(_), Source::Peer(_)) => {}
             }
         }
         Err(fault)
     }
 
-    async fn connect_upstream(&mut self, index: usize) -> Result<(), Fault> {
-        let (url, version) = (&self.upstreams[index], self.download.content_version());
-        // Rely on the `ETag` only if this is certainly the server that sent it, because each mirror has its own entity
-        // tags. A download with a digest may have started at any mirror.
-        let is_same_source = index == 0 && version.digest.is_none();
-        let request = resume::build_resume_request(version, self.received_end(), None, is_same_source);
-        // If the digest will not be checked and is not part of the URL, the validators must identify the version.
-        let is_identified = self.verifier.is_some() || classify_url(url).digest.is_some();
-        let version = FileVersion { digest: version.digest.filter(|_| is_identified), ..version };
-        let (response, body_position) = self.download.request_range(url, version, &request, is_same_source).await?;
-        self.total = self.total.or(body_position.total);
-        let source = DownloadSource::Upstream(Box::new(response));
-        self.connection = Some(UncachedStreamSource { source, url: Some(url.clone()), offset: body_position.at });
-        Ok(())
-    }
-
-    /// Compares the digest of the whole content with the expected digest. After a mismatch, the upstream server is
-    /// tried last for later requests, as after a mismatch in a download.
+    /// Compares the digest of the whole content with the expected digest. A mismatch in upstream's content is reported
+    /// as for a download.
     fn verify_digest(&mut self) -> Result<(), Fault> {
         let Some(verifier) = self.verifier.take() else { return Ok(()) };
         let Err(fault) = verifier.finish(&self.host_or_peer_name()) else { return Ok(()) };
-        if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
-            self.download.report_wrong_content(&url, &fault);
+        if let Some(connection) = self.connection.take().filter(|connection| connection.supplier.peer.is_none()) {
+            if self.has_one_supplier {
+                self.download.report_wrong_content(&connection.supplier, &fault);
+            }
             if let Some(on_complete) = &self.download.options.on_complete {
                 on_complete(Err(&fault));
             }
@@ -282,10 +263,14 @@ impl UncachedStream {
     /// Returns the name of the current source, for error messages.
     fn host_or_peer_name(&self) -> String {
         match &self.connection {
-            Some(connection) => connection.source.host_or_peer_name(),
-            None => SquidHierarchy::extract_host(&self.download.source_name()).into(),
+            Some(connection) => connection.supplier.host.to_string(),
+            None => self.download.source_host().to_string(),
         }
     }
+}
+
+fn has_digest(download: &Download) -> bool {
+    download.content_version().digest.is_some()
 }
 
 /// Returns how many of the `count` upstream URLs can be used to resume an uncached stream at `position`. With a digest,

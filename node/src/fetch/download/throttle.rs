@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::fetch::Download;
+use super::Download;
 use crate::os::rate::RateLimiter;
 
 /// Prefetch downloads pause while clients download from upstream, but for at most this long at a time. After a longer
@@ -32,7 +32,7 @@ impl PrefetchThrottle {
     }
 
     /// Counts `bytes` against the prefetch rate limit, and waits until the download may continue.
-    pub(in crate::fetch) async fn wait_until_prefetch_may_continue(
+    pub(crate) async fn wait_until_prefetch_may_continue(
         &self,
         bytes: u64,
         clients_are_downloading: impl Fn() -> bool,
@@ -52,12 +52,12 @@ impl PrefetchThrottle {
 impl Download {
     /// Waits as long as the prefetch throttle requires, until a client starts to read the download, or until the whole
     /// file has arrived. Requests and a shutdown wait for the commit of a complete file without reading it.
-    pub(in crate::fetch) async fn wait_for_prefetch_throttle(&self, bytes: u64) {
+    pub(super) async fn wait_for_prefetch_throttle(&self, bytes: u64) {
         let Some(throttle) = &self.options.throttle else { return };
         tokio::select! {
             biased;
             () = self.wait_until(|| self.has_readers().then_some(())) => {}
-            () = throttle.wait_until_prefetch_may_continue(bytes, || self.fetcher.components().downloads.has_clients_reading_upstream()) => {}
+            () = throttle.wait_until_prefetch_may_continue(bytes, || self.engine.active.has_clients_reading_upstream()) => {}
             // This branch comes last, so that the last chunk still counts against the rate limit.
             () = self.wait_until(|| self.has_all_bytes().then_some(())) => {}
         }

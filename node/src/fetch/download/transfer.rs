@@ -1,7 +1,6 @@
 //! Receives one response body, writes it to the download's file and notifies the readers.
 
 use std::future::poll_fn;
-use std::ops::Range;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
@@ -9,12 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::Download;
+use super::connect::OpenResponse;
 use super::hasher::DownloadHasher;
 use super::write_buffer::WriteBuffer;
-use crate::cluster::source::PeerDownload;
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Download, DownloadSource};
-use crate::rules::resume::{self, BodyPositionInFile};
 use crate::store::PartialObject;
 
 /// If a server is silent for this long, the rest of the file is also requested on a second connection.
@@ -33,26 +31,19 @@ const READER_WAKEUP_INTERVAL_MAX: Duration = Duration::from_millis(50);
 const RATE_MEASUREMENT_SKIP_BYTES: u64 = 64 * 1024;
 
 /// A response body that is being received.
-pub(in crate::fetch) struct ResponseBodyReceiver {
-    pub(in crate::fetch) source: DownloadSource,
-    /// The range of the content that the body covers.
-    pub(in crate::fetch) position: BodyPositionInFile,
+pub(super) struct ResponseBodyReceiver {
+    pub(super) response: OpenResponse,
     /// Up to this offset, the body overlaps bytes that are already in the file. If the overlapping bytes differ,
     /// upstream's version has changed.
-    pub(in crate::fetch) compare_until: u64,
+    pub(super) compare_until: u64,
 }
 
 impl ResponseBodyReceiver {
     /// Receives the response body and writes it to the download's file, until the body ends or reaches bytes that
     /// another request has already written. Returns the file's total length if that was unknown and the end has been
     /// reached, and otherwise `None`.
-    pub(in crate::fetch) async fn run(
-        mut self,
-        download: &Download,
-        hasher: &DownloadHasher,
-    ) -> Result<Option<u64>, Fault> {
-        download.set_source_name(self.source.describe_for_log());
-        let at = self.position.at;
+    pub(super) async fn run(mut self, download: &Download, hasher: &DownloadHasher) -> Result<Option<u64>, Fault> {
+        let at = self.response.position.at;
         let mut writes = PendingWrites {
             download,
             hasher,
@@ -62,16 +53,16 @@ impl ResponseBodyReceiver {
         };
         let started = Instant::now();
         let result = self.receive(&mut writes).await;
-        if matches!(self.source, DownloadSource::Upstream(_)) && download.options.throttle.is_none() {
+        if self.response.supplier.peer.is_none() && download.options.throttle.is_none() {
             let bytes = (writes.buffer.end - at).saturating_sub(RATE_MEASUREMENT_SKIP_BYTES);
-            download.fetcher.components().site.record_download_rate(None, bytes, started.elapsed());
+            download.engine.site.record_download_rate(None, bytes, started.elapsed());
         }
         writes.write_all()?;
         result
     }
 
     async fn receive(&mut self, writes: &mut PendingWrites<'_>) -> Result<Option<u64>, Fault> {
-        let (download, host) = (writes.download, self.source.host_or_peer_name());
+        let (download, host) = (writes.download, self.response.supplier.host.to_string());
         let total = download.partial.total_length();
         let mut has_yielded = false;
         loop {
@@ -103,13 +94,12 @@ impl ResponseBodyReceiver {
                 writes.flush_while_waiting(download.wait_for_reader()).await??;
             }
         }
-        // A truncated body is detected later if its digest or its signature is verified.
-        let (end, metadata) = (writes.buffer.end, download.object_metadata());
-        let has_body_end = self.source.has_body_framing()
-            || metadata.digest.is_some()
-            || download.fetcher.components().options.keyring_for(&metadata.url).is_some();
-        match (total, self.position.total) {
-            (None, _) if self.position.total.map_or(has_body_end, |total| end >= total) => Ok(Some(end)),
+        let end = writes.buffer.end;
+        let has_body_end = self.response.body.has_body_framing()
+            || download.options.detects_truncation
+            || download.object_metadata().digest.is_some();
+        match (total, self.response.position.total) {
+            (None, _) if self.response.position.total.map_or(has_body_end, |total| end >= total) => Ok(Some(end)),
             (None, None) => {
                 let detail = "the server closed the connection, and the response may be incomplete".into();
                 Err(Fault::new(Cause::Truncated { host: host.into(), detail }))
@@ -121,8 +111,8 @@ impl ResponseBodyReceiver {
     /// Returns the next chunk. If the server stalls, a parallel range request fetches the remainder. The
     /// stalled connection stays open, because the server may stall for everyone and may not support ranges.
     async fn next_chunk(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
-        let is_peer = matches!(self.source, DownloadSource::Peer(_));
-        let mut chunk = pin!(self.source.next_chunk(Some(&download.fetcher.components().telemetry)));
+        let is_peer = self.response.supplier.peer.is_some();
+        let mut chunk = pin!(self.response.body.next_chunk(Some(&download.engine.telemetry)));
         if is_peer {
             return chunk.await;
         }
@@ -214,53 +204,6 @@ impl PendingWrites<'_> {
 /// Returns whether to notify readers, given the new bytes and the time since the last notification.
 fn should_notify_readers(bytes: u64, elapsed: Duration) -> bool {
     bytes >= BYTES_BETWEEN_READER_WAKEUPS || bytes > 0 && elapsed >= READER_WAKEUP_INTERVAL_MAX
-}
-
-/// Requests `gap` from a peer, or else from the upstream URL with index `source`.
-pub(in crate::fetch) async fn request_missing_range(
-    download: &Download,
-    gap: Range<u64>,
-    source: usize,
-) -> Result<ResponseBodyReceiver, Fault> {
-    if download.options.is_replica && !download.has_readers() {
-        return Err(Fault::internal("copying a file from another node failed, because that node stopped sending"));
-    }
-    let from_peer = |peer: PeerDownload| {
-        tracing::info!(url = %download.object_metadata().url, from = gap.start, peer = %peer.peer(), "resuming a download from a peer");
-        let position = BodyPositionInFile { at: gap.start, total: None };
-        ResponseBodyReceiver { source: DownloadSource::Peer(Box::new(peer)), position, compare_until: gap.start }
-    };
-    if let Some(peer) = download.request_gap_from_peers(&gap).await {
-        return Ok(from_peer(peer));
-    }
-    let Some(url) = download.upstream_url(source) else {
-        return Err(Fault::internal("the download has no upstream URL to resume from"));
-    };
-    let request = build_range_request_for_gap(download, &gap, source);
-    let same_source = download.is_first_upstream_url(source);
-    let (response, position) =
-        match download.request_range(url, download.content_version(), &request, same_source).await {
-            Err(fault) if fault.is_upstream_unreachable() => {
-                return download.request_gap_from_other_zones(&gap).await.map(from_peer).ok_or(fault);
-            }
-            response => response?,
-        };
-    tracing::info!(url = %download.object_metadata().url, from = position.at, source = %url, "resuming a download");
-    Ok(ResponseBodyReceiver {
-        source: DownloadSource::Upstream(Box::new(response)),
-        position,
-        compare_until: gap.start,
-    })
-}
-
-/// Builds the range request for `gap` to the upstream URL with index `source`.
-pub(in crate::fetch) fn build_range_request_for_gap(
-    download: &Download,
-    gap: &Range<u64>,
-    source: usize,
-) -> resume::RangeRequest {
-    let end = download.partial.total_length().filter(|total| gap.end != *total).map(|_| gap.end);
-    resume::build_resume_request(download.content_version(), gap.start, end, download.is_first_upstream_url(source))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::os::tasks;
 use crate::store::{DigestHasher, NewObjectMetadata};
 
 /// Computes the digest of a response body.
-pub(in crate::fetch) struct StreamVerifier {
+pub(super) struct StreamVerifier {
     expected: Digest,
     raw: DigestHasher,
     /// Hashes the decoded body, which is what the client keeps if a server has compressed the file with gzip although
@@ -34,7 +34,7 @@ impl Write for HashingSink {
 
 impl StreamVerifier {
     /// Returns `None` if no digest is expected.
-    pub(in crate::fetch) fn new(metadata: &NewObjectMetadata) -> Option<Self> {
+    pub(super) fn new(metadata: &NewObjectMetadata) -> Option<Self> {
         let expected = metadata.digest.clone()?;
         let hasher = || DigestHasher::new(expected.algorithm());
         let coding = metadata.head.headers.get(CONTENT_ENCODING).map_or(&b""[..], |coding| coding.as_bytes());
@@ -43,7 +43,7 @@ impl StreamVerifier {
     }
 
     /// Hashes the next bytes of the body.
-    pub(in crate::fetch) fn update(&mut self, chunk: &[u8]) {
+    pub(super) fn update(&mut self, chunk: &[u8]) {
         let decompresses = self.decoded.is_some() || !self.expected.identifies_exact_bytes();
         let mut hash = || {
             self.raw.update(chunk);
@@ -57,7 +57,7 @@ impl StreamVerifier {
     ///
     /// # Errors
     /// Fails with `WrongDigest` if neither the raw nor the decoded body matches.
-    pub(in crate::fetch) fn finish(self, host: &str) -> Result<(), Fault> {
+    pub(super) fn finish(self, host: &str) -> Result<(), Fault> {
         let actual = self.raw.finish();
         let decoded = self.decoded.and_then(|decoder| decoder.finish().ok()).map(|sink| sink.0.finish());
         if *actual == *self.expected.bytes() || decoded.as_deref() == Some(self.expected.bytes()) {

@@ -17,20 +17,20 @@ const CHUNKS_PER_WRITE_MAX: usize = 64;
 
 /// Holds the bytes from `start` to `end` in the chunks in which they arrived. The buffer stays small, because the
 /// caller writes bytes as soon as `next_write_end_offset` reports them.
-pub(in crate::fetch) struct WriteBuffer {
+pub(super) struct WriteBuffer {
     /// Offset of the first byte that has not been written.
-    pub(in crate::fetch) start: u64,
+    pub(super) start: u64,
     /// Offset just past the last byte received.
-    pub(in crate::fetch) end: u64,
+    pub(super) end: u64,
     parts: VecDeque<Bytes>,
 }
 
 impl WriteBuffer {
-    pub(in crate::fetch) fn starting_at(start: u64) -> Self {
+    pub(super) fn starting_at(start: u64) -> Self {
         Self { start, end: start, parts: VecDeque::new() }
     }
 
-    pub(in crate::fetch) fn push(&mut self, part: Bytes) {
+    pub(super) fn push(&mut self, part: Bytes) {
         if !part.is_empty() {
             self.end += part.len() as u64;
             self.parts.push_back(part);
@@ -38,7 +38,7 @@ impl WriteBuffer {
     }
 
     /// Skips `len` bytes that are already in the file. The buffer must be empty.
-    pub(in crate::fetch) fn skip(&mut self, len: u64) {
+    pub(super) fn skip(&mut self, len: u64) {
         debug_assert!(self.parts.is_empty() || len == 0, "the buffer must be empty before bytes are skipped");
         if self.parts.is_empty() {
             self.start += len;
@@ -47,7 +47,7 @@ impl WriteBuffer {
     }
 
     /// Returns the offset up to which the buffer should be written now, if any.
-    pub(in crate::fetch) fn next_write_end_offset(&self) -> Option<u64> {
+    pub(super) fn next_write_end_offset(&self) -> Option<u64> {
         let block = (self.start / WRITE_BLOCK_BYTES + 1) * WRITE_BLOCK_BYTES;
         let end = match self.start {
             0 => FIRST_WRITE_BYTES_MAX.min(self.end),
@@ -58,7 +58,7 @@ impl WriteBuffer {
         (end > self.start).then_some(end)
     }
 
-    pub(in crate::fetch) fn take_up_to_offset(&mut self, end: u64) -> Vec<Bytes> {
+    pub(super) fn take_up_to_offset(&mut self, end: u64) -> Vec<Bytes> {
         let mut taken = Vec::with_capacity(self.parts.len());
         while self.start < end
             && let Some(part) = self.parts.front_mut()

@@ -22,7 +22,7 @@ use crate::cluster::transfer::{
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::ContentClass;
 use crate::fetch::tests::components_caching_in;
-use crate::fetch::{Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_BYTES};
+use crate::fetch::{Destination, Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_BYTES};
 use crate::os::clock::Timestamp;
 use crate::store::{CachedResponseHead, NewObjectMetadata, Store};
 use crate::upstream::{self, UpstreamClient};
@@ -93,7 +93,9 @@ impl TestNode {
         keep: bool,
     ) -> (Arc<Download>, TcpStream) {
         let (mut new_download, server) = self.request_from_upstream(origin, total, digest).await;
-        new_download.options.keep = keep;
+        if !keep {
+            new_download.destination = Destination::TemporaryFile;
+        }
         let Ok(download) = self.fetcher.start_download(new_download) else { panic!("the download did not start") };
         (download, server)
     }

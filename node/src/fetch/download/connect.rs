@@ -1,0 +1,231 @@
+//! Requests a part of a download's content from a source, and checks that the response is for the same version of the
+//! file. A download never combines bytes from two versions.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use http::Method;
+use imirror_protocol::{LeaseRequestDetails, NodeId};
+
+use super::Download;
+use super::sources::{Mirror, PeerCandidate, PeerScope, Source};
+use crate::cluster::source::{PeerDownload, PeerObjectInfo};
+use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
+use crate::content::Url;
+use crate::fault::Fault;
+use crate::rules::FileVersion;
+use crate::rules::resume::{self, BodyPositionInFile, RangeRequest};
+use crate::rules::version::VersionOrder;
+use crate::store::{BlockHashes, ObjectId};
+use crate::telemetry::{SquidHierarchy, Telemetry};
+use crate::upstream::{Request, UpstreamResponse};
+
+/// A response body from an upstream server or a peer.
+pub enum DownloadSource {
+    Upstream(Box<UpstreamResponse>),
+    Peer(Box<PeerDownload>),
+}
+
+impl DownloadSource {
+    /// Returns the next bytes, or `None` at the end of a complete body. The bytes are counted in `telemetry`, if given.
+    pub(super) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
+        let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
+            Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::count_bytes_from_upstream),
+            Self::Peer(peer) => (peer.next_chunk().await?, Telemetry::count_bytes_from_peers),
+        };
+        if let (Some(chunk), Some(telemetry)) = (&chunk, telemetry) {
+            count(telemetry, chunk.len() as u64);
+        }
+        Ok(chunk)
+    }
+
+    /// Returns whether the end of the body is marked by something other than the connection closing.
+    pub(super) fn has_body_framing(&self) -> bool {
+        match self {
+            Self::Upstream(response) => response.body.has_body_framing(),
+            Self::Peer(_) => true,
+        }
+    }
+}
+
+/// The peer or upstream server that has sent a response.
+#[derive(Debug, Clone)]
+pub(super) struct Supplier {
+    pub(super) peer: Option<NodeId>,
+    /// The requested upstream URL, before any redirect.
+    pub(super) mirror: Option<Url>,
+    /// The host or peer name to use in error messages.
+    pub(super) host: Arc<str>,
+    /// The description for `imirror status` and the access log.
+    pub(super) log_name: Arc<str>,
+}
+
+impl Supplier {
+    pub(super) fn peer(peer: NodeId, name: &str) -> Self {
+        Self {
+            peer: Some(peer),
+            mirror: None,
+            host: name.into(),
+            log_name: SquidHierarchy::Sibling(name).to_string().into(),
+        }
+    }
+}
+
+/// A response whose body has not been read yet.
+pub(super) struct OpenResponse {
+    pub(super) body: DownloadSource,
+    pub(super) supplier: Supplier,
+    /// The part of the file that the body covers. If the server has ignored `Range`, the body starts at 0.
+    pub(super) position: BodyPositionInFile,
+}
+
+impl OpenResponse {
+    /// `mirror` is the requested URL if the body comes from upstream.
+    pub(super) fn new(body: DownloadSource, mirror: Option<&Url>, position: BodyPositionInFile) -> Self {
+        let supplier = match &body {
+            DownloadSource::Peer(peer) => Supplier::peer(peer.peer(), peer.name()),
+            DownloadSource::Upstream(response) => Supplier {
+                peer: None,
+                mirror: mirror.cloned(),
+                host: response.url.host().into(),
+                log_name: response.via.to_string().into(),
+            },
+        };
+        Self { body, supplier, position }
+    }
+}
+
+/// The BLAKE3 hashes that peers have reported for the content. Responses from other peers are verified against them.
+#[derive(Default)]
+pub(super) struct ReportedHashes {
+    pub(super) object: Option<ObjectId>,
+    pub(super) blocks: Option<Arc<BlockHashes>>,
+}
+
+impl Download {
+    /// Requests `gap` from a peer in this zone, or else from the current mirror. If that mirror is unreachable, peers
+    /// in other zones are tried, however slow the link is.
+    pub(super) async fn open_gap(&self, gap: &Range<u64>) -> Result<OpenResponse, Fault> {
+        if self.destination.is_replica() && !self.has_readers() {
+            return Err(Fault::internal("copying a file from another node failed, because that node stopped sending"));
+        }
+        let (site, key, version) = (&self.engine.site, self.cache_key(), self.content_version());
+        let search = self.sources.search(site, PeerScope::Near, [key]);
+        let mut search = search.asking_coordinator(key, LeaseRequestDetails::default(), self.source_peer());
+        let fault = loop {
+            let no_source = || Fault::internal("the download has no upstream URL to resume from");
+            let source = search.next_source().await.ok_or_else(no_source)?;
+            match (self.open_range(&source, gap, version).await, source) {
+                (Err(_), Source::Peer(_)) => {}
+                (Err(fault), Source::Upstream(_)) if fault.is_upstream_unreachable() => break fault,
+                (opened, _) => return opened,
+            }
+        };
+        let mut search = self.sources.search(site, PeerScope::Far, [key]);
+        while let Some(candidate) = search.next_peer().await {
+            if let Ok(opened) = self.open_range(&Source::Peer(candidate), gap, version).await {
+                self.sources.relay_with_lease(self.sources.take_lease());
+                return Ok(opened);
+            }
+        }
+        Err(fault)
+    }
+
+    /// Requests `range` from `source`. An upstream response is checked against `version`. A range that ends at
+    /// `u64::MAX` or at the file's length requests the rest of the file.
+    pub(super) async fn open_range(
+        &self,
+        source: &Source,
+        range: &Range<u64>,
+        version: FileVersion<'_>,
+    ) -> Result<OpenResponse, Fault> {
+        match source {
+            Source::Peer(candidate) => self.open_range_at_peer(candidate, range).await,
+            Source::Upstream(mirror) => self.open_range_at_mirror(mirror, range, version).await,
+        }
+    }
+
+    async fn open_range_at_peer(&self, candidate: &PeerCandidate, range: &Range<u64>) -> Result<OpenResponse, Fault> {
+        let PeerCandidate { peer, key, timeout, .. } = candidate;
+        let response =
+            self.engine.site.request_object_from_peer(*peer, key, self.known_hashes(), range.clone(), *timeout).await;
+        let (body, offer) =
+            response.filter(|(_, offer)| self.is_same_version(offer)).ok_or_else(|| peer_unavailable_error(*peer))?;
+        let mut hashes = self.reported_hashes.lock();
+        hashes.object = hashes.object.or(offer.object);
+        hashes.blocks = body.block_hashes().cloned().or(hashes.blocks.take());
+        Ok(OpenResponse::new(
+            DownloadSource::Peer(Box::new(body)),
+            None,
+            BodyPositionInFile { at: range.start, total: None },
+        ))
+    }
+
+    async fn open_range_at_mirror(
+        &self,
+        mirror: &Mirror,
+        range: &Range<u64>,
+        version: FileVersion<'_>,
+    ) -> Result<OpenResponse, Fault> {
+        let Mirror { url, sent_original_response } = mirror;
+        self.has_changed_mirror.fetch_or(self.sources.mirrors().first() != Some(url), Ordering::Relaxed);
+        let range_request = self.build_range_request(mirror, range);
+        let mut headers = self.options.headers.clone();
+        headers.extend(range_request.headers.clone());
+        let request =
+            Request { requester: self.options.requester.clone(), ..Request::new(Method::GET, url.clone(), headers) };
+        let response = self.engine.upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
+        let (status, headers) = (response.status, &response.headers);
+        let position = resume::locate_response_body_in_file(
+            version,
+            &range_request,
+            url.host(),
+            status,
+            headers,
+            *sent_original_response,
+        )?;
+        Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Some(url), position))
+    }
+
+    /// Builds the request for `range` to `mirror`, which may start earlier so that the overlap can be compared.
+    pub(super) fn build_range_request(&self, mirror: &Mirror, range: &Range<u64>) -> RangeRequest {
+        let end = self.partial.total_length().filter(|total| range.end < *total).map(|_| range.end);
+        resume::build_resume_request(self.content_version(), range.start, end, mirror.sent_original_response)
+    }
+
+    /// Returns the peer that supplies this download as a source for further ranges.
+    pub(super) fn current_peer_candidate(&self) -> Option<PeerCandidate> {
+        self.source_peer().map(|peer| PeerCandidate::new(peer, self.sources.key_at_peer(peer, self.cache_key())))
+    }
+
+    /// Returns the hashes that a peer's response must match: those of the file's 64 KiB blocks if they are known, or
+    /// else the hash of the whole file.
+    pub(super) fn known_hashes(&self) -> KnownContentHashes {
+        match &*self.reported_hashes.lock() {
+            ReportedHashes { blocks: Some(blocks), .. } => KnownContentHashes::BlockHashes(blocks.clone()),
+            ReportedHashes { object: Some(object), .. } => KnownContentHashes::Object(*object),
+            _ => KnownContentHashes::Nothing,
+        }
+    }
+
+    /// Returns whether a peer offers the object that is being downloaded, or a copy that has the same validators and
+    /// length.
+    fn is_same_version(&self, offer: &PeerObjectInfo) -> bool {
+        match (self.expected_object_id(), offer.object) {
+            (Some(ours), Some(theirs)) => ours == theirs,
+            _ => {
+                let (headers, digest) = (&offer.metadata.head.headers, offer.metadata.digest.as_ref());
+                let theirs = FileVersion { headers, total: offer.total, digest };
+                self.content_version().compare(theirs, false) == VersionOrder::Same
+                    && self.content_version().total == offer.total
+            }
+        }
+    }
+}
+
+/// Returns the error for a peer that does not have the object or does not respond.
+pub(super) fn peer_unavailable_error(peer: NodeId) -> Fault {
+    TransferError { peer, kind: TransferErrorKind::Broken }.into()
+}

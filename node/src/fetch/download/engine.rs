@@ -1,0 +1,195 @@
+//! Starts downloads, and holds the resources that they share.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::connect::{OpenResponse, ReportedHashes};
+use super::gaps::run_parallel_range_requests;
+use super::pump::run_download;
+use super::{
+    ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, Ending, Suppliers, is_caching_failure,
+};
+use crate::cluster::site::Site;
+use crate::fault::Fault;
+use crate::os::clock::Clock;
+use crate::os::rate::RateLimiter;
+use crate::os::tasks;
+use crate::os::workers::WorkerPool;
+use crate::rules::resume::BodyPositionInFile;
+use crate::store::{CacheEntry, Store};
+use crate::telemetry::Telemetry;
+use crate::upstream::{Timeouts, UpstreamClient, UpstreamResponse};
+
+/// How long a download pauses after its first chunk, so that the chunk can be sent to the client first. The download
+/// continues on another thread, which may run on the same CPU. Without the pause, that thread's disk writes could more
+/// than double the client's time to first byte.
+const PAUSE_AFTER_FIRST_CHUNK: Duration = Duration::from_millis(1);
+
+/// With this many downloads in progress, clients get the last bytes of a new download only after it is committed to the
+/// cache. This keeps a client that requests many small files from outrunning the disk.
+pub(super) const BACKPRESSURE_DOWNLOAD_COUNT: usize = 64;
+
+/// Maximum number of threads that write small files to the cache. A file is small if its whole body arrived with the
+/// response headers.
+pub(super) const CACHE_COMMIT_THREADS_MAX: usize = 16;
+
+/// The reason why a download could not start, and the upstream response if it can still be passed through.
+pub(crate) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
+
+/// The parts of the node that downloads use.
+pub(crate) struct DownloadEngine {
+    pub(super) store: Store,
+    pub(super) upstreams: UpstreamClient,
+    pub(super) site: Site,
+    pub(super) telemetry: Arc<Telemetry>,
+    pub(super) clock: Clock,
+    pub(super) active: ActiveDownloads,
+    /// Threads that write small files to disk once they are complete in memory.
+    commit_pool: WorkerPool,
+    pub(super) replication_limiter: Arc<RateLimiter>,
+}
+
+impl DownloadEngine {
+    /// `replication_rate` limits all replicas together, in bytes per second. `None` means unlimited.
+    pub(crate) fn new(
+        store: Store,
+        upstreams: UpstreamClient,
+        site: Site,
+        telemetry: Arc<Telemetry>,
+        clock: Clock,
+        active: ActiveDownloads,
+        replication_rate: Option<u64>,
+    ) -> Arc<Self> {
+        let (commit_pool, replication_limiter) =
+            (WorkerPool::new(CACHE_COMMIT_THREADS_MAX), Arc::new(RateLimiter::new(replication_rate)));
+        Arc::new(Self { store, upstreams, site, telemetry, clock, active, commit_pool, replication_limiter })
+    }
+
+    /// Starts a download. Bytes that arrived with the response headers are handled on this thread, so that the client
+    /// gets them immediately.
+    ///
+    /// # Errors
+    /// Fails if the store cannot accept a replica or an upstream response. A client's file from a peer is streamed
+    /// instead.
+    pub(crate) fn start(self: &Arc<Self>, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
+        // Starting does not block on the disk if the first chunk stays in memory and nothing has to be evicted.
+        let is_new = parameters.resumed.is_none() && matches!(parameters.source, DownloadSource::Upstream(_));
+        let is_non_blocking = parameters.destination == Destination::Stream
+            || is_new
+                && parameters.metadata.total.is_some_and(|total| self.store.can_begin_download_immediately(total));
+        let start = || {
+            let (download, response) = self.create_download(parameters)?;
+            if download.destination == Destination::Stream {
+                *download.unread_response.lock() = Some(response);
+                let _ = download.ending.set(Ending::Streamed);
+                drop(download.sources.take_lease());
+                return Ok(download);
+            }
+            self.active.register(&download);
+            let mut running = run_download(download.clone(), response).boxed();
+            let outcome = running.as_mut().now_or_never();
+            tasks::spawn("download", supervise(download.clone(), running, outcome));
+            Ok(download)
+        };
+        if is_non_blocking { start() } else { tasks::block_in_place(start) }
+    }
+
+    /// Creates the download and its file.
+    fn create_download(
+        self: &Arc<Self>,
+        parameters: DownloadParameters,
+    ) -> Result<(Arc<Download>, OpenResponse), StartFailure> {
+        let DownloadParameters { metadata, mut source, sources, mut destination, resumed, object, mut options } =
+            parameters;
+        let partial = match resumed.map_or_else(|| destination.create_file(&self.store, metadata.clone()), Ok) {
+            Ok(partial) => partial,
+            Err(fault) => {
+                // Log only at info level, because the store reports a disk failure itself.
+                tracing::info!(url = %metadata.url, %fault, "not cached");
+                if let DownloadSource::Upstream(response) = source {
+                    return Err((fault, Some(response)));
+                }
+                if destination.is_replica() || !is_caching_failure(&fault) {
+                    return Err((fault, None));
+                }
+                destination = Destination::Stream;
+                self.store.begin_uncached_download(metadata)
+            }
+        };
+        let blocks = match &mut source {
+            DownloadSource::Peer(peer) => peer.block_hashes().cloned(),
+            // The request may have been sent with the longer timeout for responses that are passed through.
+            DownloadSource::Upstream(response) => {
+                response.body.set_stall_timeout(Timeouts::PACKAGE_MANAGER_DEFAULTS.stall);
+                None
+            }
+        };
+        options.withhold_tail |=
+            partial.metadata().digest.is_some() || self.active.count() >= BACKPRESSURE_DOWNLOAD_COUNT;
+        let position = BodyPositionInFile { at: partial.end_of_received_data_at(0), total: None };
+        let response = OpenResponse::new(source, sources.mirrors().first(), position);
+        let download = Download {
+            engine: self.clone(),
+            partial,
+            sources,
+            destination,
+            options,
+            started: self.clock.now(),
+            ending: OnceLock::new(),
+            unread_response: Mutex::new(None),
+            // The first bytes of a resumed download may have come from any source.
+            suppliers: Mutex::new(Suppliers { current: response.supplier.clone(), are_several: position.at > 0 }),
+            reported_hashes: Mutex::new(ReportedHashes { object, blocks }),
+            updates: Notify::new(),
+            readers: AtomicUsize::new(0),
+            had_readers: AtomicBool::new(false),
+            is_too_slow: AtomicBool::new(false),
+            has_changed_mirror: AtomicBool::new(false),
+            range_requests: Mutex::default(),
+        };
+        Ok((Arc::new(download), response))
+    }
+}
+
+type DownloadResult = Result<Arc<CacheEntry>, Fault>;
+
+/// Runs a download to its end, unless its first poll has already produced the `outcome`, and reports the result.
+async fn supervise(
+    download: Arc<Download>,
+    running: BoxFuture<'static, DownloadResult>,
+    outcome: Option<DownloadResult>,
+) {
+    let outcome = match outcome {
+        Some(outcome) => outcome,
+        None => run_in_background(&download, running).await,
+    };
+    if let Err(fault) = &outcome {
+        let url = &download.object_metadata().url;
+        match download.destination.is_cache() {
+            true => tracing::warn!(%url, %fault, "a download ended early"),
+            false => tracing::debug!(%url, %fault, "an uncached response ended early"),
+        }
+    }
+    download.finish(outcome).await;
+}
+
+async fn run_in_background(download: &Arc<Download>, running: BoxFuture<'static, DownloadResult>) -> DownloadResult {
+    // If only the headers have arrived, there is nothing to send and no reason to pause.
+    if download.partial.received_byte_count() > 0 {
+        tokio::time::sleep(PAUSE_AFTER_FIRST_CHUNK).await;
+    }
+    let range_request_task = tasks::spawn("extra range requests", run_parallel_range_requests(download.clone()));
+    let outcome = match download.has_all_bytes() {
+        // Only the disk write remains, so use the bounded pool of commit threads.
+        true => download.engine.commit_pool.run("commit a download", running).await,
+        false => tasks::run_on_own_thread("download", running).await.ok(),
+    };
+    range_request_task.abort();
+    outcome.unwrap_or_else(|| Err(Fault::internal("the download was interrupted because its thread stopped")))
+}

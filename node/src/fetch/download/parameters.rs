@@ -1,0 +1,66 @@
+//! Describes a download that is about to start.
+
+use std::sync::Arc;
+
+use http::HeaderMap;
+
+use super::{Destination, DownloadSource, EvictionScope, PrefetchThrottle, Sources};
+use crate::content::Url;
+use crate::fault::Fault;
+use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
+use crate::upstream::Requester;
+
+/// The parameters for starting a download.
+pub struct DownloadParameters {
+    pub metadata: NewObjectMetadata,
+    /// The response that supplies the content, or only the missing rest if `resumed` is set. An upstream response must
+    /// come from the first mirror in `sources`.
+    pub source: DownloadSource,
+    /// Where to continue if that response ends early.
+    pub sources: Sources,
+    pub destination: Destination,
+    /// A partial download to resume.
+    pub resumed: Option<Arc<PartialObject>>,
+    /// The BLAKE3 hash (object ID) that the content must have, if a peer has reported it.
+    pub object: Option<ObjectId>,
+    pub options: DownloadOptions,
+}
+
+/// Options that stay fixed for the lifetime of a download.
+#[derive(Default)]
+pub struct DownloadOptions {
+    /// The headers of the original request, without ranges and conditions. Requests for missing ranges reuse these
+    /// headers.
+    pub headers: HeaderMap,
+    /// The party for which missing ranges are requested.
+    pub requester: Requester,
+    /// The size that the repository's metadata lists for the file, if any.
+    pub listed_size: Option<u64>,
+    /// Whether a later check reveals a truncated body, so that the end of the connection may end the body.
+    pub detects_truncation: bool,
+    /// Whether clients get the last bytes of the file only after it has been committed to the cache. The last bytes are
+    /// always withheld if a digest must be verified.
+    pub withhold_tail: bool,
+    /// Called when a download into the cache ends, before readers are notified or get the withheld bytes.
+    pub on_complete: Option<CompletionCallback>,
+    /// Called with the upstream URL that has delivered the whole content with a wrong digest.
+    pub on_wrong_content: Option<WrongContentCallback>,
+    /// Limits the speed of a prefetch for as long as no client reads the download. `None` means full speed.
+    pub throttle: Option<Arc<PrefetchThrottle>>,
+}
+
+/// A callback that receives the cached entry or the error when a download ends. It must not block.
+pub(crate) type CompletionCallback = Box<dyn Fn(Result<&Arc<CacheEntry>, &Fault>) + Send + Sync>;
+
+/// A callback that receives an upstream URL and the error about its content. It must not block.
+pub(crate) type WrongContentCallback = Box<dyn Fn(&Url, &Fault) + Send + Sync>;
+
+impl DownloadParameters {
+    /// Creates the parameters for an unthrottled download into the cache that starts from the beginning and uses no
+    /// peers. `headers` are those of the original request.
+    pub fn new(metadata: NewObjectMetadata, source: DownloadSource, mirrors: Vec<Url>, headers: HeaderMap) -> Self {
+        let (sources, destination) = (Sources::new(mirrors, false), Destination::Cache(EvictionScope::AnyObject));
+        let options = DownloadOptions { headers, ..DownloadOptions::default() };
+        Self { metadata, source, sources, destination, resumed: None, object: None, options }
+    }
+}

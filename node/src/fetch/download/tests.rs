@@ -1,0 +1,275 @@
+use std::sync::mpsc;
+
+use http::{HeaderMap, Method, StatusCode};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::engine::{BACKPRESSURE_DOWNLOAD_COUNT, CACHE_COMMIT_THREADS_MAX};
+use super::*;
+use crate::content::Url;
+use crate::fetch::Fetcher;
+use crate::fetch::tests::components_caching_in;
+use crate::os::clock::Clock;
+use crate::store::{CachedResponseHead, ReplicationStatus, StoreObserver};
+use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
+
+/// A timeout that no passing test reaches.
+const UNREACHED_TIMEOUT: Duration = Duration::from_secs(600);
+
+fn fetcher_caching_in(dir: &TempDir) -> Fetcher {
+    Fetcher::new(components_caching_in(dir, &Clock::manual(Timestamp(1_000_000_000_000))))
+}
+
+/// Returns the response of a server that sends its headers and whole body in one write.
+async fn upstream_response(upstreams: &UpstreamClient, content: &[u8]) -> UpstreamResponse {
+    let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", content.len());
+    raw_upstream_response(upstreams, [head.as_bytes(), content].concat()).await
+}
+
+/// Returns the response of a server that sends `message`.
+async fn raw_upstream_response(upstreams: &UpstreamClient, message: Vec<u8>) -> UpstreamResponse {
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
+    let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
+    let request = Request { timeouts, ..Request::new(Method::GET, url, HeaderMap::new()) };
+    tasks::spawn("server", async move {
+        let (mut stream, _) = server.accept().await.unwrap();
+        let _ = stream.read(&mut [0; 4096]).await;
+        // The node may close the connection before the end of the body.
+        let _ = stream.write_all(&message).await;
+    });
+    upstreams.fetch(request).await.unwrap()
+}
+
+#[test]
+fn bytes_received_with_headers_are_readable_immediately() {
+    let runtime = tokio::runtime::Builder::new_multi_thread();
+    let runtime = { runtime }.worker_threads(1).max_blocking_threads(1).enable_all().build().unwrap();
+    let download = async {
+        let dir = tempfile::tempdir().unwrap();
+        let (fetcher, content) = (fetcher_caching_in(&dir), vec![7; 300_000]);
+        let response = upstream_response(&fetcher.components().upstreams, &content).await;
+        // Occupy the only blocking thread, so that the download cannot continue in the background.
+        let (release, released) = mpsc::channel::<()>();
+        let blocker = tasks::run_blocking("hold", move || released.recv());
+        let (url, total) = (response.url.clone(), response.body.length());
+        let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
+        let class = ContentClass::Package;
+        let metadata = NewObjectMetadata {
+            key: url.key_hash(),
+            url: url.clone(),
+            class,
+            head,
+            total,
+            digest: None,
+            confirmed_at: None,
+        };
+        let new_download = DownloadParameters::new(
+            metadata,
+            DownloadSource::Upstream(Box::new(response)),
+            vec![url],
+            HeaderMap::new(),
+        );
+        let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
+        let first = download.reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
+        assert!(
+            first == content[..first.len()] && first.len() < content.len(),
+            "{}: only the first chunk is readable so far",
+            first.len()
+        );
+        drop(release);
+        assert!(blocker.await.unwrap().is_err());
+        download.wait_for_completion().await;
+        assert_eq!(download.committed_cache_entry().unwrap().size, 300_000);
+        assert_eq!(download.reader().bytes_without_waiting(0..300_000).unwrap(), content);
+    };
+    runtime.block_on(async { tasks::spawn("test", download).await }).unwrap();
+}
+
+/// Reads the request headers and returns the start of the requested range, if any.
+async fn read_range_start(stream: &mut TcpStream) -> Option<u64> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+    let head = String::from_utf8(head).unwrap().to_lowercase();
+    head.split_once("range: bytes=")
+        .and_then(|(_, range)| range.split_once('-'))
+        .map(|(start, _)| start.parse().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
+    const TOTAL_BYTES: usize = 4_000_000;
+    const SECOND_READER_OFFSET: usize = 2_000_000;
+    const NEAR_END_OFFSET: usize = TOTAL_BYTES - 1000;
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
+    let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
+    let request = Request { timeouts, ..Request::new(Method::GET, url.clone(), HeaderMap::new()) };
+    let upstreams = fetcher.components().upstreams.clone();
+    let request_task = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
+    let (mut main, _) = server.accept().await.unwrap();
+    assert_eq!(read_range_start(&mut main).await, None);
+    let head = format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {TOTAL_BYTES}\r\n\r\n");
+    main.write_all(head.as_bytes()).await.unwrap();
+    main.write_all(&[1; 1000]).await.unwrap();
+
+    let response = request_task.await.unwrap();
+    let head = CachedResponseHead { status: StatusCode::OK, headers: response.headers.clone() };
+    let metadata = NewObjectMetadata {
+        key: url.key_hash(),
+        url: url.clone(),
+        class: ContentClass::Package,
+        head,
+        total: response.body.length(),
+        digest: None,
+        confirmed_at: None,
+    };
+    let new_download =
+        DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+    let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
+    // Reading far beyond the received bytes triggers a parallel range request, to which the server responds late.
+    let mut reader = download.reader();
+    let far = SECOND_READER_OFFSET as u64..TOTAL_BYTES as u64;
+    let reading = tasks::spawn("read", async move { reader.next_chunk(far).await.unwrap().unwrap() });
+    let (mut parallel, _) = server.accept().await.unwrap();
+    assert_eq!(read_range_start(&mut parallel).await, Some(SECOND_READER_OFFSET as u64));
+    main.write_all(&vec![1; NEAR_END_OFFSET - 1000]).await.unwrap();
+    assert!(reading.await.unwrap().iter().all(|byte| *byte == 1));
+    wait_until(&download, || download.partial.end_of_received_data_at(0) == NEAR_END_OFFSET as u64).await;
+
+    let range = format!(
+        "Content-Range: bytes {SECOND_READER_OFFSET}-{}/{TOTAL_BYTES}\r\nContent-Length: {}",
+        TOTAL_BYTES - 1,
+        TOTAL_BYTES - SECOND_READER_OFFSET
+    );
+    let head = format!("HTTP/1.1 206 Partial Content\r\nETag: \"1\"\r\n{range}\r\n\r\n");
+    parallel.write_all(head.as_bytes()).await.unwrap();
+    // The node may close the connection as soon as it sees that it already has these bytes.
+    let _ = parallel.write_all(&vec![2; NEAR_END_OFFSET - SECOND_READER_OFFSET]).await;
+    drop(parallel);
+    wait_until(&download, || download.range_requests.lock().in_progress.is_empty()).await;
+    main.write_all(&[1; TOTAL_BYTES - NEAR_END_OFFSET]).await.unwrap();
+    download.wait_for_completion().await;
+    assert!(download.committed_cache_entry().is_some());
+    assert!(
+        download.reader().bytes_without_waiting(0..TOTAL_BYTES as u64).unwrap().iter().all(|byte| *byte == 1),
+        "hashed bytes are never overwritten"
+    );
+}
+
+async fn wait_until(download: &Download, condition: impl Fn() -> bool) {
+    while !condition() {
+        download.wait_for_state_change().await;
+    }
+}
+
+/// Simulates a disk that blocks every commit until the test releases it.
+struct BusyDisk(Mutex<mpsc::Receiver<()>>);
+
+impl StoreObserver for BusyDisk {
+    fn on_stored(&self, _: &CacheEntry) {
+        let _ = self.0.lock().recv();
+    }
+    fn on_removed(&self, _: &KeyHash) {}
+    fn is_alone(&self) -> bool {
+        true
+    }
+    fn copies(&self, _: &KeyHash) -> ReplicationStatus {
+        ReplicationStatus::Sole
+    }
+    fn is_superseded(&self, _: &CacheEntry) -> bool {
+        false
+    }
+}
+
+/// The number of threads that write small files to the cache must be bounded, because each thread uses 1 to 2 MiB.
+/// Without a limit, a fast client could leave one thread per file waiting for the disk.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
+    const FILE_COUNT: usize = 3 * BACKPRESSURE_DOWNLOAD_COUNT;
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let (release, released) = mpsc::channel();
+    fetcher.components().store.set_observer(Arc::new(BusyDisk(Mutex::new(released))));
+    let mut downloads = Vec::new();
+    for file in 0..FILE_COUNT {
+        let response = upstream_response(&fetcher.components().upstreams, format!("file {file}").as_bytes()).await;
+        let (url, total) = (response.url.clone(), response.body.length());
+        let (class, head) =
+            (ContentClass::Package, CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() });
+        let metadata = NewObjectMetadata {
+            key: url.key_hash(),
+            url: url.clone(),
+            class,
+            head,
+            total,
+            digest: None,
+            confirmed_at: None,
+        };
+        let new_download = DownloadParameters::new(
+            metadata,
+            DownloadSource::Upstream(Box::new(response)),
+            vec![url],
+            HeaderMap::new(),
+        );
+        let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
+        wait_until(&download, || download.has_all_bytes()).await;
+        downloads.push(download);
+    }
+    let readable = downloads.iter().filter(|download| download.reader().bytes_without_waiting(0..4).is_some()).count();
+    assert_eq!(readable, BACKPRESSURE_DOWNLOAD_COUNT, "the other downloads are readable only after their commit");
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let threads =
+        status.lines().find_map(|line| line.strip_prefix("Threads:")).unwrap().trim().parse::<usize>().unwrap();
+    assert!(threads < 2 * CACHE_COMMIT_THREADS_MAX + 32, "{threads}");
+    drop(release);
+    for download in downloads {
+        download.wait_for_completion().await;
+        assert!(download.committed_cache_entry().is_some());
+    }
+}
+
+fn package_download_parameters(response: UpstreamResponse) -> DownloadParameters {
+    let (url, total) = (response.url.clone(), response.body.length());
+    let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
+    let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, total);
+    DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_chunked_download_stops_after_its_listed_size() {
+    const LISTED_BYTES: u64 = 1_000_000;
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let mut message = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n800000\r\n".to_vec();
+    message.resize(message.len() + 0x80_0000, 7);
+    message.extend_from_slice(b"\r\n0\r\n\r\n");
+    let response = raw_upstream_response(&fetcher.components().upstreams, message).await;
+    let mut parameters = package_download_parameters(response);
+    parameters.options.listed_size = Some(LISTED_BYTES);
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    wait_until(&download, || !download.should_continue() || download.ending.get().is_some()).await;
+    fetcher.components().downloads.suspend_all().await;
+    let received = download.partial.received_byte_count();
+    assert!((LISTED_BYTES..4 * LISTED_BYTES).contains(&received), "{received} bytes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn complete_prefetch_is_committed_while_prefetching_is_paused() {
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let throttle = Arc::new(PrefetchThrottle::new(None));
+    throttle.set_downloads_allowed(false);
+    let mut parameters = package_download_parameters(upstream_response(&fetcher.components().upstreams, b"x").await);
+    parameters.options.throttle = Some(throttle.clone());
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    let stored = tokio::time::timeout(Duration::from_secs(60), download.wait_until_stored()).await;
+    // Release the download even if the test fails, so that the runtime can shut down.
+    throttle.set_downloads_allowed(true);
+    assert!(stored.is_ok_and(|entry| entry.is_some()));
+}

@@ -1,0 +1,77 @@
+//! Finds the content that this node can send to a peer.
+
+use std::sync::Arc;
+
+use super::{DownloadReader, Fetcher};
+use crate::content::KeyHash;
+use crate::fault::Fault;
+use crate::store::{Blob, CacheEntry, ObjectId};
+
+/// The content that this node can send to a peer for a cache key: nothing, a cached file or a running download.
+pub enum ContentForPeer {
+    Nothing,
+    Stored(Arc<CacheEntry>, Arc<Blob>),
+    Partial(Box<DownloadReader>),
+}
+
+impl Fetcher {
+    /// Returns this node's content for `key` to serve a peer, without contacting any other source. If `known_object` is
+    /// set, only that object is acceptable. A running download takes precedence, because it is newer than the cached
+    /// object.
+    ///
+    /// # Errors
+    /// Fails if the cached object cannot be read.
+    pub async fn find_content_for_peer(
+        &self,
+        key: &KeyHash,
+        known_object: Option<ObjectId>,
+    ) -> Result<ContentForPeer, Fault> {
+        let content = self.local_content_for_exact_key(key, known_object).await?;
+        if !matches!(content, ContentForPeer::Nothing) {
+            return Ok(content);
+        }
+        // A peer that does not know a package's digest requests the package by URL, while this node may be fetching it
+        // by digest. Try the digest's key too.
+        let Some(by_digest) = self.digest_key_for_url_key(key) else { return Ok(content) };
+        let content = self.local_content_for_exact_key(&by_digest, known_object).await?;
+        let (url, digest) = match &content {
+            ContentForPeer::Nothing => return Ok(content),
+            ContentForPeer::Stored(entry, _) => (&entry.url, &entry.digest),
+            ContentForPeer::Partial(reader) => {
+                (&reader.download.object_metadata().url, &reader.download.object_metadata().digest)
+            }
+        };
+        // The peer requested the package by URL, so it needs the build that the current repository metadata lists. This
+        // node may be fetching an older build for a client with older metadata.
+        let current = self.components().options.generations.current_checksum(url);
+        let is_current = current.is_none_or(|checksum| Some(&checksum.digest) == digest.as_ref());
+        Ok(if is_current && url.key_hash() == *key { content } else { ContentForPeer::Nothing })
+    }
+
+    /// Given the cache key of a package's URL, returns the key of its digest if this node is fetching it under that key.
+    fn digest_key_for_url_key(&self, url_key: &KeyHash) -> Option<KeyHash> {
+        // Search the pending fetches first. A download is registered before its fetch ends, so this order cannot miss
+        // both.
+        let pending = self.0.pending.requests_where(|fetch| fetch.alternative_cache_key_by_url() == Some(*url_key));
+        pending.first().map(|fetch| fetch.key).or_else(|| self.components().downloads.digest_key_for_url_key(url_key))
+    }
+
+    async fn local_content_for_exact_key(
+        &self,
+        key: &KeyHash,
+        known_object: Option<ObjectId>,
+    ) -> Result<ContentForPeer, Fault> {
+        self.components().downloads.wait_for_announced_download(key).await;
+        if let Some(download) = self.components().downloads.join_or_wait_for_commit(key).await
+            && (known_object.is_none() || known_object == download.expected_object_id())
+        {
+            return Ok(ContentForPeer::Partial(Box::new(download.reader())));
+        }
+        let Some(entry) = self.components().store.lookup(*key).await? else { return Ok(ContentForPeer::Nothing) };
+        if known_object.is_some_and(|known_object| known_object != entry.object) {
+            return Ok(ContentForPeer::Nothing);
+        }
+        let blob = self.components().store.open_blob(&entry).await?;
+        Ok(ContentForPeer::Stored(entry, blob))
+    }
+}

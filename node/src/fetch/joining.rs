@@ -1,0 +1,195 @@
+//! Lets concurrent requests share a fetch of repository content, and decides when a request stops waiting for it.
+//!
+//! All requests for one digest share one fetch, although their URLs may name unrelated servers. A request must not fail
+//! or hang because of a server from another client's URL, so it tries its own URLs when the shared fetch fails, stays
+//! silent, or delivers something that the request must not receive.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::time::timeout;
+
+use super::download::OTHER_CLIENTS_MIRROR_TIMEOUT;
+use super::pending::SharedFetch;
+use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
+use crate::content::{Url, is_same_origin};
+use crate::family::ExpectedContent;
+use crate::fault::{Cause, Fault};
+use crate::rules::cross_server::{self, UnverifiedDownload};
+
+/// How long a client waits for upstream before it is served the stale cached version. The fetch continues in the
+/// background for the next client.
+pub(super) const WAIT_BEFORE_SERVING_STALE: Duration = Duration::from_secs(5);
+
+/// How long a request waits for the verification of a download from a server that another client has named, before it
+/// starts a separate download. The wait is short, because the client receives nothing meanwhile.
+pub(crate) const FOREIGN_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Fetcher {
+    /// Joins the pending fetch or the running download of the same content, or else runs `work`, which performs `fetch`.
+    /// Also returns whether the outcome came from another request. If an older version is cached and the fetch takes
+    /// more than five seconds, the outcome is [`FetchOutcome::Stale`].
+    pub(crate) async fn share_fetch(
+        &self,
+        fetch: &FetchRequest,
+        work: BoxFuture<'static, FetchOutcome>,
+    ) -> (FetchOutcome, bool) {
+        let shared = self.join_pending(SharedFetchKey::Content(fetch.key), fetch);
+        let joined = shared.joined().cloned();
+        // A download is registered before its fetch leaves the table, so a request always finds one of the two.
+        let running = joined.is_none().then(|| self.components().downloads.find_joinable(&fetch.key)).flatten();
+        let has_joined = joined.is_some() || running.is_some();
+        let (fetcher, request) = (self.clone(), fetch.clone());
+        let work = async move {
+            match running {
+                Some(download) => FetchOutcome::Downloading(download),
+                None if fetcher.was_cached_since_lookup(&request).await => FetchOutcome::AlreadyStored,
+                None => work.await,
+            }
+        };
+        let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
+        if fetch.cached.is_some() {
+            let outcome = timeout(WAIT_BEFORE_SERVING_STALE, outcome).await;
+            return (outcome.unwrap_or_else(|_| stale_after_timeout(&fetch.url)), has_joined);
+        }
+        let (outcome, has_joined) = match &joined {
+            Some(joined) if self.has_different_mirror(fetch, joined) => {
+                self.await_shared_or_fetch_separately(fetch, outcome).await
+            }
+            _ => (outcome.await, has_joined),
+        };
+        let is_from_other_server = has_joined && joined.is_some_and(|joined| !is_same_origin(&joined.url, &fetch.url));
+        match &outcome {
+            FetchOutcome::Downloading(download) if !self.may_join_download(download, &fetch.url, &fetch.expected) => {
+                self.await_verified_or_fetch_separately(fetch, download).await
+            }
+            _ if is_from_other_server && outcome.is_forwarded_response() => {
+                self.fetch_upstream_without_lease(fetch).await
+            }
+            _ => (outcome, has_joined),
+        }
+    }
+
+    /// Joins the pending fetch for `key`, or else registers `fetch` under that key.
+    pub(crate) fn join_pending(&self, key: SharedFetchKey, fetch: &FetchRequest) -> SharedFetch<FetchOutcome> {
+        self.0.pending.join(key, fetch)
+    }
+
+    /// Returns whether another fetch has cached the content since the caller's cache lookup. A download commits its
+    /// object before it leaves the table of downloads, so the content is always in that table or in the cache.
+    async fn was_cached_since_lookup(&self, fetch: &FetchRequest) -> bool {
+        let CachingPolicy::Repository { checked_at, damaged } = fetch.caching else { return false };
+        let is_cache_unchanged = checked_at == Some(self.components().store.entry_insertion_count());
+        // A cached copy that needs a signature check may be the one that the caller has just rejected.
+        if fetch.cached.is_some() || is_cache_unchanged || fetch.plan.needs_signature_check {
+            return false;
+        }
+        let found = self.components().find_cached_entry(&fetch.url, &fetch.expected).await;
+        found.is_some_and(|entry| Some(entry.object) != damaged)
+    }
+
+    /// Returns whether a request for `requested` may receive the unverified bytes of a download that was started for
+    /// `url` and announces `total` bytes.
+    pub(super) fn may_stream_unverified(
+        &self,
+        url: &Url,
+        total: Option<u64>,
+        requested: &Url,
+        expected: &ExpectedContent,
+    ) -> bool {
+        let has_digest_failed_before =
+            expected.digest().is_some_and(|digest| self.components().checksum_mismatches.has_digest_failed(digest));
+        cross_server::may_stream_unverified(
+            UnverifiedDownload { url, total, has_digest_failed_before },
+            requested,
+            expected,
+        )
+    }
+
+    /// Returns whether a request for `requested` may read `download` before that download has ended.
+    pub(crate) fn may_join_download(&self, download: &Download, requested: &Url, expected: &ExpectedContent) -> bool {
+        let metadata = download.object_metadata();
+        download.expected_object_id().is_some()
+            || self.may_stream_unverified(&metadata.url, metadata.total, requested, expected)
+    }
+
+    /// Returns the running download of the content of `fetch`, if there is one that `fetch` may read.
+    pub(super) fn find_download_to_join(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
+        let download = self.components().downloads.find_joinable(&fetch.key)?;
+        self.may_join_download(&download, &fetch.url, &fetch.expected).then_some(download)
+    }
+
+    /// Waits briefly until `download`, whose unverified bytes `fetch` must not receive, is cached. Otherwise fetches the
+    /// content separately.
+    async fn await_verified_or_fetch_separately(
+        &self,
+        fetch: &FetchRequest,
+        download: &Download,
+    ) -> (FetchOutcome, bool) {
+        if download.is_stored_within(FOREIGN_DOWNLOAD_TIMEOUT).await {
+            return (FetchOutcome::AlreadyStored, true);
+        }
+        // The other download occupies the digest's key. The file gets that key too once it is verified.
+        let fetch = FetchRequest { key: fetch.url.key_hash(), ..fetch.clone() };
+        match self.components().downloads.find_joinable(&fetch.key) {
+            Some(own) if own.object_metadata().digest.as_ref() == fetch.expected.digest() => {
+                (FetchOutcome::Downloading(own), true)
+            }
+            _ => self.fetch_upstream_without_lease(&fetch).await,
+        }
+    }
+
+    /// Returns whether the request `joiner`, which shares the fetch `joined`, prefers a mirror that `joined` will not
+    /// try.
+    fn has_different_mirror(&self, joiner: &FetchRequest, joined: &FetchRequest) -> bool {
+        let is_tried = |source| {
+            self.components().options.append_known_mirrors(&joined.url, joined.sources.clone()).contains(source)
+        };
+        joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
+    }
+
+    /// Waits for the outcome of `joined`, another request's fetch from different servers. If that fetch fails or stays
+    /// silent, tries the sources of `fetch`. Also returns whether the outcome came from another request.
+    fn await_shared_or_fetch_separately<'a>(
+        &'a self,
+        fetch: &'a FetchRequest,
+        joined: impl Future<Output = FetchOutcome> + Send + 'a,
+    ) -> BoxFuture<'a, (FetchOutcome, bool)> {
+        async move {
+            let is_usable = |outcome: &FetchOutcome| {
+                !matches!(outcome, FetchOutcome::Failed(_)) && !outcome.is_forwarded_response()
+            };
+            let mut joined = pin!(joined.fuse());
+            if let Ok(outcome) = timeout(OTHER_CLIENTS_MIRROR_TIMEOUT, &mut joined).await
+                && is_usable(&outcome)
+            {
+                return (outcome, true);
+            }
+            tokio::select! {
+                own_outcome = self.fetch_upstream_without_lease(fetch) => own_outcome,
+                Some(outcome) = joined.map(|outcome| is_usable(&outcome).then_some(outcome)) => (outcome, true),
+            }
+        }
+        .boxed()
+    }
+
+    /// Fetches from upstream without coordinating with other nodes, even if one of them is downloading the same
+    /// content. Requests on this node for the same URL still share this fetch.
+    pub(super) async fn fetch_upstream_without_lease(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
+        let shared =
+            self.join_pending(SharedFetchKey::OwnSources { content: fetch.key, url: fetch.url.key_hash() }, fetch);
+        let (fetcher, fetch, has_joined) = (self.clone(), fetch.clone(), shared.joined().is_some());
+        let work = async move {
+            fetcher.fetch_from_mirrors(&fetch, &fetcher.sources_for(&fetch)).await.refuse_new_top_level()
+        };
+        (shared.run(work.boxed()).await.unwrap_or_else(FetchOutcome::Failed), has_joined)
+    }
+}
+
+fn stale_after_timeout(url: &Url) -> FetchOutcome {
+    let waited_ms = u64::try_from(WAIT_BEFORE_SERVING_STALE.as_millis()).unwrap_or(u64::MAX);
+    FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: url.host().into(), waited_ms }))
+}

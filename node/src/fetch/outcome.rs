@@ -1,0 +1,110 @@
+//! The results of a fetch of repository content.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::{HeaderMap, StatusCode};
+use imirror_protocol::NodeId;
+use parking_lot::Mutex;
+
+use super::peers::UpstreamAccessLeases;
+use super::{Download, DownloadParameters};
+use crate::content::Url;
+use crate::fault::Fault;
+use crate::store::CacheEntry;
+use crate::upstream::UpstreamResponse;
+
+/// What the peers or mirrors have delivered for a fetch.
+pub(crate) enum SourceOutcome {
+    Final(FetchOutcome),
+    /// A new version of top-level metadata has started to arrive. Only `snapshots` can decide when to serve it.
+    NewTopLevel(Box<NewTopLevelMetadata>),
+}
+
+impl From<FetchOutcome> for SourceOutcome {
+    fn from(outcome: FetchOutcome) -> Self {
+        Self::Final(outcome)
+    }
+}
+
+impl SourceOutcome {
+    /// Returns the outcome for a caller that cannot switch a repository to new top-level metadata.
+    pub(super) fn refuse_new_top_level(self) -> FetchOutcome {
+        match self {
+            Self::Final(outcome) => outcome,
+            Self::NewTopLevel(_) => FetchOutcome::Failed(Fault::internal(
+                "the file is new top-level metadata, which is fetched only when a client requests it",
+            )),
+        }
+    }
+}
+
+/// The result of a fetch, which all requests that share the fetch receive.
+#[derive(Clone)]
+pub(crate) enum FetchOutcome {
+    /// The content is being downloaded.
+    Downloading(Arc<Download>),
+    /// The stored version is current.
+    Revalidated,
+    /// The cache has changed since the caller's lookup, so the caller should look again.
+    AlreadyStored,
+    /// Keep serving the cached version, because upstream's version is older or the package indexes that it lists are
+    /// not all cached yet.
+    UpstreamOlder,
+    /// The stored version has been replaced by this newer cache entry.
+    Replaced(Arc<CacheEntry>),
+    /// Upstream is unavailable, so the cached version should be served stale.
+    Stale(Fault),
+    /// An upstream response that is forwarded to all waiting clients without being cached, typically an error. Its body
+    /// is in memory.
+    SmallResponse(Arc<BufferedResponse>),
+    /// A response that must not be cached or shared, and its status. The first waiting client takes the response, and
+    /// the other clients must send their own requests.
+    Unshared(TakeOnce<UpstreamResponse>, StatusCode),
+    Failed(Fault),
+}
+
+impl FetchOutcome {
+    /// Returns whether the outcome is an upstream response that reaches the client as the server sent it.
+    pub(super) fn is_forwarded_response(&self) -> bool {
+        matches!(self, Self::SmallResponse(_) | Self::Unshared(..))
+    }
+
+    pub(crate) fn for_single_client(response: impl Into<Box<UpstreamResponse>>) -> Self {
+        let response = response.into();
+        let status = response.status;
+        Self::Unshared(new_take_once_cell(response), status)
+    }
+}
+
+/// A shared value that only the first caller can take out.
+pub(crate) type TakeOnce<T> = Arc<Mutex<Option<Box<T>>>>;
+
+pub(super) fn new_take_once_cell<T>(content: impl Into<Box<T>>) -> TakeOnce<T> {
+    Arc::new(Mutex::new(Some(content.into())))
+}
+
+/// A small response that is held in memory.
+pub(crate) struct BufferedResponse {
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Bytes,
+    pub(crate) via: String,
+}
+
+/// Top-level metadata that has started to arrive and may replace the version that clients get.
+pub(crate) struct NewTopLevelMetadata {
+    pub(crate) download: DownloadParameters,
+    pub(crate) from: MetadataSource,
+    /// This node's exclusive rights to download and revalidate the metadata. They are released once the new metadata is
+    /// being served or has been rejected.
+    pub(crate) lease: UpstreamAccessLeases,
+}
+
+/// The mirror or peer that sent new top-level metadata. The signature and the listed files are fetched from the same
+/// source.
+#[derive(Clone)]
+pub(crate) enum MetadataSource {
+    Mirror(Url),
+    Peer(NodeId),
+}

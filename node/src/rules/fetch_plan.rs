@@ -1,0 +1,144 @@
+//! Decides once what a fetch is allowed to do. The code that performs the fetch reads the [`FetchPlan`], and does not
+//! look at the repository's settings again.
+
+use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
+
+/// For whom the node fetches a file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum FetchPurpose {
+    /// A client has requested the file and is waiting for it.
+    Client,
+    /// The node needs the file now, for example to parse it or to serve another zone.
+    #[default]
+    Node,
+    /// The prefetcher expects that clients will request the file later.
+    Prefetch,
+}
+
+/// The facts about a request and its repository from which a [`FetchPlan`] is derived, together with the expected
+/// content.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FetchConditions {
+    pub purpose: FetchPurpose,
+    /// Whether the requester requires revalidation. If so, `no-cache` is sent to upstream caches too.
+    pub force_revalidate: bool,
+    /// Whether the file is top-level metadata (`InRelease`, `repomd.xml`).
+    pub is_top_level: bool,
+    /// Whether the configuration names a keyring against which this file must be verified.
+    pub has_keyring: bool,
+}
+
+/// What one fetch is allowed and required to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FetchPlan {
+    /// Whether other nodes may supply the content or its headers, or confirm that a cached version is current.
+    pub may_use_peers: bool,
+    /// Whether a node in another zone may download the content on this node's behalf.
+    pub may_delegate: bool,
+    /// Whether another zone is tried if upstream is unreachable.
+    pub may_fall_back_to_other_zone: bool,
+    /// Whether an interrupted download from an earlier fetch may be continued.
+    pub may_resume: bool,
+    /// Whether a response that is not cached may be forwarded to the client.
+    pub may_pass_through: bool,
+    /// Whether the content must be cached and its signature verified before any client receives it.
+    pub needs_signature_check: bool,
+    /// Whether a digest or a signature reveals a truncated body, so that the end of the connection may end the body.
+    pub detects_truncation: bool,
+    /// Whether clients get the last bytes only after the content has been committed to the cache.
+    pub withholds_tail: bool,
+    /// Whether a wrong digest makes the node try the mirror's host last for all files.
+    pub blames_mirror: bool,
+    /// Whether content that is fetched by its digest is also cached under its URL.
+    pub registers_url: bool,
+    /// Whether the fetch is dropped if all its clients leave before the upstream request has been sent.
+    pub ends_with_its_clients: bool,
+}
+
+impl FetchPlan {
+    pub fn new(expected: &ExpectedContent, conditions: FetchConditions) -> Self {
+        let FetchConditions { purpose, force_revalidate, is_top_level, has_keyring } = conditions;
+        let (has_digest, is_package) = (expected.digest().is_some(), expected.class == ContentClass::Package);
+        // Metadata whose signature is verified must come from the same mirror as that signature.
+        let may_use_peers = expected.class.is_repository_content() && !has_keyring;
+        // A node in another zone would not apply this node's rate limit for prefetching.
+        let may_use_other_zones = may_use_peers && purpose != FetchPurpose::Prefetch;
+        let is_same_for_all_nodes = !is_top_level && (has_digest || !(expected.may_change() || force_revalidate));
+        Self {
+            may_use_peers,
+            may_delegate: may_use_other_zones && is_same_for_all_nodes,
+            may_fall_back_to_other_zone: may_use_other_zones,
+            // Resumed and forwarded responses reach the client before a signature could be verified.
+            may_resume: !has_keyring,
+            may_pass_through: !has_keyring,
+            needs_signature_check: has_keyring,
+            detects_truncation: has_digest || has_keyring,
+            // A client that has top-level metadata requests the files that it lists, so the node must have started to
+            // parse their checksums.
+            withholds_tail: has_digest || is_top_level,
+            // Any other digest is somebody's claim, which may be invented.
+            blames_mirror: expected.digest_origin() == Some(DigestOrigin::Metadata),
+            // A package index that is cached under its URL counts as in use, and is prefetched again when it changes.
+            registers_url: purpose == FetchPurpose::Client || is_package,
+            // A fetch of metadata continues, so that the next client gets the new version.
+            ends_with_its_clients: purpose == FetchPurpose::Client && is_package,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::content::{Algorithm, Digest};
+    use crate::family::{ExpectedChecksum, VersionSelector};
+
+    /// Returns the names of the plan's fields that are true.
+    fn summary(plan: FetchPlan) -> String {
+        let fields = [
+            (plan.may_use_peers, "peers"),
+            (plan.may_delegate, "delegate"),
+            (plan.may_fall_back_to_other_zone, "zones"),
+            (plan.may_resume, "resume"),
+            (plan.may_pass_through, "pass"),
+            (plan.needs_signature_check, "signature"),
+            (plan.detects_truncation, "truncation"),
+            (plan.withholds_tail, "tail"),
+            (plan.blames_mirror, "blame"),
+            (plan.registers_url, "url"),
+            (plan.ends_with_its_clients, "ends"),
+        ];
+        fields.iter().filter(|(is_set, _)| *is_set).map(|(_, name)| *name).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn plan_follows_from_the_content_and_the_conditions() {
+        use ContentClass::{ImmutableMetadata, MutableMetadata, Other, Package};
+        use VersionSelector::{Current, Immutable};
+        let checksum = ExpectedChecksum { digest: Digest::new(Algorithm::Sha256, &[1; 32]).unwrap(), size: None };
+        let listed = || VersionSelector::Exact(checksum.clone(), DigestOrigin::Metadata);
+        let claimed = || VersionSelector::Exact(checksum.clone(), DigestOrigin::Request);
+        let node = FetchConditions::default();
+        let client = FetchConditions { purpose: FetchPurpose::Client, ..node };
+        let prefetch = FetchConditions { purpose: FetchPurpose::Prefetch, ..node };
+        let reloading = FetchConditions { force_revalidate: true, ..client };
+        let top_level = FetchConditions { is_top_level: true, ..client };
+        let keyring = FetchConditions { has_keyring: true, ..top_level };
+        for (class, selector, conditions, plan) in [
+            (Package, listed(), client, "peers delegate zones resume pass truncation tail blame url ends"),
+            (Package, listed(), reloading, "peers delegate zones resume pass truncation tail blame url ends"),
+            (Package, listed(), prefetch, "peers resume pass truncation tail blame url"),
+            (Package, claimed(), client, "peers delegate zones resume pass truncation tail url ends"),
+            (Package, Immutable, client, "peers delegate zones resume pass url ends"),
+            (Package, Immutable, reloading, "peers zones resume pass url ends"),
+            (Package, Current, client, "peers zones resume pass url ends"),
+            (ImmutableMetadata, listed(), node, "peers delegate zones resume pass truncation tail blame"),
+            (MutableMetadata, Current, top_level, "peers zones resume pass tail url"),
+            (MutableMetadata, listed(), top_level, "peers zones resume pass truncation tail blame url"),
+            (MutableMetadata, Current, keyring, "signature truncation tail url"),
+            (Other, Immutable, client, "resume pass url"),
+        ] {
+            let expected = ExpectedContent { class, selector };
+            assert_eq!(summary(FetchPlan::new(&expected, conditions)), plan, "{expected:?}, {conditions:?}");
+        }
+    }
+}
