@@ -171,10 +171,10 @@ fn object_crosses_the_link_of_each_annex_once_although_the_main_building_has_no_
         for (object, order) in [(6, [2, 4]), (7, [5, 3])] {
             order.into_iter().for_each(|node| request_and_wait(&mut world, object, &[node]));
         }
-        // Each node of an annex may download one of the objects 2 and 3 from upstream, to measure its uplink.
-        for object in [1, 4, 5, 6, 7] {
-            assert_eq!(transfer_counts_with_two_annexes(&world, object), [1.0; 3], "object {object}, seed {seed}");
-        }
+        let counts = [1, 2, 3, 4, 5, 6, 7].map(|object| transfer_counts_with_two_annexes(&world, object));
+        // If the uplink is hardly faster than the west link, the west annex downloads one object to measure its rate.
+        let repeated_max = usize::from(uplink < 30);
+        assert!(counts.iter().filter(|count| **count != [1.0; 3]).count() <= repeated_max, "seed {seed}: {counts:?}");
     }
 }
 
@@ -194,7 +194,9 @@ fn annex_does_not_download_through_a_faster_annex_that_is_equally_near() {
 fn branch_with_a_fast_uplink_stops_downloading_through_a_nearby_hub() {
     let branch = ZoneLink { latency: 5 * MILLISECOND, ..ZoneLink::VPN };
     let mut world = site_with_two_annexes(50, branch, ZoneLink::SLOW_LINK, 1);
-    (1..=3).for_each(|object| request_and_wait(&mut world, object, &[2]));
+    request_and_wait(&mut world, 1, &[2]);
+    world.run(seconds(600));
+    (2..=3).for_each(|object| request_and_wait(&mut world, object, &[2]));
     assert_eq!([1, 2, 3].map(|object| upstream_and_link_transfer_counts(&world, object).1), [1.0, 0.0, 0.0]);
 }
 

@@ -11,7 +11,7 @@ use crate::time::Instant;
 
 /// The minimum time between two downloads that use upstream instead of another zone only in order to measure the rate
 /// from upstream.
-const UPSTREAM_RATE_TEST_INTERVAL: Duration = Duration::from_secs(600);
+pub(super) const UPSTREAM_RATE_TEST_INTERVAL: Duration = Duration::from_secs(600);
 
 /// What a node knows about the content for which it requests a download lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

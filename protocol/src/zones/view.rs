@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::time::Duration;
 
+use super::route::UPSTREAM_RATE_TEST_INTERVAL;
 use super::{PeerZoneState, Zones};
 use crate::identity::NodeId;
 use crate::message::ZoneReach;
@@ -194,6 +195,10 @@ impl Zones {
         view.has_legacy_neighbour = view.coordinators.len() < view.own.members.len();
         let upstream_rate = view.own.upstream_rate;
         view.parent = view.choose_parent_zone();
+        if view.parent.is_some() && self.view.parent.is_none() {
+            // A hub is usually the right parent, so do not repeat any of the first downloads only to check that.
+            self.measure_at = now + UPSTREAM_RATE_TEST_INTERVAL;
+        }
         let is_close = |zone: &&Zone| {
             zone.is_preferable_to_upstream(upstream_rate) && zone.round_trip <= Some(SHARED_REVALIDATION_RTT_MAX)
         };
