@@ -186,7 +186,8 @@ fn decide_and_explain_route(
     let key = snapshot.current_site_key();
     let describe = |response: &NodeListResponse| match response {
         NodeListResponse::List(verified) if !verified.is_trusted && verified.list.key == snapshot.state.pinned_key => {
-            "has the site key from before a token change. To trust that key again, run the setup command".to_owned()
+            "has the site key from before a token change. To trust that key again, undo the setup and repeat it"
+                .to_owned()
         }
         NodeListResponse::List(verified) if Some(verified.list.key) != key => "belongs to another site".to_owned(),
         NodeListResponse::List(verified) => match verified.list.signing_node() {

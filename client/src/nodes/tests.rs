@@ -343,7 +343,7 @@ fn client_adopts_a_new_site_key_only_when_no_node_uses_the_old_key() {
     );
     let choice = client.search_for_node(&site_on_lan(2)).choice;
     assert_eq!(choice.route, DownloadRoute::NoNode, "the former key is no longer trusted");
-    assert!(choice.explanation.concat().contains("To trust that key again, run the setup command"), "{choice:?}");
+    assert!(choice.explanation.concat().contains("undo the setup and repeat it"), "{choice:?}");
 }
 
 #[test]
