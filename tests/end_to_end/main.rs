@@ -7,6 +7,7 @@ mod bad_inputs;
 mod by_digest;
 mod claims;
 mod client_config;
+mod client_list;
 mod clients;
 mod combined_failures;
 mod corrupt_metadata;

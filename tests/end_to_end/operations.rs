@@ -253,10 +253,10 @@ fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
 }
 
 #[test]
-fn unresponsive_upstream_is_reported_as_unreachable_but_a_mistyped_host_name_is_not() {
+fn unresponsive_configured_upstream_is_reported_as_unreachable_but_a_mistyped_host_name_is_not() {
     // Nothing listens on this port.
     let silent = reserve_loopback_port().to_string();
-    let node = Node::start(&[&silent], "");
+    let node = Node::start(&[&silent], &format!("[repos.own]\nupstreams = [\"http://{silent}/\"]\n"));
     // A mistyped host name is not reported as a problem of the site.
     assert_eq!(node.get("http://mirrror.invalid/p_1.deb").status, 504);
     assert!(!output_of(&node, &["status"]).contains("UNREACHABLE"), "{}", output_of(&node, &["status"]));

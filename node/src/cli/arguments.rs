@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 
 use super::{client_config, help, install, prefetch, readers, squid};
 use crate::family::PackageManagerInfo;
+use crate::telemetry::status::ClientQuery;
 
 const HELP_FOOTER: &str = "\
 Exit codes:
@@ -102,11 +103,19 @@ pub(super) enum Command {
     List(readers::ListArgs),
     /// List the clients that were served or refused.
     ///
-    /// The list shows the host name and version of each client, whether it updates its node list automatically or has a
-    /// fixed list of nodes, when it was last seen and how much it downloaded. If clients were refused, the output
-    /// includes the configuration lines that would allow them.
-    #[command(after_help = "Example:\n  imirror clients")]
-    Clients(OutputFormat),
+    /// The list shows the host name, system and version of each client, whether it updates its node list automatically
+    /// or has a fixed list of nodes, when it was last seen and how much it downloaded. If a search finds exactly one
+    /// client, its recent requests and errors follow. If clients were refused, the output includes the configuration
+    /// lines that would allow them.
+    #[command(
+        after_help = "Examples:\n  imirror clients\n  imirror clients pc17\n  imirror clients --system ubuntu --silent"
+    )]
+    Clients {
+        #[command(flatten)]
+        query: ClientQuery,
+        #[command(flatten)]
+        output: OutputFormat,
+    },
     /// Explain how a package, file or URL was served.
     ///
     /// Shows which nodes have the file, where it was downloaded from, who requested it, and why it was not cached or a

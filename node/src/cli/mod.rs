@@ -153,7 +153,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 format!("Removed {} from the list of nodes.\n", replace_control_characters(&it.name))
             })?;
         }
-        Command::Clients(output) => readers::show_clients(&socket_for_read_only_command()?, output)?,
+        Command::Clients { query, output } => readers::show_clients(&socket_for_read_only_command()?, &query, output)?,
         Command::List(arguments) => readers::list_files(&socket_for_read_only_command()?, arguments)?,
         Command::Why { name, output } => {
             return readers::show_why_output(&socket_for_read_only_command()?, &name, output);

@@ -11,10 +11,10 @@ use clap::{Args, Subcommand};
 use super::{OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_node_api, screen, tables};
 use crate::config::public_socket_path;
 use crate::os::clock::Clock;
-use crate::server::queries::file_list_query_string;
-use crate::server::queries::percent_encode;
+use crate::server::endpoint::Endpoint;
+use crate::server::queries::{file_list_query_string, percent_encode};
 use crate::telemetry::status::{
-    ClientsCommandOutput, FileListQuery, FileListing, FileSortOrder, RemovedNode, Status, WhyCommandResult,
+    ClientQuery, FileListQuery, FileListing, FileSortOrder, RemovedNode, Status, WhyCommandResult,
 };
 
 #[derive(Debug, Subcommand)]
@@ -76,11 +76,14 @@ pub(super) fn show_nodes(socket: &Path, output: OutputFormat) -> anyhow::Result<
     print_text_or_json(&status.site, output, tables::format_nodes)
 }
 
-pub(super) fn show_clients(socket: &Path, output: OutputFormat) -> anyhow::Result<()> {
-    let status: Status = request_node_api(socket, "GET", "/-/api/status")?;
-    print_text_or_json(&ClientsCommandOutput::from(status), output, |clients| {
-        tables::format_clients(clients, Clock::system().now())
-    })
+pub(super) fn show_clients(socket: &Path, query: &ClientQuery, output: OutputFormat) -> anyhow::Result<()> {
+    let status: Status = request_node_api(socket, "GET", &Endpoint::Status.with_query("clients=all"))?;
+    let now = Clock::system().now();
+    let mut found = query.select(&status, now);
+    if let Some(client) = query.only_match(&found) {
+        found.activity = request_node_api(socket, "GET", &Endpoint::ClientActivity.with_query(&client.to_string()))?;
+    }
+    print_text_or_json(&found, output, |found| tables::format_clients(found, now))
 }
 
 pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<()> {

@@ -86,6 +86,7 @@ fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health, is_
     if *health != Health::default() || !status.site.down.is_empty() {
         screen.add_row("", &format!("Run `{}imirror doctor` for advice.", if is_service { "sudo " } else { "" }));
     }
+    screen.add_list("note", 2, &status.site_client_notes(), |note| note.describe());
     if !status.refused.is_empty() {
         let clients = pluralise(status.refused.len() as u64, "client");
         screen.add_row("refused", &format!("{clients} not in `[clients] allow`. Run `imirror clients` for details."));
@@ -251,7 +252,7 @@ fn format_client(client: &ClientStatistics, now: Timestamp) -> String {
     let seen = format!("{} ago", format_duration(now.since(client.last_seen)));
     format!(
         "{:<20} {seen:<16} {:>10}, {} saved",
-        truncate(client.host_name.as_ref().unwrap_or(&client.name), 20),
+        truncate(client.display_name(), 20),
         format_bytes(client.bytes),
         format_bytes(client.bytes_saved)
     )

@@ -6,7 +6,8 @@ use std::fmt::Write;
 use super::screen::{format_bytes, format_percent};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
-    CachedFile, ClientWithLastNode, ClientsCommandOutput, DownNode, FileListing, SiteMemberStatus, SiteStatus,
+    CachedFile, ClientActivity, ClientError, ClientWithLastNode, ClientsCommandOutput, DownNode, FileListing,
+    RequestsInMinute, SiteMemberStatus, SiteStatus,
 };
 use crate::telemetry::text::{format_link_speed, format_rough_duration, replace_control_characters};
 
@@ -67,6 +68,7 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> 
         [
             client.name.clone(),
             client.host_name.clone().unwrap_or_default(),
+            client.system.clone().unwrap_or_default(),
             client.describe_node_discovery().unwrap_or_default().into(),
             client.client_version.clone().unwrap_or_default(),
             format_age(client.last_seen, now),
@@ -76,11 +78,14 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> 
             node.clone(),
         ]
     };
-    let headings = ["CLIENT", "HOST NAME", "SETUP", "VERSION", "LAST SEEN", "REQUESTS", "RECEIVED", "SAVED", "NODE"];
+    let headings =
+        ["CLIENT", "HOST NAME", "SYSTEM", "SETUP", "VERSION", "LAST SEEN", "REQUESTS", "RECEIVED", "SAVED", "NODE"];
     let mut screen = match clients.clients.is_empty() {
+        true if clients.known > 0 => format!("None of the {} known clients matches.\n", clients.known),
         true => "No clients have used this node yet.\n".to_owned(),
         false => format_table(headings, clients.clients.iter().map(row)),
     };
+    screen.extend(clients.activity.as_ref().map(|activity| format_client_activity(activity, now)));
     if clients.clients.iter().any(|it| it.client.follows_site == Some(false)) {
         screen += "\nA client with a fixed list does not find new nodes. Run the setup command on that client again, \
             so that it updates its list of nodes automatically.\n";
@@ -99,6 +104,27 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> 
             "\nTo allow them, add these lines to the configuration and restart the node:\n  [clients]\n  {}\n",
             clients.permit
         );
+    }
+    screen
+}
+
+fn format_client_activity(activity: &ClientActivity, now: Timestamp) -> String {
+    let requests = |it: &RequestsInMinute| {
+        [it.at.format_local("%F %H:%M"), it.from_cache.to_string(), it.from_upstream.to_string(), it.failed.to_string()]
+    };
+    let error = |it: &ClientError| {
+        [format_age(it.at, now), it.times.to_string(), it.server_label().to_owned(), it.describe_cause()]
+    };
+    let mut screen = match activity.requests.is_empty() {
+        true => "\nThis client has made no request since the nodes were started.\n".to_owned(),
+        false => {
+            let table = format_table(["MINUTE", "CACHE", "UPSTREAM", "FAILED"], activity.requests.iter().map(requests));
+            format!("\nRecent requests:\n{table}")
+        }
+    };
+    if !activity.errors.is_empty() {
+        screen += "\nRecent errors:\n";
+        screen += &format_table(["LAST", "TIMES", "SERVER", "ERROR"], activity.errors.iter().map(error));
     }
     screen
 }

@@ -37,6 +37,10 @@ pub(crate) enum PeerQuery {
     FileHits(Vec<KeyHash>),
     /// Requests the checksum that a former client of the peer expects for a package.
     Checksum(ChecksumQuery),
+    /// Requests the next [`ClientStatistics`] of the peer in the order of their addresses, starting after this address.
+    Clients(Option<IpAddr>),
+    /// Requests the recent requests and errors of a client at the peer.
+    ClientActivity(IpAddr),
 }
 
 impl PeerQuery {
@@ -52,6 +56,8 @@ impl PeerQuery {
             Self::MatchingFiles(query) => format!("list {}", json(query)?),
             Self::FileHits(keys) => format!("use {}", json(keys)?),
             Self::Checksum(query) => format!("checksum {}", json(query)?),
+            Self::Clients(after) => format!("clients {}", json(after)?),
+            Self::ClientActivity(client) => format!("client {client}"),
         })
     }
 
@@ -67,6 +73,8 @@ impl PeerQuery {
             Some(("list", query)) => json(query).ok().map(Self::MatchingFiles),
             Some(("use", keys)) => json(keys).ok().map(Self::FileHits),
             Some(("checksum", query)) => json(query).ok().map(Self::Checksum),
+            Some(("clients", after)) => json(after).ok().map(Self::Clients),
+            Some(("client", client)) => client.parse().ok().map(Self::ClientActivity),
             Some(_) => None,
         }
     }
@@ -174,6 +182,8 @@ mod tests {
             "month",
             "counted {}",
             "why g++ 12",
+            "clients null",
+            "client 2001:db8::7",
             "use [[0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15]]",
             r#"checksum {"url":"http://example.org/a.deb","client":"192.0.2.7","forwards":1}"#,
         ] {

@@ -1,5 +1,6 @@
 //! Implements the queries and commands that the command line and the web UI send to the running node.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use futures_util::future::BoxFuture;
@@ -7,7 +8,7 @@ use futures_util::future::BoxFuture;
 use super::Components;
 use crate::cluster::site_keys::SiteSigningKeys;
 use crate::content::Url;
-use crate::fault::{Cause, Fault};
+use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::server::backend::{NodeQueries, OperatorCommands};
@@ -18,9 +19,11 @@ use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals}
 use crate::telemetry::metrics;
 use crate::telemetry::redaction::RedactSecrets;
 use crate::telemetry::status::{
-    self, CacheUsage, CacheVerificationProgress, DrainProgress, FileListQuery, FileListing, Health, NodeIdentity,
-    PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, UrlLookupResult, WhyCommandResult,
+    self, CacheUsage, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health,
+    NodeIdentity, PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, UrlLookupResult,
+    WhyCommandResult,
 };
+use crate::upstream::host_and_port;
 
 /// When clients were refused, the node suggests a `[clients] allow` line that would admit them. At most this many
 /// client addresses are added to that line.
@@ -94,20 +97,33 @@ impl NodeQueries for Components {
             refused,
             permit: allow_setting,
             recent_requests: self.telemetry.recent_requests(),
+            client_notes: self.telemetry.client_notes(self.clock.now(), |server| self.has_upstream_worked(server)),
         };
         status.merge_popular_packages_of_peers(POPULAR_PACKAGES_SHOWN_MAX);
         status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
         status.hidden()
     }
 
+    fn status_with_all_clients(&self) -> BoxFuture<'_, Status> {
+        Box::pin(async {
+            let mut status = self.status();
+            if status.may_omit_clients() {
+                self.statistics.complete_client_lists(&mut status).await;
+                let addresses: BTreeSet<IpAddr> = status.clients_mut().filter_map(|it| it.name.parse().ok()).collect();
+                self.host_names.refresh(addresses.into_iter().collect()).await;
+                status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
+            }
+            status
+        })
+    }
+
+    fn client_activity(&self, client: IpAddr) -> BoxFuture<'_, ClientActivity> {
+        Box::pin(self.statistics.client_activity(client))
+    }
+
     fn health(&self) -> Health {
-        let mut unreachable = self.proxy.components().upstreams.failing_hosts();
-        // Omit hosts whose names do not resolve, unless the node has served content from them or they host a known
-        // repository. A host name that a client mistyped is not a health problem of the node, and the failure still
-        // appears in the list of recent errors.
-        unreachable.retain(|(host, fault)| {
-            !matches!(fault.cause, Cause::NameNotFound { .. }) || self.is_upstream_in_use(host)
-        });
+        // A server that has never worked is an outdated or mistyped source of some client, not a problem of the node.
+        let unreachable = self.proxy.components().upstreams.outages(|server| self.has_upstream_worked(server));
         let describe =
             |hosts: Vec<(String, Fault)>| hosts.iter().map(|(host, fault)| format!("{host}: {fault}")).collect();
         Health {
@@ -265,13 +281,15 @@ impl Components {
         packages.map(|it| PopularPackage { name: it.name, demand: it.demand, copies: it.copies as u64 }).collect()
     }
 
-    /// Returns whether the upstream server `HOST:PORT` is in use: the node has served content from that server since
-    /// startup, or the server hosts a known repository.
-    fn is_upstream_in_use(&self, host: &str) -> bool {
-        let name = host.rsplit_once(':').map_or(host, |(name, _)| name).trim_matches(['[', ']']);
-        let configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
-        self.telemetry.has_served_from_upstream_server(name)
-            || configured.into_iter().any(|mirror| mirror.host() == name)
-            || self.generations.repository_statuses().iter().any(|(base, _)| base.host() == name)
+    /// Returns whether the upstream `server` (`HOST:PORT`) has worked, in this run or an earlier one. A server in the
+    /// node's configuration counts too, because the administrator is responsible for it.
+    fn has_upstream_worked(&self, server: &str) -> bool {
+        // The saved traffic statistics have no ports, so they count only for the standard ports.
+        let host = server.strip_suffix(":80").or(server.strip_suffix(":443")).map(|it| it.trim_matches(['[', ']']));
+        let mut configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
+        self.proxy.components().upstreams.has_responded(server)
+            || host.is_some_and(|host| self.telemetry.has_served_from_upstream_server(host))
+            || configured.any(|mirror| host_and_port(&mirror) == server)
+            || self.generations.repository_statuses().iter().any(|(base, _)| host_and_port(base) == server)
     }
 }

@@ -117,6 +117,8 @@ impl Components {
             PeerQuery::FileHistory(name) => json(search.request_histories_matching(&name).await.ok()?),
             PeerQuery::MatchingFiles(query) => json(search.scan_cache_index(query).await.ok()?),
             PeerQuery::FileHits(keys) => json(search.look_up_file_usage(keys).await.ok()?),
+            PeerQuery::Clients(after) => json(statistics.respond_to_clients_query(after)),
+            PeerQuery::ClientActivity(client) => json(self.telemetry.client_activity(client)),
             PeerQuery::Checksum(query) => json(proxy.snapshots.respond_to_checksum_query(query).await?),
         }
     }

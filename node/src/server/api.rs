@@ -7,7 +7,7 @@ use http::{Method, Response, StatusCode};
 
 use super::backend::{NodeQueries, OperatorCommands};
 use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
-use super::queries::{form_parameter, parse_file_list_query, percent_decode};
+use super::queries::{form_parameter, parse_client_query, parse_file_list_query, percent_decode};
 use super::response::{html_response, json_or_error_response, json_response, text_response};
 use super::web_ui::{self, AutoUpdatingPage, SiteSnapshot};
 use super::{binary, setup};
@@ -86,6 +86,19 @@ pub(super) async fn serve_authorised_request(
             let (listing, query) = (list_files(backend, query).await, parse_file_list_query(query).unwrap_or_default());
             html_response(web_ui::files_page(&backend.status(), &query, &listing, backend.now()))
         }
+        Endpoint::ClientsPage => {
+            backend.refresh_peer_status_reports().await;
+            let ((query, page), status) = (parse_client_query(query), backend.status_with_all_clients().await);
+            let mut found = query.select(&status, backend.now());
+            if let Some(client) = query.only_match(&found) {
+                found.activity = Some(backend.client_activity(client).await);
+            }
+            html_response(web_ui::clients_page(&status, &query, page, &found, backend.now()))
+        }
+        Endpoint::ClientActivity => match percent_decode(query).parse() {
+            Ok(client) => json_response(&backend.client_activity(client).await),
+            Err(_) => text_response(StatusCode::BAD_REQUEST, "text/plain", "The query string must be an IP address.\n"),
+        },
         Endpoint::FileList => json_or_error_response(list_files(backend, query).await),
         Endpoint::History => match query.strip_prefix("span=").and_then(ChartTimeSpan::from_name) {
             Some(span) => json_response(&backend.series(span).await),
@@ -97,7 +110,10 @@ pub(super) async fn serve_authorised_request(
         },
         Endpoint::Status => {
             backend.refresh_peer_status_reports().await;
-            json_response(&backend.status())
+            match form_parameter(query, "clients").as_deref() {
+                Some("all") => json_response(&backend.status_with_all_clients().await),
+                _ => json_response(&backend.status()),
+            }
         }
         Endpoint::HealthReport => json_response(&backend.health()),
         Endpoint::HealthCheck => health_response(&backend.health()),
@@ -218,6 +234,12 @@ pub(super) mod tests {
     impl NodeQueries for FakeNode {
         fn status(&self) -> Status {
             Status::example()
+        }
+        fn status_with_all_clients(&self) -> BoxFuture<'_, Status> {
+            Box::pin(std::future::ready(Status::example()))
+        }
+        fn client_activity(&self, _: std::net::IpAddr) -> BoxFuture<'_, ClientActivity> {
+            Box::pin(std::future::ready(ClientActivity::default()))
         }
         fn health(&self) -> Health {
             self.health.clone()

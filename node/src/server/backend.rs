@@ -1,6 +1,8 @@
 //! The operations of the running node that the web UI and the HTTP API use. The server for network clients receives only
 //! [`NodeQueries`], so it cannot run an operator's command even if an access rule were wrong.
 
+use std::net::IpAddr;
+
 use futures_util::future::BoxFuture;
 
 use super::events::EventBroadcaster;
@@ -9,13 +11,17 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
-    CacheVerificationProgress, DrainProgress, FileListQuery, FileListing, Health, ImportProgress,
+    CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health, ImportProgress,
     PrefetchPackageStatus, PurgeSummary, RemovedNode, Status, UrlLookupResult, WhyCommandResult,
 };
 
 /// Reads the state of the node and its site.
 pub trait NodeQueries: Send + Sync {
     fn status(&self) -> Status;
+    /// Returns the status with all known clients, whereas [`Self::status`] has only the most recent clients of each node.
+    fn status_with_all_clients(&self) -> BoxFuture<'_, Status>;
+    /// Returns a client's recent requests and errors at all nodes.
+    fn client_activity(&self, client: IpAddr) -> BoxFuture<'_, ClientActivity>;
     fn health(&self) -> Health;
     fn metrics(&self) -> String;
     fn now(&self) -> Timestamp;

@@ -304,13 +304,22 @@ impl ClientConnectionState {
         let head_only = request.method() == Method::HEAD;
         let is_connect = request.method() == Method::CONNECT;
         let service = &self.service;
+        // The setup script requests this invalid path to find out whether the node supports requests by digest.
+        let is_setup_probe = request.uri() == "/by-digest/";
+        let user_agent = request.headers().get(USER_AGENT).cloned();
         let mut proxy_response = match self.permitted {
             true => service.route(request, self, &mut recorder).await.unwrap_or_else(|fault| {
+                let response = ProxyResponse::from_fault(&fault, "this request", &service.name);
+                if is_setup_probe {
+                    recorder.set_request_target(RequestTarget::Text("/by-digest/".into()), RequestedContentKind::Own);
+                    return ProxyResponse { outcome: Outcome::Own, ..response };
+                }
                 service.telemetry.count_and_record_failure(service.clock.now(), recorder.request_target(), &fault);
-                ProxyResponse::from_fault(&fault, "this request", &service.name)
+                response
             }),
             false => service.access_denied_response(self.address, request.uri().path()),
         };
+        recorder.record_client_system(user_agent.as_ref());
         if head_only {
             proxy_response.content = ResponseContent::Empty;
         }

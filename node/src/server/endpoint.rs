@@ -30,11 +30,12 @@ macro_rules! endpoints {
     };
 }
 
-// A path that ends with `*` also matches everything under it. `LivePage` stands for all pages with live updates.
+// A path that ends with `*` also matches everything under it. `LivePage` stands for each `AutoUpdatingPage`.
 endpoints! {
     // name         path                  methods                             callers   host names
     LivePage        "/-/",                Offered("GET, HEAD"),               Anyone,   Own;
     FilesPage       "/-/files",           Offered("GET, HEAD"),               Anyone,   Own;
+    ClientsPage     "/-/machines",        Offered("GET, HEAD"),               Anyone,   Own;
     WhyPage         "/-/why",             Offered("GET, HEAD"),               Anyone,   Own;
     SetupPage       "/-/clients",         Offered("GET, HEAD"),               Anyone,   Any;
     Events          "/-/api/events",      Offered("GET"),                     Network,  Own;
@@ -44,6 +45,7 @@ endpoints! {
     HealthReport    "/-/api/health",      Offered("GET, HEAD"),               Anyone,   Own;
     History         "/-/api/history",     Offered("GET, HEAD"),               Anyone,   Own;
     FileList        "/-/api/list",        Offered("GET, HEAD"),               Anyone,   Own;
+    ClientActivity  "/-/api/client",      Offered("GET, HEAD"),               Anyone,   Own;
     StoreIds        "/-/api/store-ids",   Offered("GET, HEAD"),               Anyone,   Own;
     HealthCheck     "/-/health",          Offered("GET, HEAD"),               Anyone,   Any;
     Metrics         "/-/metrics",         Offered("GET, HEAD"),               Anyone,   Any;

@@ -11,6 +11,7 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
 use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind};
+use crate::upstream::host_and_port;
 
 /// Collects the details of one request and its response. When the recorder is dropped, it updates the metrics and
 /// writes the access log line.
@@ -24,6 +25,8 @@ pub(super) struct ResponseRecorder {
     outcome: Outcome,
     bytes: u64,
     fault: Option<&'static str>,
+    /// The `Fault::cause_label` of the error that was sent instead of the content.
+    error_cause: Option<Box<str>>,
     ended: bool,
     is_suspended: bool,
     log_details: Option<Box<AccessLogDetails>>,
@@ -73,6 +76,7 @@ impl ResponseRecorder {
             outcome: Outcome::Error,
             bytes: 0,
             fault: None,
+            error_cause: None,
             ended: false,
             is_suspended: false,
             log_details,
@@ -102,6 +106,11 @@ impl ResponseRecorder {
         // count as a cache miss.
         let is_absent = matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
         self.outcome = if is_absent && response.outcome == Outcome::Miss { Outcome::Pass } else { response.outcome };
+        if matches!(self.outcome, Outcome::Error | Outcome::Denied) {
+            // `ProxyResponse::from_fault` ends this header with the cause. A redirect to upstream does not have it.
+            let cause = header_text(response.headers.get("cache-status")).and_then(|text| text.rsplit_once("detail="));
+            self.error_cause = Some(cause.map_or("failed", |(_, cause)| cause).into());
+        }
         if let Some(log_details) = &mut self.log_details {
             log_details.content_type = response.headers.get(CONTENT_TYPE).cloned();
             log_details.from.clone_from(&response.from);
@@ -114,6 +123,16 @@ impl ResponseRecorder {
         self.outcome = hit.fast_path_entry.outcome;
         if let Some(log_details) = &mut self.log_details {
             log_details.content_type = hit.hot.entry.head.headers.get(CONTENT_TYPE).cloned();
+        }
+    }
+
+    /// Records what a request for repository metadata with this `User-Agent` reveals about the client's system.
+    pub(super) fn record_client_system(&self, user_agent: Option<&HeaderValue>) {
+        if self.content_kind == RequestedContentKind::MutableMetadata
+            && let Some(user_agent) = header_text(user_agent)
+        {
+            let telemetry = &self.client.service.telemetry;
+            telemetry.record_client_system(self.started, self.client.address, user_agent, self.target.as_str());
         }
     }
 
@@ -173,10 +192,15 @@ impl Drop for ResponseRecorder {
             service.telemetry.record_served_response(
                 self.started,
                 self.client.address,
-                self.target.upstream_host(),
+                self.target.upstream_url().map(Url::host),
                 self.outcome,
                 self.bytes,
             );
+        }
+        if let Some(cause) = self.fault.or(self.error_cause.as_deref()).filter(|_| self.client.permitted) {
+            let is_private = matches!(self.content_kind, RequestedContentKind::Other | RequestedContentKind::Own);
+            let server = self.target.upstream_url().filter(|_| !is_private).map(host_and_port);
+            service.telemetry.record_client_error(self.started, self.client.address, server, cause);
         }
         if self.ended && self.fault.is_none() && self.status.as_u16() < 400 {
             let (now, url) = (service.clock.now(), self.target.as_str());
@@ -208,10 +232,10 @@ fn header_text(header: Option<&HeaderValue>) -> Option<&str> {
 }
 
 impl RequestTarget {
-    fn upstream_host(&self) -> Option<&str> {
+    fn upstream_url(&self) -> Option<&Url> {
         match self {
-            Self::Url(url) => Some(url.host()),
-            Self::FastPath(entry) => Some(entry.url.host()),
+            Self::Url(url) => Some(url),
+            Self::FastPath(entry) => Some(&entry.url),
             Self::Text(_) => None,
         }
     }

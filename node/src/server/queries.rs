@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::fault::Fault;
-use crate::telemetry::status::{FileListQuery, FileSortOrder};
+use crate::telemetry::status::{ClientQuery, ClientSortOrder, FileListQuery, FileSortOrder};
 
 /// The characters to percent-encode in the query string of a request to the node's API: all except letters, digits and
 /// `-._/:`.
@@ -49,6 +49,41 @@ pub(super) fn parse_file_list_query(query: &str) -> Result<FileListQuery, Fault>
     Ok(parsed)
 }
 
+/// Formats the query string for a page of `/-/machines`. Parameters with their default value are left out.
+pub(super) fn client_query_string(query: &ClientQuery, page: usize) -> String {
+    let ClientQuery { search, system, outdated, silent, fixed_list, sort, reverse } = query;
+    let sort = sort.to_possible_value().filter(|_| *sort != ClientSortOrder::default());
+    let page = if page > 1 { page.to_string() } else { String::new() };
+    let flag = |is_set: &bool| if *is_set { "on" } else { "" };
+    let parameters = [
+        ("search", search.as_str()),
+        ("system", system),
+        ("outdated", flag(outdated)),
+        ("silent", flag(silent)),
+        ("fixed-list", flag(fixed_list)),
+        ("sort", sort.as_ref().map_or("", |sort| sort.get_name())),
+        ("reverse", flag(reverse)),
+        ("page", &page),
+    ];
+    let set = parameters.iter().filter(|(_, value)| !value.is_empty());
+    set.map(|(name, value)| format!("{name}={}", percent_encode(value))).collect::<Vec<_>>().join("&")
+}
+
+/// Parses the query string of `/-/machines` into a query and a page number. An invalid value counts as missing.
+pub(super) fn parse_client_query(query: &str) -> (ClientQuery, usize) {
+    let text = |name| form_parameter(query, name).unwrap_or_default();
+    let parsed = ClientQuery {
+        search: text("search"),
+        system: text("system"),
+        outdated: text("outdated") == "on",
+        silent: text("silent") == "on",
+        fixed_list: text("fixed-list") == "on",
+        sort: ClientSortOrder::from_str(&text("sort"), true).unwrap_or_default(),
+        reverse: text("reverse") == "on",
+    };
+    (parsed, text("page").parse().unwrap_or(1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -60,6 +95,17 @@ mod tests {
             assert!(encoded.is_ascii() && !encoded.contains(['?', '&', '#', ' ']), "{encoded}");
             assert_eq!(percent_decode(&encoded), text);
         }
+    }
+
+    #[test]
+    fn client_query_round_trips_and_invalid_values_are_ignored() {
+        for &sort in ClientSortOrder::value_variants() {
+            let (search, system) = ("a&b".into(), "Fedora Linux 42".into());
+            let query =
+                ClientQuery { search, system, outdated: true, silent: true, fixed_list: true, sort, reverse: true };
+            assert_eq!(parse_client_query(&client_query_string(&query, 3)), (query, 3));
+        }
+        assert_eq!(parse_client_query("sort=colour&page=-1"), (ClientQuery::default(), 1));
     }
 
     #[test]

@@ -22,7 +22,7 @@ const REVERSE_DNS_WAIT_MAX: Duration = Duration::from_millis(300);
 const REVERSE_DNS_THREADS_MAX: u32 = 4;
 
 /// The maximum number of client addresses whose host names are cached.
-const CACHED_HOST_NAMES_MAX: usize = 8192;
+const CACHED_HOST_NAMES_MAX: usize = 32_768;
 
 /// The maximum length of a host name (RFC 1035, section 2.3.4).
 const HOST_NAME_LEN_MAX: usize = 253;
@@ -74,12 +74,14 @@ impl ClientHostNames {
         let _ = tokio::time::timeout(REVERSE_DNS_WAIT_MAX, self.threads.acquire_many(REVERSE_DNS_THREADS_MAX)).await;
     }
 
-    /// Drops the host names of all clients that are not in `addresses`, and returns the addresses that need a lookup.
-    /// The returned addresses are in reverse order, because the lookup threads pop them from the end.
+    /// Returns those `addresses` that need a lookup, in reverse order, because the lookup threads pop them from the
+    /// end. If the cache is full, drops the host names of all clients that are not in `addresses`.
     fn prune_cache_and_list_unresolved(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
         addresses.truncate(CACHED_HOST_NAMES_MAX);
         let mut names = self.names.lock();
-        *names = addresses.iter().filter_map(|address| names.remove_entry(address)).collect();
+        if names.len() > CACHED_HOST_NAMES_MAX {
+            *names = addresses.iter().filter_map(|address| names.remove_entry(address)).collect();
+        }
         addresses.retain(|address| names.get(address).is_none_or(|(_, at)| at.elapsed() > HOST_NAME_TTL));
         addresses.reverse();
         addresses
@@ -98,7 +100,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_valid_host_names_of_current_clients_are_kept() {
+    async fn only_valid_host_names_are_kept_and_the_cache_is_bounded() {
         let names = ClientHostNames::with_resolver(|address| {
             let names = ["pc1.example.org", "<b>\x1b[2J", "192.0.2.99"];
             names.get(address.to_string().strip_prefix("192.0.2.")?.parse::<usize>().ok()?).map(ToString::to_string)
@@ -107,6 +109,8 @@ mod tests {
         drop(names.threads.acquire_many(REVERSE_DNS_THREADS_MAX).await);
         let found = [0, 1, 2, 3].map(|i| names.name_of(&format!("192.0.2.{i}")));
         assert_eq!(found, [Some("pc1.example.org".into()), None, None, None]);
+        let others = (0..CACHED_HOST_NAMES_MAX as u32).map(|i| (IpAddr::from(i.to_be_bytes()), (None, Instant::now())));
+        names.names.lock().extend(others);
         assert_eq!(names.prune_cache_and_list_unresolved(vec![IpAddr::from([192, 0, 2, 3])]), Vec::<IpAddr>::new());
         assert_eq!(names.name_of("192.0.2.0"), None);
     }

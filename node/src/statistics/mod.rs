@@ -1,6 +1,7 @@
 //! The statistics of the whole site: this node's traffic history, the list of all known nodes, and the reports of the
 //! peers. This module exchanges them with the peers, and saves them in the state directory.
 
+mod clients;
 mod host_names;
 mod recorder;
 mod records;
@@ -54,6 +55,7 @@ pub(crate) struct SiteStatistics {
     reports: PeerStatusReports,
     /// The latest encounter with a node that had this node's private key.
     twin: Mutex<Option<TwinEncounter>>,
+    peer_clients: clients::PeerClientLists,
 }
 
 /// Statistics that a peer has sent, in a query or in a response.
@@ -78,8 +80,9 @@ impl SiteStatistics {
         let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
         let recorder = tasks::run_blocking("load the traffic history", open).await?;
         let (state_dir, records, reports) = (state_dir.to_owned(), Default::default(), Default::default());
+        let (twin, peer_clients) = Default::default();
         let statistics =
-            Self { name, state_dir, site, telemetry, clock, recorder, records, reports, twin: Mutex::default() };
+            Self { name, state_dir, site, telemetry, clock, recorder, records, reports, twin, peer_clients };
         statistics.restore_usage_statistics().await;
         statistics.restore_roster_and_peer_statistics().await;
         Ok(statistics)

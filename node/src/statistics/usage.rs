@@ -55,7 +55,7 @@ impl SiteStatistics {
 
     pub(super) async fn save_usage_statistics(&self) {
         let (dir, request_counts, clients) =
-            (self.state_dir.clone(), self.site.local_package_request_counts(), self.telemetry.client_statistics());
+            (self.state_dir.clone(), self.site.local_package_request_counts(), self.telemetry.all_client_statistics());
         let server_statistics = SavedServerStatistics {
             node: self.site.own_node_id(),
             servers: self.telemetry.all_time_server_totals(),

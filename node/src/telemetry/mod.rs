@@ -2,6 +2,7 @@
 //! administrators and monitoring systems read the results. This module never influences how a request is handled.
 
 pub mod access_log;
+mod client_system;
 mod counter;
 mod exposition;
 mod failures;
@@ -30,9 +31,11 @@ use crate::os::clock::Timestamp;
 use counter::{Counter, Metric, SingleLabelCounter};
 use failures::RecentFailures;
 use recent_requests::RecentRequests;
-pub use savings::NodeDiscoveryMethod;
 use savings::UsageStatistics;
-use status::{ClientStatistics, RecentFailure, RecentRequest, RefusedClient, UpstreamServerTraffic};
+pub use savings::{KNOWN_CLIENTS_MAX, NodeDiscoveryMethod, STATUS_CLIENTS_MAX};
+use status::{
+    ClientActivity, ClientNote, ClientStatistics, RecentFailure, RecentRequest, RefusedClient, UpstreamServerTraffic,
+};
 
 /// The access log record of a finished request.
 #[derive(Debug, Clone)]
@@ -253,7 +256,7 @@ impl Telemetry {
         self.bytes_saved.add(saved);
         // Do not list a server for a failed or denied request, because its name may be a typo.
         let server = server.filter(|_| !matches!(outcome, Outcome::Error | Outcome::Denied));
-        self.savings.record_served_response(now, client, server, bytes, saved);
+        self.savings.record_served_response(now, client, server, outcome, bytes);
     }
 
     /// Records whether a client updates its list of nodes automatically or has fixed node addresses.
@@ -266,9 +269,42 @@ impl Telemetry {
         self.savings.record_refused_client(now, client);
     }
 
-    /// Returns the known clients, most recently seen first.
+    /// Records what a request for the repository metadata at `url` reveals about the client's operating system.
+    pub fn record_client_system(&self, now: Timestamp, client: IpAddr, user_agent: &str, url: &str) {
+        if let Some(evidence) = client_system::infer_system(user_agent, url) {
+            self.savings.record_client_system(now, client, evidence);
+        }
+    }
+
+    /// Adds an error to a client's recent activity. The arguments are described in [`status::ClientError`].
+    pub fn record_client_error(&self, now: Timestamp, client: IpAddr, server: Option<String>, cause: &str) {
+        self.savings.record_client_error(now, client, server, cause);
+    }
+
+    /// Returns a client's recent requests and errors at this node.
+    pub fn client_activity(&self, client: IpAddr) -> ClientActivity {
+        self.savings.client_activity(client)
+    }
+
+    /// Returns the clients that requested an unreachable server within the last day, except for servers (`HOST:PORT`)
+    /// that satisfy `has_worked`.
+    pub fn client_notes(&self, now: Timestamp, has_worked: impl Fn(&str) -> bool) -> Vec<ClientNote> {
+        self.savings.client_notes(now, has_worked)
+    }
+
+    /// Returns up to [`STATUS_CLIENTS_MAX`] clients, most recently seen first.
     pub fn client_statistics(&self) -> Vec<ClientStatistics> {
-        self.savings.client_statistics()
+        self.savings.client_statistics(STATUS_CLIENTS_MAX)
+    }
+
+    /// Returns all known clients, most recently seen first.
+    pub fn all_client_statistics(&self) -> Vec<ClientStatistics> {
+        self.savings.client_statistics(KNOWN_CLIENTS_MAX)
+    }
+
+    /// Returns the first `limit` clients whose address is greater than `after`, in the order of their addresses.
+    pub fn client_statistics_by_address(&self, after: Option<IpAddr>, limit: usize) -> Vec<ClientStatistics> {
+        self.savings.client_statistics_by_address(after, limit)
     }
 
     /// Restores the client statistics that an earlier run saved.
@@ -314,7 +350,7 @@ impl Telemetry {
         self.recent_requests.latest()
     }
 
-    /// Returns whether content from this upstream server has been served since the node started.
+    /// Returns whether content from this upstream server has ever been served.
     pub fn has_served_from_upstream_server(&self, server: &str) -> bool {
         self.savings.has_served_from_server(server)
     }

@@ -1,5 +1,7 @@
 //! The output of `imirror status --json` and `/-/api/status`. The JSON field names are a stable public interface.
 
+mod client_activity;
+mod client_list;
 mod listing;
 mod members;
 mod results;
@@ -13,13 +15,15 @@ use serde::{Deserialize, Serialize};
 use super::Outcome;
 use super::history::TrafficTotals;
 use crate::os::clock::Timestamp;
+pub use client_activity::{ClientActivity, ClientError, ClientNote, RequestsInMinute};
+pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput};
 pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
 pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode};
 pub use results::{
     CacheVerificationProgress, ChecksumInRepositoryMetadata, DrainProgress, ImportProgress, PrefetchPackageStatus,
     PurgeSummary, StoredObject, UrlLookupResult,
 };
-pub use site::{ClientWithLastNode, ClientsCommandOutput, PeerStatusReport};
+pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
 pub use why::{FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
 /// The complete status of a running node.
@@ -52,6 +56,9 @@ pub struct Status {
     /// This node's latest requests for repository content, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recent_requests: Vec<RecentRequest>,
+    /// This node's clients that have recently requested a server that has never worked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub client_notes: Vec<ClientNote>,
 }
 
 #[cfg(test)]
@@ -153,6 +160,7 @@ impl Status {
             refused: vec![],
             permit: String::new(),
             recent_requests: vec![],
+            client_notes: vec![],
         }
     }
 }
@@ -276,6 +284,9 @@ pub struct ClientStatistics {
     /// The name that reverse DNS gives for the client's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
+    /// The client's distribution and release, or else its package manager, as inferred from its requests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub system: Option<String>,
 }
 
 impl ClientStatistics {
@@ -534,7 +545,8 @@ pub struct RecentFailure {
 pub struct Health {
     /// The reasons why the node is degraded. The list is empty if the node is healthy.
     pub degraded: Vec<String>,
-    /// The upstream hosts that are currently marked as unreachable, each with the reason.
+    /// The upstream hosts that are currently marked as unreachable, each with the reason. A server that has never
+    /// worked is left out, and appears in [`Status::client_notes`] instead.
     pub unreachable: Vec<String>,
     /// The upstream hosts that recently sent content with a wrong checksum or signature, each with the details.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -28,6 +28,9 @@ const HONOURED_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 const DOWN_HOST_PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const DOWN_HOST_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
+/// The start of the name under which a parent proxy is recorded as up or down.
+const PARENT_PROXY_KEY_PREFIX: &str = "parent ";
+
 /// Limits how many unreachable hosts are probed concurrently.
 static CONCURRENT_PROBE_PERMITS: Semaphore = Semaphore::const_new(64);
 
@@ -79,9 +82,19 @@ impl UpstreamClient {
     }
 
     /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the
-    /// reason.
-    pub fn failing_hosts(&self) -> Vec<(String, Fault)> {
-        self.0.records.list_unexpired_faults(|scope| scope != HealthRecordScope::WrongContent)
+    /// reason. An unreachable server (`HOST:PORT`) is listed only if it satisfies `is_relevant`. A single address of a
+    /// server is never listed, because the node uses the server's other addresses.
+    pub fn outages(&self, is_relevant: impl Fn(&str) -> bool) -> Vec<(String, Fault)> {
+        use HealthRecordScope::{Address, Host, WrongContent};
+        let mut outages = self.0.records.list_unexpired_faults(|scope| scope == Host);
+        outages.retain(|(host, _)| host.starts_with(PARENT_PROXY_KEY_PREFIX) || is_relevant(host));
+        outages.extend(self.0.records.list_unexpired_faults(|scope| !matches!(scope, Host | Address | WrongContent)));
+        outages
+    }
+
+    /// Returns whether `server` (`HOST:PORT`) has responded since the node started.
+    pub fn has_responded(&self, server: &str) -> bool {
+        self.0.records.has_responded(server)
     }
 
     /// Lists the hosts that are tried last because their content did not match a checksum or a signature.
@@ -167,7 +180,7 @@ impl UpstreamClient {
     /// proxy.
     pub(super) fn parent_proxy_health_key(&self, url: &Url) -> Option<String> {
         let parent = self.0.connector.parent_proxy_for(url.host())?;
-        Some(format!("parent {}", parent::format_host_and_port(&parent.host, parent.port)))
+        Some(format!("{PARENT_PROXY_KEY_PREFIX}{}", parent::format_host_and_port(&parent.host, parent.port)))
     }
 }
 
@@ -176,7 +189,7 @@ pub(super) fn is_overload_status(status: StatusCode) -> bool {
 }
 
 /// Returns the URL's `host:port`.
-pub(super) fn host_and_port(url: &Url) -> String {
+pub fn host_and_port(url: &Url) -> String {
     parent::format_host_and_port(url.host(), url.port())
 }
 

@@ -2,7 +2,7 @@
 //! covers only what actually failed, so that other requests are not affected: one IP address rather than its host, one
 //! port rather than the whole host, one URL rather than the server.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -59,12 +59,14 @@ pub(super) struct HealthRecord {
 /// The table of health records. Expired records are ignored, except by [`HealthRecords::was_last_seen_down`].
 pub(super) struct HealthRecords {
     table: Mutex<HashMap<HealthRecordKey, HealthRecord>>,
+    /// The first [`HEALTH_RECORDS_MAX`] servers that have responded since the node started. They never expire.
+    responded: Mutex<HashSet<String>>,
     clock: Clock,
 }
 
 impl HealthRecords {
     pub(super) fn new(clock: Clock) -> Self {
-        Self { table: Mutex::default(), clock }
+        Self { table: Mutex::default(), responded: Mutex::default(), clock }
     }
 
     pub(super) fn get(&self, key: &HealthRecordKey) -> Option<HealthRecord> {
@@ -80,7 +82,17 @@ impl HealthRecords {
     }
 
     pub(super) fn insert(&self, key: HealthRecordKey, health: ServerHealth, ttl: Duration) {
+        if matches!(health, ServerHealth::Responding) {
+            let mut responded = self.responded.lock();
+            if responded.len() < HEALTH_RECORDS_MAX && !responded.contains(&key.1) {
+                responded.insert(key.1.clone());
+            }
+        }
         insert_with_eviction(&mut self.table.lock(), key, health, self.clock.now(), ttl);
+    }
+
+    pub(super) fn has_responded(&self, server: &str) -> bool {
+        self.responded.lock().contains(server)
     }
 
     pub(super) fn remove(&self, key: &HealthRecordKey) {

@@ -78,6 +78,7 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
     if findings.is_empty() {
         findings.push(ok_finding("running node", "reports no problems"));
     }
+    findings.extend(status.site_client_notes().iter().map(|note| ok_finding("client", note.describe())));
     findings
 }
 

@@ -125,7 +125,7 @@
   const reloadSections = async () => {
     if (isReloading) return;
     isReloading = true;
-    const html = await fetch(location.pathname).then((response) => (response.ok ? response.text() : "")).catch(() => "");
+    const html = await fetch(location.pathname + location.search).then((response) => (response.ok ? response.text() : "")).catch(() => "");
     isReloading = false;
     for (const body of new DOMParser().parseFromString(html, "text/html").querySelectorAll("section[id] > .body")) {
       replaceSection(body.parentNode.id, body.innerHTML);

@@ -78,7 +78,7 @@ impl<'a> NodeListKind<'a> {
 
     /// Infers from a node list request how the client finds its nodes. A client that updates its node list
     /// automatically requests the signed node list. A client with fixed node addresses tests each node by requesting
-    /// `proxy.pac`.
+    /// `proxy.pac`, and the setup script announces a fixed list with the query string `fixed-list`.
     pub(super) fn infer_node_discovery_method(self, headers: &HeaderMap) -> Option<NodeDiscoveryMethod> {
         let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
         let version =
@@ -86,12 +86,13 @@ impl<'a> NodeListKind<'a> {
                 version.len() <= CLIENT_VERSION_STRING_BYTES_MAX
                     && version.bytes().all(|b| b.is_ascii_alphanumeric() || b".-+~".contains(&b))
             });
-        let follows_site = match self {
-            Self::Signed(_) if version.is_some() => true,
-            Self::ProxyPac(None) => false,
+        let (follows_site, is_certain) = match self {
+            Self::Signed(_) if version.is_some() => (true, true),
+            Self::ProxyPac(Some("fixed-list")) => (false, true),
+            Self::ProxyPac(None) => (false, version.is_some()),
             _ => return None,
         };
-        Some(NodeDiscoveryMethod { follows_site, version: version.map(str::to_owned) })
+        Some(NodeDiscoveryMethod { follows_site, is_certain, version: version.map(str::to_owned) })
     }
 }
 

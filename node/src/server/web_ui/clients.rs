@@ -1,105 +1,297 @@
-//! Renders the tables of the site's clients. The tables show how much each client has downloaded, but never which
-//! files.
+//! Renders the searchable list of the site's clients. The pages show how much each client has downloaded, but never
+//! which files.
 
 use std::time::Duration;
 
-use super::markup::{Markup, html, render_copyable_command, render_small_print};
+use super::Heading::{Plain, Unseen};
+use super::markup::{
+    Markup, QueryString, format_bytes, format_count_with_noun, format_number, html, render_copyable_command,
+    render_small_print,
+};
 use super::savings::{TrafficRow, with_remainder_and_total_rows};
-use super::table::Column::{Minor, Number, Text};
-use super::table::{Cell, TABLE_ROWS_MAX, Table};
-use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
+use super::table::Column::{self, Minor, MinorText, Number, Prose, Text};
+use super::table::{Cell, SortingOnNode, TABLE_ROWS_MAX, Table};
+use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot, render_page, render_section};
 use crate::os::clock::Timestamp;
-use crate::telemetry::status::{ClientStatistics, RefusedClient};
+use crate::server::queries::client_query_string;
+use crate::telemetry::status::{
+    ClientActivity, ClientError, ClientQuery, ClientSortOrder, ClientStatistics, ClientWithLastNode,
+    ClientsCommandOutput, RefusedClient, RequestsInMinute, Status,
+};
+use crate::telemetry::text::format_rough_duration;
+
+pub(super) const CLIENT_LIST_URL_PATH: &str = "/-/machines";
+
+const CLIENTS_PER_PAGE: usize = 50;
+
+/// The maximum number of systems that the search form offers. Clients choose the names of their systems.
+const OFFERED_SYSTEMS_MAX: usize = 100;
+
+/// The sort order and the heading of each column in the list of clients. The last column is shown only if the site has
+/// several nodes.
+const CLIENT_LIST_COLUMNS: [(ClientSortOrder, Column<'_>); 10] = [
+    (ClientSortOrder::Name, Text("Client")),
+    (ClientSortOrder::Requests, Minor("Requests")),
+    (ClientSortOrder::Received, Number("Received")),
+    (ClientSortOrder::Saved, Minor("Saved")),
+    (ClientSortOrder::ShareSaved, Minor("Share saved")),
+    (ClientSortOrder::LastSeen, Number("Last seen")),
+    (ClientSortOrder::System, MinorText("System")),
+    (ClientSortOrder::Setup, MinorText("Setup")),
+    (ClientSortOrder::Version, MinorText("Version")),
+    (ClientSortOrder::Node, MinorText("Last node")),
+];
 
 pub(super) fn render_top_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
     let mut clients = snapshot.status.site_clients();
     clients.sort_by_key(|(_, client)| std::cmp::Reverse(client.bytes));
     let row = |(_, client): &(&str, ClientStatistics)| {
-        let name = Cell::text(client.host_name.as_ref().unwrap_or(&client.name));
+        let name = Cell::from_html(link_to_client(&client.name, client.display_name()));
         vec![name, Cell::formatted_size(client.bytes), Cell::formatted_size(client.bytes_saved)]
     };
     let table = Table::new("Top clients", &[Text("Client"), Number("Received"), Minor("Saved")]);
     table.with_rows(OVERVIEW_TABLE_ROWS_MAX, clients.iter().take(OVERVIEW_TABLE_ROWS_MAX).map(row)).render()
 }
 
-pub(super) fn render_client_table(snapshot: &SiteSnapshot<'_>) -> Markup {
-    let clients = snapshot.status.site_clients();
-    if clients.is_empty() {
+/// Renders `text` as a link to the details of the client at `address`.
+pub(super) fn link_to_client(address: &str, text: &str) -> Markup {
+    let query = ClientQuery { search: address.into(), ..ClientQuery::default() };
+    html!("<a href=\"{}\">{}</a>", client_list_url(&query, 1), text)
+}
+
+fn client_list_url(query: &ClientQuery, page: usize) -> Markup {
+    html!("{}?{}", CLIENT_LIST_URL_PATH, QueryString(client_query_string(query, page)))
+}
+
+/// Renders `/-/machines` with one page of `found`, the result of `query`. Pages are numbered from 1.
+pub(in crate::server) fn clients_page(
+    status: &Status,
+    query: &ClientQuery,
+    page: usize,
+    found: &ClientsCommandOutput,
+    now: Timestamp,
+) -> String {
+    let (list, requests, errors) = match (&found.clients[..], &found.activity) {
+        ([only], Some(activity)) => (
+            render_client_details(only, found, now),
+            render_client_requests(activity, &only.client.name, now),
+            render_client_errors(activity, now),
+        ),
+        _ => (render_client_list(status, query, page, found, now), Markup::default(), Markup::default()),
+    };
+    let refused = if found.activity.is_some() { Markup::default() } else { render_refused_clients(status, now) };
+    let content = render_section("refused", Plain("Refused clients"), refused)
+        + search_form(query, found)
+        + render_section("clients", Unseen("Clients that were served"), list)
+        + render_section("client-errors", Plain("Recent errors"), errors)
+        + render_section("client-requests", Plain("Recent requests"), requests);
+    render_page(status, now, CLIENT_LIST_URL_PATH, "Clients", content)
+}
+
+fn search_form(query: &ClientQuery, found: &ClientsCommandOutput) -> Markup {
+    let chosen = Some(&query.system).filter(|system| !system.is_empty());
+    let mut systems: std::collections::BTreeSet<_> = found.systems.iter().take(OFFERED_SYSTEMS_MAX).collect();
+    systems.extend(chosen);
+    let option = |system: &String| {
+        html!("<option value=\"{0}\"{1}>{0}</option>", system, (Some(system) == chosen).then_some(" selected"))
+    };
+    let checkbox = |name: &str, label: &str, is_checked: bool| {
+        html!("<label><input type=checkbox name={}{}>{}</label>", name, is_checked.then_some(" checked"), label)
+    };
+    html!(
+        "<form action={} role=search class=filters><input name=search type=search value=\"{}\" \
+         aria-label=\"Name or address\" placeholder=\"Name or address\" maxlength=253>\
+         <select name=system aria-label=System><option value=\"\">All systems</option>{}</select>\
+         {}{}{}<button>Search</button></form>\n",
+        CLIENT_LIST_URL_PATH,
+        query.search,
+        systems.into_iter().map(option).collect::<Markup>(),
+        checkbox("outdated", "Out of date", query.outdated),
+        checkbox("silent", "Silent for a week", query.silent),
+        checkbox("fixed-list", "Fixed list", query.fixed_list)
+    )
+}
+
+fn render_client_list(
+    status: &Status,
+    query: &ClientQuery,
+    page: usize,
+    found: &ClientsCommandOutput,
+    now: Timestamp,
+) -> Markup {
+    if found.known == 0 {
         return render_small_print(html!(
             "No clients have used this site yet. <a href=/-/clients>Set up a client</a>."
         ));
     }
+    let page_count = found.clients.len().div_ceil(CLIENTS_PER_PAGE);
+    let page = page.clamp(1, page_count.max(1));
+    let Some(shown) = found.clients.chunks(CLIENTS_PER_PAGE).nth(page - 1) else {
+        return render_small_print(html!("No client matches. <a href={}>Show all clients</a>", CLIENT_LIST_URL_PATH));
+    };
     let amounts = |client: &ClientStatistics| TrafficRow {
         requests: client.requests,
         sent: client.bytes,
         saved: client.bytes_saved,
     };
-    let row = |(node, client): &(&str, ClientStatistics)| {
-        let name = match &client.host_name {
-            Some(host) => Cell::from_html(html!("{}<small>{}</small>", host, client.name)),
-            None => Cell::text(&client.name),
-        };
-        let style = if client.follows_site == Some(false) { "warn" } else { "" };
+    let row = |ClientWithLastNode { client, node }: &ClientWithLastNode| {
+        let address = client.host_name.as_ref().map(|_| html!("<small>{}</small>", client.name));
+        let name = Cell::from_html(html!("{}{}", link_to_client(&client.name, client.display_name()), address));
         let mut row = amounts(client).into_cells(name);
         row.extend([
-            last_seen_cell(snapshot, client.last_seen),
-            client.describe_node_discovery().map_or_else(|| Cell::text("–"), |setup| Cell::badge(setup, style)),
-            Cell::text(client.client_version.as_deref().unwrap_or("–")),
+            Cell::from_html(render_last_seen(client, now)),
+            Cell::text(client.system.as_deref().unwrap_or("–")),
+            Cell::from_html(render_setup(client)),
+            Cell::from_html(render_version(client, found)),
             Cell::text(node),
         ]);
         row
     };
-    let columns = [
-        Text("Client"),
-        Number("Requests"),
-        Number("Received"),
-        Number("Saved"),
-        Number("Share saved"),
-        Number("Last seen"),
-        Text("Setup"),
-        Text("Version"),
+    let mut table = Table::new("Clients", &CLIENT_LIST_COLUMNS.map(|(_, column)| column)[..9])
+        .with_column_if(status.has_peers(), CLIENT_LIST_COLUMNS[9].1)
+        .sorted_on_node(client_list_sorting(query))
+        .with_rows(CLIENTS_PER_PAGE, shown.iter().map(row));
+    if shown.len() == found.known {
+        let listed = shown.iter().map(|it| amounts(&it.client));
+        let remainder =
+            html!("Other<small>Refused and unfinished requests, and clients that are no longer listed</small>");
+        table = with_remainder_and_total_rows(table, listed, &status.site.history.total, remainder);
+    }
+    let page_link = |page: usize, relation: &str, text: &str| {
+        let url = client_list_url(query, page);
+        (1..=page_count).contains(&page).then(|| html!("<a rel={} href=\"{}\">{}</a>", relation, url, text))
+    };
+    let all = format_count_with_noun(found.known as u64, "client");
+    html!(
+        "<p class=pages><span>{}{}{}</span>{}{}</p>{}{}",
+        (found.clients.len() < found.known).then(|| format!("{} of ", format_number(found.clients.len() as u64))),
+        all,
+        (page_count > 1).then(|| format!(", page {page} of {page_count}")),
+        page_link(page - 1, "prev", "Previous"),
+        page_link(page + 1, "next", "Next"),
+        table.render(),
+        shown.iter().any(|it| it.client.follows_site == Some(false)).then(render_fixed_list_advice)
+    )
+}
+
+fn client_list_sorting(query: &ClientQuery) -> SortingOnNode {
+    use ClientSortOrder::{Name, Node, Setup, System};
+    let link = |&(sort, _): &(ClientSortOrder, Column<'_>)| {
+        client_list_url(&ClientQuery { sort, reverse: sort == query.sort && !query.reverse, ..query.clone() }, 1)
+    };
+    SortingOnNode {
+        column: CLIENT_LIST_COLUMNS.iter().position(|(sort, _)| *sort == query.sort).unwrap_or(0),
+        is_ascending: matches!(query.sort, Name | System | Setup | Node) != query.reverse,
+        links: CLIENT_LIST_COLUMNS.iter().map(link).collect(),
+    }
+}
+
+fn render_fixed_list_advice() -> Markup {
+    render_small_print(html!(
+        "A client with a fixed list of nodes does not find new nodes. Run the <a href=/-/clients>setup command</a> on \
+         that client, so that it updates its node list automatically."
+    ))
+}
+
+fn render_client_details(only: &ClientWithLastNode, found: &ClientsCommandOutput, now: Timestamp) -> Markup {
+    let ClientWithLastNode { client, node } = only;
+    let traffic = html!(
+        "{} in {}, of which {} saved",
+        format_bytes(client.bytes),
+        format_count_with_noun(client.requests, "request"),
+        format_bytes(client.bytes_saved)
+    );
+    let facts = [
+        ("Address", html!("{}", client.name)),
+        ("System", html!("{}", client.system.as_deref().unwrap_or("–"))),
+        ("Setup", render_setup(client)),
+        ("Version", render_version(client, found)),
+        ("Last seen", html!("{} at {}", render_last_seen(client, now), node)),
+        ("Received", traffic),
     ];
-    let table = Table::new("Clients", &columns).with_column_if(snapshot.status.has_peers(), Text("Last node"));
-    let listed = clients.iter().take(TABLE_ROWS_MAX).map(|(_, client)| amounts(client));
-    let remainder = html!("Other<small>Refused and unfinished requests, and clients that are no longer listed</small>");
-    let table = table.with_rows(TABLE_ROWS_MAX, clients.iter().map(row));
-    let mut out = with_remainder_and_total_rows(table, listed, &snapshot.status.site.history.total, remainder).render();
-    if clients.iter().any(|(_, client)| client.follows_site == Some(false)) {
-        out += render_small_print(html!(
-            "A client with a fixed list of nodes does not find new nodes. Run the <a href=/-/clients>setup command</a> \
-             on that client, so that it updates its node list automatically."
-        ));
-    }
-    out
+    html!(
+        "<div class=head><h3>{}</h3><a href={}>All clients</a></div><dl class=facts>{}</dl>{}",
+        client.display_name(),
+        CLIENT_LIST_URL_PATH,
+        facts.iter().map(|(label, fact)| html!("<dt>{}</dt><dd>{}</dd>", label, fact)).collect::<Markup>(),
+        (client.follows_site == Some(false)).then(render_fixed_list_advice)
+    )
 }
 
-/// Renders how long ago a client was last seen, in whole minutes. With seconds, a viewer could match the client to an
+fn render_client_requests(activity: &ClientActivity, address: &str, now: Timestamp) -> Markup {
+    let row = |minute: &RequestsInMinute| {
+        let counts = [minute.from_cache, minute.from_upstream, minute.failed];
+        let counts = counts.map(|count| Cell::formatted_number(count.into()));
+        std::iter::once(minutes_ago_cell(minute.at, now)).chain(counts).collect()
+    };
+    let columns = [Text("When"), Number("Cache"), Number("Upstream"), Number("Failed")];
+    Table::new("Requests per minute", &columns).with_rows(TABLE_ROWS_MAX, activity.requests.iter().map(row)).render()
+        + render_small_print(html!(
+            "{}For privacy, the web UI does not show which files a client requested. To see them, run this on the \
+             client's node:",
+            activity.requests.is_empty().then_some("This client has made no request since the nodes were started. ")
+        ))
+        // The address has been parsed as an IP address, so it is safe in a shell command.
+        + render_copyable_command(&format!("sudo grep -wF {address} /var/lib/imirror/access.log"))
+}
+
+fn render_client_errors(activity: &ClientActivity, now: Timestamp) -> Markup {
+    let row = |error: &ClientError| {
+        let (server, cause) = (Cell::text(error.server_label()), Cell::text(&error.describe_cause()));
+        vec![server, cause, Cell::formatted_number(error.times), minutes_ago_cell(error.at, now)]
+    };
+    let table = Table::new("Errors of the client", &[Text("Server"), Prose("Error"), Minor("Times"), Minor("Last")]);
+    table.with_rows(TABLE_ROWS_MAX, activity.errors.iter().map(row)).render()
+}
+
+fn render_last_seen(client: &ClientStatistics, now: Timestamp) -> Markup {
+    render_with_warning_if(client.is_silent(now), &format_minutes_ago(client.last_seen, now))
+}
+
+fn render_setup(client: &ClientStatistics) -> Markup {
+    render_with_warning_if(client.follows_site == Some(false), client.describe_node_discovery().unwrap_or("–"))
+}
+
+fn render_version(client: &ClientStatistics, found: &ClientsCommandOutput) -> Markup {
+    match client.client_version.as_deref().unwrap_or("–") {
+        version if client.is_older_than(&found.newest_version) => {
+            render_with_warning_if(true, &format!("{version}, out of date"))
+        }
+        version => html!("{}", version),
+    }
+}
+
+fn render_with_warning_if(is_warning: bool, text: &str) -> Markup {
+    if is_warning { html!("<span class=\"tag warn\">{}</span>", text) } else { html!("{}", text) }
+}
+
+/// Formats how long ago a client did something, in whole minutes. With seconds, a viewer could match the client to an
 /// entry in the list of recent requests, and learn which file the client downloaded.
-fn last_seen_cell(snapshot: &SiteSnapshot<'_>, at: Timestamp) -> Cell {
-    match snapshot.now.since(at).as_secs() / 60 {
-        0 => Cell::text("just now").with_sort_value(0),
-        minutes => Cell::time_ago(Duration::from_secs(minutes * 60)),
+fn format_minutes_ago(at: Timestamp, now: Timestamp) -> String {
+    match now.since(at).as_secs() / 60 {
+        0 => "just now".into(),
+        minutes => format!("{} ago", format_rough_duration(Duration::from_secs(minutes * 60))),
     }
 }
 
-pub(super) fn render_refused_clients(snapshot: &SiteSnapshot<'_>) -> Markup {
+fn minutes_ago_cell(at: Timestamp, now: Timestamp) -> Cell {
+    Cell::text(&format_minutes_ago(at, now)).with_sort_value(now.since(at).as_secs() / 60)
+}
+
+fn render_refused_clients(status: &Status, now: Timestamp) -> Markup {
     let row = |(node, client): &(&str, &RefusedClient)| {
-        vec![
-            Cell::text(&client.name),
-            Cell::formatted_number(client.times),
-            last_seen_cell(snapshot, client.last_seen),
-            Cell::text(node),
-        ]
+        let last_seen = minutes_ago_cell(client.last_seen, now);
+        vec![Cell::text(&client.name), Cell::formatted_number(client.times), last_seen, Cell::text(node)]
     };
     let mut out = Table::new("Refused clients", &[Text("Client"), Number("Times"), Number("Last")])
-        .with_column_if(snapshot.status.has_peers(), Text("Refused by"))
-        .with_rows(TABLE_ROWS_MAX, snapshot.status.site_refused_clients().iter().map(row))
+        .with_column_if(status.has_peers(), Text("Refused by"))
+        .with_rows(TABLE_ROWS_MAX, status.site_refused_clients().iter().map(row))
         .render();
-    if !snapshot.status.permit.is_empty() {
+    if !status.permit.is_empty() {
         out += html!(
             "<p>To allow the clients that this node refused, add these lines to its configuration and restart it:</p>"
         );
-        out += render_copyable_command(&format!("[clients]\n{}", snapshot.status.permit));
+        out += render_copyable_command(&format!("[clients]\n{}", status.permit));
     }
     out
 }

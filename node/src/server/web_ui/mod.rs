@@ -20,6 +20,7 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::{TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{Health, Status};
 use crate::telemetry::text::format_rough_duration;
+pub(super) use clients::clients_page;
 pub(super) use files::{files_page, render_why_page};
 use markup::{Markup, html};
 pub(super) use setup::setup_page;
@@ -53,6 +54,7 @@ struct Section {
     render: fn(&SiteSnapshot<'_>) -> Markup,
 }
 
+#[derive(Clone, Copy)]
 enum Heading {
     Plain(&'static str),
     /// A heading for screen readers only.
@@ -110,17 +112,9 @@ const ACTIVITY_PAGE: AutoUpdatingPage = AutoUpdatingPage {
     ],
 };
 
-static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 6] = [
+static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
     OVERVIEW_PAGE,
     ACTIVITY_PAGE,
-    AutoUpdatingPage {
-        path: "/-/machines",
-        title: "Clients",
-        sections: &[
-            page_section("refused", Plain("Refused clients"), clients::render_refused_clients),
-            page_section("clients", Unseen("Clients that were served"), clients::render_client_table),
-        ],
-    },
     AutoUpdatingPage {
         path: "/-/site",
         title: "Nodes",
@@ -189,30 +183,28 @@ impl AutoUpdatingPage {
         let content = html!(
             "{}{}<noscript><p class=note>Reload the page to update the numbers.</p></noscript>",
             (self.path == ACTIVITY_PAGE.path).then(render_traffic_chart),
-            self.sections.iter().map(|section| section.render_with_heading(snapshot)).collect::<Markup>()
+            self.sections.iter().map(|it| render_section(it.id, it.heading, (it.render)(snapshot))).collect::<Markup>()
         );
         render_page(snapshot.status, snapshot.now, self.path, self.title, content)
     }
 }
 
-impl Section {
-    fn render_with_heading(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
-        let (id, body) = (self.id, (self.render)(snapshot));
-        let heading = match self.heading {
-            Plain(text) => html!("<div class=head><h2 id={}-heading>{}</h2></div>", id, text),
-            Unseen(text) => html!("<h2 id={}-heading class=unseen>{}</h2>", id, text),
-            Linked(text, path, link) => {
-                html!("<div class=head><h2 id={}-heading>{}</h2><a href={}>{}</a></div>", id, text, path, link)
-            }
-        };
-        html!(
-            "<section id={id} aria-labelledby={id}-heading{hidden}>{heading}<div class=body>{body}</div></section>\n",
-            id = id,
-            hidden = body.is_empty().then_some(" hidden"),
-            heading = heading,
-            body = body,
-        )
-    }
+/// Renders a section whose `body` `page.js` replaces during live updates. A section with an empty body is hidden.
+fn render_section(id: &str, heading: Heading, body: Markup) -> Markup {
+    let heading = match heading {
+        Plain(text) => html!("<div class=head><h2 id={}-heading>{}</h2></div>", id, text),
+        Unseen(text) => html!("<h2 id={}-heading class=unseen>{}</h2>", id, text),
+        Linked(text, path, link) => {
+            html!("<div class=head><h2 id={}-heading>{}</h2><a href={}>{}</a></div>", id, text, path, link)
+        }
+    };
+    html!(
+        "<section id={id} aria-labelledby={id}-heading{hidden}>{heading}<div class=body>{body}</div></section>\n",
+        id = id,
+        hidden = body.is_empty().then_some(" hidden"),
+        heading = heading,
+        body = body,
+    )
 }
 
 /// A server-sent event with the current contents of the Overview page. Other live pages reload their sections whenever
@@ -239,6 +231,7 @@ fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content
     let link = |(target, text): (&str, &str)| {
         html!("<a href={}{}>{}</a>", target, (target == path).then_some(" aria-current=page"), text)
     };
+    let is_live = AutoUpdatingPage::at_path(path).is_some() || path == clients::CLIENT_LIST_URL_PATH;
     let is_overview = path == OVERVIEW_PAGE.path;
     // `page.js` comes last, because deferred scripts run in document order and it needs the chart library.
     html!(
@@ -256,7 +249,7 @@ fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content
          <script src=/-/assets/page.js defer></script></body></html>\n",
         title = title,
         navigation = NAVIGATION_LINKS.into_iter().map(link).collect::<Markup>(),
-        live = AutoUpdatingPage::at_path(path).map(|_| html!("<span id=live role=status></span>")),
+        live = is_live.then(|| html!("<span id=live role=status></span>")),
         main_class = is_overview.then_some(" class=overview"),
         heading_class = is_overview.then_some(" class=unseen"),
         content = content,

@@ -2,12 +2,14 @@
 //! the first client, and the summary statistics.
 
 use super::SiteSnapshot;
+use super::clients::link_to_client;
 use super::markup::{
     Markup, format_bytes, format_count_with_noun, format_number, format_percent, html, message_to_html_sentence,
     render_copyable_command, render_small_print,
 };
 use super::setup::loopback_address_warning;
 use crate::server::setup;
+use crate::telemetry::STATUS_CLIENTS_MAX;
 use crate::telemetry::status::NodeDownReason;
 use crate::telemetry::text::shorten_for_display;
 
@@ -95,6 +97,15 @@ fn informational_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
         )
     });
     let mut notices: Vec<Markup> = mismatches.collect();
+    notices.extend(snapshot.status.site_client_notes().iter().map(|note| {
+        html!(
+            "{}{} requested {}, which has never worked ({}). Check the package sources there.",
+            link_to_client(&note.first.client, &note.client_name),
+            note.describe_other_clients(),
+            note.first.server,
+            note.first.why
+        )
+    }));
     if !snapshot.status.site_refused_clients().is_empty() {
         notices.push(html!(
             "<a href=/-/machines>Some clients were refused</a>, because <code>[clients] allow</code> does not \
@@ -134,6 +145,11 @@ pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
     };
     let clients = snapshot.status.site_clients();
     let clients_today = clients.iter().filter(|(_, client)| client.last_seen >= site.history.midnight).count();
+    let is_truncated = snapshot.status.may_omit_clients();
+    let clients_today = format_number(clients_today as u64)
+        + if is_truncated && clients_today >= STATUS_CLIENTS_MAX { "+" } else { "" };
+    let known_clients =
+        format!("of {}{} known", if is_truncated { "at least " } else { "" }, format_number(clients.len() as u64));
     let (objects, bytes) = site.nodes.iter().fold((0u64, 0u64), |(objects, bytes), node| {
         (objects.saturating_add(node.objects), bytes.saturating_add(node.bytes))
     });
@@ -153,7 +169,7 @@ pub(super) fn render_summary_statistics(snapshot: &SiteSnapshot<'_>) -> Markup {
     let tiles = [
         tile("Saved today", format_bytes(today.bytes_saved), sent),
         tile("Requests today", format_number(today.requests), hit_ratio),
-        tile("Clients today", format_number(clients_today as u64), format!("of {} known", clients.len())),
+        tile("Clients today", clients_today, known_clients),
         tile("Disk space used", format_bytes(bytes), cached_files),
     ];
     html!("<dl class=tiles>{}</dl>", Markup::from_iter(tiles))

@@ -18,6 +18,8 @@ pub(super) enum Column<'a> {
     Number(&'a str),
     /// A numeric column that is hidden on narrow screens.
     Minor(&'a str),
+    /// A text column that is hidden on narrow screens.
+    MinorText(&'a str),
 }
 
 #[derive(Debug, Clone)]
@@ -104,6 +106,7 @@ impl<'a> Column<'a> {
             Self::Text(heading) => (heading, Markup::default()),
             Self::Prose(heading) => (heading, html!(" class=prose")),
             Self::Number(heading) => (heading, html!(" class=number")),
+            Self::MinorText(heading) => (heading, html!(" class=minor")),
             Self::Minor(heading) => (heading, html!(" class=\"number minor\"")),
         }
     }

@@ -3,10 +3,10 @@ use crate::fault::Fault;
 use crate::telemetry::Outcome;
 use crate::telemetry::history::{ChartTimeSpan, TrafficHistory};
 use crate::telemetry::status::{
-    CachedFile, ClientStatistics, DownNode, FileListQuery, FileListing, FileStateAndHistory, LoggedRequest,
-    NodeDownReason, NodeOfOtherSite, NodeVersionAndNetwork, PeerStatusReport, PopularPackage, RecentFailure,
-    RecentRequest, RefusedClient, RepositoryStatus, SiteMemberStatus, UpstreamServerTraffic, UrlLogEvent,
-    UrlLookupResult, WhyCommandResult,
+    CachedFile, ClientActivity, ClientError, ClientNote, ClientQuery, ClientStatistics, ClientsCommandOutput, DownNode,
+    FileListQuery, FileListing, FileStateAndHistory, LoggedRequest, NodeDownReason, NodeOfOtherSite,
+    NodeVersionAndNetwork, PeerStatusReport, PopularPackage, RecentFailure, RecentRequest, RefusedClient,
+    RepositoryStatus, SiteMemberStatus, UpstreamServerTraffic, UrlLogEvent, UrlLookupResult, WhyCommandResult,
 };
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
@@ -128,9 +128,9 @@ fn client_page_shows_host_names_versions_and_which_clients_have_a_fixed_node_lis
     });
     status.refused.push(RefusedClient { name: "198.51.100.7".into(), times: 2, last_seen: NOW });
     status.permit = "allow = [\"198.51.100.7\"]".into();
-    let page = render_live_page("/-/machines", &status, &Health::default());
+    let page = clients_page(&status, &ClientQuery::default(), 1, &ClientQuery::default().select(&status, NOW), NOW);
     let expected =
-        ["pc7.example.org<small>192.0.2.7", ">0.2.0<", "just now", ">fixed list<", "[&quot;198.51.100.7&quot;]"];
+        ["pc7.example.org</a><small>192.0.2.7", ">0.2.0<", "just now", ">fixed list<", "[&quot;198.51.100.7&quot;]"];
     assert_contains(&page, &expected);
 }
 
@@ -173,8 +173,10 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
         name: text(),
         host_name: Some(text()),
         client_version: Some(text()),
+        system: Some(text()),
         ..ClientStatistics::default()
     });
+    status.client_notes.push(ClientNote { client: text(), server: text(), why: text() });
     status.refused.push(RefusedClient { name: text(), times: 1, last_seen: NOW });
     status.site.servers.push(UpstreamServerTraffic { name: text(), requests: 1, bytes: 1, bytes_saved: 1 });
     status.site.down.push(stopped_node(&text()));
@@ -202,7 +204,15 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
     let files = vec![CachedFile { name: text(), url: url(), bytes: 1, copies: 1, hits: 1, last_used: NOW }];
     let listing = FileListing { files, total: 9, is_total_exact: false, unanswered: vec![text()] };
     let query = FileListQuery { pattern: text(), limit: 1, ..FileListQuery::default() };
+    let client_query = ClientQuery { search: text(), system: text(), ..ClientQuery::default() };
+    let clients = client_query.select(&status, NOW);
+    assert_eq!(clients.clients.len(), 1);
+    let errors = vec![ClientError { at: NOW, server: Some(text()), cause: text(), times: 1 }];
+    let one_client =
+        ClientsCommandOutput { activity: Some(ClientActivity { errors, requests: vec![] }), ..clients.clone() };
     let static_pages = [
+        clients_page(&status, &client_query, 1, &clients, NOW),
+        clients_page(&status, &client_query, 1, &one_client, NOW),
         setup_page(&status, &text(), str::to_owned, NOW),
         render_why_page(
             &status,

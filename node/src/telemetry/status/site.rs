@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    CacheUsage, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage, PrefetcherStatus,
-    RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SiteStatus, Status, UpstreamServerTraffic,
+    CacheUsage, ClientNote, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage,
+    PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SiteStatus, Status,
+    UpstreamServerTraffic,
 };
+use crate::telemetry::STATUS_CLIENTS_MAX;
 
 /// The summary of a node's status that it sends to its peers for display.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -29,17 +31,8 @@ pub struct PeerStatusReport {
     pub refused: Vec<RefusedClient>,
     pub popular: Vec<PopularPackage>,
     pub recent_requests: Vec<RecentRequest>,
-}
-
-/// The output of `imirror clients`.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct ClientsCommandOutput {
-    /// The clients of all nodes, most recently seen first.
-    pub clients: Vec<ClientWithLastNode>,
-    /// The clients that the queried node has refused.
-    pub refused: Vec<RefusedClient>,
-    /// The `allow = [...]` line for the `[clients]` section of the configuration that would admit the refused clients.
-    pub permit: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub client_notes: Vec<ClientNote>,
 }
 
 /// A client, together with the node that it used most recently.
@@ -50,12 +43,29 @@ pub struct ClientWithLastNode {
     pub node: String,
 }
 
-impl From<Status> for ClientsCommandOutput {
-    fn from(status: Status) -> Self {
-        let with_last_node =
-            |(node, client): (&str, ClientStatistics)| ClientWithLastNode { client, node: node.into() };
-        let clients = status.site_clients().into_iter().map(with_last_node).collect();
-        Self { clients, refused: status.refused, permit: status.permit }
+/// The notes of all nodes about one upstream server that has never worked.
+#[derive(Debug)]
+pub struct NotesAboutServer<'a> {
+    pub first: &'a ClientNote,
+    /// The host name of the client in `first`, or its address if it has none.
+    pub client_name: String,
+    other_clients: usize,
+}
+
+impl NotesAboutServer<'_> {
+    /// Returns the text that follows the first client's name, such as ` and 2 more`.
+    pub fn describe_other_clients(&self) -> String {
+        if self.other_clients == 0 { String::new() } else { format!(" and {} more", self.other_clients) }
+    }
+
+    /// Describes the server and its clients in one line.
+    pub fn describe(&self) -> String {
+        let ClientNote { server, why, .. } = self.first;
+        format!(
+            "{}{} requested {server}, which has never worked ({why})",
+            self.client_name,
+            self.describe_other_clients()
+        )
     }
 }
 
@@ -100,6 +110,7 @@ impl PeerStatusReport {
             mut refused,
             popular,
             recent_requests,
+            client_notes,
             ..
         } = status;
         downloads.truncate(STATUS_REPORT_LIST_ENTRIES_MAX);
@@ -117,6 +128,7 @@ impl PeerStatusReport {
             refused,
             popular,
             recent_requests,
+            client_notes,
         }
     }
 }
@@ -219,6 +231,9 @@ impl Status {
             if client.follows_site.is_some() && (sum.follows_site.is_none() || client.last_seen > sum.last_seen) {
                 (sum.follows_site, sum.client_version) = (client.follows_site, client.client_version.clone());
             }
+            if client.system.is_some() && (sum.system.is_none() || client.last_seen > sum.last_seen) {
+                sum.system.clone_from(&client.system);
+            }
             if client.last_seen > sum.last_seen {
                 (*last, sum.last_seen) = (node, client.last_seen);
             }
@@ -226,6 +241,28 @@ impl Status {
         let mut all: Vec<_> = all.into_values().collect();
         all.sort_by_key(|(_, client)| std::cmp::Reverse(client.last_seen));
         all
+    }
+
+    /// Returns whether a node may have more clients than this status lists.
+    pub fn may_omit_clients(&self) -> bool {
+        let reported = self.peer_status_reports().map(|(_, report)| &report.clients);
+        reported.chain([&self.clients]).any(|clients| clients.len() == STATUS_CLIENTS_MAX)
+    }
+
+    /// Returns the notes about clients from all nodes, grouped by server.
+    pub fn site_client_notes(&self) -> Vec<NotesAboutServer<'_>> {
+        let mut by_server: BTreeMap<&str, BTreeMap<&str, &ClientNote>> = BTreeMap::new();
+        for note in self.client_notes.iter().chain(self.peer_status_reports().flat_map(|(_, it)| &it.client_notes)) {
+            by_server.entry(&note.server).or_default().insert(&note.client, note);
+        }
+        let clients = || self.clients.iter().chain(self.peer_status_reports().flat_map(|(_, it)| &it.clients));
+        let groups = by_server.into_values().filter_map(|notes| {
+            let first = *notes.values().next()?;
+            let client = clients().find(|client| client.name == first.client);
+            let client_name = client.map_or(first.client.as_str(), ClientStatistics::display_name).to_owned();
+            Some(NotesAboutServer { first, client_name, other_clients: notes.len() - 1 })
+        });
+        groups.collect()
     }
 
     /// Returns the refused clients, each with the name of the node that refused it.

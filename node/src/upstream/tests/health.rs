@@ -20,7 +20,7 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
             is_down.then_some("no-answer")
         );
     }
-    assert_eq!(client.failing_hosts().len(), 1);
+    assert_eq!(client.outages(|_| true).len(), 1);
     while client.known_outage_error(&origin.url("/")).is_some() {
         // The sleep uses virtual time, so the test does not really wait for the probes.
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -1,0 +1,84 @@
+//! Collects what the peers know about clients beyond their status reports, which list only the most recent clients.
+
+use std::collections::{BTreeMap, HashSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use imirror_protocol::NodeId;
+use tokio::time::Instant;
+
+use super::SiteStatistics;
+use crate::cluster::queries::PeerQuery;
+use crate::telemetry::status::{ClientActivity, ClientStatistics, Status};
+use crate::telemetry::{KNOWN_CLIENTS_MAX, STATUS_CLIENTS_MAX};
+
+/// The number of clients in one response to [`PeerQuery::Clients`]. A response is limited to 1 MiB, and a client takes
+/// at most about 400 bytes.
+const CLIENTS_PER_RESPONSE: usize = 2000;
+
+/// How long to wait for a peer's response to a query about clients.
+const CLIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the peers' complete lists of clients are reused. The clients that were active in the meantime are in the
+/// peers' status reports.
+const CLIENT_LISTS_TTL: Duration = Duration::from_secs(60);
+
+/// The complete lists of clients of the peers that have too many for a status report, with the time of each list. The
+/// lock is held while the lists are requested, so that concurrent viewers share the requests.
+pub(super) type PeerClientLists = tokio::sync::Mutex<BTreeMap<NodeId, (Instant, Vec<ClientStatistics>)>>;
+
+impl SiteStatistics {
+    /// Adds the clients that were left out of `status` to its lists. Nodes that are down or run an earlier version
+    /// contribute only their most recent clients.
+    pub(crate) async fn complete_client_lists(&self, status: &mut Status) {
+        let truncated_reports = status.site.nodes.iter_mut().filter_map(|node| {
+            let report = node.report.as_mut().filter(|report| report.clients.len() >= STATUS_CLIENTS_MAX)?;
+            Some((NodeId::parse(&node.id)?, &mut report.clients))
+        });
+        let truncated_reports: Vec<_> = truncated_reports.collect();
+        let mut lists = self.peer_clients.lock().await;
+        lists.retain(|_, (at, _)| at.elapsed() < CLIENT_LISTS_TTL);
+        let missing: Vec<NodeId> =
+            truncated_reports.iter().map(|(peer, _)| *peer).filter(|peer| !lists.contains_key(peer)).collect();
+        let request = |peer| async move { (peer, (Instant::now(), self.request_all_clients(peer).await)) };
+        lists.extend(join_all(missing.into_iter().map(request)).await);
+        for (peer, reported) in truncated_reports {
+            let addresses: HashSet<String> = reported.iter().map(|client| client.name.clone()).collect();
+            let all = lists.get(&peer).into_iter().flat_map(|(_, clients)| clients);
+            reported.extend(all.filter(|client| !addresses.contains(&client.name)).cloned());
+        }
+        if status.clients.len() >= STATUS_CLIENTS_MAX {
+            status.clients = self.telemetry.all_client_statistics();
+        }
+    }
+
+    async fn request_all_clients(&self, peer: NodeId) -> Vec<ClientStatistics> {
+        let mut all: Vec<ClientStatistics> = Vec::new();
+        while all.len() < KNOWN_CLIENTS_MAX {
+            let query = PeerQuery::Clients(all.last().and_then(|client| client.name.parse().ok()));
+            let part: Vec<ClientStatistics> =
+                self.site.query_peer(peer, &query, CLIENT_QUERY_TIMEOUT).await.unwrap_or_default();
+            let is_last = part.len() < CLIENTS_PER_RESPONSE;
+            all.extend(part);
+            if is_last {
+                break;
+            }
+        }
+        all
+    }
+
+    /// Returns the next part of this node's clients in the order of their addresses, for a peer.
+    pub(crate) fn respond_to_clients_query(&self, after: Option<IpAddr>) -> Vec<ClientStatistics> {
+        self.telemetry.client_statistics_by_address(after, CLIENTS_PER_RESPONSE)
+    }
+
+    /// Returns a client's recent requests and errors at all nodes that respond.
+    pub(crate) async fn client_activity(&self, client: IpAddr) -> ClientActivity {
+        let (members, query) = (self.site.status().members, PeerQuery::ClientActivity(client));
+        let at_peers = self.site.query_peers(&members, &query, CLIENT_QUERY_TIMEOUT).await;
+        let mut activity = self.telemetry.client_activity(client);
+        at_peers.into_iter().for_each(|(_, at_peer)| activity.merge(at_peer));
+        activity
+    }
+}

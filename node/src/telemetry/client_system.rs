@@ -1,0 +1,81 @@
+//! Infers a client's operating system from its requests for repository metadata. The result is only displayed, and is
+//! untrusted text.
+
+/// The maximum length of a system's name, in bytes.
+const SYSTEM_NAME_BYTES_MAX: usize = 48;
+
+/// The start of each package manager's `User-Agent`, and the name under which its clients are listed.
+const PACKAGE_MANAGERS: [(&str, &str); 6] = [
+    ("Debian APT-", "apt"),
+    ("libdnf", "dnf"),
+    ("ZYpp", "zypper"),
+    ("pacman/", "pacman"),
+    ("apk-tools", "apk"),
+    ("libfetch", "apk"),
+];
+
+/// What one request reveals about a client's system.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum SystemEvidence {
+    /// The distribution and its release, such as `Fedora Linux 42` or `Ubuntu noble`.
+    Release(String),
+    /// Only the package manager.
+    PackageManager(&'static str),
+}
+
+/// Returns what a request for `url` reveals about the client's system, or `None` if no package manager sent it.
+pub(super) fn infer_system(user_agent: &str, url: &str) -> Option<SystemEvidence> {
+    let (_, manager) = PACKAGE_MANAGERS.into_iter().find(|(prefix, _)| user_agent.starts_with(prefix))?;
+    let release = match manager {
+        "apt" => release_from_apt_suite(url),
+        // libdnf (Fedora Linux 42; workstation; Linux.x86_64)
+        "dnf" => user_agent.split_once(" (").and_then(|(_, rest)| rest.split_once(';')).map(|(name, _)| name.into()),
+        // ZYpp 17.31.8 (curl 8.0.1) openSUSE-Leap-15.5-x86_64
+        "zypper" => (user_agent.split_once(") ").and_then(|(_, rest)| rest.rsplit_once('-')))
+            .map(|(name, _)| name.replace('-', " ")),
+        _ => None,
+    };
+    let is_displayable = |name: &String| {
+        (1..=SYSTEM_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| matches!(byte, b' '..=b'~'))
+    };
+    Some(release.filter(is_displayable).map_or(SystemEvidence::PackageManager(manager), SystemEvidence::Release))
+}
+
+/// apt's `User-Agent` is the same on all distributions, so the release comes from the URL. Only the suites for updates
+/// count, because third-party repositories use suites such as `stable` for every release.
+fn release_from_apt_suite(url: &str) -> Option<String> {
+    let (base, rest) = url.split_once("/dists/")?;
+    let suite = rest.split('/').next()?;
+    let codename = suite.strip_suffix("-updates").or(suite.strip_suffix("-security"))?;
+    let distribution = match base.rsplit('/').next()? {
+        "debian" | "debian-security" => "Debian",
+        "ubuntu" | "ubuntu-ports" => "Ubuntu",
+        _ => return None,
+    };
+    codename.bytes().all(|byte| byte.is_ascii_lowercase()).then(|| format!("{distribution} {codename}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SystemEvidence::{PackageManager, Release};
+    use super::*;
+
+    #[test]
+    fn system_is_inferred_from_the_user_agent_and_the_suite() {
+        let apt = "Debian APT-HTTP/1.3 (2.7.14)";
+        for (agent, path, expected) in [
+            (apt, "ubuntu/dists/noble-security/InRelease", Some(Release("Ubuntu noble".into()))),
+            (apt, "debian-security/dists/trixie-security/InRelease", Some(Release("Debian trixie".into()))),
+            (apt, "debian/dists/stable/InRelease", Some(PackageManager("apt"))),
+            (apt, "debian/dists/trixie-proposed-updates/InRelease", Some(PackageManager("apt"))),
+            ("libdnf (Fedora Linux 42; workstation; Linux.x86_64)", "", Some(Release("Fedora Linux 42".into()))),
+            ("libdnf (\x1b[2J; a; b)", "", Some(PackageManager("dnf"))),
+            ("ZYpp 17.31.8 (curl 8.0.1) openSUSE-Leap-15.5-x86_64", "", Some(Release("openSUSE Leap 15.5".into()))),
+            ("ZYpp 17.31.8 (curl 8.0.1)", "", Some(PackageManager("zypper"))),
+            ("pacman/7.0.0 (Linux x86_64) libalpm/15.0.0", "", Some(PackageManager("pacman"))),
+            ("curl/8.5.0", "ubuntu/dists/noble-security/InRelease", None),
+        ] {
+            assert_eq!(infer_system(agent, &format!("http://example.org/{path}")), expected, "{agent} {path}");
+        }
+    }
+}

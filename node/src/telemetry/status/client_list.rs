@@ -1,0 +1,214 @@
+//! Searches, filters and sorts the clients of the site, for `imirror clients` and the web UI.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use serde::{Deserialize, Serialize};
+
+use super::{ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, Status};
+use crate::os::clock::Timestamp;
+
+/// A client that has made no request for this long counts as silent.
+const SILENCE_MIN: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// Selects and orders clients. A client must meet all conditions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub struct ClientQuery {
+    /// Show only clients whose host name or address contains this text. Letter case is ignored.
+    #[arg(default_value = "", hide_default_value = true)]
+    pub search: String,
+    /// Show only clients whose system contains this text, such as `ubuntu` or `Fedora Linux 42`.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub system: String,
+    /// Show only clients whose imirror version is older than that of the newest node.
+    #[arg(long)]
+    pub outdated: bool,
+    /// Show only clients that have made no request for a week.
+    #[arg(long)]
+    pub silent: bool,
+    /// Show only clients that have a fixed list of nodes.
+    #[arg(long)]
+    pub fixed_list: bool,
+    /// Sort by this column. Text is sorted alphabetically, and other columns start with the highest or latest value.
+    #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
+    pub sort: ClientSortOrder,
+    /// Reverse the sort order.
+    #[arg(long)]
+    pub reverse: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum ClientSortOrder {
+    Name,
+    Requests,
+    Received,
+    Saved,
+    ShareSaved,
+    #[default]
+    LastSeen,
+    System,
+    Setup,
+    Version,
+    Node,
+}
+
+/// The output of `imirror clients`, and the content of the web UI's list of clients.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClientsCommandOutput {
+    /// The clients of all nodes that match the query.
+    pub clients: Vec<ClientWithLastNode>,
+    /// The number of clients of all nodes, whether or not they match.
+    pub known: usize,
+    /// The systems of all clients, whether or not they match, in alphabetical order.
+    pub systems: BTreeSet<String>,
+    /// The imirror version of the newest node.
+    pub newest_version: String,
+    /// The recent requests and errors of the client, if a search has found exactly one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub activity: Option<ClientActivity>,
+    /// The clients that the queried node has refused.
+    pub refused: Vec<RefusedClient>,
+    /// The `allow = [...]` line for the `[clients]` section of the configuration that would admit the refused clients.
+    pub permit: String,
+}
+
+impl ClientQuery {
+    /// Returns the clients in `status` that match this query. `activity` is left for the caller to fill in.
+    pub fn select(&self, status: &Status, now: Timestamp) -> ClientsCommandOutput {
+        let mut clients = status.site_clients();
+        let versions = status.site.nodes.iter().filter_map(|node| node.details.version.as_deref());
+        let newest = versions.chain([status.node.version.as_str()]).max_by_key(|version| version_numbers(version));
+        let newest_version = newest.unwrap_or_default().to_owned();
+        let (known, systems) = (clients.len(), clients.iter().filter_map(|(_, it)| it.system.clone()).collect());
+
+        let (search, system) = (self.search.to_lowercase(), self.system.to_lowercase());
+        let contains = |text: Option<&str>, part: &str| text.unwrap_or_default().to_lowercase().contains(part);
+        // A complete address selects only that client, although 192.0.2.1 is also a part of 192.0.2.10.
+        let is_complete_address = clients.iter().any(|(_, client)| client.name == search);
+        clients.retain(|(_, client)| {
+            let is_named = match is_complete_address {
+                true => client.name == search,
+                false => client.name.contains(&search) || contains(client.host_name.as_deref(), &search),
+            };
+            is_named
+                && contains(client.system.as_deref(), &system)
+                && (!self.outdated || client.is_older_than(&newest_version))
+                && (!self.silent || client.is_silent(now))
+                && (!self.fixed_list || client.follows_site == Some(false))
+        });
+        self.sort(&mut clients);
+        let clients = clients.into_iter().map(|(node, client)| ClientWithLastNode { client, node: node.into() });
+        ClientsCommandOutput {
+            clients: clients.collect(),
+            known,
+            systems,
+            newest_version,
+            activity: None,
+            refused: status.refused.clone(),
+            permit: status.permit.clone(),
+        }
+    }
+
+    /// Returns the address of the client in `output` if this query searches for a client and has found exactly one.
+    pub fn only_match(&self, output: &ClientsCommandOutput) -> Option<IpAddr> {
+        let [only] = &output.clients[..] else { return None };
+        only.client.name.parse().ok().filter(|_| !self.search.is_empty())
+    }
+
+    /// Sorts `clients`, which must be ordered by the time at which they were last seen.
+    fn sort(&self, clients: &mut [(&str, ClientStatistics)]) {
+        use std::cmp::Reverse;
+        match self.sort {
+            ClientSortOrder::Name => clients.sort_by_cached_key(|(_, it)| {
+                (it.host_name.is_none(), it.host_name.clone(), it.name.parse::<IpAddr>().ok())
+            }),
+            ClientSortOrder::Requests => clients.sort_by_key(|(_, it)| Reverse(it.requests)),
+            ClientSortOrder::Received => clients.sort_by_key(|(_, it)| Reverse(it.bytes)),
+            ClientSortOrder::Saved => clients.sort_by_key(|(_, it)| Reverse(it.bytes_saved)),
+            ClientSortOrder::ShareSaved => {
+                clients
+                    .sort_by_key(|(_, it)| Reverse(u128::from(it.bytes_saved) * 10_000 / u128::from(it.bytes.max(1))));
+            }
+            ClientSortOrder::LastSeen => {}
+            ClientSortOrder::System => clients.sort_by_cached_key(|(_, it)| (it.system.is_none(), it.system.clone())),
+            ClientSortOrder::Setup => clients.sort_by_key(|(_, it)| Reverse(it.follows_site)),
+            ClientSortOrder::Version => {
+                clients.sort_by_cached_key(|(_, it)| Reverse(it.client_version.as_deref().map(version_numbers)));
+            }
+            ClientSortOrder::Node => clients.sort_by_key(|(node, _)| *node),
+        }
+        if self.reverse {
+            clients.reverse();
+        }
+    }
+}
+
+impl ClientStatistics {
+    /// Returns the client's host name, or its address if it has none.
+    pub fn display_name(&self) -> &str {
+        self.host_name.as_ref().unwrap_or(&self.name)
+    }
+
+    /// Returns whether the client is known to run an imirror version before `version`.
+    pub fn is_older_than(&self, version: &str) -> bool {
+        self.client_version.as_deref().is_some_and(|own| version_numbers(own) < version_numbers(version))
+    }
+
+    /// Returns whether the client has made no request for a week.
+    pub fn is_silent(&self, now: Timestamp) -> bool {
+        now.since(self.last_seen) >= SILENCE_MIN
+    }
+}
+
+/// Returns the leading numbers of a version, such as 1, 10 and 0 for `1.10.0-rc1`.
+fn version_numbers(version: &str) -> Vec<u64> {
+    version.split(['.', '-', '+', '~']).map_while(|part| part.parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_are_searched_filtered_and_sorted() {
+        let now = Timestamp(30 * 86_400_000);
+        let client = |number: u64, host_name: &str, system: &str, version: &str, days: u64| ClientStatistics {
+            name: format!("192.0.2.{number}"),
+            host_name: Some(host_name.into()),
+            system: Some(system.into()),
+            follows_site: Some(!version.is_empty()),
+            client_version: Some(version.to_owned()).filter(|version| !version.is_empty()),
+            last_seen: Timestamp(now.0 - days * 86_400_000),
+            bytes: number,
+            ..ClientStatistics::default()
+        };
+        let mut status = Status::example();
+        status.node.version = "0.10.0".into();
+        status.clients = vec![
+            client(1, "Lab-B", "Ubuntu noble", "0.10.0", 0),
+            client(10, "lab-c", "Ubuntu jammy", "0.9.1", 6),
+            client(11, "Desk", "Fedora Linux 42", "", 7),
+        ];
+        let all = ClientQuery::default;
+        for (query, expected) in [
+            (all(), &[1, 10, 11][..]),
+            (ClientQuery { search: "LAB-".into(), ..all() }, &[1, 10]),
+            (ClientQuery { search: ".2.1".into(), ..all() }, &[1, 10, 11]),
+            (ClientQuery { search: "192.0.2.1".into(), ..all() }, &[1]),
+            (ClientQuery { system: "ubuntu".into(), ..all() }, &[1, 10]),
+            (ClientQuery { outdated: true, ..all() }, &[10]),
+            (ClientQuery { silent: true, ..all() }, &[11]),
+            (ClientQuery { fixed_list: true, ..all() }, &[11]),
+            (ClientQuery { fixed_list: true, system: "ubuntu".into(), ..all() }, &[]),
+            (ClientQuery { sort: ClientSortOrder::Received, ..all() }, &[11, 10, 1]),
+            (ClientQuery { sort: ClientSortOrder::System, reverse: true, ..all() }, &[1, 10, 11]),
+        ] {
+            let output = query.select(&status, now);
+            assert_eq!(output.clients.iter().map(|it| it.client.bytes).collect::<Vec<_>>(), expected, "{query:?}");
+            assert_eq!((output.known, output.systems.len()), (3, 3));
+        }
+    }
+}

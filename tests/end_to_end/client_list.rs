@@ -1,0 +1,172 @@
+//! Tests how an administrator finds one client among many, and that a client's mistakes raise no alarm.
+
+use std::io::{Read, Write};
+use std::net::TcpListener;
+
+use imirror_tests::browser::Browser;
+use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::origin::{Origin, Page};
+use imirror_tests::pseudo_random_bytes;
+use serde_json::{Value, json};
+
+use crate::site::{live_node_count, start_site};
+use crate::web_ui::check_appearance;
+
+fn output_of(node: &Node, arguments: &[&str]) -> String {
+    String::from_utf8(node.command(arguments).output().unwrap().stdout).unwrap()
+}
+
+fn clients(node: &Node, arguments: &[&str]) -> Vec<Value> {
+    let output: Value = serde_json::from_str(&output_of(node, &[&["clients", "--json"], arguments].concat())).unwrap();
+    output["clients"].as_array().unwrap().clone()
+}
+
+fn page_text(node: &Node, path: &str) -> String {
+    String::from_utf8(node.request("GET", path, &node.address(), &[]).body).unwrap()
+}
+
+/// Restarts the node with saved statistics of `count` clients. Every fifth client has a fixed list, every tenth has an
+/// old version, and client N was last seen N hours ago. The addresses are loopback addresses, starting at 127.1.0.0.
+fn restart_with_clients(node: &mut Node, count: u32) {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
+    let times: String = (0..u64::from(count)).map(|i| format!("@{}\n", now - i * 3600)).collect();
+    std::fs::write(node.dir().join("times"), times).unwrap();
+    let mut date = std::process::Command::new("date");
+    let times = date.args(["-u", "+%FT%TZ", "-f"]).arg(node.dir().join("times")).output().unwrap().stdout;
+    let client = |(i, last_seen): (u32, &str)| {
+        let systems = ["Debian bookworm", "Ubuntu noble", "Fedora Linux 42", "<img src=x>\u{1b}[2J"];
+        let version = if i % 10 == 1 { "0.0.9" } else { env!("CARGO_PKG_VERSION") };
+        json!({
+            "name": std::net::Ipv4Addr::from(0x7f01_0000 + i), "last_seen": last_seen,
+            "requests": 40 + i, "bytes": u64::from(i % 97 + 3) << 22, "bytes_saved": u64::from(i % 97) << 22,
+            "system": systems[i as usize % 4], "follows_site": i % 5 != 0, "client_version": (i % 5 != 0).then_some(version),
+        })
+    };
+    let saved: Value = (0..).zip(str::from_utf8(&times).unwrap().lines()).map(client).collect();
+    node.stop();
+    std::fs::write(node.dir().join("state/clients"), saved.to_string()).unwrap();
+    node.run();
+}
+
+#[test]
+fn one_client_among_200_is_found_and_shows_its_activity_without_file_names() {
+    let (origin, retired) = (Origin::start(), reserve_loopback_port().to_string());
+    let mut node = Node::start(&[origin.address(), &retired], "");
+    restart_with_clients(&mut node, 199);
+    origin.put("/pool/secret-tool_1_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
+    (0..3).for_each(|_| assert_eq!(node.get(&origin.url("/pool/secret-tool_1_amd64.deb")).status, 200));
+    let metadata = format!("http://{retired}/ubuntu/dists/jammy-updates/InRelease");
+    assert_eq!(node.get_with_headers(&metadata, &["User-Agent: Debian APT-HTTP/1.3 (2.4.13)"]).status, 502);
+    node.wait_for(|| clients(&node, &["localhost"]).iter().any(|client| client["requests"] == 4));
+
+    let filters: [(&[&str], usize); 6] = [
+        (&[], 200),
+        (&["127.1.0.1"], 1),
+        (&["--system", "ubuntu"], 51),
+        (&["--outdated"], 20),
+        (&["--silent"], 31),
+        (&["--fixed-list", "--silent"], 6),
+    ];
+    for (arguments, count) in filters {
+        assert_eq!(clients(&node, arguments).len(), count, "{arguments:?}");
+    }
+    assert!(!output_of(&node, &["clients"]).contains('\u{1b}'));
+    let details = output_of(&node, &["clients", "127.0.0.1"]);
+    assert!(details.contains("Ubuntu jammy") && details.contains("the connection was refused"), "{details}");
+
+    let mut browser = Browser::start();
+    let rows = "document.querySelectorAll('#clients tbody tr').length";
+    browser.open(&format!("http://{}/-/machines", node.address()));
+    assert!(browser.element_text(".pages").contains("200 clients, page 1 of 4") && browser.eval(rows) == 50);
+    assert!(browser.element_text("#clients").contains("<img src=x>"));
+    check_appearance(&mut browser, "200-clients");
+    let follow = |browser: &mut Browser, link: &str| {
+        let url = browser.eval(&format!("document.querySelector('{link}').href"));
+        browser.open(url.as_str().unwrap());
+    };
+    follow(&mut browser, "[rel=next]");
+    assert!(browser.element_text(".pages").contains("page 2 of 4"));
+    let submitted_url = browser.eval(
+        "const form = document.querySelector('.filters');
+         form.system.value = 'Ubuntu noble';
+         form.outdated.click();
+         form.action + '?' + new URLSearchParams(new FormData(form))",
+    );
+    browser.open(submitted_url.as_str().unwrap());
+    // The filter must survive a live update, which replaces the table.
+    browser.eval("document.querySelector('#clients table').dataset.initial = 1");
+    browser.wait_for("!document.querySelector('#clients table').dataset.initial");
+    assert!(browser.element_text(".pages").contains("10 of 200 clients") && browser.eval(rows) == 10);
+
+    browser.open(&format!("http://{}/-/", node.address()));
+    let state = browser.element_text("#state");
+    assert!(state.contains("Healthy") && state.contains(&format!("localhost requested {retired}")), "{state}");
+    check_appearance(&mut browser, "200-clients-overview");
+    follow(&mut browser, "#state li a");
+    let cached = "[...document.querySelectorAll('#client-requests tbody tr')].reduce((sum, row) => sum + +row.cells[1].innerText, 0)";
+    assert_eq!(browser.eval(cached), 2);
+    let text = browser.element_text("main");
+    assert!(text.contains(&retired) && !text.contains("secret-tool") && !text.contains("InRelease"), "{text}");
+    check_appearance(&mut browser, "one-client");
+    assert_eq!(browser.console_errors(), Vec::<String>::new());
+}
+
+#[test]
+fn all_10000_clients_of_a_peer_can_be_searched_and_a_page_stays_small() {
+    let origin = Origin::start();
+    let mut nodes = start_site(2, &origin);
+    restart_with_clients(&mut nodes[1], 10_000);
+    nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
+    origin.put("/a_1_all.deb", Page::new(pseudo_random_bytes(1, 1000)));
+    assert_eq!(nodes[1].get(&origin.url("/a_1_all.deb")).status, 200);
+    for node in &nodes {
+        node.wait_for(|| page_text(node, "/-/machines").contains("10,001 clients, page 1 of 201"));
+        assert!(page_text(node, "/-/machines").len() < 64 * 1024);
+        assert_eq!(clients(node, &["127.1.39.15"])[0]["requests"], 40 + 9999);
+    }
+    let activity: Value = serde_json::from_str(&page_text(&nodes[0], "/-/api/client?127.0.0.1")).unwrap();
+    assert_eq!(activity["requests"][0]["from_upstream"], 1);
+}
+
+#[test]
+fn server_that_has_never_worked_is_a_note_and_one_that_stops_working_is_an_alarm() {
+    let (server, retired) = (TcpListener::bind("127.0.0.1:0").unwrap(), reserve_loopback_port().to_string());
+    let address = server.local_addr().unwrap().to_string();
+    let node = Node::start(&[&address, &retired], "");
+    let responds_once = std::thread::spawn(move || {
+        let (mut stream, _) = server.accept().unwrap();
+        assert!(stream.read(&mut [0; 4096]).unwrap() > 0);
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nConnection: close\r\n\r\nx").unwrap();
+    });
+    assert_eq!(node.get(&format!("http://{address}/file")).status, 200);
+    responds_once.join().unwrap();
+
+    assert_eq!(node.get(&format!("http://{retired}/a_1_all.deb")).status, 502);
+    node.wait_for(|| output_of(&node, &["status"]).contains("which has never worked"));
+    let findings = output_of(&node, &["doctor"]);
+    assert!(findings.contains("ok    client ") && !findings.contains("warn  upstream"), "{findings}");
+    assert!(page_text(&node, "/-/").contains("Healthy"));
+
+    assert_eq!(node.get(&format!("http://{address}/a_1_all.deb")).status, 502);
+    node.wait_for(|| page_text(&node, "/-/").contains(&format!("cannot reach {address}")));
+    assert!(!output_of(&node, &["status"]).contains(&format!("requested {address}")));
+}
+
+#[test]
+fn probes_of_the_setup_script_are_not_errors_and_a_switch_to_a_fixed_list_shows_at_once() {
+    let (origin, retired) = (Origin::start(), reserve_loopback_port().to_string());
+    let node = Node::start(&[origin.address(), &retired], "");
+    assert!(page_text(&node, "/by-digest/").contains("ALGORITHM:HEX"));
+    page_text(&node, &format!("/-/proxy.pac?http://{retired}/"));
+    origin.put("/a_1_all.deb", Page::new(pseudo_random_bytes(1, 1000)));
+    assert_eq!(node.get(&origin.url("/a_1_all.deb")).status, 200);
+    node.wait_for(|| node.status()["traffic"]["misses"] == 1 && clients(&node, &[]).len() == 1);
+    assert_eq!(node.status()["traffic"]["errors"], 0);
+    assert!(page_text(&node, "/-/").contains("Healthy"));
+
+    node.request("GET", "/-/nodes?nonce=1", &node.address(), &["User-Agent: imirror-client/0.1.0"]);
+    page_text(&node, "/-/proxy.pac");
+    assert_eq!(clients(&node, &[])[0]["follows_site"], true);
+    assert!(page_text(&node, "/-/proxy.pac?fixed-list").contains("FindProxyForURL"));
+    assert_eq!(clients(&node, &[])[0]["follows_site"], false);
+}
