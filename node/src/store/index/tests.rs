@@ -177,3 +177,29 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
         fill();
     }
 }
+
+#[test]
+fn package_requested_by_digest_counts_as_a_distribution_even_in_an_earlier_index() {
+    use shares::DiskUsageCategory::{ByDigest, Distributions};
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("index.redb");
+    let open = || Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
+    let usage = |index: Index| Vec::from_iter(index.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0));
+    let put = |file: &str, object: u8, size| {
+        let url = format!("https://example.org/{file}/imirror-by-digest/sha256:{}", object.to_string().repeat(64));
+        IndexChange::Put(example_entry(&url, object, size))
+    };
+    let index = open();
+    index.commit(&[put("pool/tool_1_amd64.deb", 1, 10), put("lab/tiny/resolve/main/a.bin", 2, 7)]).unwrap();
+    assert_eq!(usage(index), [(Distributions, 10), (ByDigest, 7)]);
+
+    let db = Database::create(&path).unwrap();
+    let write = db.begin_write().unwrap();
+    let mut totals = write.open_table(TOTALS_TABLE).unwrap();
+    totals.insert("bytes by digest", 17).unwrap();
+    assert!(totals.remove("by digest excludes packages").unwrap().is_some());
+    drop(totals);
+    write.commit().unwrap();
+    drop(db);
+    assert_eq!(usage(open()), [(Distributions, 10), (ByDigest, 7)]);
+}
