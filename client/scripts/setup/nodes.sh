@@ -84,10 +84,15 @@ ask_binary() { # [OPTION]
 } </dev/null 2>/dev/null
 
 # Makes the imirror binary fetch and save the site's full node list, so that this machine keeps working if the nodes
-# given at setup are later replaced.
-# Reads $is_following.
+# given at setup are later replaced. A machine with a fixed list reports that to its node, for the list of clients.
+# Reads $is_following, $alive.
 learn_nodes() {
-  [ -n "$root" ] || [ -z "$is_following" ] || "$BINARY" client choose </dev/null >/dev/null 2>&1
+  [ -z "$root" ] || return 0
+  if [ -n "$is_following" ]; then
+    "$BINARY" client choose </dev/null >/dev/null 2>&1
+  elif [ -n "$alive" ]; then
+    get 2 "http://$alive$PROBE?fixed-list" >/dev/null || true
+  fi
 }
 
 # Warns that a node does not respond. A new --node host name that does not resolve is an error instead, because the name
