@@ -9,8 +9,9 @@ use std::io::{self, IsTerminal};
 use rustix::fs::fstat;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
+use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::fmt::format::{Format, Full, Writer};
+use tracing_subscriber::fmt::format::{Format, Full, Writer, debug_fn};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
@@ -37,7 +38,7 @@ pub(super) fn init_logging(filter: Option<&str>) -> anyhow::Result<()> {
     let lines = lines.with_writer(|| RedactingWriter(io::stderr()));
     let log = tracing_subscriber::registry().with(reasons::url_log_recording_layer());
     match io::stderr().is_terminal() {
-        true => log.with(lines.with_filter(filter)).init(),
+        true => log.with(lines.fmt_fields(escaped_fields()).with_filter(filter)).init(),
         false => {
             let lines = lines
                 .with_ansi(false)
@@ -138,6 +139,19 @@ impl<W: io::Write> io::Write for RedactingWriter<W> {
     fn flush(&mut self) -> io::Result<()> {
         self.0.flush()
     }
+}
+
+/// Formats an event's fields for a terminal. They are escaped one by one, because the line also has escape sequences for
+/// colours.
+fn escaped_fields() -> impl for<'a> FormatFields<'a> + 'static {
+    let write_field = debug_fn(|writer, field, value| {
+        let text = escape_control_characters(&format!("{value:?}"));
+        match field.name() {
+            "message" => writer.write_str(text.trim_end()),
+            name => write!(writer, "{name}={}", text.trim_end()),
+        }
+    });
+    write_field.delimited(" ")
 }
 
 struct LineFormatter {
@@ -275,6 +289,16 @@ mod tests {
         let line =
             capture_log(false, || tracing::info!(url = %"https://me:pass@dl.example.org/hV7sQ2pLx9KdTz4R/deb", "gone"));
         assert_eq!(line, "INFO gone url=https://dl.example.org/***/deb\n");
+    }
+
+    #[test]
+    fn fields_cannot_send_escape_sequences_to_a_terminal() {
+        let captured = CapturedLog::default();
+        let writer = captured.clone();
+        let log = tracing_subscriber::fmt().fmt_fields(escaped_fields()).with_writer(move || writer.clone()).finish();
+        tracing::subscriber::with_default(log, || tracing::info!(name = %"a\u{1b}[2J", "seen"));
+        let line = String::from_utf8(captured.0.lock().clone()).unwrap();
+        assert!(line.ends_with("seen name=a\\u{1b}[2J\n"), "{line}");
     }
 
     #[test]

@@ -60,7 +60,8 @@ pub fn main() -> ExitCode {
                 let _ = writeln!(io::stderr(), "imirror: {}", sanitise_for_terminal(&format!("{error:#}")));
                 print_curly_quote_hint();
                 if is_json {
-                    let _ = writeln!(io::stdout(), "{:#}", error_json(&error));
+                    let _ =
+                        writeln!(io::stdout(), "{}", escape_json_for_terminal(&format!("{:#}", error_json(&error))));
                 }
             }
             ExitCode::from(code)
@@ -381,7 +382,7 @@ fn print_text_or_json<T: Serialize>(
     format_text: impl Fn(&T) -> String,
 ) -> anyhow::Result<()> {
     match output.json {
-        true => write_stdout(&format!("{}\n", serde_json::to_string_pretty(value)?)),
+        true => write_stdout(&(escape_json_for_terminal(&serde_json::to_string_pretty(value)?) + "\n")),
         false => write_stdout(&sanitise_for_terminal(&format_text(value))),
     }
 }
@@ -389,6 +390,19 @@ fn print_text_or_json<T: Serialize>(
 /// Replaces control characters, so that untrusted names cannot send escape sequences to the terminal.
 fn sanitise_for_terminal(text: &str) -> String {
     text.chars().map(|c| if matches!(c, '\n' | '\t') { c } else { replace_control_character(c) }).collect()
+}
+
+/// Escapes the control characters that JSON allows in a string, such as U+009B, which starts an escape sequence in some
+/// terminals. The values stay the same.
+fn escape_json_for_terminal(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        match c == '\n' || replace_control_character(c) == c {
+            true => escaped.push(c),
+            false => escaped += &format!("\\u{:04x}", u32::from(c)),
+        }
+    }
+    escaped
 }
 
 fn write_stdout(text: &str) -> anyhow::Result<()> {

@@ -21,6 +21,7 @@ use crate::os::clock::Clock;
 use crate::os::disk::{self, DiskSpace};
 use crate::repository::signature;
 use crate::server::front::CentralProxyClient;
+use crate::telemetry::text::replace_control_characters;
 use crate::upstream::{ListenAddress, UpstreamClient};
 
 /// The lowest open file limit that `imirror doctor` accepts without a warning. This many descriptors cover the upstream
@@ -179,7 +180,7 @@ pub(super) fn format_findings(findings: &[Finding]) -> String {
             "" => String::new(),
             advice => format!("{:22}{advice}\n", ""),
         };
-        format!("{mark}  {:<15} {}\n{advice}", finding.what, finding.found)
+        format!("{mark}  {:<15} {}\n{advice}", finding.what, replace_control_characters(&finding.found))
     });
     lines.collect()
 }
