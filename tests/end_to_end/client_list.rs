@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 use crate::site::{live_node_count, start_site};
 use crate::web_ui::check_appearance;
 
+const CRAFTED_NAME: &str = "<img src=x>\u{1b}[2J\u{9b}";
+
 fn output_of(node: &Node, arguments: &[&str]) -> String {
     String::from_utf8(node.command(arguments).output().unwrap().stdout).unwrap()
 }
@@ -27,14 +29,14 @@ fn page_text(node: &Node, path: &str) -> String {
 
 /// Restarts the node with saved statistics of `count` clients. Every fifth client has a fixed list, every tenth has an
 /// old version, and client N was last seen N hours ago. The addresses are loopback addresses, starting at 127.1.0.0.
-fn restart_with_clients(node: &mut Node, count: u32) {
+fn restart_with_clients(mut node: Node, count: u32) -> Node {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let times: String = (0..u64::from(count)).map(|i| format!("@{}\n", now - i * 3600)).collect();
     std::fs::write(node.dir().join("times"), times).unwrap();
     let mut date = std::process::Command::new("date");
     let times = date.args(["-u", "+%FT%TZ", "-f"]).arg(node.dir().join("times")).output().unwrap().stdout;
     let client = |(i, last_seen): (u32, &str)| {
-        let systems = ["Debian bookworm", "Ubuntu noble", "Fedora Linux 42", "<img src=x>\u{1b}[2J"];
+        let systems = ["Debian bookworm", "Ubuntu noble", "Fedora Linux 42", CRAFTED_NAME];
         let version = if i % 10 == 1 { "0.0.9" } else { env!("CARGO_PKG_VERSION") };
         json!({
             "name": std::net::Ipv4Addr::from(0x7f01_0000 + i), "last_seen": last_seen,
@@ -45,14 +47,16 @@ fn restart_with_clients(node: &mut Node, count: u32) {
     let saved: Value = (0..).zip(str::from_utf8(&times).unwrap().lines()).map(client).collect();
     node.stop();
     std::fs::write(node.dir().join("state/clients"), saved.to_string()).unwrap();
+    // Keep the reverse lookups of these addresses away from this machine's name server.
+    node = node.with_env_var("RES_OPTIONS", "attempts:0");
     node.run();
+    node
 }
 
 #[test]
 fn one_client_among_200_is_found_and_shows_its_activity_without_file_names() {
     let (origin, retired) = (Origin::start(), reserve_loopback_port().to_string());
-    let mut node = Node::start(&[origin.address(), &retired], "");
-    restart_with_clients(&mut node, 199);
+    let node = restart_with_clients(Node::start(&[origin.address(), &retired], ""), 199);
     origin.put("/pool/secret-tool_1_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
     (0..3).for_each(|_| assert_eq!(node.get(&origin.url("/pool/secret-tool_1_amd64.deb")).status, 200));
     let metadata = format!("http://{retired}/ubuntu/dists/jammy-updates/InRelease");
@@ -70,7 +74,10 @@ fn one_client_among_200_is_found_and_shows_its_activity_without_file_names() {
     for (arguments, count) in filters {
         assert_eq!(clients(&node, arguments).len(), count, "{arguments:?}");
     }
-    assert!(!output_of(&node, &["clients"]).contains('\u{1b}'));
+    for arguments in [&["clients"][..], &["clients", "--json"], &["status", "--json"]] {
+        assert!(!output_of(&node, arguments).contains(['\u{1b}', '\u{9b}']), "{arguments:?}");
+    }
+    assert_eq!(clients(&node, &["127.1.0.3"])[0]["system"], CRAFTED_NAME);
     let details = output_of(&node, &["clients", "127.0.0.1"]);
     assert!(details.contains("Ubuntu jammy") && details.contains("the connection was refused"), "{details}");
 
@@ -114,8 +121,8 @@ fn one_client_among_200_is_found_and_shows_its_activity_without_file_names() {
 #[test]
 fn all_10000_clients_of_a_peer_can_be_searched_and_a_page_stays_small() {
     let origin = Origin::start();
-    let mut nodes = start_site(2, &origin);
-    restart_with_clients(&mut nodes[1], 10_000);
+    let site = start_site(2, &origin).into_iter().zip([0, 10_000]);
+    let nodes: Vec<Node> = site.map(|(node, count)| restart_with_clients(node, count)).collect();
     nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     origin.put("/a_1_all.deb", Page::new(pseudo_random_bytes(1, 1000)));
     assert_eq!(nodes[1].get(&origin.url("/a_1_all.deb")).status, 200);

@@ -24,7 +24,7 @@ fn service_is_not_confused_with_an_old_trial_and_uninstall_asks_before_deleting_
     assert_eq!(machine.shell("imirror config show"), machine.shell("imirror config"));
 
     for (answer, exit_code, is_token_kept) in [("\r", 1, true), ("y\r", 0, false)] {
-        let mut terminal = Terminal::start(&machine.command("imirror uninstall"), 120, 40);
+        let mut terminal = Terminal::start(&machine.command("imirror uninstall < /dev/tty"), 120, 40);
         terminal.wait_for("[y/N]");
         assert!(terminal.screen_text().contains("imirror uninstall --keep"));
         terminal.press_keys(answer);

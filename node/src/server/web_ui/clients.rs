@@ -162,16 +162,16 @@ fn render_client_list(
         (1..=page_count).contains(&page).then(|| html!("<a rel={} href=\"{}\">{}</a>", relation, url, text))
     };
     let all = format_count_with_noun(found.known as u64, "client");
-    html!(
-        "<p class=pages><span>{}{}{}</span>{}{}</p>{}{}",
+    let pages = html!(
+        "<p class=pages><span>{}{}{}</span>{}{}</p>",
         (found.clients.len() < found.known).then(|| format!("{} of ", format_number(found.clients.len() as u64))),
         all,
         (page_count > 1).then(|| format!(", page {page} of {page_count}")),
         page_link(page - 1, "prev", "Previous"),
         page_link(page + 1, "next", "Next"),
-        table.render(),
-        shown.iter().any(|it| it.client.follows_site == Some(false)).then(render_fixed_list_advice)
-    )
+    );
+    let advice = shown.iter().any(|it| it.client.follows_site == Some(false)).then(render_fixed_list_advice);
+    html!("{}{}{}{}", pages, table.render(), (page_count > 1).then_some(&pages), advice)
 }
 
 fn client_list_sorting(query: &ClientQuery) -> SortingOnNode {
