@@ -1,4 +1,5 @@
-//! Tests `imirror client exec` with a shell and a real pip. `languages.rs` tests it with conda, pixi, Go and Hugging Face.
+//! Tests `imirror client exec` with a shell and a real pip. `languages.rs` tests it with conda, pixi, Go and Hugging
+//! Face.
 
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -52,12 +52,16 @@ create_pixi_home() ( # ARGUMENT…
     sed -n 's,^- https://\(.*\)/$,\1,p')
   [ -n "$channels" ] && home=$(mktemp -d "$_imirror_directory/pixi.XXXXXX") || return
   for file in "${PIXI_HOME:-$HOME/.pixi}"/*; do
-    if [ "${file##*/}" = config.toml ]; then cat "$file" >"$home/config.toml"; else [ ! -e "$file" ] || ln -s "$file" "$home"; fi || return
+    case $file in
+      */config.toml) cat "$file" >"$home/config.toml" ;;
+      *) [ ! -e "$file" ] || ln -s "$file" "$home" ;;
+    esac || return
   done
   {
     printf '\n[mirrors]\n'
     for channel in $channels; do
-      printf '"https://%s" = ["http://%s/conda/%s", "https://%s"]\n' "$channel" "$_imirror_address" "$channel" "$channel"
+      printf '"https://%s" = ["http://%s/conda/%s", "https://%s"]\n' \
+        "$channel" "$_imirror_address" "$channel" "$channel"
     done
   } >>"$home/config.toml" && printf '%s\n' "$home"
 )

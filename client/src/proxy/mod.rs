@@ -48,8 +48,8 @@ use crate::INSTALL_DIRECTORY;
 use crate::nodes::NodeSettingsSource;
 use crate::tools::Exclusions;
 
-/// How often a download that is waiting for a node checks the node's progress. The rules in [`node_progress`] assume one
-/// second; only tests use another value.
+/// How often a download that is waiting for a node checks the node's progress. The rules in [`node_progress`] assume
+/// one second; only tests use another value.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The memory limit for all downloads that are buffered for verification, and for all index pages that are being

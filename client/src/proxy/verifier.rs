@@ -32,7 +32,8 @@ impl DigestVerifier {
         }
     }
 
-    /// Adds the next chunk. Fails if the hash state, which grows with the files in a Go module, exceeds the memory limit.
+    /// Adds the next chunk. Fails if the hash state, which grows with the files in a Go module, exceeds the memory
+    /// limit.
     pub(super) async fn update(&mut self, chunk: Bytes) -> Result<(), Failure> {
         let Some(mut hasher) = self.take_hasher().await else { return Ok(()) };
         if hasher.file_list_bytes() > self.reserved_bytes {

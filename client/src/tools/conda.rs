@@ -65,8 +65,8 @@ impl Tool for Conda {
         }
         // Only conda gets the plugin's directory, because `pip freeze` would list the plugin as a package.
         let path_hook = format!(
-            "import sys; any(word.split('/')[-1].startswith('conda') for word in getattr(sys, 'orig_argv', sys.argv)[:4]) \
-             and sys.path.append('{plugin_directory}')\n"
+            "import sys; any(word.split('/')[-1].startswith('conda') \
+             for word in getattr(sys, 'orig_argv', sys.argv)[:4]) and sys.path.append('{plugin_directory}')\n"
         );
         for directory in &directories {
             plan.add_imirror_file(format!("{directory}/imirror.pth"), &path_hook);

@@ -38,8 +38,8 @@ impl Tool for Pip {
 
     fn opt_in_drawback(&self) -> Option<&'static str> {
         Some(
-            "pip has no fallback to upstream, so it fails if the local proxy breaks. Pipenv, pip-compile and `pip lock` \
-             copy the proxy's URL into a project's files.",
+            "pip has no fallback to upstream, so it fails if the local proxy breaks. Pipenv, pip-compile and \
+             `pip lock` copy the proxy's URL into a project's files.",
         )
     }
 

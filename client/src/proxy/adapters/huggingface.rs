@@ -110,8 +110,8 @@ async fn serve_file_or_relay(proxy: Arc<Proxy>, request: Request) -> Response {
 }
 
 /// Delays the failure of `body` until the client has timed out. Older versions of `huggingface_hub` retry at once only
-/// after a timeout, and that retry replaces a forged start. After an abort they keep the start for their next run, which
-/// may not use the local proxy.
+/// after a timeout, and that retry replaces a forged start. After an abort they keep the start for their next run,
+/// which may not use the local proxy.
 fn stall_before_abort(body: Body) -> Body {
     streaming_body(body.into_data_stream().or_else(|failure| async {
         tokio::time::sleep(STALL_BEFORE_ABORT).await;
@@ -176,8 +176,8 @@ fn is_repository_listing(path: &str) -> bool {
         && path.contains("/tree/")
 }
 
-/// Returns the prefix under which the local proxy serves `file`, or `None` to leave the download to the client. The file
-/// is public if the Hub also serves it without the credentials in `request_url` and `headers`.
+/// Returns the prefix under which the local proxy serves `file`, or `None` to leave the download to the client. The
+/// file is public if the Hub also serves it without the credentials in `request_url` and `headers`.
 ///
 /// # Errors
 /// Fails if the file can neither be left to the client nor be requested with an access token.

@@ -35,7 +35,8 @@ async fn wait_forwarding_signals(child: &mut Child) -> io::Result<ExitStatus> {
             polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
         })
         .await;
-        // A terminal sends Ctrl-C and Ctrl-\ to the command too, and many programs skip their cleanup after a second one.
+        // A terminal sends Ctrl-C and Ctrl-\ to the command too, and many programs skip their cleanup after a second
+        // one.
         let is_from_terminal = [Signal::INT, Signal::QUIT].contains(&received) && is_in_foreground();
         if received != Signal::CHILD && !is_from_terminal {
             // Ignore an error, because the command may have just exited.

@@ -1,7 +1,8 @@
 //! `imirror client exec`, which runs one command with a local proxy of its own.
 //!
-//! All settings are environment variables of the command, or files in a temporary directory. `variables` configures pip,
-//! uv and Hugging Face when the command starts. `wrappers` configures go, pixi and conda each time they are called.
+//! All settings are environment variables of the command, or files in a temporary directory. `variables` configures
+//! pip, uv and Hugging Face when the command starts. `wrappers` configures go, pixi and conda each time they are
+//! called.
 
 mod child;
 mod variables;

@@ -15,8 +15,8 @@ use crate::tools::conda::{PLUGIN_FILES, PUBLIC_CHANNELS, channel_settings};
 
 const WRAPPED_TOOLS: [&str; 3] = ["go", "pixi", "conda"];
 
-/// Writes a wrapper for each of these tools that is in `PATH`, and puts the wrappers first in `PATH`. Returns the program
-/// to run, which is a wrapper if `program` is one of the tools.
+/// Writes a wrapper for each of these tools that is in `PATH`, and puts the wrappers first in `PATH`. Returns the
+/// program to run, which is a wrapper if `program` is one of the tools.
 pub(super) fn install(
     directory: &str,
     proxy_address: &str,

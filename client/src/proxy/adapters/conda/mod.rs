@@ -48,8 +48,8 @@ const CHANNEL_INDEX_TTL: Duration = Duration::from_secs(60);
 /// The number of conda package indexes kept in memory. A channel has one for each platform, and one for `noarch`.
 const LOADED_INDEXES_MAX: usize = 16;
 
-/// The package indexes that are loading or were recently loaded, by directory, with the newest first. Parallel downloads
-/// from one channel share one load, and do not wait for other channels.
+/// The package indexes that are loading or were recently loaded, by directory, with the newest first. Parallel
+/// downloads from one channel share one load, and do not wait for other channels.
 #[derive(Default)]
 pub(in crate::proxy) struct CondaIndexes(Mutex<VecDeque<(Url, Arc<OnceCell<LoadedIndex>>)>>);
 

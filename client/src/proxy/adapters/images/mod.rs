@@ -53,8 +53,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         Some((ResourceKind::Blob, Some(digest))) => return serve_blob(&proxy, &request, &url, digest).await,
         Some((ResourceKind::Manifest, Some(digest))) => {
             match serve_manifest_by_digest(&proxy, &request, &url, digest).await {
-                // A 429 is not forwarded for an image's first manifest, because podman would retry for 30 seconds before
-                // it contacts the registry with its own credentials, which have their own quota.
+                // A 429 is not forwarded for an image's first manifest, because podman would retry for 30 seconds
+                // before it contacts the registry with its own credentials, which have their own quota.
                 Err(failure)
                     if failure.status() != Some(StatusCode::TOO_MANY_REQUESTS)
                         || proxy.images.record_rate_limit(&url, Instant::now()) =>
