@@ -15,7 +15,7 @@ use quick_cache::sync::Cache;
 use serde::{Deserialize, Serialize};
 
 use super::{ClientConnection, RepositorySnapshots};
-use crate::cluster::queries::{ChecksumQuery, PeerQuery};
+use crate::cluster::queries::{ChecksumQuery, PeerQuery, PeerQueryError};
 use crate::content::Url;
 use crate::family::{ContentClass, UrlClassification, classify_url};
 use crate::os::clock::Timestamp;
@@ -63,7 +63,7 @@ pub(crate) enum PreviousNodeChecksum {
     Nothing,
     /// The checksum that applies, and how long ago the client received the metadata that lists it.
     Checksum(ExpectedChecksum, Option<Duration>),
-    /// The previous node does not respond, so the client may have newer metadata than this node.
+    /// The previous node does not respond or declines the query, so the client may have newer metadata than this node.
     Unavailable,
 }
 
@@ -133,7 +133,10 @@ impl RepositorySnapshots {
                 let is_listed_locally = self.components().options.generations.top_level_url_for_file(url).is_some();
                 choose_applicable_checksum(report, is_listed_locally, updated_at.map(|at| now.since(at)))
             }
-            Err(_) => {
+            // A node of an earlier version declines the query for a file that it cannot recognise by its URL, such as a
+            // Python source archive. That node is still queried for the client's other packages.
+            Err(PeerQueryError::Declined) => PreviousNodeChecksum::Unavailable,
+            Err(PeerQueryError::NoResponse) => {
                 previous.has_failed.store(true, Ordering::Relaxed);
                 PreviousNodeChecksum::Unavailable
             }
@@ -144,7 +147,11 @@ impl RepositorySnapshots {
     pub(crate) async fn respond_to_checksum_query(&self, query: ChecksumQuery) -> Option<ChecksumQueryResponse> {
         let ChecksumQuery { url, client, forwards } = query;
         let url = Url::parse(&url).ok()?;
-        let classification = Some(classify_url(&url)).filter(checksum_depends_on_metadata)?;
+        let classification = classify_url(&url);
+        if !checksum_depends_on_metadata(&classification) {
+            // Respond even without a checksum, because nodes of earlier versions take an empty response for a failure.
+            return Some(ChecksumQueryResponse { checksum: None, updated_ago: None });
+        }
         let report = match self.query_previous_node(&url, client, forwards.saturating_add(1)).await {
             PreviousNodeChecksum::Checksum(checksum, updated_ago) => {
                 ChecksumQueryResponse { checksum: Some(checksum), updated_ago }
