@@ -287,6 +287,12 @@ impl ReplacementFile {
         fs::rename(&self.new, path).inspect_err(|_| self.remove())
     }
 
+    /// Syncs the content to disk. Without this, a power cut can leave an empty file under the new name.
+    pub(super) fn synced(self) -> io::Result<Self> {
+        open_regular_file(&self.new).and_then(|file| file.sync_data()).inspect_err(|_| self.remove())?;
+        Ok(self)
+    }
+
     pub(super) fn remove(&self) {
         let _ = fs::remove_file(&self.new);
     }

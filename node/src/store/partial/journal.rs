@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::super::blob::compute_block_hashes;
 use super::super::blocks::HASH_BLOCK_BYTES;
-use super::super::files::{self, verify_checksum, with_checksum};
+use super::super::files::{self, ReplacementFile, verify_checksum, with_checksum};
 use super::super::lazy_file::OpenDownloadFile;
 use super::super::object::{NewObjectMetadata, decode_status_and_headers, encode_status_and_headers};
 use super::super::ranges::RangeSet;
@@ -177,7 +177,8 @@ impl PartialObject {
             present,
         };
         let bytes = postcard::to_allocvec(&(journal, checksum)).map_err(|e| Fault::internal(e.to_string()))?;
-        let journal = self.store.files().write_temporary_file(&with_checksum(&bytes)).map_err(error)?;
+        let journal = self.store.files().write_temporary_file(&with_checksum(&bytes));
+        let journal = journal.and_then(ReplacementFile::synced).map_err(error)?;
         // Hold the `partials` lock until the journal file is renamed into place, so that no other download of this key
         // can start in between.
         let mut partials = self.store.lock_partial_files();
