@@ -7,7 +7,7 @@
 use std::cell::RefCell;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,6 +30,10 @@ const LOG_FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// How long the writer thread collects access log lines before writing them. Batching reduces the number of writes, and
 /// the number of times that a request has to wake the thread.
 const WRITE_BATCH_DELAY: Duration = Duration::from_millis(100);
+
+/// The number of bytes that are read at a time in the search for the last intact line. Every line is shorter than half
+/// of this.
+const DAMAGE_SEARCH_WINDOW_BYTES: u64 = 64 * 1024;
 
 /// A handle to the access log. Dropping it writes the queued lines.
 #[derive(Debug)]
@@ -69,6 +73,9 @@ impl AccessLog {
             return Ok(None);
         }
         let operation = || format!("open the access log {}", path.display());
+        if let Err(error) = trim_damaged_end(path) {
+            tracing::warn!(path = %path.display(), %error, "cannot check the end of the access log for damage");
+        }
         let file = OpenLogFile::open(path.to_owned()).map_err(|e| Fault::from_disk_error(operation(), &e))?;
         let shared = Arc::new(SharedWriterState::default());
         let writer_state = shared.clone();
@@ -200,6 +207,46 @@ fn write_until_closed(shared: &SharedWriterState, mut output: OpenLogFile) {
     }
 }
 
+/// Removes everything after the last complete line of text. After a power cut, the file can end with part of a line, or
+/// with zeros in place of the data that had not reached the disk.
+fn trim_damaged_end(path: &Path) -> io::Result<()> {
+    if !path.is_file() {
+        return Ok(());
+    }
+    let file = File::open(path)?;
+    let len = file.metadata()?.len();
+    let mut end = len;
+    let intact_len = loop {
+        let start = end.saturating_sub(DAMAGE_SEARCH_WINDOW_BYTES);
+        let mut window = vec![0; (end - start) as usize];
+        file.read_exact_at(&mut window, start)?;
+        match end_of_last_text_line(&window) {
+            Some(at) => break start + at as u64,
+            None if start == 0 => break 0,
+            // The windows overlap, so that every line is wholly inside one of them.
+            None => end -= DAMAGE_SEARCH_WINDOW_BYTES / 2,
+        }
+    };
+    if intact_len < len {
+        File::options().write(true).open(path)?.set_len(intact_len)?;
+        tracing::info!(bytes = len - intact_len, "removed the damaged end of the access log");
+    }
+    Ok(())
+}
+
+/// Returns the offset after the last line that consists of printable ASCII, as all log lines do, and has its newline.
+fn end_of_last_text_line(bytes: &[u8]) -> Option<usize> {
+    let mut end = bytes.len();
+    for line in bytes.split_inclusive(|byte| *byte == b'\n').rev() {
+        if matches!(line, [text @ .., b'\n'] if !text.is_empty() && text.iter().all(|byte| matches!(byte, b' '..=b'~')))
+        {
+            return Some(end);
+        }
+        end -= line.len();
+    }
+    None
+}
+
 /// Returns the path of the rotated log file, which is `path` with `.1` appended.
 fn rotated_path(path: &Path) -> PathBuf {
     let mut older = path.to_owned().into_os_string();
@@ -305,6 +352,20 @@ mod tests {
         drop(log);
         assert_eq!(read_lines(&moved).len(), 1);
         assert!(read_lines(&path)[0].contains("example.org/2"));
+    }
+
+    #[test]
+    fn end_that_a_power_cut_has_damaged_is_removed_at_startup() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("access.log");
+        let zeros_after_half_a_line = [&b"half a"[..], &[0; 200_000]].concat();
+        for intact in [String::new(), "a complete line\n".repeat(10_000)] {
+            for damage in [&b""[..], b"half a", b"\0\0\n\n\xff\n\0", &zeros_after_half_a_line] {
+                std::fs::write(&path, [intact.as_bytes(), damage].concat()).unwrap();
+                drop(AccessLog::open(config::AccessLogFormat::Squid, &path).unwrap());
+                assert!(std::fs::read(&path).unwrap() == intact.as_bytes(), "{} {}", intact.len(), damage.len());
+            }
+        }
     }
 
     #[test]
