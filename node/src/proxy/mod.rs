@@ -16,11 +16,13 @@ mod fast_path;
 mod generated;
 mod operator;
 mod pass;
+pub mod privacy;
 pub mod range;
 pub mod read_ahead;
 mod response;
 mod rfc9111;
 mod select;
+pub mod spelling;
 pub mod target;
 
 use std::sync::Arc;
@@ -132,10 +134,12 @@ impl Proxy {
 
     /// Handles a request. Errors are converted into error responses.
     pub async fn handle(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {
-        let url = request.url.clone();
+        let (url, has_credentials) = (request.url.clone(), privacy::has_credentials(&request.headers));
         let is_ostree_client = request.headers.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
         let handling = async {
-            self.route_by_content_class(request, body).await.unwrap_or_else(|fault| self.error_response(&fault, &url))
+            self.route_by_content_class(request, body)
+                .await
+                .unwrap_or_else(|fault| self.error_response_for_any_request(&fault, &url, has_credentials))
         };
         if is_ostree_client {
             fail_fast_for_ostree(&self.components().upstreams, &url, handling).await

@@ -40,6 +40,7 @@ use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
 use crate::os::sendfile::{SendfileQueue, SendfileStream};
 use crate::os::{net, tasks};
+use crate::proxy::privacy::has_credentials;
 use crate::proxy::read_ahead::ReadAheadLimiter;
 use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::repository::KnownRepositories;
@@ -291,6 +292,7 @@ impl ClientConnectionState {
         // Record the request target before parsing it, so that an invalid target is logged too. Administrators search
         // the access log for mistyped URLs.
         recorder.set_request_target(RequestTarget::Text(request.uri().to_string()), RequestedContentKind::Other);
+        recorder.set_has_credentials(has_credentials(request.headers()));
         recorder
     }
 
@@ -314,7 +316,11 @@ impl ClientConnectionState {
                     recorder.set_request_target(RequestTarget::Text("/by-digest/".into()), RequestedContentKind::Own);
                     return ProxyResponse { outcome: Outcome::Own, ..response };
                 }
-                service.telemetry.count_and_record_failure(service.clock.now(), recorder.request_target(), &fault);
+                service.telemetry.count_and_record_failure(
+                    service.clock.now(),
+                    recorder.name_in_list_of_errors(&fault),
+                    &fault,
+                );
                 response
             }),
             false => service.access_denied_response(self.address, request.uri().path()),

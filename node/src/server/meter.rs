@@ -9,6 +9,7 @@ use super::client::ClientConnectionState;
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
+use crate::proxy::privacy::name_failed_private_request;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
 use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind};
 use crate::upstream::host_and_port;
@@ -29,6 +30,7 @@ pub(super) struct ResponseRecorder {
     error_cause: Option<Box<str>>,
     ended: bool,
     is_suspended: bool,
+    has_credentials: bool,
     log_details: Option<Box<AccessLogDetails>>,
 }
 
@@ -79,6 +81,7 @@ impl ResponseRecorder {
             error_cause: None,
             ended: false,
             is_suspended: false,
+            has_credentials: false,
             log_details,
         }
     }
@@ -98,6 +101,15 @@ impl ResponseRecorder {
     pub(super) fn set_request_target(&mut self, target: RequestTarget, content_kind: RequestedContentKind) {
         self.target = target;
         self.content_kind = content_kind;
+    }
+
+    /// Records whether the request has credentials, which keep its URL out of the web UI.
+    pub(super) fn set_has_credentials(&mut self, has_credentials: bool) {
+        self.has_credentials = has_credentials;
+    }
+
+    fn is_private(&self) -> bool {
+        self.has_credentials || self.content_kind == RequestedContentKind::Other
     }
 
     pub(super) fn record_response(&mut self, response: &ProxyResponse) {
@@ -147,9 +159,10 @@ impl ResponseRecorder {
         self.client.service.telemetry.count_bytes_sent_to_client(self.content_kind, origin, bytes);
     }
 
-    /// Returns the URL or other target of the request, or an empty string if it is not known yet.
-    pub(super) fn request_target(&self) -> &str {
-        self.target.as_str()
+    /// Returns how the list of recent errors names this request, which has failed with `fault`.
+    pub(super) fn name_in_list_of_errors(&self, fault: &Fault) -> &str {
+        let target = self.target.as_str();
+        if self.is_private() { name_failed_private_request(target, fault) } else { target }
     }
 
     /// Returns the client that receives the response.
@@ -175,7 +188,7 @@ impl ResponseRecorder {
     pub(super) fn record_failure(&mut self, fault: &Fault) {
         tracing::debug!(what = self.target.as_str(), %fault, "an error interrupted the response to a client");
         let service = &self.client.service;
-        service.telemetry.add_to_recent_failures(service.clock.now(), self.target.as_str(), fault);
+        service.telemetry.add_to_recent_failures(service.clock.now(), self.name_in_list_of_errors(fault), fault);
         self.fault = Some(fault.cause_label());
         self.ended = true;
     }
@@ -192,7 +205,7 @@ impl Drop for ResponseRecorder {
             service.telemetry.record_served_response(
                 self.started,
                 self.client.address,
-                self.target.upstream_url().map(Url::host),
+                self.target.upstream_url().filter(|_| !self.is_private()).map(Url::host),
                 self.outcome,
                 self.bytes,
             );

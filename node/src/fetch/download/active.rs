@@ -131,7 +131,9 @@ impl ActiveDownloads {
 
     /// Returns the URL, progress and source of each running download.
     pub fn status(&self, now: Timestamp) -> Vec<status::DownloadProgress> {
-        self.lock_running_downloads().values().map(|download| download.status(now)).collect()
+        // Other content is omitted, because the list is public and would reveal what people browse.
+        let is_public = |download: &&Arc<Download>| download.object_metadata().class.is_repository_content();
+        self.lock_running_downloads().values().filter(is_public).map(|download| download.status(now)).collect()
     }
 
     /// Waits until all downloads that are in progress now have been stored, or have failed.

@@ -1,0 +1,56 @@
+//! Decides which requests the web UI may name. Every permitted client can read the web UI.
+
+use http::HeaderMap;
+
+use super::{Proxy, ProxyResponse};
+use crate::content::Url;
+use crate::family::classify_url;
+use crate::fault::Fault;
+use crate::rules::carries_credentials;
+
+/// Returns whether the request has credentials. Such a request is private even if it is for repository content.
+pub fn has_credentials(headers: &HeaderMap) -> bool {
+    headers.keys().any(carries_credentials)
+}
+
+/// Returns how the list of recent errors names a failed private request: by its server, without the path. The whole
+/// `target` is logged, so that `imirror why` can show the error to the operator.
+pub fn name_failed_private_request<'a>(target: &'a str, fault: &Fault) -> &'a str {
+    tracing::debug!(url = target, %fault, "the request failed");
+    let host_start = target.find("://").map_or(0, |at| at + "://".len());
+    target[host_start..].find('/').map_or(target, |at| &target[..=host_start + at])
+}
+
+impl Proxy {
+    /// Like [`Self::error_response`], for a request that may be private.
+    pub(crate) fn error_response_for_any_request(
+        &self,
+        fault: &Fault,
+        url: &Url,
+        has_credentials: bool,
+    ) -> ProxyResponse {
+        if !has_credentials && classify_url(url).class.is_repository_content() {
+            return self.error_response(fault, url);
+        }
+        let components = self.components();
+        let subject = name_failed_private_request(url.as_str(), fault);
+        components.telemetry.count_and_record_failure(components.clock.now(), subject, fault);
+        ProxyResponse::from_fault(fault, url.as_str(), &components.options.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_private_request_is_named_by_its_server() {
+        for (target, name) in [
+            ("https://example.org:8443/staff/a.html", "https://example.org:8443/"),
+            ("example.org:443", "example.org:443"),
+            ("/staff/a.html", "/"),
+        ] {
+            assert_eq!(name_failed_private_request(target, &Fault::internal("failed")), name);
+        }
+    }
+}
