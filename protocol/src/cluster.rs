@@ -406,10 +406,11 @@ impl Cluster {
             }
             Input::Purge { id, target, cause, response } => {
                 let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
-                let members = peers.iter().copied().filter(|peer| self.is_live_member(*peer)).collect();
+                let members = self.membership.live_members().keys().copied().collect();
                 self.purges.send_to_peers(now, (id, target, cause), response, (peers, members), &mut self.out);
             }
             Input::Purged { id, objects } => self.purges.report_purge_applied(id, objects, &mut self.out),
+            Input::PurgeFailed { id } => self.purges.record_failed_purge(id),
             Input::RequestStarted(peer) => self.health.request_started(now, peer),
             Input::RequestFinished { peer, outcome } => self.record_peer_request_outcome(peer, outcome),
             Input::Copied { key, done } => self.handle_own_copy_finished(key, done),
@@ -431,7 +432,7 @@ impl Cluster {
         self.send_delayed_lease_requests();
         self.run_lease_timers();
         self.revalidations.handle_query_timeouts(now, &mut self.out);
-        self.purges.finish_timed_out_purges(now, &mut self.out);
+        self.purges.run_due_timers(now, &mut self.out);
         let coordinators = match self.initial_lease_scope() {
             LeaseScope::Site => &self.coordinators,
             LeaseScope::Zone => &self.zones.view.coordinators,

@@ -23,6 +23,9 @@ const REMEMBERED_PURGES_MAX: usize = 256;
 const REMEMBERED_PREFIX_PURGES_MAX: usize = 16;
 /// How long the node that issued a purge waits for the other nodes to report their results.
 const PURGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The minimum interval between two purges by URL prefix that this node sends. Nodes of earlier versions drop such
+/// purges beyond five per second, and then ban the sender.
+const PREFIX_PURGE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// The maximum number of purges issued by this node that can wait for the peers' results at the same time.
 const PURGES_AWAITING_PEERS_MAX: usize = 64;
 /// The maximum number of purges from peers that this node applies at the same time. Further purges are ignored.
@@ -33,6 +36,9 @@ const CONCURRENT_LOCAL_PURGES_MAX: usize = REMEMBERED_PURGES_MAX;
 pub(crate) struct PurgeTracker {
     history: VecDeque<RememberedPurge>,
     pending: BTreeMap<u64, PurgeAwaitingPeers>,
+    unsent: Vec<UnsentPurge>,
+    /// The earliest time at which another purge by URL prefix can be sent.
+    next_prefix_purge_at: Option<Instant>,
     /// The purges being applied, each with the peer that is waiting for the result, if any.
     applying: BTreeMap<u64, Option<NodeId>>,
 }
@@ -56,6 +62,15 @@ impl RememberedPurge {
     }
 }
 
+/// A purge issued by this node that is waiting for `PREFIX_PURGE_INTERVAL_MIN` to pass.
+#[derive(Debug)]
+struct UnsentPurge {
+    purge: Purge,
+    peers: Vec<NodeId>,
+    issued_at: Instant,
+    send_at: Instant,
+}
+
 /// A purge issued by this node that is still collecting responses.
 #[derive(Debug)]
 struct PurgeAwaitingPeers {
@@ -68,29 +83,43 @@ struct PurgeAwaitingPeers {
 
 impl PurgeTracker {
     /// Sends a purge to all `peers`, including those that are connected but presumed dead. If `wait_for_results` is
-    /// set, also waits for the results of the live `members`.
+    /// set, also waits for the results of the live `members`. A member that is not among the `peers` is reported as
+    /// silent.
     pub(crate) fn send_to_peers(
         &mut self,
         now: Instant,
         purge: (u64, PurgeTarget, PurgeCause),
         wait_for_results: bool,
-        (peers, members): (Vec<NodeId>, Vec<NodeId>),
+        (mut peers, members): (Vec<NodeId>, Vec<NodeId>),
         out: &mut Outbox,
     ) {
         let (id, target, cause) = purge;
         let response = wait_for_results && self.pending.len() < PURGES_AWAITING_PEERS_MAX;
-        for peer in &peers {
-            let target = target.clone();
-            out.send(*peer, Message::Purge(Purge { id, age: 0, cause, response, target }));
+        let mut send_at = now;
+        if matches!(target, PurgeTarget::Below(_)) && !peers.is_empty() {
+            if self.unsent.len() < PURGES_AWAITING_PEERS_MAX {
+                send_at = self.next_prefix_purge_at.map_or(now, |next| next.max(now));
+                self.next_prefix_purge_at = Some(send_at + PREFIX_PURGE_INTERVAL_MIN);
+            } else {
+                peers.clear();
+            }
         }
-        self.add_to_history(RememberedPurge { id, target, cause, recorded_at: now, age_when_recorded: Duration::ZERO });
         if wait_for_results {
-            let (waiting, silent) = if response { (members, Vec::new()) } else { (Vec::new(), members) };
-            self.pending.insert(
-                id,
-                PurgeAwaitingPeers { waiting, silent, nodes: 0, objects: 0, until: now + PURGE_RESPONSE_TIMEOUT },
-            );
-            self.finish_purge_if_complete(id, out);
+            let (waiting, silent) = members.into_iter().partition(|member| response && peers.contains(member));
+            let until = send_at + PURGE_RESPONSE_TIMEOUT;
+            self.pending.insert(id, PurgeAwaitingPeers { waiting, silent, nodes: 0, objects: 0, until });
+        }
+        let purge = Purge { id, age: 0, cause, response, target: target.clone() };
+        self.unsent.push(UnsentPurge { purge, peers, issued_at: now, send_at });
+        self.send_due_purges(now, out);
+        self.add_to_history(RememberedPurge { id, target, cause, recorded_at: now, age_when_recorded: Duration::ZERO });
+        self.finish_purge_if_complete(id, out);
+    }
+
+    fn send_due_purges(&mut self, now: Instant, out: &mut Outbox) {
+        for UnsentPurge { purge, peers, issued_at, .. } in self.unsent.extract_if(.., |unsent| unsent.send_at <= now) {
+            let purge = Purge { age: saturating_millis(now.since(issued_at)), ..purge };
+            peers.into_iter().for_each(|peer| out.send(peer, Message::Purge(purge.clone())));
         }
     }
 
@@ -102,12 +131,14 @@ impl PurgeTracker {
         let is_covered_by = |known: &RememberedPurge| {
             known.id == id || (&known.target, known.cause) == (&target, cause) && known.age(now) < age
         };
-        let is_new = !self.history.iter().any(is_covered_by);
-        let is_overloaded = self.applying.len() >= CONCURRENT_LOCAL_PURGES_MAX;
-        if !is_new || is_overloaded || age >= PURGE_HISTORY_TTL || !target.is_valid() {
+        if self.history.iter().any(is_covered_by) {
             if response {
                 out.send(from, Message::Purged(id, 0));
             }
+            return;
+        }
+        // A purge that is not applied gets no response, so that the sender reports it as incomplete.
+        if self.applying.len() >= CONCURRENT_LOCAL_PURGES_MAX || age >= PURGE_HISTORY_TTL || !target.is_valid() {
             return;
         }
         self.add_to_history(RememberedPurge {
@@ -127,6 +158,11 @@ impl PurgeTracker {
         if let Some(Some(requester)) = self.applying.remove(&id) {
             out.send(requester, Message::Purged(id, objects));
         }
+    }
+
+    /// Records that this node could not apply a purge. The peer that is waiting for the result gets no response.
+    pub(crate) fn record_failed_purge(&mut self, id: u64) {
+        self.applying.remove(&id);
     }
 
     /// Records a peer's response to a purge that this node issued.
@@ -165,6 +201,7 @@ impl PurgeTracker {
 
     /// Stops waiting for purge results from a peer that has disconnected or left the site.
     pub(crate) fn peer_disconnected(&mut self, peer: NodeId, out: &mut Outbox) {
+        self.unsent.iter_mut().for_each(|unsent| unsent.peers.retain(|receiver| *receiver != peer));
         let affected: Vec<u64> = self
             .pending
             .iter()
@@ -181,12 +218,14 @@ impl PurgeTracker {
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.pending.values().map(|pending_purge| pending_purge.until).min()
+        let timeouts = self.pending.values().map(|pending_purge| pending_purge.until);
+        timeouts.chain(self.unsent.iter().map(|unsent| unsent.send_at)).min()
     }
 
-    /// Reports the results of this node's purges for which some peers have not responded in time, and stops waiting for
-    /// those peers.
-    pub(crate) fn finish_timed_out_purges(&mut self, now: Instant, out: &mut Outbox) {
+    /// Sends the purges that are due. Also reports the results of this node's purges for which some peers have not
+    /// responded in time, and stops waiting for those peers.
+    pub(crate) fn run_due_timers(&mut self, now: Instant, out: &mut Outbox) {
+        self.send_due_purges(now, out);
         let timed_out: Vec<u64> =
             self.pending.iter().filter(|(_, pending_purge)| pending_purge.until <= now).map(|(id, _)| *id).collect();
         for id in timed_out {
@@ -273,11 +312,65 @@ mod tests {
         tracker.handle_purge_response(node(9), 7, 100, &mut out);
         tracker.peer_disconnected(node(4), &mut out);
         assert_eq!((out.pop(), tracker.deadline()), (None, Some(instant_at(5000))));
-        tracker.finish_timed_out_purges(instant_at(5000), &mut out);
+        tracker.run_due_timers(instant_at(5000), &mut out);
         let silent = alloc::vec![node(4), node(5)];
         assert_eq!(out.pop(), Some(Output::PurgeFinished { id: 7, objects: 3, nodes: 1, silent }));
         tracker.handle_purge_response(node(5), 7, 1, &mut out);
         assert_eq!((out.pop(), tracker.deadline()), (None, None));
+    }
+
+    fn prefix_target(id: u64) -> PurgeTarget {
+        PurgeTarget::Below(BoundedBytes::truncated(alloc::format!("http://example.org/{id}/").as_bytes()))
+    }
+
+    #[test]
+    fn member_without_a_connection_is_reported_as_silent() {
+        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        let purge = (7, single_key_target(), PurgeCause::Purged);
+        tracker.send_to_peers(instant_at(0), purge, true, (Vec::new(), alloc::vec![node(2)]), &mut out);
+        assert_eq!(
+            out.pop(),
+            Some(Output::PurgeFinished { id: 7, objects: 0, nodes: 0, silent: alloc::vec![node(2)] })
+        );
+    }
+
+    #[test]
+    fn burst_of_prefix_purges_is_sent_at_four_per_second_and_the_excess_is_reported() {
+        let (mut tracker, mut out, peer) = (PurgeTracker::default(), Outbox::default(), alloc::vec![node(2)]);
+        let (mut sent_at, mut unconfirmed, mut now) = (Vec::new(), 0, instant_at(0));
+        for id in 0..130 {
+            let purge = (id, prefix_target(id), PurgeCause::Purged);
+            tracker.send_to_peers(now, purge, true, (peer.clone(), peer.clone()), &mut out);
+        }
+        loop {
+            while let Some(output) = out.pop() {
+                match output {
+                    Output::Send { frame, .. } => {
+                        let Ok((Some(Message::Purge(purge)), _)) = Message::decode(&frame) else { panic!("{frame:?}") };
+                        assert_eq!(instant_at(purge.age), now, "the age includes the time in the queue");
+                        sent_at.push(now);
+                        tracker.handle_purge_response(node(2), purge.id, 1, &mut out);
+                    }
+                    Output::PurgeFinished { silent, .. } => unconfirmed += silent.len(),
+                    other => panic!("{other:?}"),
+                }
+            }
+            let Some(deadline) = tracker.deadline() else { break };
+            now = deadline;
+            tracker.run_due_timers(now, &mut out);
+        }
+        assert_eq!(sent_at, (0..65).map(|i| instant_at(i * 250)).collect::<Vec<_>>());
+        assert_eq!(unconfirmed, 130 - PURGES_AWAITING_PEERS_MAX);
+    }
+
+    #[test]
+    fn purge_that_fails_or_exceeds_the_limit_is_not_confirmed() {
+        let (mut tracker, mut out) = (PurgeTracker::default(), Outbox::default());
+        for id in 0..=CONCURRENT_LOCAL_PURGES_MAX as u64 {
+            tracker.handle_received_purge(instant_at(0), node(2), purge_message(id, 0, prefix_target(id)), &mut out);
+        }
+        tracker.record_failed_purge(0);
+        assert_eq!((out.take_messages(), tracker.applying.len()), (Vec::new(), CONCURRENT_LOCAL_PURGES_MAX - 1));
     }
 
     #[test]

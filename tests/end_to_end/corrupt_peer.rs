@@ -119,8 +119,8 @@ impl SiteCallbacks for CorruptingHost {
         Box::pin(async { false })
     }
 
-    fn purge(&self, _: PeerPurgeRequest) -> BoxFuture<'static, u64> {
-        Box::pin(async { 0 })
+    fn purge(&self, _: PeerPurgeRequest) -> BoxFuture<'static, Option<u64>> {
+        Box::pin(async { Some(0) })
     }
 
     fn load(&self) -> LoadAndCacheUsage {

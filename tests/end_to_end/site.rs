@@ -453,15 +453,16 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     }
     site[2].kill();
     site[0].wait_for(|| live_node_count(&site[0]) == 2);
+    let incomplete = site[0].command(&["purge", "--json", &url]).output().unwrap();
     assert_eq!(
-        purge(&site[0], &[&url]),
-        serde_json::json!({ "forgotten": 2, "here": 1, "nodes": 2, "unanswered": [] })
+        (incomplete.status.code(), serde_json::from_slice(&incomplete.stdout).unwrap()),
+        (Some(4), serde_json::json!({ "forgotten": 2, "here": 1, "nodes": 2, "unanswered": ["lab3"] }))
     );
     site[..2].iter().for_each(|node| node.wait_for_objects(1));
-    let output = site[0].command(&["purge", &url]).output().unwrap();
-    assert_eq!(
-        String::from_utf8_lossy(&output.stdout),
-        "No node has cached this URL. To purge every URL with this prefix, add --repo.\n"
+    let output = String::from_utf8(site[0].command(&["purge", &url]).output().unwrap().stdout).unwrap();
+    assert!(
+        output.starts_with("Purged 0 files from 0 nodes\nThe purge is incomplete: no response from lab3."),
+        "{output}"
     );
     // A node that was down returns with its old copy, and must learn of the purge before that copy is served.
     origin.put(RPM_PATH, Page::new(pseudo_random_bytes(3, 300_000)));
@@ -476,6 +477,10 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     let result = purge(&site[1], &["--repo", &dir]);
     assert_eq!((&result["nodes"], &result["unanswered"]), (&3.into(), &serde_json::json!([])));
     site.iter().for_each(|node| node.wait_for_objects(0));
+    assert_eq!(
+        String::from_utf8_lossy(&site[0].command(&["purge", &url]).output().unwrap().stdout),
+        "No node has cached this URL. To purge every URL with this prefix, add --repo.\n"
+    );
     let invalid_purge = site[0].command(&["purge", "--repo", "http://"]).output().unwrap();
     assert!(!invalid_purge.status.success(), "{invalid_purge:?}");
 }

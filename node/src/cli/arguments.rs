@@ -17,7 +17,7 @@ Exit codes:
   1  failure
   2  invalid usage or configuration
   3  no node is running
-  4  problems were found (doctor, verify, drain, prefetch, client-config --undo)
+  4  problems were found (doctor, verify, purge, drain, prefetch, client-config --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml
@@ -189,8 +189,8 @@ pub(super) enum Command {
     },
     /// Remove a URL from the cache on all nodes.
     ///
-    /// The file is downloaded again when a client next requests it. Nodes that do not respond receive the purge when
-    /// they reconnect.
+    /// The file is downloaded again when a client next requests it. Exits with 4 if a node is down or does not confirm
+    /// the purge. Such a node receives the most recent purges when it reconnects.
     #[command(after_help = "Example:\n  imirror purge --repo http://example.org/fedora/")]
     Purge {
         /// The URL to purge, or a URL prefix with --repo.

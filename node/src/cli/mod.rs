@@ -182,6 +182,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let path = format!("/-/api/purge?{prefix}{}", percent_encode(&url));
             let purged: PurgeSummary = request_node_api(&load()?.config.socket, "POST", &path)?;
             print_text_or_json(&purged, output, |purged| screen::format_purge_result(purged, repo))?;
+            return Ok(ExitCode::from(if purged.unanswered.is_empty() { 0 } else { 4 }));
         }
         Command::Verify(output) => {
             let report = verify_cache_and_wait(&load()?.config.socket, output)?;

@@ -126,17 +126,17 @@ pub(super) fn format_purge_result(purged: &PurgeSummary, repo: bool) -> String {
         1 => "1 node".to_owned(),
         nodes => format!("{nodes} nodes"),
     };
-    let unanswered = match &purged.unanswered[..] {
-        [] => String::new(),
-        unanswered => {
-            format!(
-                ". No response from {}; each of these nodes gets the purge when it reconnects.",
-                unanswered.join(", ")
-            )
-        }
-    };
     let files = if purged.forgotten == 1 { "file" } else { "files" };
-    format!("Purged {} {files} from {nodes}{unanswered}\n", purged.forgotten)
+    let mut text = format!("Purged {} {files} from {nodes}\n", purged.forgotten);
+    if !purged.unanswered.is_empty() {
+        let _ = writeln!(
+            text,
+            "The purge is incomplete: no response from {}. Run this command again when all nodes are up. To remove a \
+             node that is gone for good, run `imirror nodes remove NAME`.",
+            replace_control_characters(&purged.unanswered.join(", "))
+        );
+    }
+    text
 }
 
 pub(super) fn format_drain_progress(report: &DrainProgress) -> String {

@@ -200,7 +200,12 @@ impl OperatorCommands for Components {
 
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {
         Box::pin(async move {
-            self.proxy.purge(self.search.upstream_url_from_user_input(&url).await?.as_str(), prefix).await
+            // A node that is down may have the files too. It is listed before the purge as well as after it, because it
+            // could return in between.
+            let mut unanswered = self.statistics.names_of_down_nodes();
+            let summary = self.proxy.purge(&self.search.upstream_url_from_user_input(&url).await?, prefix).await?;
+            unanswered.extend(summary.unanswered.into_iter().chain(self.statistics.names_of_down_nodes()));
+            Ok(PurgeSummary { unanswered: unanswered.into_iter().collect(), ..summary })
         })
     }
 

@@ -64,7 +64,7 @@ impl SiteCallbacks for ClusterCallbacks {
         Box::pin(async move { fetcher.replicate_from_peer(key, from).await })
     }
 
-    fn purge(&self, request: PeerPurgeRequest) -> BoxFuture<'static, u64> {
+    fn purge(&self, request: PeerPurgeRequest) -> BoxFuture<'static, Option<u64>> {
         let (fetcher, purging) = (self.proxy.fetcher.clone(), self.purging.clone());
         Box::pin(async move {
             // Acquiring cannot fail, because the semaphore is never closed.

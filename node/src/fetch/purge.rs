@@ -13,16 +13,17 @@ use super::Fetcher;
 use crate::cluster::site::PeerPurgeRequest;
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
+use crate::os::tasks;
 use crate::store::CacheEntry;
 
 impl Fetcher {
     /// Applies a purge that another node has requested to this node's cache, and returns the number of objects removed.
-    pub async fn apply_purge_from_peer(&self, request: &PeerPurgeRequest) -> u64 {
+    /// Returns `None` if the purge has failed.
+    pub async fn apply_purge_from_peer(&self, request: &PeerPurgeRequest) -> Option<u64> {
         let removed = self.purge_locally(&request.target, request.age, request.cause).await;
-        removed.unwrap_or_else(|fault| {
-            tracing::error!(%fault, "a purge requested by another node could not be completed");
-            0
-        })
+        removed
+            .inspect_err(|fault| tracing::error!(%fault, "a purge requested by another node could not be completed"))
+            .ok()
     }
 
     /// Purges content that upstream has deleted or changed from all nodes, including this one.
@@ -53,6 +54,11 @@ impl Fetcher {
         cause: message::PurgeCause,
     ) -> Result<u64, Fault> {
         let cutoff = self.components().clock.now().earlier_by(age);
+        if cause == message::PurgeCause::Purged {
+            // A file that is missing from the index would escape the purge, and return when the index is rebuilt.
+            let store = self.components().store.clone();
+            let _ = tasks::run_blocking("wait for the cache index", move || store.wait_until_index_is_complete()).await;
+        }
         let generations = self.components().options.generations.clone();
         let should_remove = move |entry: &CacheEntry| {
             entry.revalidated_at() <= cutoff

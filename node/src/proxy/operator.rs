@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_protocol::Key;
-use imirror_protocol::message::{self, PURGE_PREFIX_BYTES_MAX, PurgeTarget};
+use imirror_protocol::message::{self, KEYS_PER_PURGE_MAX, PURGE_PREFIX_BYTES_MAX, PurgeTarget};
 use imirror_protocol::wire::{BoundedBytes, BoundedVec};
 
+use super::spelling::common_spellings;
 use super::{GeneratedCacheEntryKind, Proxy};
 use crate::config;
 use crate::content::{Digest, Url};
@@ -74,22 +75,41 @@ impl Proxy {
             || may_come_from_peers && keys.iter().any(|key| self.components().site.is_available_from_peers(key))
     }
 
-    /// Purges a URL on all nodes that are up. With `is_prefix`, purges all URLs that start with `url`.
+    /// Purges a URL in all its common spellings, on all nodes that are up. With `is_prefix`, purges all URLs that start
+    /// with `url`.
     ///
     /// # Errors
-    /// Fails if the URL is invalid or too long, or if the cache cannot be updated.
-    pub async fn purge(&self, url: &str, is_prefix: bool) -> Result<PurgeSummary, Fault> {
-        let target = if is_prefix {
-            purge_target_for_prefix(&self.components().options.repos, url)?
-        } else {
-            self.purge_target_for_url(&Url::parse(url).map_err(|e| Fault::bad_request(e.to_string()))?).await?
-        };
-        let removed_locally = self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
-        let peer_results = self.components().site.purge_on_peers(target, message::PurgeCause::Purged).await;
-        let unanswered =
-            peer_results.silent.iter().map(|node| self.components().site.node_display_name(*node)).collect();
-        let nodes = u64::from(removed_locally > 0) + u64::from(peer_results.nodes);
-        Ok(PurgeSummary { forgotten: removed_locally + peer_results.objects, here: removed_locally, nodes, unanswered })
+    /// Fails if the URL is too long, or if this node's cache cannot be updated.
+    pub async fn purge(&self, url: &Url, is_prefix: bool) -> Result<PurgeSummary, Fault> {
+        let site = &self.components().site;
+        let (mut summary, mut peers_with_objects, mut silent) = (PurgeSummary::default(), 0, BTreeSet::new());
+        for target in self.purge_targets(url, is_prefix).await? {
+            summary.here += self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
+            let result = site.purge_on_peers(target, message::PurgeCause::Purged).await;
+            summary.forgotten = summary.forgotten.saturating_add(result.objects);
+            peers_with_objects = result.nodes.max(peers_with_objects);
+            silent.extend(result.silent);
+        }
+        summary.forgotten = summary.forgotten.saturating_add(summary.here);
+        summary.nodes = u64::from(summary.here > 0) + u64::from(peers_with_objects);
+        summary.unanswered = silent.into_iter().map(|node| site.node_display_name(node)).collect();
+        Ok(summary)
+    }
+
+    async fn purge_targets(&self, url: &Url, is_prefix: bool) -> Result<Vec<PurgeTarget>, Fault> {
+        let spellings = common_spellings(url);
+        if is_prefix {
+            let repos = &self.components().options.repos;
+            return spellings.iter().map(|prefix| purge_target_for_prefix(repos, prefix.as_str())).collect();
+        }
+        let mut keys = BTreeSet::new();
+        for url in &spellings {
+            if let PurgeTarget::Keys(keys_of_spelling) = self.purge_target_for_url(url).await? {
+                keys.extend(keys_of_spelling.iter().copied());
+            }
+        }
+        let target = |keys: &[Key]| PurgeTarget::Keys(BoundedVec::truncated(keys.iter().copied()));
+        Ok(Vec::from_iter(keys).chunks(KEYS_PER_PURGE_MAX).map(target).collect())
     }
 
     /// Returns the cache keys to purge for a URL: the URL's own key, the keys of entries that the node generated from

@@ -2,7 +2,7 @@
 //! and a copy of each peer's statistics. Peers exchange both once a minute, whenever somebody views the status, and
 //! when a node stops. Nodes that run older versions ignore the exchange.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -130,6 +130,12 @@ impl SiteStatistics {
         self.save_roster_and_peer_statistics(false).await;
         self.exchange_roster_and_statistics(usize::MAX, ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, false).await;
         Ok(RemovedNode { name, id: node.to_string() })
+    }
+
+    /// Returns the names of the known nodes that are down.
+    pub(crate) fn names_of_down_nodes(&self) -> BTreeSet<String> {
+        self.update_roster();
+        self.records.roster.lock().down_nodes(self.clock.now()).into_iter().map(|(_, node)| node.name).collect()
     }
 
     fn find_down_node(&self, name: &str) -> Result<NodeId, Fault> {

@@ -43,6 +43,13 @@ impl Store {
         self.evict_in_background();
     }
 
+    /// Blocks until the index lists all cached files. That is not the case while the index is being rebuilt.
+    pub fn wait_until_index_is_complete(&self) {
+        if self.0.needs_scan.load(Ordering::Relaxed) || self.is_index_lost() {
+            self.reconcile_index_with_files();
+        }
+    }
+
     /// Checks the index so that damage is found early. With `check_entries`, reads every entry. Blocks the calling
     /// thread.
     pub(super) fn check_index_for_damage(&self, check_entries: bool) {

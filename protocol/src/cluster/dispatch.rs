@@ -2,7 +2,7 @@
 
 use super::Cluster;
 use crate::identity::NodeId;
-use crate::message::{LeaseScope, Message, Purge, PurgeTarget};
+use crate::message::{LeaseScope, Message};
 use crate::output::PeerFault;
 
 /// The maximum number of message frames in one `Input::Received`. The caller can pass frames singly or in batches.
@@ -137,10 +137,8 @@ fn rate_limit_cost(message: Option<&Message>, bytes: usize) -> u32 {
         Some(Message::Measured(..)) => 64,
         Some(Message::Pull(..)) => 8,
         Some(Message::AuditRequest(..)) => 4,
-        // A purge by URL prefix scans the whole cache, so it counts more towards the sender's rate limit than a purge
-        // of one object. A peer resends all its recent purges when it connects, and both costs are low enough to allow
-        // that.
-        Some(Message::Purge(Purge { target: PurgeTarget::Below(_), .. })) => 1000,
+        // A purge is cheap here although it can scan the whole cache, because a dropped purge would leave files behind.
+        // `PurgeTracker` limits the number of purges that are being applied.
         Some(Message::Purge(_)) => 8,
         _ => 1,
     };

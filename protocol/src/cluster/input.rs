@@ -202,7 +202,8 @@ pub enum Input {
         target: PurgeTarget,
         /// The reason for the purge.
         cause: PurgeCause,
-        /// Whether to report the result as [`crate::Output::PurgeFinished`], which comes within 5 s.
+        /// Whether to report the result as [`crate::Output::PurgeFinished`], which comes within 5 s after the
+        /// purge is sent. Purges by prefix can wait up to 16 s to be sent.
         response: bool,
     },
     /// Response to [`crate::Output::Purge`]: this node has applied the purge.
@@ -211,6 +212,11 @@ pub enum Input {
         id: u64,
         /// The number of objects that the purge has removed from this node's cache.
         objects: u64,
+    },
+    /// Response to [`crate::Output::Purge`]: this node could not apply the purge, and does not confirm it.
+    PurgeFailed {
+        /// The ID of the purge.
+        id: u64,
     },
 
     /// This node has started to request an object from this peer. Peers with many open requests are ranked lower as

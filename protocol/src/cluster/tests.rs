@@ -64,6 +64,18 @@ fn bye_message_is_reported_as_goodbye() {
 }
 
 #[test]
+fn many_prefix_purges_from_one_peer_are_all_applied() {
+    use crate::message::{Purge, PurgeCause, PurgeTarget};
+    let mut cluster = cluster_with_peer();
+    for id in 0..130 {
+        let target = PurgeTarget::Below(BoundedBytes::truncated(alloc::format!("http://example.org/{id}/").as_bytes()));
+        let bytes = Message::Purge(Purge { id, age: 0, cause: PurgeCause::Purged, response: true, target }).encode();
+        cluster.handle(instant_at(3 + id), Input::Received { from: PEER, bytes });
+    }
+    assert_eq!(take_outputs(&mut cluster).iter().filter(|output| matches!(output, Output::Purge { .. })).count(), 130);
+}
+
+#[test]
 fn node_without_peers_grants_leases_and_revalidations_immediately() {
     let mut cluster = cluster_without_peers();
     cluster

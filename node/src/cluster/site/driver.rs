@@ -71,9 +71,10 @@ impl Site {
             }
             BackgroundJob::Purge { id, request } => {
                 let purging = callbacks.purge(request);
-                tasks::spawn("forget", async move {
-                    let objects = purging.await;
-                    site.0.feed_state_machine(Input::Purged { id, objects });
+                tasks::spawn("apply a purge", async move {
+                    let result =
+                        purging.await.map_or(Input::PurgeFailed { id }, |objects| Input::Purged { id, objects });
+                    site.0.feed_state_machine(result);
                 });
             }
         }

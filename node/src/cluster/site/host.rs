@@ -14,8 +14,8 @@ pub trait SiteCallbacks: Send + Sync + 'static {
     /// Copies an object from a peer into the cache. Returns whether the object is now cached.
     fn copy_from_peer(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool>;
     /// Removes from this node's cache the objects that another node has asked all nodes to purge. Returns the number of
-    /// removed objects.
-    fn purge(&self, purge_request: PeerPurgeRequest) -> BoxFuture<'static, u64>;
+    /// removed objects, or `None` if the purge has failed.
+    fn purge(&self, purge_request: PeerPurgeRequest) -> BoxFuture<'static, Option<u64>>;
     /// Returns this node's current load and cache usage.
     fn load(&self) -> LoadAndCacheUsage;
     /// Returns the total number of bytes that this node has written to client connections.

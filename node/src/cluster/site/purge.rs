@@ -10,9 +10,9 @@ use super::{Site, split_into_u64s, to_protocol_key};
 use crate::content::KeyHash;
 use crate::os::entropy;
 
-/// Timeout for the other nodes' combined result of a purge. The cluster state machine normally responds to
-/// [`Input::Purge`] within 5 s.
-const PURGE_RESULT_TIMEOUT: Duration = Duration::from_millis(5_300);
+/// Timeout for the other nodes' combined result of a purge. The cluster state machine responds to [`Input::Purge`]
+/// sooner, unless this node has left the site.
+const PURGE_RESULT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A purge issued by another node.
 #[derive(Debug, Clone)]
@@ -30,22 +30,25 @@ pub struct PurgeResult {
     pub objects: u64,
     /// The number of nodes that removed at least one object.
     pub nodes: u32,
-    /// The nodes that did not respond.
+    /// The members that did not confirm the purge.
     pub silent: Vec<NodeId>,
 }
 
 impl Site {
-    /// Asks all other nodes to purge `target`, and waits a few seconds at most for their results. This node's own cache
+    /// Asks all other nodes to purge `target`, and waits for their results. This node's own cache
     /// is not changed; the caller has already purged it.
     pub async fn purge_on_peers(&self, target: PurgeTarget, cause: PurgeCause) -> PurgeResult {
         let (sender, receiver) = oneshot::channel();
         let [id, _] = split_into_u64s(entropy::random_bytes());
         self.0.lock_state().pending_purges.insert(id, sender);
         self.0.feed_state_machine(Input::Purge { id, target, cause, response: true });
-        // The timeout is needed because the cluster state machine produces no output once this node has left the site.
         let result = tokio::time::timeout(PURGE_RESULT_TIMEOUT, receiver).await;
         self.0.lock_state().pending_purges.remove(&id);
-        result.ok().and_then(Result::ok).unwrap_or_default()
+        let all_silent = || self.status().members.iter().map(|member| member.node).collect();
+        result
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or_else(|| PurgeResult { silent: all_silent(), ..PurgeResult::default() })
     }
 
     /// Tells all other nodes to purge an object that upstream no longer has.

@@ -88,8 +88,8 @@ pub struct PurgeSummary {
     pub here: u64,
     /// The number of nodes that had matching objects, including this node.
     pub nodes: u64,
-    /// The names of the nodes that did not confirm the purge within five seconds. These nodes purge the objects when
-    /// they reconnect.
+    /// The names of the nodes that are down or did not confirm the purge within five seconds. The purge is incomplete
+    /// unless this list is empty.
     pub unanswered: Vec<String>,
 }
 
