@@ -417,6 +417,7 @@ impl Cluster {
             Input::Drain(draining) => self.set_draining(draining),
             Input::Offer(key) => self.start_object_handover(key),
             Input::NewIdentity(node) => self.adopt_new_identity(node),
+            Input::HandoverProgress(peer) => self.extend_handover_timeouts(peer),
             Input::Leave => self.leave_site(),
         }
     }

@@ -210,7 +210,8 @@ pub(super) enum Command {
     /// Copy files to other nodes before stopping this one.
     ///
     /// Copies the files that only this node has cached to other nodes, so that the site does not lose them. The drain
-    /// continues in the node if you interrupt this command. Exits with 4 if some files could not be copied.
+    /// continues in the node if you interrupt this command. Exits with 4 if some files could not be copied, and with 1
+    /// if the cache index cannot be read.
     #[command(after_help = "Examples:\n  imirror drain\n  imirror drain --cancel")]
     Drain {
         /// Cancel a drain that is in progress.

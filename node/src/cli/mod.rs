@@ -200,7 +200,11 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Drain { cancel: false, output } => {
             let report = drain_node_and_wait(&load()?.config.socket, output)?;
             print_text_or_json(&report, output, screen::format_drain_result)?;
-            return Ok(ExitCode::from(if report.left == 0 { 0 } else { 4 }));
+            return Ok(ExitCode::from(match report {
+                DrainProgress { failed: true, .. } => 1,
+                DrainProgress { left: 0, .. } => 0,
+                _ => 4,
+            }));
         }
         Command::Prefetch { command: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
         Command::Config { command: None | Some(ConfigCommand::Show), output } => {

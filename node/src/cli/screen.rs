@@ -147,6 +147,9 @@ pub(super) fn format_drain_progress(report: &DrainProgress) -> String {
 
 pub(super) fn format_drain_result(report: &DrainProgress) -> String {
     let left = match report.left {
+        _ if report.failed => "the drain failed because the node cannot read its cache index. See the node's log, and \
+                               run this command again"
+            .to_owned(),
         0 => "all files are also cached on other nodes, so this node can be stopped now".to_owned(),
         left => format!("{left} could not be copied to another node and will be downloaded again on request"),
     };

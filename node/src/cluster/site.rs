@@ -362,6 +362,11 @@ impl Site {
         receiver.await.ok().flatten()
     }
 
+    /// Records that `peer` is still receiving the objects that this node has handed to it.
+    pub fn record_handover_progress(&self, peer: NodeId) {
+        self.0.feed_state_machine(Input::HandoverProgress(peer));
+    }
+
     /// Announces this node's shutdown to all peers and closes all connections.
     pub async fn leave(&self) {
         let discovery = self.0.lock_discovery().take();

@@ -1,28 +1,36 @@
 //! Drains a node. Objects that only this node has are copied to its peers, so that it can be stopped without the site
 //! losing cached content.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use imirror_protocol::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
+use crate::cluster::queries::{PeerQuery, StatusReportResponse};
 use crate::cluster::site::Site;
 use crate::content::KeyHash;
+use crate::fault::Fault;
 use crate::fetch::ActiveDownloads;
 use crate::os::tasks;
 use crate::store::Store;
-use crate::telemetry::status::DrainProgress;
+use crate::telemetry::status::{DownloadProgress, DrainProgress};
 
 /// The maximum number of cached objects that a draining node asks its peers to copy at the same time.
 const CONCURRENT_HANDOVERS_MAX: usize = 32;
 
 /// Objects that are cached after a drain has started are copied to peers too, but only up to this many.
 const OBJECTS_CACHED_DURING_DRAIN_MAX: usize = 256 * 1024;
+
+/// The interval at which a draining node asks its peers how far their copies have got. It is also the timeout for that
+/// query.
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The state of `imirror drain`, which copies cached objects to peers before this node is stopped. Holds `None` unless
 /// a drain is in progress.
@@ -40,11 +48,14 @@ struct ActiveDrain {
 
 impl DrainState {
     /// Starts a drain, which copies the objects that only this node has to its peers, unless a drain is already in
-    /// progress. Returns the drain's progress.
+    /// progress. A drain that has finished is started again, so that its result is current. Returns the drain's
+    /// progress.
     pub(super) fn begin(&self, store: &Store, downloads: &ActiveDownloads, site: &Site) -> DrainProgress {
         let mut state = self.lock_state();
-        if let Some(drain) = &*state {
-            return drain.progress;
+        match &*state {
+            Some(drain) if !drain.progress.finished => return drain.progress,
+            Some(drain) => drain.task.abort(),
+            None => {}
         }
         site.set_draining(true);
         let progress = DrainProgress { objects_total: store.usage().objects, ..DrainProgress::default() };
@@ -94,7 +105,8 @@ impl DrainState {
         site: Site,
         mut new_key_receiver: mpsc::UnboundedReceiver<KeyHash>,
     ) {
-        let mut cached_keys = self.stream_cached_keys(store);
+        let (mut cached_keys, scan) = self.stream_cached_keys(store);
+        let (mut scan, mut progress_checks) = (pin!(scan), pin!(report_progress_of_peers(&site)));
         let (mut has_read_all, mut have_downloads_finished) = (false, false);
         let mut downloads_finished = pin!(async { downloads.wait_for_running_downloads().await });
         let mut handovers = FuturesUnordered::new();
@@ -106,45 +118,66 @@ impl DrainState {
             tokio::select! {
                 key = cached_keys.recv(), if has_capacity && !has_read_all => match key {
                     Some(key) => handovers.push(hand_over_if_sole_copy(&site, key)),
-                    None => has_read_all = true,
+                    None => {
+                        has_read_all = true;
+                        self.record_scan_result(scan.as_mut().await);
+                    }
                 },
                 key = new_key_receiver.recv(), if has_capacity => match key {
                     Some(key) => handovers.push(hand_over_if_sole_copy(&site, key)),
                     None => return,
                 },
                 () = &mut downloads_finished, if has_read_all && !have_downloads_finished => have_downloads_finished = true,
+                () = &mut progress_checks, if !handovers.is_empty() => {}
                 Some(outcome) = handovers.next() => self.record_handover_outcome(outcome),
             }
         }
     }
 
-    /// Streams the cache keys of all cached packages and repository metadata through a bounded channel.
-    fn stream_cached_keys(&self, store: Store) -> mpsc::Receiver<KeyHash> {
+    /// Streams the cache keys of all cached packages and repository metadata through a bounded channel. The returned
+    /// future reports whether the whole index was read.
+    fn stream_cached_keys(
+        &self,
+        store: Store,
+    ) -> (mpsc::Receiver<KeyHash>, impl Future<Output = Result<(), Fault>> + use<>) {
         let (key_sender, keys) = mpsc::channel(CONCURRENT_HANDOVERS_MAX);
         let drain = self.clone();
-        tasks::run_blocking("list the files to drain", move || {
-            let scan_result = store.for_each_entry(|entry| {
+        let scan = tasks::run_blocking("list the files to drain", move || {
+            store.wait_until_index_is_complete();
+            let replacements = store.index_replacement_count();
+            store.for_each_entry(|entry| {
                 if entry.class.is_repository_content() && !drain.was_cached_during_drain(&entry.key) {
                     // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not
                     // take long.
                     let _ = key_sender.blocking_send(entry.key);
                 }
-            });
-            if let Err(fault) = scan_result {
-                tracing::error!(%fault, "cannot read the whole cache index, so the drain skips some files");
+            })?;
+            // The store replaces a damaged index with an empty one, so the scan can end early without an error.
+            match store.index_replacement_count() == replacements {
+                true => Ok(()),
+                false => Err(Fault::internal("the cache index was damaged and is being rebuilt")),
             }
         });
-        keys
+        (keys, async { scan.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string()))) })
+    }
+
+    fn record_scan_result(&self, result: Result<(), Fault>) {
+        if let (Err(fault), Some(drain)) = (result, &mut *self.lock_state()) {
+            tracing::error!(%fault, "cannot read the whole cache index, so the drain cannot copy all files");
+            drain.progress.failed = true;
+        }
     }
 
     fn mark_finished(&self) {
         if let Some(drain) = self.lock_state().as_mut().filter(|drain| !drain.progress.finished) {
             drain.progress.finished = true;
-            tracing::info!(
-                handed = drain.progress.handed,
-                left = drain.progress.left,
-                "the drain has finished; this node can be stopped now"
-            );
+            let DrainProgress { handed, left, .. } = drain.progress;
+            match drain.progress.is_complete() {
+                true => tracing::info!(handed, left, "the drain has finished; this node can be stopped now"),
+                false => {
+                    tracing::warn!(handed, left, "the drain has finished, but some files may exist only on this node")
+                }
+            }
         }
     }
 
@@ -183,5 +216,70 @@ async fn hand_over_if_sole_copy(site: &Site, key: KeyHash) -> HandoverOutcome {
         // meantime.
         None if site.copies_on_other_nodes(&key) > 0 => HandoverOutcome::NotNeeded,
         None => HandoverOutcome::NotCopied,
+    }
+}
+
+/// Extends the handover timeouts of every peer whose downloads from this node advance. The peer's own status is used,
+/// because its rate limit and the network's buffers are invisible here. Never returns.
+async fn report_progress_of_peers(site: &Site) {
+    let mut received = BytesReceivedByPeers::default();
+    loop {
+        tokio::time::sleep(PROGRESS_CHECK_INTERVAL).await;
+        let (members, own_name) = (site.status().members, site.node_display_name(site.own_node_id()));
+        let statuses = site.query_peers::<StatusReportResponse>(&members, &PeerQuery::Status, PROGRESS_CHECK_INTERVAL);
+        for (peer, status) in statuses.await {
+            if received.has_advanced(peer, status.report.downloads, &own_name) {
+                site.record_handover_progress(peer);
+            }
+        }
+    }
+}
+
+/// For each peer, the URLs that it was downloading from this node at the last check, and the bytes that it had received.
+#[derive(Default)]
+struct BytesReceivedByPeers(BTreeMap<NodeId, BTreeSet<(String, u64)>>);
+
+impl BytesReceivedByPeers {
+    /// Records a peer's current `downloads`, and returns whether the peer has received bytes from the node `own_name`
+    /// since the last call.
+    fn has_advanced(&mut self, peer: NodeId, mut downloads: Vec<DownloadProgress>, own_name: &str) -> bool {
+        downloads.retain(|it| it.bytes > 0 && it.is_from_peer() && it.source_host_and_role().0 == own_name);
+        let current: BTreeSet<_> = downloads.into_iter().map(|it| (it.url, it.bytes)).collect();
+        let previous = self.0.entry(peer).or_default();
+        let has_advanced = !current.is_subset(previous);
+        *previous = current;
+        has_advanced
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_bytes_from_this_node_count_as_progress() {
+        let mut received = BytesReceivedByPeers::default();
+        for (source, bytes, expected) in [
+            ("SIBLING_HIT/lab1", 0, false),
+            ("SIBLING_HIT/lab1", 10, true),
+            ("SIBLING_HIT/lab1", 10, false),
+            ("SIBLING_HIT/lab1", 20, true),
+            ("SIBLING_HIT/lab3", 30, false),
+            ("HIER_DIRECT/lab1", 40, false),
+        ] {
+            let (url, source) = ("http://example.org/a.deb".into(), source.to_owned());
+            let download = DownloadProgress { url, bytes, total: None, readers: 0, source, rate: 0 };
+            assert_eq!(received.has_advanced(NodeId([2; 16]), vec![download], "lab1"), expected, "{bytes}");
+        }
+    }
+
+    #[tokio::test]
+    async fn drain_that_cannot_read_the_index_finishes_as_failed() {
+        let (drain, (new_key_sender, _keys)) = (DrainState::default(), mpsc::unbounded_channel());
+        let (progress, task) = (DrainProgress::default(), tasks::spawn("test", async {}).abort_handle());
+        *drain.lock_state() = Some(ActiveDrain { progress, task, new_keys: BTreeSet::new(), new_key_sender });
+        drain.record_scan_result(Err(Fault::internal("unreadable")));
+        drain.mark_finished();
+        assert!(drain.progress().is_some_and(|it| it.finished && it.failed && !it.is_complete()));
     }
 }

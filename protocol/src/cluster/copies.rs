@@ -18,7 +18,7 @@ use crate::time::Instant;
 const CONCURRENT_OBJECT_COPIES_MAX: usize = 64;
 /// The maximum number of objects that a draining node offers to its peers at the same time.
 const CONCURRENT_HANDOVERS_MAX: usize = 64;
-/// The time that a peer has to copy an object that a draining node has offered to it.
+/// An object that a draining node has offered to a peer is offered to another peer after this long without progress.
 const OBJECT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of attempts that a draining node makes to hand one object over to a peer.
 const HANDOVER_ATTEMPTS_MAX: u8 = 3;
@@ -190,8 +190,16 @@ impl Cluster {
         }
     }
 
+    /// Restarts the timeout of all handovers to `peer`. The peer's copies share one rate limit, so progress on one copy
+    /// shows that the others are only waiting for their turn.
+    pub(super) fn extend_handover_timeouts(&mut self, peer: NodeId) {
+        for handover in self.pending_handovers.values_mut().filter(|handover| handover.to == peer) {
+            handover.until = self.now + OBJECT_HANDOVER_TIMEOUT;
+        }
+    }
+
     /// Retries the handover of objects during a drain. An object is offered to a different peer if the previously
-    /// chosen peer is down or has not copied the object in time.
+    /// chosen peer is down or has stopped making progress.
     pub(super) fn retry_overdue_handovers(&mut self) {
         let now = self.now;
         let overdue: Vec<(Key, PendingHandover)> = self

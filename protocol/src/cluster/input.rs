@@ -247,6 +247,9 @@ pub enum Input {
     /// This node has a new private key, and therefore this new ID. It closes all connections and joins the site again,
     /// without announcing a shutdown, because another node continues under the former ID.
     NewIdentity(NodeId),
+    /// This peer has received more bytes of the objects that it is taking over from this node. Its time to finish those
+    /// copies starts again.
+    HandoverProgress(NodeId),
     /// This node is shutting down, and the state machine notifies all peers. The caller must send the remaining outputs
     /// and then close all connections.
     Leave,

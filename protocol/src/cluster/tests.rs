@@ -76,6 +76,26 @@ fn many_prefix_purges_from_one_peer_are_all_applied() {
 }
 
 #[test]
+fn handover_times_out_only_after_progress_has_stopped() {
+    let mut cluster = cluster_with_peer();
+    let bytes = Message::Heads(VecWithAppendedFields::truncated([empty_cache_status(PEER)])).encode();
+    cluster.handle(instant_at(3), Input::Received { from: PEER, bytes });
+    cluster.handle(instant_at(4), Input::Drain(true));
+    cluster.handle(instant_at(4), Input::Offer(KEY));
+    // Only the handover timer runs, because the peer does not respond to membership probes in this test.
+    let mut has_failed_at = |seconds: u64, has_progressed: bool| {
+        cluster.now = instant_at(seconds * 1000);
+        if has_progressed {
+            cluster.extend_handover_timeouts(PEER);
+        }
+        cluster.retry_overdue_handovers();
+        take_outputs(&mut cluster).contains(&Output::HandedOver { key: KEY, to: None })
+    };
+    assert!((1..=100).all(|seconds| !has_failed_at(seconds, seconds % 20 == 0)));
+    assert!(!has_failed_at(129, false) && has_failed_at(130, false));
+}
+
+#[test]
 fn node_without_peers_grants_leases_and_revalidations_immediately() {
     let mut cluster = cluster_without_peers();
     cluster

@@ -104,6 +104,17 @@ pub struct DrainProgress {
     /// The number of objects that only this node has and that no peer accepted.
     pub left: u64,
     pub finished: bool,
+    /// Whether the cache index could not be read, so that some objects were not checked. The reason is in the node's
+    /// log.
+    #[serde(default)]
+    pub failed: bool,
+}
+
+impl DrainProgress {
+    /// Returns whether the drain has finished and every object is also cached on another node.
+    pub fn is_complete(&self) -> bool {
+        self.finished && self.left == 0 && !self.failed
+    }
 }
 
 /// A package that is selected for prefetching.
