@@ -106,6 +106,12 @@ pub(super) fn show_why_output(socket: &Path, name: &str, output: OutputFormat) -
         let _ = writeln!(io::stderr(), "imirror: to see which clients made these requests, run this command as root");
     }
     if explanation.found.is_empty() {
+        if socket.extension().is_some_and(|extension| extension == "public") {
+            let _ = writeln!(
+                io::stderr(),
+                "imirror: to search requests for files that are not cached, run this command as root"
+            );
+        }
         print_curly_quote_hint();
         return Ok(ExitCode::FAILURE);
     }

@@ -336,6 +336,11 @@ impl PeerStream {
         }
     }
 
+    /// Waits until the peer has cancelled its request or has disconnected.
+    pub(super) async fn wait_until_cancelled(&mut self) {
+        let _ = self.send.stopped().await;
+    }
+
     /// Waits until the peer has received all data or has stopped reading. If the peer stops, resets the stream so that
     /// the buffered data, up to a full stream window, is not sent. Merely dropping the stream would not discard that
     /// data.

@@ -15,7 +15,7 @@ use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficHistoryReplica, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
-    ClientStatistics, DailyAndAllTimeTraffic, FileListQuery, PeerStatusReport, UpstreamServerTraffic,
+    Audience, ClientStatistics, DailyAndAllTimeTraffic, FileListQuery, PeerStatusReport, UpstreamServerTraffic,
 };
 
 /// A query from one node to another.
@@ -30,7 +30,8 @@ pub(crate) enum PeerQuery {
     /// Sends the list of known nodes, and requests the peer's list and statistics in a message of the same type.
     RosterAndStatistics(Box<RosterAndStatisticsMessage>),
     /// Requests the peer's logged requests and events for the files that match a name, for `imirror why`.
-    FileHistory(String),
+    /// Nodes of earlier versions decline this query for a visitor, because they cannot omit private requests.
+    FileHistory(String, Audience),
     /// Requests the peer's cached files that match a pattern, for `imirror list`.
     MatchingFiles(FileListQuery),
     /// Asks how often and when the peer last served the files with these cache keys, for `imirror list`.
@@ -52,7 +53,8 @@ impl PeerQuery {
             Self::TransferRates(span) => span.name().into(),
             Self::TrafficTotals(totals) => format!("counted {}", json(totals)?),
             Self::RosterAndStatistics(message) => format!("records {}", json(message)?),
-            Self::FileHistory(name) => format!("why {name}"),
+            Self::FileHistory(name, Audience::Operator) => format!("why {name}"),
+            Self::FileHistory(name, Audience::Visitor) => format!("public-why {name}"),
             Self::MatchingFiles(query) => format!("list {}", json(query)?),
             Self::FileHits(keys) => format!("use {}", json(keys)?),
             Self::Checksum(query) => format!("checksum {}", json(query)?),
@@ -69,7 +71,8 @@ impl PeerQuery {
             None => ChartTimeSpan::from_name(text).map(Self::TransferRates),
             Some(("counted", totals)) => json(totals).ok().map(Self::TrafficTotals),
             Some(("records", message)) => json(message).ok().map(Self::RosterAndStatistics),
-            Some(("why", name)) => Some(Self::FileHistory(name.into())),
+            Some(("why", name)) => Some(Self::FileHistory(name.into(), Audience::Operator)),
+            Some(("public-why", name)) => Some(Self::FileHistory(name.into(), Audience::Visitor)),
             Some(("list", query)) => json(query).ok().map(Self::MatchingFiles),
             Some(("use", keys)) => json(keys).ok().map(Self::FileHits),
             Some(("checksum", query)) => json(query).ok().map(Self::Checksum),
@@ -184,6 +187,7 @@ mod tests {
             "why g++ 12",
             "clients null",
             "client 2001:db8::7",
+            "public-why vlc",
             "use [[0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15]]",
             r#"checksum {"url":"http://example.org/a.deb","client":"192.0.2.7","forwards":1}"#,
         ] {

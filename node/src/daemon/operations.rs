@@ -19,8 +19,8 @@ use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals}
 use crate::telemetry::metrics;
 use crate::telemetry::redaction::RedactSecrets;
 use crate::telemetry::status::{
-    self, CacheUsage, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health,
-    NodeIdentity, PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, UrlLookupResult,
+    self, Audience, CacheUsage, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing,
+    Health, NodeIdentity, PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, UrlLookupResult,
     WhyCommandResult,
 };
 use crate::upstream::host_and_port;
@@ -171,16 +171,20 @@ impl NodeQueries for Components {
         &self.site_keys
     }
 
-    fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
-        Box::pin(async move { self.search.look_up_url(&url).await })
+    fn lookup(&self, url: String, audience: Audience) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
+        Box::pin(async move { self.search.look_up_url(&url, audience).await })
     }
 
-    fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
-        Box::pin(async move { self.search.explain_matching_files(&name).await })
+    fn explain_how_files_were_served(
+        &self,
+        name: String,
+        audience: Audience,
+    ) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
+        Box::pin(async move { self.search.explain_matching_files(&name, audience).await })
     }
 
-    fn list_files(&self, query: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
-        Box::pin(self.search.list_site_files(query))
+    fn list_files(&self, query: FileListQuery, audience: Audience) -> BoxFuture<'_, Result<FileListing, Fault>> {
+        Box::pin(self.search.list_site_files(query, audience))
     }
 
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {

@@ -114,7 +114,9 @@ impl Components {
             PeerQuery::TransferRates(span) => json(statistics.own_transfer_rates(span)),
             PeerQuery::TrafficTotals(totals) => json(statistics.respond_to_traffic_totals(totals)),
             PeerQuery::RosterAndStatistics(message) => json(statistics.respond_to_roster_exchange(message)),
-            PeerQuery::FileHistory(name) => json(search.request_histories_matching(&name).await.ok()?),
+            PeerQuery::FileHistory(name, audience) => {
+                json(search.request_histories_matching(&name, audience).await.ok()?)
+            }
             PeerQuery::MatchingFiles(query) => json(search.scan_cache_index(query).await.ok()?),
             PeerQuery::FileHits(keys) => json(search.look_up_file_usage(keys).await.ok()?),
             PeerQuery::Clients(after) => json(statistics.respond_to_clients_query(after)),

@@ -23,6 +23,7 @@ use crate::family::{ContentClass, ExpectedContent, VersionSelector};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{BufferedResponse, Download, FetchOutcome, FetchRequest, copy_into_cache, read_small_response};
 use crate::os::tasks;
+use crate::proxy::privacy::has_credentials;
 use crate::proxy::{ClientRequest, GeneratedCacheEntryKind, Proxy, ProxyResponse, StoredContent};
 use crate::repository::ResolvedUrl;
 use crate::rules::FetchPurpose;
@@ -73,9 +74,9 @@ fn upstream_accept_header(headers: &HeaderMap) -> Option<&'static str> {
 
 /// Serves a Python package index page as JSON or HTML, whichever the installer (such as pip) accepts.
 pub async fn serve_python_index_page(proxy: &Proxy, request: &ClientRequest) -> ProxyResponse {
-    let mut response = serve_page_with_retries(proxy, request)
-        .await
-        .unwrap_or_else(|fault| proxy.error_response(&fault, &request.url));
+    let mut response = serve_page_with_retries(proxy, request).await.unwrap_or_else(|fault| {
+        proxy.error_response_for_any_request(&fault, &request.url, has_credentials(&request.headers))
+    });
     if response.status.is_success() {
         set_html_content_type(&request.headers, &mut response.headers);
     }

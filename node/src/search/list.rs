@@ -13,13 +13,14 @@ use imirror_protocol::MemberStatus;
 use tokio::time::Instant;
 
 use super::FileSearch;
+use super::scan::run_exclusive_scan;
 use crate::cluster::queries::PeerQuery;
 use crate::content::KeyHash;
 use crate::family::SearchPattern;
 use crate::fault::Fault;
 use crate::statistics::member_name;
 use crate::store::{EntrySummary, run_blocking};
-use crate::telemetry::status::{FileListQuery, FileListing, FileSortOrder};
+use crate::telemetry::status::{Audience, FileListQuery, FileListing, FileSortOrder};
 use selection::{
     HitsAndLastUse, NodeSearchResult, TopNFilesCollector, merge_node_search_results, with_site_wide_hit_counts,
 };
@@ -48,9 +49,10 @@ impl FileSearch {
     /// Lists the packages and repository metadata that the nodes of the site have cached.
     ///
     /// # Errors
-    /// Fails if the pattern is too long, or if this node's index cannot be read.
-    pub(crate) async fn list_site_files(&self, query: FileListQuery) -> Result<FileListing, Fault> {
+    /// Fails if the pattern is too long, the node is busy with other searches, or its index cannot be read.
+    pub(crate) async fn list_site_files(&self, query: FileListQuery, audience: Audience) -> Result<FileListing, Fault> {
         let query = validate_query(query)?;
+        let _turn = self.wait_for_turn(audience).await?;
         let site = &self.components().site;
         let (members, peer_query) = (site.status().members, PeerQuery::MatchingFiles(query.clone()));
         let (own, others) = tokio::join!(
@@ -79,14 +81,13 @@ impl FileSearch {
     /// Returns this node's cached files that match `query`.
     pub(crate) async fn scan_cache_index(&self, query: FileListQuery) -> Result<NodeSearchResult, Fault> {
         let query = validate_query(query)?;
-        // The scan task takes ownership of the lock guard, because the scan keeps running if the requester disconnects.
         let mut recent = self.recent_scans.0.clone().lock_owned().await;
         recent.retain(|(_, at, _)| at.elapsed() < SCAN_RESULT_TTL);
         if let Some((.., matches)) = recent.iter().find(|(cached_query, ..)| *cached_query == query) {
             return Ok(matches.clone());
         }
         let (store, site) = (self.components().store.clone(), self.components().site.clone());
-        run_blocking("list the cached files", move || {
+        run_exclusive_scan("list the cached files", recent, move |recent, requester| {
             let copies_of = |key: &KeyHash| 1 + site.copies_on_other_nodes(key) as u64;
             let (pattern, mut collector) = (SearchPattern::new(&query.pattern), TopNFilesCollector::new(&query));
             let add_entry = |entry: EntrySummary<'_>| {
@@ -96,9 +97,9 @@ impl FileSearch {
                     collector.add(&entry, if query.order == FileSortOrder::Copies { copies_of(&entry.key) } else { 1 });
                 }
             };
-            store.for_each_entry_summary(|url| pattern.matches_url(url), add_entry)?;
+            store.for_each_entry_summary(|url| !requester.has_left() && pattern.matches_url(url), add_entry)?;
             let matches = collector.finish(copies_of);
-            if store.usage().objects >= OBJECTS_FOR_SCAN_CACHING_MIN {
+            if store.usage().objects >= OBJECTS_FOR_SCAN_CACHING_MIN && !requester.has_left() {
                 recent.push_front((query, Instant::now(), matches.clone()));
                 recent.truncate(CACHED_SCAN_RESULTS_MAX);
             }

@@ -1,22 +1,42 @@
 //! Implements `imirror lookup`, which reports the cache state of one URL.
 
 use super::FileSearch;
+use crate::config::NonRepositoryContentPolicy;
 use crate::content::{KeyHash, Url};
 use crate::family::package_name_with_arch;
 use crate::fault::Fault;
+use crate::proxy::spelling::common_spellings;
 use crate::store::CacheEntry;
 use crate::telemetry::redaction::RedactSecrets;
-use crate::telemetry::status::{self, StoredObject, UrlLookupResult};
+use crate::telemetry::status::{self, Audience, StoredObject, UrlLookupResult};
 
 impl FileSearch {
-    /// Reports which nodes have cached `url`, and how the next request for it would be served.
+    /// Reports which nodes have cached `url`, and how the next request for it would be served. If the file is cached
+    /// only under another spelling of `url`, the result describes that spelling.
     ///
     /// # Errors
     /// Fails if `url` is not the URL of an upstream file.
-    pub(crate) async fn look_up_url(&self, url: &str) -> Result<UrlLookupResult, Fault> {
+    pub(crate) async fn look_up_url(&self, url: &str, audience: Audience) -> Result<UrlLookupResult, Fault> {
         let url = self.upstream_url_from_user_input(url).await?;
-        let resolved = self.components().options.repos.resolve(&url);
-        let (classified, entry, next_action) = self.proxy.explain_cache_decision(&resolved.key).await;
+        let rank = |state: &UrlLookupResult| (state.stored.is_some(), state.copies_elsewhere > 0);
+        let mut best = self.look_up_spelling(&url, audience).await;
+        for spelling in common_spellings(&url).iter().skip(1) {
+            let state = self.look_up_spelling(spelling, audience).await;
+            if rank(&state) > rank(&best) {
+                best = state;
+            }
+        }
+        Ok(best)
+    }
+
+    async fn look_up_spelling(&self, url: &Url, audience: Audience) -> UrlLookupResult {
+        let resolved = self.components().options.repos.resolve(url);
+        let (classified, mut entry, mut next_action) = self.proxy.explain_cache_decision(&resolved.key).await;
+        let caches_other_content = self.components().options.freshness.other == NonRepositoryContentPolicy::Rfc9111;
+        if audience == Audience::Visitor && caches_other_content && !classified.class.is_repository_content() {
+            // The state of other content would reveal what people browse.
+            (entry, next_action) = (None, "follow HTTP caching rules; only root can see whether this URL is cached");
+        }
         let in_memory = |entry: &CacheEntry| {
             self.components().store.lookup_open_object(&entry.key).is_some_and(|hot| hot.blob.is_held_in_memory())
         };
@@ -42,7 +62,7 @@ impl FileSearch {
             .status(self.components().clock.now())
             .into_iter()
             .find(|download| download.url == resolved.key.as_str());
-        Ok(UrlLookupResult {
+        UrlLookupResult {
             url: url.to_string(),
             key: resolved.key.to_string(),
             class: crate::telemetry::RequestedContentKind::from(classified.class).label().into(),
@@ -55,7 +75,7 @@ impl FileSearch {
             said: listed,
             popularity,
         }
-        .hidden())
+        .hidden()
     }
 
     /// Returns how many peers have the file, looking it up both by URL and by its expected digest.

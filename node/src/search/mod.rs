@@ -3,14 +3,28 @@
 
 mod list;
 mod lookup;
+mod scan;
 mod user_input;
 mod why;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
+
+use crate::fault::{Cause, Fault};
 use crate::fetch::SharedComponents;
 use crate::proxy::Proxy;
+use crate::telemetry::status::Audience;
 use list::RecentIndexScans;
+
+/// The maximum number of searches that the visitors of one node can run at the same time. An operator's search
+/// therefore waits for only a few others.
+const VISITOR_SEARCHES_MAX: usize = 2;
+
+/// How long a visitor's search waits for the searches of other visitors.
+const VISITOR_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Runs the searches of this node's users, and this node's part of the searches on its peers.
 pub(crate) struct FileSearch {
@@ -19,12 +33,29 @@ pub(crate) struct FileSearch {
     listen: SocketAddr,
     recent_scans: RecentIndexScans,
     /// Ensures that only one `imirror why` search runs at a time.
-    why_queries: tokio::sync::Mutex<()>,
+    why_scan: Arc<Mutex<()>>,
+    visitor_searches: Semaphore,
 }
 
 impl FileSearch {
     pub(crate) fn new(proxy: Proxy, listen: SocketAddr) -> Self {
-        Self { proxy, listen, recent_scans: RecentIndexScans::default(), why_queries: tokio::sync::Mutex::default() }
+        Self {
+            proxy,
+            listen,
+            recent_scans: RecentIndexScans::default(),
+            why_scan: Arc::default(),
+            visitor_searches: Semaphore::new(VISITOR_SEARCHES_MAX),
+        }
+    }
+
+    /// Waits until a search of the whole site may start. The search must hold the returned permit until it ends.
+    async fn wait_for_turn(&self, audience: Audience) -> Result<Option<SemaphorePermit<'_>>, Fault> {
+        if audience == Audience::Operator {
+            return Ok(None);
+        }
+        let detail = "the node is busy with other searches. Try again later";
+        let permit = tokio::time::timeout(VISITOR_WAIT_MAX, self.visitor_searches.acquire()).await;
+        permit.map(Result::ok).map_err(|_| Fault::new(Cause::Limit { detail: detail.into() }))
     }
 
     fn components(&self) -> &SharedComponents {

@@ -13,7 +13,7 @@ use super::web_ui::{self, AutoUpdatingPage, SiteSnapshot};
 use super::{binary, setup};
 use crate::fault::Fault;
 use crate::telemetry::history::ChartTimeSpan;
-use crate::telemetry::status::{FileListing, Health, WhyCommandResult};
+use crate::telemetry::status::{Audience, FileListing, Health, WhyCommandResult};
 
 /// Who sent a request for a page or an API endpoint.
 #[derive(Clone, Copy)]
@@ -53,6 +53,7 @@ pub(super) async fn serve_authorised_request(
     sender: RequestSender<'_>,
 ) -> Response<Bytes> {
     let query = target.query.unwrap_or_default();
+    let audience = if matches!(sender, RequestSender::Operator(_)) { Audience::Operator } else { Audience::Visitor };
     match target.endpoint {
         Endpoint::LivePage => {
             let Some(page) = AutoUpdatingPage::at_path(target.path) else { return Refusal::NotFound.into_response() };
@@ -75,15 +76,13 @@ pub(super) async fn serve_authorised_request(
             let name = form_parameter(query, "name").unwrap_or_default();
             let explanation = match name.as_str() {
                 "" => Ok(WhyCommandResult::default()),
-                name => backend
-                    .explain_how_files_were_served(name.into())
-                    .await
-                    .map(WhyCommandResult::without_private_details),
+                name => backend.explain_how_files_were_served(name.into(), Audience::Visitor).await,
             };
             html_response(web_ui::render_why_page(&backend.status(), &name, &explanation, backend.now()))
         }
         Endpoint::FilesPage => {
-            let (listing, query) = (list_files(backend, query).await, parse_file_list_query(query).unwrap_or_default());
+            let (listing, query) =
+                (list_files(backend, query, audience).await, parse_file_list_query(query).unwrap_or_default());
             html_response(web_ui::files_page(&backend.status(), &query, &listing, backend.now()))
         }
         Endpoint::ClientsPage => {
@@ -99,7 +98,7 @@ pub(super) async fn serve_authorised_request(
             Ok(client) => json_response(&backend.client_activity(client).await),
             Err(_) => text_response(StatusCode::BAD_REQUEST, "text/plain", "The query string must be an IP address.\n"),
         },
-        Endpoint::FileList => json_or_error_response(list_files(backend, query).await),
+        Endpoint::FileList => json_or_error_response(list_files(backend, query, audience).await),
         Endpoint::History => match query.strip_prefix("span=").and_then(ChartTimeSpan::from_name) {
             Some(span) => json_response(&backend.series(span).await),
             None => text_response(
@@ -119,13 +118,9 @@ pub(super) async fn serve_authorised_request(
         Endpoint::HealthCheck => health_response(&backend.health()),
         Endpoint::Metrics => text_response(StatusCode::OK, "text/plain; version=0.0.4", backend.metrics()),
         Endpoint::StoreIds => json_response(&backend.store_ids(query.split('&').map(percent_decode).collect())),
-        Endpoint::Lookup => json_or_error_response(backend.lookup(percent_decode(query)).await),
+        Endpoint::Lookup => json_or_error_response(backend.lookup(percent_decode(query), audience).await),
         Endpoint::Why => {
-            let explanation = backend.explain_how_files_were_served(percent_decode(query)).await;
-            json_or_error_response(match sender {
-                RequestSender::Operator(_) => explanation,
-                _ => explanation.map(WhyCommandResult::without_private_details),
-            })
+            json_or_error_response(backend.explain_how_files_were_served(percent_decode(query), audience).await)
         }
         endpoint => match sender {
             RequestSender::Operator(commands) => run_operator_command(commands, endpoint, method, query).await,
@@ -168,8 +163,8 @@ fn progress_response(progress: Option<impl serde::Serialize>, message: &'static 
     progress.map_or_else(|| text_response(StatusCode::NOT_FOUND, "text/plain", message), |it| json_response(&it))
 }
 
-async fn list_files(backend: &dyn NodeQueries, query: &str) -> Result<FileListing, Fault> {
-    backend.list_files(parse_file_list_query(query)?).await
+async fn list_files(backend: &dyn NodeQueries, query: &str, audience: Audience) -> Result<FileListing, Fault> {
+    backend.list_files(parse_file_list_query(query)?, audience).await
 }
 
 /// Subscribes a browser to the web UI's live updates. Returns the HTTP response and, unless the request is rejected,
@@ -271,14 +266,18 @@ pub(super) mod tests {
                 SiteSigningKeys::from_token(&imirror_protocol::token::Token::from_entropy([1; 20])).unwrap()
             })
         }
-        fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
+        fn lookup(&self, url: String, _: Audience) -> BoxFuture<'_, Result<UrlLookupResult, Fault>> {
             Box::pin(async move { Err(Fault::bad_request(url)) })
         }
-        fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
+        fn explain_how_files_were_served(
+            &self,
+            name: String,
+            audience: Audience,
+        ) -> BoxFuture<'_, Result<WhyCommandResult, Fault>> {
             let at = self.now();
             let request = LoggedRequest {
                 at,
-                client: "192.0.2.7".into(),
+                client: if audience == Audience::Operator { "192.0.2.7".into() } else { String::new() },
                 url: "http://example.org/vlc_3_amd64.deb".into(),
                 status: 200,
                 bytes: 7,
@@ -302,7 +301,7 @@ pub(super) mod tests {
                 })
             })
         }
-        fn list_files(&self, _: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
+        fn list_files(&self, _: FileListQuery, _: Audience) -> BoxFuture<'_, Result<FileListing, Fault>> {
             Box::pin(std::future::ready(Ok(FileListing::default())))
         }
         fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
@@ -447,7 +446,7 @@ pub(super) mod tests {
         assert!(!page.contains("192.0.2.7"), "{page}");
         assert!(send_request(&node, "GET", "/-/api/why?vlc", true).await.1.contains("\"client\":\"192.0.2.7\""));
         let (_, page) = send_request(&node, "GET", "/-/why?name=%3Cvcl%3E", false).await;
-        assert!(page.contains("&lt;vcl&gt;") && page.contains("No client has requested"), "{page}");
+        assert!(page.contains("&lt;vcl&gt;") && page.contains("No node has cached"), "{page}");
     }
 
     #[tokio::test]

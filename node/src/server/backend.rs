@@ -11,8 +11,8 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
-    CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health, ImportProgress,
-    PrefetchPackageStatus, PurgeSummary, RemovedNode, Status, UrlLookupResult, WhyCommandResult,
+    Audience, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health,
+    ImportProgress, PrefetchPackageStatus, PurgeSummary, RemovedNode, Status, UrlLookupResult, WhyCommandResult,
 };
 
 /// Reads the state of the node and its site.
@@ -38,11 +38,15 @@ pub trait NodeQueries: Send + Sync {
     /// Returns the keys that sign the node list.
     fn site_keys(&self) -> &SiteSigningKeys;
     /// Reports the cache state of one URL.
-    fn lookup(&self, url: String) -> BoxFuture<'_, Result<UrlLookupResult, Fault>>;
+    fn lookup(&self, url: String, audience: Audience) -> BoxFuture<'_, Result<UrlLookupResult, Fault>>;
     /// Finds the files that match a package name, file name or URL, and reports how they were served.
-    fn explain_how_files_were_served(&self, name: String) -> BoxFuture<'_, Result<WhyCommandResult, Fault>>;
+    fn explain_how_files_were_served(
+        &self,
+        name: String,
+        audience: Audience,
+    ) -> BoxFuture<'_, Result<WhyCommandResult, Fault>>;
     /// Lists the repository content that the nodes of the site have cached.
-    fn list_files(&self, query: FileListQuery) -> BoxFuture<'_, Result<FileListing, Fault>>;
+    fn list_files(&self, query: FileListQuery, audience: Audience) -> BoxFuture<'_, Result<FileListing, Fault>>;
     /// Returns the Squid store ID for each URL, or `None` where Squid should use the URL itself.
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
 }

@@ -211,7 +211,7 @@ impl Drop for ResponseRecorder {
             );
         }
         if let Some(cause) = self.fault.or(self.error_cause.as_deref()).filter(|_| self.client.permitted) {
-            let is_private = matches!(self.content_kind, RequestedContentKind::Other | RequestedContentKind::Own);
+            let is_private = self.is_private() || self.content_kind == RequestedContentKind::Own;
             let server = self.target.upstream_url().filter(|_| !is_private).map(host_and_port);
             service.telemetry.record_client_error(self.started, self.client.address, server, cause);
         }

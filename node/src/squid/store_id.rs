@@ -6,6 +6,7 @@
 //! for each mirror.
 
 use http::{HeaderMap, Method};
+use tokio::sync::Semaphore;
 
 use crate::content::Url;
 use crate::family::{ContentClass, classify_url};
@@ -17,19 +18,24 @@ use crate::repository::{KnownRepositories, MetadataGenerations, ResolvedUrl};
 /// real URLs.
 const DIGEST_STORE_ID_PREFIX: &str = "http://store-id.imirror.invalid";
 
+/// Limits the metadata requests that are waiting for a response. Any client can ask for thousands of store IDs in one
+/// request, and does not stay connected while the metadata is fetched.
+static BACKGROUND_FETCHES: Semaphore = Semaphore::const_new(64);
+
 /// Fetches, in the background, the metadata that a Squid client is requesting. The node needs the checksums in that
 /// metadata to give identical packages on different mirrors the same store ID.
 pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, url: &Url) {
     if !matches!(classify_url(url).class, ContentClass::MutableMetadata | ContentClass::ImmutableMetadata) {
         return;
     }
+    let Ok(permit) = BACKGROUND_FETCHES.try_acquire() else { return };
     let ResolvedUrl { key, sources } = repos.resolve(url);
     let (method, headers) = (Method::GET, HeaderMap::new());
     let request = ClientRequest { method, url: url.clone(), key, sources, headers, line: None, client: None };
     let proxy = proxy.clone();
     // Discard the response, because the metadata only needs to be cached. The download runs in its own task, so it
     // continues.
-    tasks::spawn("metadata for Squid", async move { drop(proxy.handle(request, None).await) });
+    tasks::spawn("metadata for Squid", async move { drop((proxy.handle(request, None).await, permit)) });
 }
 
 /// Returns the store ID for `url`, or `None` if Squid should use the URL itself.

@@ -125,10 +125,15 @@ impl AccessLog {
     }
 
     /// Returns the most recent requests whose log line contains `substring` and whose URL satisfies `url_matches`,
-    /// newest first. Blocks on the disk.
-    pub fn search(&self, substring: &str, url_matches: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
+    /// newest first. Stops early once `should_stop` returns true. Blocks on the disk.
+    pub fn search(
+        &self,
+        substring: &str,
+        url_matches: impl Fn(&str) -> bool,
+        should_stop: impl Fn() -> bool,
+    ) -> Vec<LoggedRequest> {
         self.flush();
-        log_search::search(&[&rotated_path(&self.path), &self.path], substring, url_matches)
+        log_search::search(&[&rotated_path(&self.path), &self.path], substring, url_matches, should_stop)
     }
 
     /// Blocks until all queued lines have been written.

@@ -22,12 +22,18 @@ const SEARCH_RESULTS_MAX: usize = 200;
 const LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 
 /// Returns the most recent requests whose log line contains `substring` in any letter case and whose URL satisfies
-/// `url_matches`, newest first. `files` must be ordered from oldest to newest. Blocks on the disk.
-pub(super) fn search(files: &[&Path], substring: &str, url_matches: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
+/// `url_matches`, newest first. `files` must be ordered from oldest to newest. Stops early once `should_stop`
+/// returns true. Blocks on the disk.
+pub(super) fn search(
+    files: &[&Path],
+    substring: &str,
+    url_matches: impl Fn(&str) -> bool,
+    should_stop: impl Fn() -> bool,
+) -> Vec<LoggedRequest> {
     let (mut found, substring) = (VecDeque::new(), substring.to_ascii_lowercase());
     for file in files {
         // Errors are ignored, because the rotated file may not exist.
-        let _ = for_each_recent_line(file, |line| {
+        let _ = for_each_recent_line(file, &should_stop, |line| {
             let request = Some(line).filter(|line| line.to_ascii_lowercase().contains(&substring)).and_then(parse_line);
             if let Some(request) = request.filter(|request| url_matches(&request.url)) {
                 found.push_front(request);
@@ -38,12 +44,12 @@ pub(super) fn search(files: &[&Path], substring: &str, url_matches: impl Fn(&str
     found.into()
 }
 
-fn for_each_recent_line(path: &Path, mut visit: impl FnMut(&str)) -> io::Result<()> {
+fn for_each_recent_line(path: &Path, should_stop: impl Fn() -> bool, mut visit: impl FnMut(&str)) -> io::Result<()> {
     let mut file = File::open(path)?;
     let len = file.metadata()?.len();
     file.seek(SeekFrom::Start(len.saturating_sub(SEARCHED_BYTES_PER_FILE)))?;
     let (mut reader, mut line) = (BufReader::new(file), Vec::new());
-    while reader.read_until(b'\n', &mut line)? > 0 {
+    while !should_stop() && reader.read_until(b'\n', &mut line)? > 0 {
         if let Some(line) = std::str::from_utf8(&line).ok().filter(|line| line.len() <= LOG_LINE_BYTES_MAX) {
             visit(line);
         }
@@ -199,8 +205,9 @@ mod tests {
         };
         std::fs::write(&older, (0..300).map(line).collect::<String>()).unwrap();
         std::fs::write(&newer, (300..600).map(line).collect::<String>()).unwrap();
-        let found = search(&[&older, &newer], "/a_", |url| !url.ends_with("_598.deb"));
+        let found = search(&[&older, &newer], "/a_", |url| !url.ends_with("_598.deb"), || false);
         assert_eq!((found.len(), found[0].url.as_str()), (SEARCH_RESULTS_MAX, "http://example.org/a_596.deb"));
-        assert_eq!(search(&[&dir.path().join("nowhere")], "a", |_| true), []);
+        assert_eq!(search(&[&dir.path().join("nowhere")], "a", |_| true, || false), []);
+        assert_eq!(search(&[&newer], "a", |_| true, || true), []);
     }
 }

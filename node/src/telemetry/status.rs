@@ -24,7 +24,7 @@ pub use results::{
     PurgeSummary, StoredObject, UrlLookupResult,
 };
 pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
-pub use why::{FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
+pub use why::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
 /// The complete status of a running node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

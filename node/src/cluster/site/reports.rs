@@ -49,7 +49,12 @@ pub(super) async fn respond_to_report_query(mut stream: PeerStream, callbacks: &
         return;
     }
     let text = match String::from_utf8(query) {
-        Ok(query) => callbacks.report(query).await,
+        Ok(query) => tokio::select! {
+            biased;
+            text = callbacks.report(query) => text,
+            // A query can start a long search, which must not continue once nobody waits for the result.
+            () = stream.wait_until_cancelled() => return,
+        },
         Err(_) => None,
     };
     let writing = async {

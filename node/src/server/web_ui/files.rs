@@ -139,7 +139,8 @@ pub(in crate::server) fn render_why_page(
         Err(fault) => render_fault(fault),
         Ok(_) if name.is_empty() => Markup::default(),
         Ok(WhyCommandResult { found, .. }) if found.is_empty() => html!(
-            "<p>No client has requested <strong>{}</strong>, and no known repository lists it. Check the spelling.</p>",
+            "<p>No node has cached <strong>{}</strong>, and no known repository lists it. Check the spelling, or run \
+             <code>sudo imirror why</code> on a node to search all requests.</p>",
             name
         ),
         Ok(WhyCommandResult { found, more, .. }) => {

@@ -10,6 +10,16 @@ use crate::telemetry::Outcome;
 /// The maximum number of past requests, and of log messages, that `imirror why` shows for each file.
 const SHOWN_LOG_ENTRIES_PER_FILE_MAX: usize = 5;
 
+/// Who receives the result of a search.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Audience {
+    /// Root or the node's user, who can read the access log anyway.
+    Operator,
+    /// Anybody else. A visitor can find only repository content that is cached or listed in repository metadata, and
+    /// never learns which client requested a file.
+    Visitor,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct WhyCommandResult {
     /// The name that the user searched for.
@@ -61,19 +71,6 @@ pub struct UrlLogEvent {
     pub at: Timestamp,
     pub url: String,
     pub why: String,
-}
-
-impl WhyCommandResult {
-    /// Removes the details that only an administrator may see. Client addresses are removed, because the packages that
-    /// a machine installs are private. If the search matched only parts of file names, files that are neither cached
-    /// nor listed in repository metadata are removed too, so that a search cannot reveal the names of private packages.
-    pub fn without_private_details(mut self) -> Self {
-        let is_public =
-            |file: &UrlLookupResult| file.stored.is_some() || file.copies_elsewhere > 0 || file.said.is_some();
-        self.found.retain(|found| !self.is_partial || is_public(&found.now));
-        self.found.iter_mut().flat_map(|found| &mut found.requests).for_each(|request| request.client.clear());
-        self
-    }
 }
 
 impl LoggedRequest {

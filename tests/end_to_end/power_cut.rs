@@ -1,0 +1,36 @@
+//! Tests what a power cut leaves on the disk. A copy of the image of a mounted file system has only the data that has
+//! reached the disk.
+
+use std::path::Path;
+
+use imirror_tests::namespace::Namespace;
+use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::pseudo_random_bytes;
+
+use crate::site::send_get_without_reading;
+
+#[test]
+fn download_resumes_after_a_power_cut() {
+    if !rustix::process::getuid().is_root() || !Path::new("/dev/loop-control").exists() {
+        return eprintln!("not tried: it takes root and a loop device");
+    }
+    let (origin, path, body) = (Origin::start(), "/pool/a_1_all.deb", pseudo_random_bytes(1, 12 << 20));
+    origin.put(path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(10 << 20)));
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "").in_mount_namespace(Namespace::new());
+    let shell = |node: &Node, script: &str| node.namespace().shell(&format!("cd \"$1\"\n{script}"), node.dir());
+    shell(&node, "mkdir cache\ntruncate -s 128M disk\nmkfs.ext4 -q disk\nmount -o loop disk cache");
+    node.run();
+    let _client = send_get_without_reading(&node, &origin.url(path));
+    let partial_dir = node.namespace().path(&node.dir().join("cache/partial"));
+    let is_journal = |file: std::fs::DirEntry| file.path().extension().is_some_and(|extension| extension == "journal");
+    node.wait_for(|| std::fs::read_dir(&partial_dir).unwrap().flatten().any(is_journal));
+    node.kill();
+    // Syncing the directory commits the journal's name, as the file system does by itself every five seconds.
+    shell(&node, "sync cache/partial\ncp disk disk-after-cut\numount cache\nmount -o loop disk-after-cut cache");
+    origin.release_stalled_responses();
+    node.run();
+    assert!(node.get(&origin.url(path)).body == body);
+    let resent = origin.body_bytes_sent(path) - (10 << 20);
+    assert!(resent <= 6 << 20, "{resent} bytes were sent after the power cut");
+}
