@@ -17,7 +17,9 @@ fn download_resumes_after_a_power_cut() {
     }
     let (origin, path, body) = (Origin::start(), "/pool/a_1_all.deb", pseudo_random_bytes(1, 12 << 20));
     origin.put(path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(10 << 20)));
-    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "").in_mount_namespace(Namespace::new());
+    // A download gets a journal only once it has run for a second, so the rate is limited.
+    let node = Node::new(reserve_loopback_port(), &[origin.address()], "");
+    let mut node = node.with_env_var("IMIRROR_UPSTREAM_RATE_LIMIT", "4MiB/s").in_mount_namespace(Namespace::new());
     let shell = |node: &Node, script: &str| node.namespace().shell(&format!("cd \"$1\"\n{script}"), node.dir());
     shell(&node, "mkdir cache\ntruncate -s 128M disk\nmkfs.ext4 -q disk\nmount -o loop disk cache");
     node.run();

@@ -205,6 +205,19 @@ fn choose_applicable_checksum(
 mod tests {
     use super::*;
     use crate::content::{Algorithm, Digest};
+    use crate::fetch::Fetcher;
+    use crate::fetch::tests::components_caching_in;
+    use crate::os::clock::Clock;
+
+    #[tokio::test]
+    async fn query_for_a_python_source_archive_gets_a_response_without_a_checksum() {
+        let dir = tempfile::tempdir().unwrap();
+        let components = components_caching_in(&dir, &Clock::manual(Timestamp(1_000_000_000_000)));
+        let (url, client) = ("https://example.org/packages/a-1.0.tar.gz".into(), [192, 0, 2, 7].into());
+        let snapshots = RepositorySnapshots::new(Fetcher::new(components));
+        let response = snapshots.respond_to_checksum_query(ChecksumQuery { url, client, forwards: 0 }).await;
+        assert!(response.is_some_and(|response| response.checksum.is_none()));
+    }
 
     #[test]
     fn checksum_comes_from_node_where_client_last_updated_metadata() {
