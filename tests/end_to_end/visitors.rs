@@ -56,7 +56,9 @@ fn status_omits_the_paths_of_private_downloads_and_failures() {
     node.get(&forbidden.url("/diary/index.html"));
     node.get_with_headers(&forbidden.url("/merger/a_1_all.deb"), &[PASSWORD_HEADER]);
     node.get(&forbidden.url("/pool/b_1_all.deb"));
-    let status = visit(&node, "/-/api/status");
+    origin.put("/diary/busy", cacheable_page().with_status(429).with_header("Retry-After: 60"));
+    node.get(&origin.url("/diary/busy"));
+    let status = visit(&node, "/-/api/status") + &visit(&node, "/-/api/health");
     assert!(!status.contains("diary") && !status.contains("merger"), "{status}");
     assert!(status.contains(&format!("{:?}", forbidden.url("/"))) && status.contains("/pool/b_1_all.deb"), "{status}");
 }

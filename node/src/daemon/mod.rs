@@ -68,6 +68,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         clock: components.clock.clone(),
         hosts: HostIsNodeCache::default(),
         read_ahead: Default::default(),
+        client_quota: Default::default(),
         tunnel_slots: Arc::new(Semaphore::new(CONNECT_TUNNELS_MAX)),
     });
     let front = front.zip(CentralProxyFrontEnd::new(client_service.clone(), &components.config.central_proxy));

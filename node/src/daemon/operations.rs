@@ -11,6 +11,7 @@ use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
+use crate::proxy::privacy::without_path;
 use crate::server::backend::{NodeQueries, OperatorCommands};
 use crate::server::events::EventBroadcaster;
 use crate::squid::store_id;
@@ -124,8 +125,13 @@ impl NodeQueries for Components {
     fn health(&self) -> Health {
         // A server that has never worked is an outdated or mistyped source of some client, not a problem of the node.
         let unreachable = self.proxy.components().upstreams.outages(|server| self.has_upstream_worked(server));
-        let describe =
-            |hosts: Vec<(String, Fault)>| hosts.iter().map(|(host, fault)| format!("{host}: {fault}")).collect();
+        // A single URL is listed if its server has asked to retry later. That URL may be private, so omit its path.
+        let describe = |hosts: Vec<(String, Fault)>| {
+            let mut lines: Vec<_> =
+                hosts.iter().map(|(host, fault)| format!("{}: {fault}", without_path(host))).collect();
+            lines.dedup();
+            lines
+        };
         Health {
             degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
             unreachable: describe(unreachable),

@@ -17,6 +17,11 @@ pub fn has_credentials(headers: &HeaderMap) -> bool {
 /// `target` is logged, so that `imirror why` can show the error to the operator.
 pub fn name_failed_private_request<'a>(target: &'a str, fault: &Fault) -> &'a str {
     tracing::debug!(url = target, %fault, "the request failed");
+    without_path(target)
+}
+
+/// Returns a URL or another request target up to the first slash of its path.
+pub fn without_path(target: &str) -> &str {
     let host_start = target.find("://").map_or(0, |at| at + "://".len());
     target[host_start..].find('/').map_or(target, |at| &target[..=host_start + at])
 }

@@ -25,7 +25,8 @@ use tokio::task::coop;
 
 use super::backend::NodeQueries;
 use super::body::ResponseBody;
-use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT};
+use super::client_quota::ClientQuota;
+use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT, reject_with_503};
 use super::fast_path::{FastPathConnection, FastPathExit};
 use super::head_timer::HeaderTimeoutTimer;
 use super::meter::{RequestTarget, ResponseRecorder};
@@ -105,6 +106,7 @@ pub struct ClientService {
     pub read_ahead: ReadAheadLimiter,
     /// Each open CONNECT tunnel holds one permit.
     pub tunnel_slots: Arc<Semaphore>,
+    pub client_quota: ClientQuota,
 }
 
 impl ClientService {
@@ -128,9 +130,13 @@ impl ClientService {
                 Ok((stream, peer)) => {
                     let (service, limiter, stop) = (self.clone(), limiter.clone(), stop.clone());
                     tasks::spawn("client", async move {
+                        let Some(_quota) = service.client_quota.try_acquire(peer.ip().to_canonical()) else {
+                            let reason = "this client has too many open connections to this node".into();
+                            return service.reject_connection(stream, reason).await;
+                        };
                         match limiter.acquire_connection_slot(queue_permit).await {
                             Some(_slot) => service.serve_connection(stream, peer, &limiter, stop).await,
-                            None => service.reject_at_connection_limit(stream, &limiter).await,
+                            None => service.reject_connection(stream, limiter.rejection_reason()).await,
                         }
                     });
                 }
@@ -141,10 +147,10 @@ impl ClientService {
         limiter.wait_until_all_connections_end().await;
     }
 
-    async fn reject_at_connection_limit(&self, stream: TcpStream, limiter: &ConnectionLimiter) {
-        let fault = Fault::new(Cause::Limit { detail: limiter.rejection_reason().into() });
+    async fn reject_connection(&self, stream: TcpStream, reason: String) {
+        let fault = Fault::new(Cause::Limit { detail: reason.as_str().into() });
         self.telemetry.count_and_record_failure(self.clock.now(), "new client connections", &fault);
-        limiter.reject_with_503(stream).await;
+        reject_with_503(stream, &reason).await;
     }
 
     async fn serve_connection(

@@ -72,21 +72,21 @@ impl ConnectionLimiter {
     pub(super) fn rejection_reason(&self) -> String {
         format!("all {} client connections of this node are in use", self.slots_max)
     }
+}
 
-    /// Sends a 503 response and closes the connection.
-    pub(super) async fn reject_with_503(&self, mut stream: TcpStream) {
-        let text = format!("Service Unavailable\n\n{}. Try again, or use another node.\n", self.rejection_reason());
-        let head =
-            "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 10\r\nConnection: close\r\nContent-Type: text/plain\r\n";
-        let response = format!("{head}Content-Length: {}\r\n\r\n{text}", text.len());
-        let send_rejection = async {
-            // Read the request first. Closing with unread input would reset the connection and discard the response.
-            let _ = stream.read(&mut [0; 4096]).await;
-            stream.write_all(response.as_bytes()).await?;
-            stream.shutdown().await
-        };
-        let _ = timeout(REJECTION_SEND_TIMEOUT, send_rejection).await;
-    }
+/// Sends a 503 response and closes the connection.
+pub(super) async fn reject_with_503(mut stream: TcpStream, reason: &str) {
+    let text = format!("Service Unavailable\n\n{reason}. Try again, or use another node.\n");
+    let head =
+        "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 10\r\nConnection: close\r\nContent-Type: text/plain\r\n";
+    let response = format!("{head}Content-Length: {}\r\n\r\n{text}", text.len());
+    let send_rejection = async {
+        // Read the request first. Closing with unread input would reset the connection and discard the response.
+        let _ = stream.read(&mut [0; 4096]).await;
+        stream.write_all(response.as_bytes()).await?;
+        stream.shutdown().await
+    };
+    let _ = timeout(REJECTION_SEND_TIMEOUT, send_rejection).await;
 }
 
 #[cfg(test)]

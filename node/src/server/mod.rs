@@ -7,6 +7,7 @@ pub mod backend;
 pub mod binary;
 mod body;
 pub mod client;
+mod client_quota;
 mod connection_limit;
 pub mod endpoint;
 pub mod events;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use http::header::HOST;
 use http::{HeaderMap, Method, Uri};
 use quick_cache::sync::Cache;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::client::{ClientConnectionState, ClientService};
@@ -18,6 +19,9 @@ use crate::fetch::read_small_response;
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
 use crate::upstream::{NextHop, Request, Timeouts, UpstreamResponse};
+
+/// Limits the probes that run at the same time. A probe outlives its request, and a client can invent host names.
+static HOST_PROBES: Semaphore = Semaphore::const_new(256);
 
 /// Maximum time that a client's request waits while the node probes whether the requested host is an imirror node.
 const HOST_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -101,9 +105,11 @@ impl ClientService {
         if upstreams.known_outage_error(&probe_url).is_some() {
             return None;
         }
+        let permit = HOST_PROBES.try_acquire().ok()?;
         let (upstreams, hosts, clock) = (upstreams.clone(), self.hosts.clone(), self.clock.clone());
         // Probe in a separate task, so that a late result is still cached for the next request.
         let probe = tasks::spawn("probe whether a host is a node", async move {
+            let _permit = permit;
             let (host, headers) = (probe_url.host().to_owned(), HeaderMap::new());
             let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
             let request = Request { timeouts, ..Request::new(Method::GET, probe_url, headers) };

@@ -119,7 +119,7 @@ impl ClientService {
             }
             ParsedTarget::Tunnel { host, port } => {
                 recorder.set_request_target(RequestTarget::Text(format!("{host}:{port}")), RequestedContentKind::Other);
-                self.open_connect_tunnel(request, &host, port).await
+                self.open_connect_tunnel(request, client.address, &host, port).await
             }
             ParsedTarget::Own { path, is_own_host } => {
                 recorder.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
@@ -252,6 +252,7 @@ impl ClientService {
     async fn open_connect_tunnel(
         &self,
         request: Request<Option<Incoming>>,
+        client: IpAddr,
         host: &str,
         port: u16,
     ) -> Result<ProxyResponse, Fault> {
@@ -261,7 +262,8 @@ impl ClientService {
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
         self.proxy.check_for_forwarding_loop(request.headers())?;
-        let Ok(slot) = self.tunnel_slots.clone().try_acquire_owned() else {
+        let Some(slot) = self.client_quota.try_acquire(client).zip(self.tunnel_slots.clone().try_acquire_owned().ok())
+        else {
             return Ok(self.tunnel_limit_response());
         };
         let hops = self.proxy.components().hops.loop_detection_headers(request.headers());

@@ -78,6 +78,7 @@ impl TestNode {
             clock: clock.clone(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
+            client_quota: Default::default(),
             tunnel_slots: Arc::new(Semaphore::new(1)),
         });
         let node = Self { service, store, clock, _dir: dir };
