@@ -19,6 +19,7 @@ use super::{OutputFormat, UsageError};
 use crate::config::{ClientAddressForwarding, Config, units};
 use crate::content::Url;
 use crate::os::clock::{Clock, Timestamp};
+use crate::os::files::{Durability, FileMode, replace_file};
 use crate::server::queries::percent_encode;
 use crate::squid::lines::{self, HelperResponse, LineSplitter, ParsedHelperRequest, SplitLine};
 use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
@@ -171,7 +172,7 @@ pub(super) fn keep_squid_config_updated(file: &Path, args: &SquidConfigArgs, con
         match scheduler.next_action(clock.now(), generated.ok().map(|snippet| snippet.text)) {
             SnippetUpdateAction::Nothing => {}
             SnippetUpdateAction::Write(text) => {
-                replace_file(file, &text)?;
+                write_config_file(file, &text)?;
                 scheduler.record_snippet_written(text);
                 scheduler.record_reconfigure_attempt(clock.now(), reconfigure_squid(&args.reconfigure));
             }
@@ -195,16 +196,9 @@ fn log_to_stderr(message: &str) {
 }
 
 /// Replaces a file atomically, so that Squid never reads a partial configuration.
-fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
-    let mut temp_path = file.as_os_str().to_owned();
-    temp_path.push(".new");
-    let write = || {
-        let mut out = fs::File::create(&temp_path)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&temp_path, file)
-    };
-    write().with_context(|| format!("cannot write {}", file.display()))
+fn write_config_file(file: &Path, text: &str) -> anyhow::Result<()> {
+    replace_file(file, text.as_bytes(), FileMode::Default, Durability::Synced)
+        .with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// Runs the command that reconfigures Squid, and returns whether it succeeded.

@@ -4,9 +4,8 @@
 //! a connection require a certificate from that authority. Anyone who has the token is therefore a member, and nobody
 //! else can complete the handshake.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +22,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixT
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, RootCertStore, ServerConfig, version::TLS13};
+
+use crate::os::files::{Durability, FileMode, replace_file};
 
 /// The name in every node's certificate. Nodes are identified by their public keys, not by name.
 pub const TLS_SERVER_NAME: &str = "node.imirror";
@@ -222,18 +223,7 @@ pub fn save_site_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow
 /// Atomically writes a file that only its owner can read. When run as root, makes the directory's owner the owner of
 /// the file, so that the service user can read the file.
 pub fn write_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_extension("new");
-    let _ = std::fs::remove_file(&temp_path);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-    file.write_all(bytes)?;
-    let dir = File::open(path.parent().unwrap_or(Path::new(".")))?;
-    let (dir_metadata, file_metadata) = (dir.metadata()?, file.metadata()?);
-    if rustix::process::geteuid().is_root() && dir_metadata.uid() != file_metadata.uid() {
-        fchown(&file, Some(dir_metadata.uid()), Some(dir_metadata.gid()))?;
-    }
-    file.sync_all()?;
-    std::fs::rename(&temp_path, path)?;
-    dir.sync_all()
+    replace_file(path, bytes, FileMode::Private, Durability::Synced)
 }
 
 fn read_key_file(path: &Path) -> io::Result<Vec<u8>> {

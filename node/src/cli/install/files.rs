@@ -1,8 +1,7 @@
 //! The files that `imirror install` and the distribution packages install. Each file is written atomically.
 
-use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::Command;
@@ -10,6 +9,7 @@ use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
+use crate::os::files::{Durability, FileMode, replace_file};
 use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
 use crate::server::setup;
 
@@ -170,19 +170,9 @@ impl ReplacedFiles {
 fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
-    let temp_path = dir.join(".imirror.new");
     let is_executable =
         ["usr/bin/imirror", "imirror-client/imirror", "sbin/imirror-setup"].iter().any(|name| path.ends_with(name));
-    let written = File::create(&temp_path).and_then(|mut file| {
-        file.write_all(bytes)?;
-        file.set_permissions(Permissions::from_mode(if is_executable { 0o755 } else { 0o644 }))?;
-        file.sync_all()?;
-        fs::rename(&temp_path, path)
-    });
-    if written.is_err() {
-        let _ = fs::remove_file(&temp_path);
-    }
-    written
+    replace_file(path, bytes, FileMode::Exact(if is_executable { 0o755 } else { 0o644 }), Durability::Synced)
 }
 
 /// Removes a file if it exists, and then any parent directories that are empty, as package managers do.

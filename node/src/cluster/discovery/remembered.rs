@@ -1,13 +1,14 @@
 //! Keeps the addresses of the site's members in a file, so that a restarted node finds its site even if multicast does
 //! not work and no configured seed node is running.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use tokio::sync::{mpsc, watch};
 
 use super::{DiscoveredAddress, DiscoveryMethod};
+use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::tasks;
 
 /// The suffix that marks, in the file of saved peer addresses, the address of a node that announced its shutdown. This
@@ -106,11 +107,7 @@ fn write_address_file(file: &Path, addresses: &[SavedAddress]) -> io::Result<()>
         format!("{address}{}\n", if *has_left { SHUT_DOWN_NODE_LINE_SUFFIX } else { "" })
     };
     let text: String = addresses.iter().map(line).collect();
-    let temp_path = file.with_extension("new");
-    let mut temp_file = std::fs::File::create(&temp_path)?;
-    temp_file.write_all(text.as_bytes())?;
-    temp_file.sync_data()?;
-    std::fs::rename(temp_path, file)
+    replace_file(file, text.as_bytes(), FileMode::Default, Durability::Synced)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ContentId;
 use crate::os::clock::Timestamp;
+use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file};
 use crate::repository::catalogue::PackageCatalogue;
 
 /// The on-disk record of one top-level metadata file, such as `InRelease`: its URL, when a client last requested it,
@@ -93,9 +94,7 @@ impl MetadataDir {
     }
 
     fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let temporary_path = self.path.join(format!("{name}.new"));
-        fs::write(&temporary_path, bytes)?;
-        fs::rename(temporary_path, self.path.join(name))
+        replace_file(&self.path.join(name), bytes, FileMode::Default, Durability::Unsynced)
     }
 
     /// Loads the saved mirrors as pairs of a mirror URL and the base URL of its repository.
@@ -149,7 +148,7 @@ impl MetadataDir {
         for file in fs::read_dir(&self.path)?.flatten() {
             let name = file.file_name().to_string_lossy().into_owned();
             let is_metadata_file = [".root", ".list"].iter().any(|suffix| name.ends_with(suffix));
-            if name.ends_with(".new") || is_metadata_file && !needed.contains(&name) {
+            if name.ends_with(TEMPORARY_FILE_SUFFIX) || is_metadata_file && !needed.contains(&name) {
                 let _ = fs::remove_file(file.path());
             }
         }
