@@ -57,9 +57,10 @@ impl CacheFiles {
             make_dir(&files.path("objects").join(format!("{first:02x}")))?;
         }
         if !is_current {
-            let format = files.path("format");
-            files
-                .write_atomically(&format, CACHE_FORMAT_MARKER.as_bytes())
+            // If a power cut emptied this file, the next start would discard the whole cache.
+            let marker = files.write_temporary_file(CACHE_FORMAT_MARKER.as_bytes()).and_then(ReplacementFile::synced);
+            marker
+                .and_then(|marker| marker.replace(&files.path("format")))
                 .map_err(|e| io_fault_with_advice("write to", root, &e))?;
         }
         files.check_writable().map_err(|e| io_fault_with_advice("write to", root, &e))?;
