@@ -18,8 +18,8 @@ fn run_with_json(node: &Node, arguments: &[&str]) -> Value {
     serde_json::from_slice(&node.command(arguments).arg("--json").output().unwrap().stdout).unwrap()
 }
 
-fn cacheable_page() -> Page {
-    Page::new(pseudo_random_bytes(1, 300_000)).with_header("Cache-Control: max-age=1000")
+fn cacheable_page(seed: u64) -> Page {
+    Page::new(pseudo_random_bytes(seed, 300_000)).with_header("Cache-Control: max-age=1000")
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn only_the_operator_finds_private_requests_on_any_node() {
     let origin = Origin::start();
     let site = start_site_with_config(2, &origin, CACHE_OTHER_CONTENT);
     let (package, release, page) = ("/pool/hello_1_all.deb", "/merger/dists/stable/InRelease", "/diary/index.html");
-    [package, release, page].iter().for_each(|path| origin.put(path, cacheable_page()));
+    (1..).zip([package, release, page]).for_each(|(seed, path)| origin.put(path, cacheable_page(seed)));
     site[0].get(&origin.url(package));
     site[0].get_with_headers(&origin.url(release), &[PASSWORD_HEADER]);
     site[0].get(&origin.url(page));
@@ -48,7 +48,7 @@ fn only_the_operator_finds_private_requests_on_any_node() {
 fn status_omits_the_paths_of_private_downloads_and_failures() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], CACHE_OTHER_CONTENT);
-    origin.put("/diary/video", cacheable_page().with_misbehaviour(Misbehaviour::StallAt(100_000)));
+    origin.put("/diary/video", cacheable_page(1).with_misbehaviour(Misbehaviour::StallAt(100_000)));
     let mut download = send_get_without_reading(&node, &origin.url("/diary/video"));
     assert!(download.read_head().is_some() && download.read(1000).len() == 1000);
     // The node is not allowed to connect to this server, so these requests fail.
@@ -56,7 +56,7 @@ fn status_omits_the_paths_of_private_downloads_and_failures() {
     node.get(&forbidden.url("/diary/index.html"));
     node.get_with_headers(&forbidden.url("/merger/a_1_all.deb"), &[PASSWORD_HEADER]);
     node.get(&forbidden.url("/pool/b_1_all.deb"));
-    origin.put("/diary/busy", cacheable_page().with_status(429).with_header("Retry-After: 60"));
+    origin.put("/diary/busy", cacheable_page(1).with_status(429).with_header("Retry-After: 60"));
     node.get(&origin.url("/diary/busy"));
     let status = visit(&node, "/-/api/status") + &visit(&node, "/-/api/health");
     assert!(!status.contains("diary") && !status.contains("merger"), "{status}");

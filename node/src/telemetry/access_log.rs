@@ -124,16 +124,16 @@ impl AccessLog {
         self.shared.work.notify_one();
     }
 
-    /// Returns the most recent requests whose log line contains `substring` and whose URL satisfies `url_matches`,
+    /// Returns the most recent requests whose log line contains `substring` and that satisfy `is_match`,
     /// newest first. Stops early once `should_stop` returns true. Blocks on the disk.
     pub fn search(
         &self,
         substring: &str,
-        url_matches: impl Fn(&str) -> bool,
+        is_match: impl Fn(&LoggedRequest) -> bool,
         should_stop: impl Fn() -> bool,
     ) -> Vec<LoggedRequest> {
         self.flush();
-        log_search::search(&[&rotated_path(&self.path), &self.path], substring, url_matches, should_stop)
+        log_search::search(&[&rotated_path(&self.path), &self.path], substring, is_match, should_stop)
     }
 
     /// Blocks until all queued lines have been written.

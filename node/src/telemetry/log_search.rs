@@ -21,13 +21,13 @@ const SEARCH_RESULTS_MAX: usize = 200;
 /// Lines with more bytes than this are skipped, because the node does not write such long lines.
 const LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 
-/// Returns the most recent requests whose log line contains `substring` in any letter case and whose URL satisfies
-/// `url_matches`, newest first. `files` must be ordered from oldest to newest. Stops early once `should_stop`
+/// Returns the most recent requests whose log line contains `substring` in any letter case and that satisfy
+/// `is_match`, newest first. `files` must be ordered from oldest to newest. Stops early once `should_stop`
 /// returns true. Blocks on the disk.
 pub(super) fn search(
     files: &[&Path],
     substring: &str,
-    url_matches: impl Fn(&str) -> bool,
+    is_match: impl Fn(&LoggedRequest) -> bool,
     should_stop: impl Fn() -> bool,
 ) -> Vec<LoggedRequest> {
     let (mut found, substring) = (VecDeque::new(), substring.to_ascii_lowercase());
@@ -35,7 +35,7 @@ pub(super) fn search(
         // Errors are ignored, because the rotated file may not exist.
         let _ = for_each_recent_line(file, &should_stop, |line| {
             let request = Some(line).filter(|line| line.to_ascii_lowercase().contains(&substring)).and_then(parse_line);
-            if let Some(request) = request.filter(|request| url_matches(&request.url)) {
+            if let Some(request) = request.filter(&is_match) {
                 found.push_front(request);
                 found.truncate(SEARCH_RESULTS_MAX);
             }
@@ -205,7 +205,7 @@ mod tests {
         };
         std::fs::write(&older, (0..300).map(line).collect::<String>()).unwrap();
         std::fs::write(&newer, (300..600).map(line).collect::<String>()).unwrap();
-        let found = search(&[&older, &newer], "/a_", |url| !url.ends_with("_598.deb"), || false);
+        let found = search(&[&older, &newer], "/a_", |request| !request.url.ends_with("_598.deb"), || false);
         assert_eq!((found.len(), found[0].url.as_str()), (SEARCH_RESULTS_MAX, "http://example.org/a_596.deb"));
         assert_eq!(search(&[&dir.path().join("nowhere")], "a", |_| true, || false), []);
         assert_eq!(search(&[&newer], "a", |_| true, || true), []);

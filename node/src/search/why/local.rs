@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::FileRequestHistory;
 use crate::content::Url;
-use crate::family::{SearchPattern, package_name_from_path};
+use crate::family::{SearchPattern, classify_url, package_name_from_path};
 use crate::fetch::SharedComponents;
 use crate::proxy::spelling::{canonical_spelling, common_spellings};
 use crate::repository::package_request_url;
@@ -48,12 +48,15 @@ impl LocalSearch<'_> {
     }
 
     fn history_of_url(&self, url: &Url) -> FileRequestHistory {
-        if self.audience == Audience::Visitor && !self.is_public(url) {
-            return FileRequestHistory { url: url.to_string(), ..FileRequestHistory::default() };
-        }
+        let is_visible = self.audience == Audience::Operator || self.is_public(url);
         let logged = comparable_url(url.as_str());
-        let requests = self.logged_requests(url.host(), |url| comparable_url(url) == logged);
-        self.history_with_events(url, requests)
+        let requests = self.logged_requests(url.host(), |request| {
+            comparable_url(&request.url) == logged && (is_visible || was_served_from_cache(request))
+        });
+        match is_visible || !requests.is_empty() {
+            true => self.history_with_events(url, requests),
+            false => FileRequestHistory { url: url.to_string(), ..FileRequestHistory::default() },
+        }
     }
 
     /// Returns whether `url` is repository content that this node has cached or that repository metadata lists.
@@ -78,22 +81,21 @@ impl LocalSearch<'_> {
         // The access log omits the secrets in a URL, so requests are matched against the redacted URLs.
         let known: BTreeMap<String, Url> =
             files.values().map(|(key, _)| (comparable_url(key.as_str()), key.clone())).collect();
-        let file_of_request = |logged: &str| {
-            let key = cache_key(&Url::parse(logged).ok()?);
-            // The log does not record which requests had credentials, so a visitor cannot find a file in the log alone.
-            let unknown = (self.audience == Audience::Operator).then_some(&key);
-            let known = known.get(&comparable_url(key.as_str())).or_else(|| known.get(&comparable_url(logged)));
-            known.or(unknown).cloned()
+        let file_of_request = |request: &LoggedRequest| {
+            let key = cache_key(&Url::parse(&request.url).ok()?);
+            let known = known.get(&comparable_url(key.as_str())).or_else(|| known.get(&comparable_url(&request.url)));
+            let is_visible = self.audience == Audience::Operator || was_served_from_cache(request);
+            known.cloned().or(is_visible.then_some(key))
         };
-        for request in self.logged_requests(keyword, |url| is_match(url) && file_of_request(url).is_some()) {
-            if let Some(key) = file_of_request(&request.url) {
+        for request in self.logged_requests(keyword, |it| is_match(&it.url) && file_of_request(it).is_some()) {
+            if let Some(key) = file_of_request(&request) {
                 files.entry(canonical_spelling(key.as_str())).or_insert((key, Vec::new())).1.push(request);
             }
         }
         files.into_values().collect()
     }
 
-    fn logged_requests(&self, keyword: &str, is_match: impl Fn(&str) -> bool) -> Vec<LoggedRequest> {
+    fn logged_requests(&self, keyword: &str, is_match: impl Fn(&LoggedRequest) -> bool) -> Vec<LoggedRequest> {
         let Some(log) = self.components.telemetry.access_log() else { return Vec::new() };
         let mut requests = log.search(keyword, is_match, || self.requester.has_left());
         if self.audience == Audience::Visitor {
@@ -151,6 +153,13 @@ impl LocalSearch<'_> {
         found.truncate(MATCHING_URLS_MAX);
         found
     }
+}
+
+/// Returns whether `request` was for repository content and was served from a cache, which proves that the file is
+/// public. A miss proves nothing, because a request with credentials is logged in the same way.
+fn was_served_from_cache(request: &LoggedRequest) -> bool {
+    request.outcome.is_some_and(Outcome::avoided_upstream_download)
+        && Url::parse(&request.url).is_ok_and(|url| classify_url(&url).class.is_repository_content())
 }
 
 /// Returns the form in which URLs are compared with the access log: without secrets, without the query string, and in

@@ -15,7 +15,8 @@ const SHOWN_LOG_ENTRIES_PER_FILE_MAX: usize = 5;
 pub enum Audience {
     /// Root or the node's user, who can read the access log anyway.
     Operator,
-    /// Anybody else. A visitor can find only repository content that is cached or listed in repository metadata, and
+    /// Anybody else. A visitor can find only repository content that is cached, was served from the cache or is
+    /// listed in repository metadata, and
     /// never learns which client requested a file.
     Visitor,
 }
