@@ -76,7 +76,7 @@ impl NodeStatusTable {
             self.gossip_rounds_left.iter().map(|(node, rounds)| (*rounds, *node)).collect();
         freshest.sort_unstable_by_key(|(rounds, node)| (core::cmp::Reverse(*rounds), *node));
         freshest.truncate(NODE_STATUSES_PER_DATAGRAM_MAX);
-        let message = Message::Heads(VecWithAppendedFields::truncated(
+        let message = Message::StatusSummaries(VecWithAppendedFields::truncated(
             freshest.iter().filter_map(|(_, node)| self.newest.get(node).copied()),
         ));
         for peer in random.choose_distinct(connected, GOSSIP_FANOUT) {

@@ -117,7 +117,7 @@ pub struct InventoryChange {
     pub added: bool,
 }
 
-/// A list of changes to a node's inventory of cached keys, sent in response to [`Message::Pull`].
+/// A list of changes to a node's inventory of cached keys, sent in response to [`Message::InventoryRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InventoryDelta {
     /// Identifies the sender's log of added and removed cache keys from which the changes come. A node starts a new log
@@ -354,14 +354,14 @@ pub const MEMBERS_PER_RECEIVED_MESSAGE_MAX: usize = 400;
 pub const MEMBERS_PER_SENT_MESSAGE_MAX: usize = 256;
 /// The maximum number of status summaries in one datagram.
 pub const NODE_STATUSES_PER_DATAGRAM_MAX: usize = 20;
-/// The maximum number of changes to a node's inventory of cached keys that one `Delta` message carries.
+/// The maximum number of changes to a node's inventory of cached keys that one `InventoryDelta` message carries.
 pub const INVENTORY_CHANGES_PER_MESSAGE_MAX: usize = 4096;
 /// A node's list of cached keys is sent to peers in pages, with a 16-bit fingerprint for each key. This is the maximum
 /// total size of the fingerprints in one page, in bytes.
 pub const PAGE_FINGERPRINT_BYTES_MAX: usize = 56 * 1024;
 /// The maximum number of download leases that one message renews.
 pub const LEASES_PER_RENEWAL_MAX: usize = 256;
-/// The maximum number of objects whose client request counts are reported in one message ([`Message::Demands`]).
+/// The maximum number of objects whose client request counts are reported in one message ([`Message::RequestCounts`]).
 pub const REQUEST_COUNTS_PER_MESSAGE_MAX: usize = 256;
 /// The maximum number of objects, and also of package names, in a node's report of what its clients request most.
 pub const POPULARITY_REPORT_ENTRIES_MAX: usize = 16;
@@ -385,12 +385,12 @@ pub enum Message {
     /// The sender's member list, or a part of it.
     Members(VecWithAppendedFields<MemberListEntry, MEMBERS_PER_RECEIVED_MESSAGE_MAX>),
     /// Summaries of the load, free space and cache contents of the sender or of other nodes.
-    Heads(VecWithAppendedFields<NodeStatusSummary, NODE_STATUSES_PER_DATAGRAM_MAX>),
+    StatusSummaries(VecWithAppendedFields<NodeStatusSummary, NODE_STATUSES_PER_DATAGRAM_MAX>),
     /// Requests the changes to the receiver's inventory of cached keys. The values are the ID (epoch) of the receiver's
     /// change log and the sequence number of the last change that the sender already has.
-    Pull(Incarnation, u64),
-    /// The changes to the sender's inventory of cached keys, in response to `Pull`.
-    Delta(InventoryDelta),
+    InventoryRequest(Incarnation, u64),
+    /// The changes to the sender's inventory of cached keys, in response to `InventoryRequest`.
+    InventoryDelta(InventoryDelta),
     /// Requests one part (page) of the receiver's list of cached keys. The values are the size of the hash table in
     /// which the sender stores that list, and the index of the page.
     PageRequest(InventoryTableSize, u16),
@@ -405,12 +405,12 @@ pub enum Message {
     /// sender has just failed to read the object.
     LeaseRequest(Key, Option<NodeId>),
     /// The response to `LeaseRequest`: either the download lease is granted, or the requester must read from a peer.
-    Verdict(Key, LeaseDecision),
+    LeaseResponse(Key, LeaseDecision),
     /// Renews the sender's download leases. A node that has just become a key's coordinator also learns of the running
     /// download from this message.
-    Renew(BoundedVec<Key, LEASES_PER_RENEWAL_MAX>),
+    LeaseRenewal(BoundedVec<Key, LEASES_PER_RENEWAL_MAX>),
     /// Reports that the sender's download has ended, and whether the object is now in its cache.
-    Ended(Key, bool),
+    DownloadEnded(Key, bool),
     /// Asks the key's coordinator whether the key was revalidated within the given number of milliseconds.
     FreshnessQuery(Key, u32),
     /// The response to `FreshnessQuery`: a recent revalidation result, or an instruction to revalidate or to wait.
@@ -419,15 +419,15 @@ pub enum Message {
     Revalidated(Key, Option<ObjectVersion>, u32),
     /// How often the sender's clients have requested each object since the sender's last report. The message covers
     /// only the keys for which the receiver decides on replication.
-    Demands(BoundedVec<ObjectRequestCount, REQUEST_COUNTS_PER_MESSAGE_MAX>),
+    RequestCounts(BoundedVec<ObjectRequestCount, REQUEST_COUNTS_PER_MESSAGE_MAX>),
     /// Asks the receiver to copy an object from the given node.
     Copy(Key, NodeId),
     /// The response to `Copy`: whether the sender now has the object.
     Copied(Key, bool),
     /// The most requested objects and packages on the sender.
-    Tops(PopularityReport),
+    PopularityReport(PopularityReport),
     /// Announces that the sender is leaving the site.
-    Bye(Incarnation),
+    Goodbye(Incarnation),
     /// Asks the receiver to purge objects.
     Purge(Purge),
     /// The response to `Purge`: the ID of the purge and the number of removed objects.
@@ -447,16 +447,16 @@ pub enum Message {
     ZoneLeaseRequest(Key, Option<NodeId>),
     /// The response to `ZoneLeaseRequest`: either the requester gets the object on behalf of its zone, or it must read
     /// from a peer.
-    ZoneVerdict(Key, LeaseDecision),
-    /// Like `Renew`, but renews download leases for the sender's zone instead of the whole site.
-    ZoneRenew(BoundedVec<Key, LEASES_PER_RENEWAL_MAX>),
-    /// Like `Ended`, but for a download that was leased for the sender's zone instead of the whole site.
-    ZoneEnded(Key, bool),
+    ZoneLeaseResponse(Key, LeaseDecision),
+    /// Like `LeaseRenewal`, but renews download leases for the sender's zone instead of the whole site.
+    ZoneLeaseRenewal(BoundedVec<Key, LEASES_PER_RENEWAL_MAX>),
+    /// Like `DownloadEnded`, but for a download that was leased for the sender's zone instead of the whole site.
+    ZoneDownloadEnded(Key, bool),
     /// Requests the download lease for a URL, in addition to the lease that the sender is requesting for the same
     /// content by its digest. The first key is that of the digest, and the second key is that of the URL.
-    AliasRequest(LeaseScope, Key, Key),
-    /// The response to `AliasRequest`: the key of the digest, and the node that is downloading the URL, if any.
-    AliasVerdict(Key, Option<NodeId>),
+    UrlLeaseRequest(LeaseScope, Key, Key),
+    /// The response to `UrlLeaseRequest`: the key of the digest, and the node that is downloading the URL, if any.
+    UrlLeaseResponse(Key, Option<NodeId>),
 }
 
 /// How a message is sent to a peer: as a datagram or on the control stream.
@@ -531,25 +531,25 @@ kinds! {
     Hello(hello) = 1, Stream, 1024;
     Swim(packet) = 2, Datagram, 1090;
     Members(members) = 3, Stream, 64 * 1024;
-    Heads(statuses) = 4, Datagram, 1090;
-    Pull(epoch, after) = 5, Stream, 64;
-    Delta(delta) = 6, Stream, 64 * 1024;
+    StatusSummaries(statuses) = 4, Datagram, 1090;
+    InventoryRequest(epoch, after) = 5, Stream, 64;
+    InventoryDelta(delta) = 6, Stream, 64 * 1024;
     PageRequest(table_size, index) = 7, Stream, 64;
     Page(page) = 8, Stream, 64 * 1024;
     AuditRequest(page_bits) = 9, Stream, 64;
     Audit(checksums) = 10, Stream, 4096;
     LeaseRequest(key, broken) = 11, Stream, 128;
-    Verdict(key, decision) = 12, Stream, 128;
-    Renew(keys) = 13, Stream, 8192;
-    Ended(key, stored) = 14, Stream, 128;
+    LeaseResponse(key, decision) = 12, Stream, 128;
+    LeaseRenewal(keys) = 13, Stream, 8192;
+    DownloadEnded(key, stored) = 14, Stream, 128;
     FreshnessQuery(key, age) = 15, Stream, 128;
     Freshness(key, freshness) = 16, Stream, 128;
     Revalidated(key, version, age) = 17, Stream, 128;
-    Demands(request_counts) = 18, Stream, 8192;
+    RequestCounts(request_counts) = 18, Stream, 8192;
     Copy(key, from) = 19, Stream, 128;
     Copied(key, done) = 20, Stream, 128;
-    Tops(report) = 21, Stream, 4096;
-    Bye(incarnation) = 22, Stream, 64;
+    PopularityReport(report) = 21, Stream, 4096;
+    Goodbye(incarnation) = 22, Stream, 64;
     Purge(purge) = 23, Stream, 4096;
     Purged(id, objects) = 24, Stream, 64;
     UsesUplink(is_used) = 25, Stream, 64;
@@ -557,11 +557,11 @@ kinds! {
     Zone(report) = 27, Stream, 1024;
     Measured(node, measurement) = 28, Stream, 128;
     ZoneLeaseRequest(key, broken) = 29, Stream, 128;
-    ZoneVerdict(key, decision) = 30, Stream, 128;
-    ZoneRenew(keys) = 31, Stream, 8192;
-    ZoneEnded(key, stored) = 32, Stream, 128;
-    AliasRequest(scope, key, alias) = 33, Stream, 128;
-    AliasVerdict(key, downloader) = 34, Stream, 128;
+    ZoneLeaseResponse(key, decision) = 30, Stream, 128;
+    ZoneLeaseRenewal(keys) = 31, Stream, 8192;
+    ZoneDownloadEnded(key, stored) = 32, Stream, 128;
+    UrlLeaseRequest(scope, key, alias) = 33, Stream, 128;
+    UrlLeaseResponse(key, downloader) = 34, Stream, 128;
 }
 
 impl Message {
@@ -634,22 +634,22 @@ impl LeaseScope {
 
     pub(crate) const fn lease_response_message(self, key: Key, decision: LeaseDecision) -> Message {
         match self {
-            Self::Site => Message::Verdict(key, decision),
-            Self::Zone => Message::ZoneVerdict(key, decision),
+            Self::Site => Message::LeaseResponse(key, decision),
+            Self::Zone => Message::ZoneLeaseResponse(key, decision),
         }
     }
 
     pub(crate) const fn lease_renewal_message(self, keys: BoundedVec<Key, LEASES_PER_RENEWAL_MAX>) -> Message {
         match self {
-            Self::Site => Message::Renew(keys),
-            Self::Zone => Message::ZoneRenew(keys),
+            Self::Site => Message::LeaseRenewal(keys),
+            Self::Zone => Message::ZoneLeaseRenewal(keys),
         }
     }
 
     pub(crate) const fn download_ended_message(self, key: Key, stored: bool) -> Message {
         match self {
-            Self::Site => Message::Ended(key, stored),
-            Self::Zone => Message::ZoneEnded(key, stored),
+            Self::Site => Message::DownloadEnded(key, stored),
+            Self::Zone => Message::ZoneDownloadEnded(key, stored),
         }
     }
 }

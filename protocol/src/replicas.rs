@@ -207,7 +207,7 @@ impl InventoryReplicas {
         self.waiting.set(peer, replica.and_then(PeerInventoryCopy::next_request_at));
     }
 
-    /// Applies a list of inventory changes that a peer sent in response to `Message::Pull`.
+    /// Applies a list of inventory changes that a peer sent in response to `Message::InventoryRequest`.
     pub(crate) fn handle_inventory_changes(
         &mut self,
         now: Instant,
@@ -340,7 +340,7 @@ impl PeerInventoryCopy {
                 Some(IncompleteInventoryCopy { table: FingerprintTable::new(dimensions), epoch, next: 0, sequences });
         }
         match request {
-            InventoryRequest::Pull => Message::Pull(self.epoch, self.sequence),
+            InventoryRequest::Pull => Message::InventoryRequest(self.epoch, self.sequence),
             InventoryRequest::Page(index) => {
                 let dimensions =
                     self.new_copy.as_ref().map_or(self.table.dimensions(), |new_copy| new_copy.table.dimensions());

@@ -158,7 +158,7 @@ impl Replication {
                 continue;
             }
             for chunk in request_counts.chunks(REQUEST_COUNTS_PER_MESSAGE_MAX) {
-                out.send(coordinator, Message::Demands(BoundedVec::truncated(chunk.iter().copied())));
+                out.send(coordinator, Message::RequestCounts(BoundedVec::truncated(chunk.iter().copied())));
             }
         }
     }
@@ -379,7 +379,7 @@ mod tests {
     /// each report.
     fn take_request_count_reports(out: &mut Outbox) -> Vec<(NodeId, u32)> {
         let to_report = |(to, message)| match message {
-            Message::Demands(request_counts) => (to, request_counts[0].amount / COUNTER_UNITS_PER_REQUEST),
+            Message::RequestCounts(request_counts) => (to, request_counts[0].amount / COUNTER_UNITS_PER_REQUEST),
             other => panic!("{other:?}"),
         };
         out.take_messages().into_iter().map(to_report).collect()

@@ -295,7 +295,7 @@ impl World {
         let open: Vec<u64> = self.nodes[number].connections.values().flatten().copied().collect();
         for connection in open {
             // Close the connection after a short delay, as the daemon does, so that the messages that announce the
-            // shutdown (`Bye`) arrive first.
+            // shutdown (`Goodbye`) arrive first.
             self.close_connection(number, connection, 50 * MILLISECOND);
         }
         self.crash_node(number);

@@ -375,7 +375,7 @@ impl Site {
             discovery.withdraw_announcement().await;
         }
         if let Some(endpoint) = self.0.endpoint() {
-            // Give the shutdown announcements (`Bye` messages) time to be sent before the connections close.
+            // Give the shutdown announcements (`Goodbye` messages) time to be sent before the connections close.
             tokio::time::sleep(Duration::from_millis(50)).await;
             endpoint.close(0u32.into(), b"this node is shutting down");
             let _ = tokio::time::timeout(Duration::from_millis(500), endpoint.wait_idle()).await;

@@ -54,20 +54,22 @@ impl Cluster {
         let now = self.now;
         let scope = match message {
             Message::ZoneLeaseRequest(..)
-            | Message::ZoneVerdict(..)
-            | Message::ZoneRenew(_)
-            | Message::ZoneEnded(..) => LeaseScope::Zone,
+            | Message::ZoneLeaseResponse(..)
+            | Message::ZoneLeaseRenewal(_)
+            | Message::ZoneDownloadEnded(..) => LeaseScope::Zone,
             _ => LeaseScope::Site,
         };
         match message {
             Message::Hello(hello) => self.handle_hello(from, &hello),
             Message::Swim(packet) => self.handle_swim_packet(from, &packet),
             Message::Members(members) => self.handle_member_list(from, &members),
-            Message::Bye(incarnation) => self.handle_peer_goodbye(from, incarnation),
+            Message::Goodbye(incarnation) => self.handle_peer_goodbye(from, incarnation),
 
-            Message::Heads(statuses) => statuses.iter().for_each(|status| self.handle_status_summary(from, *status)),
-            Message::Pull(epoch, after) => {
-                self.out.send(from, Message::Delta(self.inventory.changes_since(epoch, after)))
+            Message::StatusSummaries(statuses) => {
+                statuses.iter().for_each(|status| self.handle_status_summary(from, *status))
+            }
+            Message::InventoryRequest(epoch, after) => {
+                self.out.send(from, Message::InventoryDelta(self.inventory.changes_since(epoch, after)))
             }
             Message::PageRequest(table_size, index) => {
                 if let Some(page) = self.inventory.build_page_for_peer(table_size, index) {
@@ -79,7 +81,9 @@ impl Cluster {
                     self.out.send(from, Message::Audit(checksums));
                 }
             }
-            Message::Delta(_) | Message::Page(_) | Message::Audit(_) => self.handle_inventory_response(from, message),
+            Message::InventoryDelta(_) | Message::Page(_) | Message::Audit(_) => {
+                self.handle_inventory_response(from, message)
+            }
 
             Message::Zone(report) => self.handle_zone_report(from, report),
             Message::Measured(node, measurement) => self.record_link_measurement(node, measurement),
@@ -87,19 +91,19 @@ impl Cluster {
             Message::LeaseRequest(key, broken) | Message::ZoneLeaseRequest(key, broken) => {
                 self.handle_lease_request(scope, from, key, broken)
             }
-            Message::Verdict(key, decision) | Message::ZoneVerdict(key, decision) => {
+            Message::LeaseResponse(key, decision) | Message::ZoneLeaseResponse(key, decision) => {
                 self.update_leases_in_scope(scope, |leases, context, out| {
                     leases.handle_lease_response(context, from, key, decision, out)
                 });
             }
-            Message::Renew(keys) | Message::ZoneRenew(keys) => {
+            Message::LeaseRenewal(keys) | Message::ZoneLeaseRenewal(keys) => {
                 self.update_leases_in_scope(scope, |leases, _, _| leases.handle_lease_renewal(now, from, &keys));
             }
-            Message::Ended(key, stored) | Message::ZoneEnded(key, stored) => {
+            Message::DownloadEnded(key, stored) | Message::ZoneDownloadEnded(key, stored) => {
                 self.update_leases_in_scope(scope, |leases, _, _| leases.record_download_ended(now, from, key, stored));
             }
-            Message::AliasRequest(scope, key, alias) => self.handle_url_lease_request(scope, from, key, alias),
-            Message::AliasVerdict(key, downloader) => self.handle_url_lease_response(from, key, downloader),
+            Message::UrlLeaseRequest(scope, key, alias) => self.handle_url_lease_request(scope, from, key, alias),
+            Message::UrlLeaseResponse(key, downloader) => self.handle_url_lease_response(from, key, downloader),
 
             Message::FreshnessQuery(key, age) => {
                 self.revalidations.handle_freshness_query(now, from, key, age, &mut self.out)
@@ -118,10 +122,10 @@ impl Cluster {
             Message::UsesUplink(is_used) => self.uplink.set_peer_downloading(from, is_used),
             Message::BackOff(upstream, seconds) => self.backoffs.record_peer_backoff(now, upstream, seconds),
 
-            Message::Demands(request_counts) => self.replication.add_peer_request_counts(now, &request_counts),
+            Message::RequestCounts(request_counts) => self.replication.add_peer_request_counts(now, &request_counts),
             Message::Copy(key, source) => self.handle_copy_request(from, key, source),
             Message::Copied(key, done) => self.handle_peer_copy_result(from, key, done),
-            Message::Tops(report) => {
+            Message::PopularityReport(report) => {
                 self.popularity_reports.insert(from, (report, now));
             }
         }
@@ -135,7 +139,7 @@ fn rate_limit_cost(message: Option<&Message>, bytes: usize) -> u32 {
         // A peer's measurement of a network link counts heavily towards that peer's rate limit, because this node must
         // then decide again for every peer whether it is in the same zone.
         Some(Message::Measured(..)) => 64,
-        Some(Message::Pull(..)) => 8,
+        Some(Message::InventoryRequest(..)) => 8,
         Some(Message::AuditRequest(..)) => 4,
         // A purge is cheap here although it can scan the whole cache, because a dropped purge would leave files behind.
         // `PurgeTracker` limits the number of purges that are being applied.

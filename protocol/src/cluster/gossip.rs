@@ -104,7 +104,7 @@ impl Cluster {
 
     /// Sends this node's status summary directly and reliably to `peer`, which is faster than gossip.
     pub(super) fn send_own_status(&mut self, peer: NodeId) {
-        self.out.send_on_stream(peer, Message::Heads(VecWithAppendedFields::truncated([self.own_status])));
+        self.out.send_on_stream(peer, Message::StatusSummaries(VecWithAppendedFields::truncated([self.own_status])));
     }
 
     /// Records a status summary that the peer `from` has sent. The summary can be about that peer, this node or a third
@@ -164,7 +164,7 @@ impl Cluster {
     pub(super) fn handle_inventory_response(&mut self, from: NodeId, message: Message) {
         let now = self.now;
         match message {
-            Message::Delta(delta) => {
+            Message::InventoryDelta(delta) => {
                 self.replicas.handle_inventory_changes(now, from, delta, &mut self.inventory_violations)
             }
             Message::Page(page) => {
@@ -208,14 +208,14 @@ impl Cluster {
             self.ticks,
             if changed_recently { CHANGED_STATUS_RESEND_SECONDS } else { UNCHANGED_STATUS_RESEND_SECONDS },
         ) {
-            self.send(peer, Message::Heads(VecWithAppendedFields::truncated([self.own_status])));
+            self.send(peer, Message::StatusSummaries(VecWithAppendedFields::truncated([self.own_status])));
         }
         let report = self.own_popularity_report();
         if report.objects.is_empty() && report.names.is_empty() {
             return;
         }
         for peer in round_robin_peers(&peers, self.ticks, POPULARITY_REPORT_SECONDS) {
-            self.send(peer, Message::Tops(report.clone()));
+            self.send(peer, Message::PopularityReport(report.clone()));
         }
     }
 

@@ -405,7 +405,7 @@ impl Cluster {
     pub(super) fn leave_site(&mut self) {
         let incarnation = self.membership.own_swim_identity().incarnation;
         for peer in self.peers.handshaken_peers().collect::<Vec<_>>() {
-            self.send(peer, Message::Bye(incarnation));
+            self.send(peer, Message::Goodbye(incarnation));
         }
         let events = self.membership.leave(self.now);
         self.handle_membership_events(events);

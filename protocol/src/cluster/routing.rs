@@ -120,7 +120,7 @@ impl Cluster {
                 }))
             }
             Some(coordinator) if self.zones.zone_report_of(coordinator).is_some() => {
-                self.send(coordinator, Message::AliasRequest(scope, key, alias));
+                self.send(coordinator, Message::UrlLeaseRequest(scope, key, alias));
                 UrlLeaseState::Pending {
                     coordinator,
                     until: self.now + URL_LEASE_RESPONSE_TIMEOUT.max(self.response_timeout_for(coordinator)),
@@ -144,7 +144,7 @@ impl Cluster {
         let downloader = self.update_leases_in_scope(scope, |leases, context, _| {
             leases.decide_url_lease_request(context.now, from, alias)
         });
-        self.send(from, Message::AliasVerdict(key, downloader));
+        self.send(from, Message::UrlLeaseResponse(key, downloader));
     }
 
     pub(super) fn handle_url_lease_response(&mut self, from: NodeId, key: Key, downloader: Option<NodeId>) {

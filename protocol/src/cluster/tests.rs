@@ -58,7 +58,7 @@ fn empty_cache_status(node: NodeId) -> NodeStatusSummary {
 #[test]
 fn bye_message_is_reported_as_goodbye() {
     let mut cluster = cluster_with_peer();
-    let bytes = Message::Bye(Incarnation(7)).encode();
+    let bytes = Message::Goodbye(Incarnation(7)).encode();
     cluster.handle(instant_at(3), Input::Received { from: PEER, bytes });
     assert!(take_outputs(&mut cluster).contains(&Output::Goodbye(PEER)));
 }
@@ -78,7 +78,7 @@ fn many_prefix_purges_from_one_peer_are_all_applied() {
 #[test]
 fn handover_times_out_only_after_progress_has_stopped() {
     let mut cluster = cluster_with_peer();
-    let bytes = Message::Heads(VecWithAppendedFields::truncated([empty_cache_status(PEER)])).encode();
+    let bytes = Message::StatusSummaries(VecWithAppendedFields::truncated([empty_cache_status(PEER)])).encode();
     cluster.handle(instant_at(3), Input::Received { from: PEER, bytes });
     cluster.handle(instant_at(4), Input::Drain(true));
     cluster.handle(instant_at(4), Input::Offer(KEY));
@@ -138,7 +138,7 @@ fn new_node_delays_lease_requests_until_each_peer_sends_its_status() {
         instant_at(5),
         Input::Received {
             from: other,
-            bytes: Message::Heads(VecWithAppendedFields::truncated([empty_cache_status(other)])).encode(),
+            bytes: Message::StatusSummaries(VecWithAppendedFields::truncated([empty_cache_status(other)])).encode(),
         },
     );
     assert_eq!(lease_requests(&mut cluster), 1);
@@ -150,7 +150,10 @@ fn status_shows_name_addresses_and_cache_size_of_a_peer() {
     let head = NodeStatusSummary { beat: 1, sequence: 3, count: 3, bytes: 7 << 30, ..empty_cache_status(PEER) };
     cluster.handle(
         instant_at(3),
-        Input::Received { from: PEER, bytes: Message::Heads(VecWithAppendedFields::truncated([head])).encode() },
+        Input::Received {
+            from: PEER,
+            bytes: Message::StatusSummaries(VecWithAppendedFields::truncated([head])).encode(),
+        },
     );
     let client_address = Some("192.0.2.9:8080".parse().unwrap());
     let status = cluster.status();
@@ -187,7 +190,7 @@ fn drain_is_announced_immediately() {
             _ => None,
         };
         let draining = |message| match message {
-            Some(Message::Heads(statuses)) => Some(statuses[0].draining),
+            Some(Message::StatusSummaries(statuses)) => Some(statuses[0].draining),
             _ => None,
         };
         take_outputs(cluster).into_iter().filter_map(decode).find_map(draining)
@@ -282,20 +285,24 @@ fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
     take_outputs(&mut cluster);
     cluster.handle(instant_at(11), Input::Copied { key, done: true });
     let output = messages_to(PEER, take_outputs(&mut cluster));
-    assert_eq!(output, [Message::Ended(key, true), Message::Copied(key, true)]);
+    assert_eq!(output, [Message::DownloadEnded(key, true), Message::Copied(key, true)]);
     // If the node is asked to copy an object that it already has, it still reports the object to the node that grants
     // the object's download leases. The copy request shows that other nodes do not know of this copy yet.
     cluster.handle(instant_at(12), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
-    assert_eq!(messages_to(PEER, take_outputs(&mut cluster)), [Message::Ended(key, true), Message::Copied(key, true)]);
+    assert_eq!(
+        messages_to(PEER, take_outputs(&mut cluster)),
+        [Message::DownloadEnded(key, true), Message::Copied(key, true)]
+    );
 
     let mut coordinator = cluster_with_peer();
     connect_peer(&mut coordinator, other);
     take_outputs(&mut coordinator);
     let key = key_coordinated_by(coordinator.own_node_id());
-    coordinator.handle(instant_at(10), Input::Received { from: other, bytes: Message::Ended(key, true).encode() });
+    coordinator
+        .handle(instant_at(10), Input::Received { from: other, bytes: Message::DownloadEnded(key, true).encode() });
     coordinator
         .handle(instant_at(11), Input::Received { from: PEER, bytes: Message::LeaseRequest(key, None).encode() });
-    let response = Message::Verdict(key, crate::message::LeaseDecision::Follow(other));
+    let response = Message::LeaseResponse(key, crate::message::LeaseDecision::Follow(other));
     assert_eq!(messages_to(PEER, take_outputs(&mut coordinator)), [response]);
 }
 
@@ -381,7 +388,7 @@ fn replayed_messages_change_nothing() {
     let before = member_statuses(&pair);
     let frames = core::mem::take(&mut pair.recorded_frames);
     let kinds: Vec<u8> = frames.iter().map(|frame| frame[0]).collect();
-    // The recorded traffic includes the message kinds `Hello`, `Swim`, `Heads`, `Delta` and `Page`.
+    // The recorded traffic includes the message kinds `Hello`, `Swim`, `StatusSummaries`, `InventoryDelta` and `Page`.
     assert!([1, 2, 4, 6, 8].iter().all(|kind| kinds.contains(kind)), "{kinds:?}");
     for (from, bytes) in [peer, third].into_iter().flat_map(|from| frames.iter().map(move |bytes| (from, bytes))) {
         pair.first.handle(instant_at(pair.now), Input::Received { from, bytes: bytes.clone() });

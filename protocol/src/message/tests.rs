@@ -62,9 +62,9 @@ fn example_messages() -> Vec<Message> {
         }),
         Message::Swim(BoundedBytes::truncated(b"swim")),
         Message::Members(VecWithAppendedFields::truncated([member])),
-        Message::Heads(VecWithAppendedFields::truncated([EXAMPLE_STATUS])),
-        Message::Pull(Incarnation(300), 5),
-        Message::Delta(InventoryDelta {
+        Message::StatusSummaries(VecWithAppendedFields::truncated([EXAMPLE_STATUS])),
+        Message::InventoryRequest(Incarnation(300), 5),
+        Message::InventoryDelta(InventoryDelta {
             epoch: Incarnation(300),
             after: 4,
             changes: BoundedVec::truncated([InventoryChange::new(258, true)]),
@@ -79,23 +79,23 @@ fn example_messages() -> Vec<Message> {
             sums: BoundedVec::truncated([1, 128]),
         }),
         Message::LeaseRequest(KEY, Some(EXAMPLE_NODE)),
-        Message::Verdict(KEY, LeaseDecision::Follow(OTHER_NODE)),
-        Message::Renew(BoundedVec::truncated([KEY])),
-        Message::Ended(KEY, true),
+        Message::LeaseResponse(KEY, LeaseDecision::Follow(OTHER_NODE)),
+        Message::LeaseRenewal(BoundedVec::truncated([KEY])),
+        Message::DownloadEnded(KEY, true),
         Message::FreshnessQuery(KEY, 1000),
         Message::Freshness(
             KEY,
             FreshnessResponse::Known { version: ObjectVersion([3; 16]), age: 20, by: EXAMPLE_NODE },
         ),
         Message::Revalidated(KEY, Some(ObjectVersion([3; 16])), 30),
-        Message::Demands(BoundedVec::truncated([ObjectRequestCount { key: KEY, amount: 256 }])),
+        Message::RequestCounts(BoundedVec::truncated([ObjectRequestCount { key: KEY, amount: 256 }])),
         Message::Copy(KEY, EXAMPLE_NODE),
         Message::Copied(KEY, false),
-        Message::Tops(PopularityReport {
+        Message::PopularityReport(PopularityReport {
             objects: BoundedVec::truncated([ObjectRequestCount { key: KEY, amount: 512 }]),
             names: BoundedVec::truncated([PackageRequestCount { name: BoundedBytes::truncated(b"vlc"), amount: 256 }]),
         }),
-        Message::Bye(Incarnation(9)),
+        Message::Goodbye(Incarnation(9)),
         Message::Purge(Purge {
             id: 300,
             age: 5,
@@ -118,11 +118,11 @@ fn example_messages() -> Vec<Message> {
         }),
         Message::Measured(EXAMPLE_NODE, LinkMeasurement::Rate(300)),
         Message::ZoneLeaseRequest(KEY, Some(EXAMPLE_NODE)),
-        Message::ZoneVerdict(KEY, LeaseDecision::Granted),
-        Message::ZoneRenew(BoundedVec::truncated([KEY])),
-        Message::ZoneEnded(KEY, true),
-        Message::AliasRequest(LeaseScope::Zone, KEY, KEY),
-        Message::AliasVerdict(KEY, Some(EXAMPLE_NODE)),
+        Message::ZoneLeaseResponse(KEY, LeaseDecision::Granted),
+        Message::ZoneLeaseRenewal(BoundedVec::truncated([KEY])),
+        Message::ZoneDownloadEnded(KEY, true),
+        Message::UrlLeaseRequest(LeaseScope::Zone, KEY, KEY),
+        Message::UrlLeaseResponse(KEY, Some(EXAMPLE_NODE)),
     ]
 }
 
@@ -166,7 +166,9 @@ fn messages_without_appended_fields_are_decoded() {
                     ..member.clone()
                 }))))
             }
-            Message::Heads(_) => Some(Message::Heads(VecWithAppendedFields::truncated([without_extension]))),
+            Message::StatusSummaries(_) => {
+                Some(Message::StatusSummaries(VecWithAppendedFields::truncated([without_extension])))
+            }
             Message::Zone(report) => Some(Message::Zone(ZoneReport { reach: OptionalTrailingField(None), ..report })),
             _ => None,
         })
@@ -201,13 +203,13 @@ fn every_kind_has_an_example_that_round_trips() {
 fn unknown_kinds_and_appended_fields_are_skipped() {
     let mut bytes = encode_frame(200, b"from the future");
     assert_eq!(split_frame(&bytes).unwrap().1.len(), 15);
-    let pull = Message::Pull(Incarnation(1), 2).encode();
+    let pull = Message::InventoryRequest(Incarnation(1), 2).encode();
     let mut longer = split_frame(&pull).unwrap().1.to_vec();
     longer.extend_from_slice(b"appended");
     bytes.extend(encode_frame(5, &longer));
     let (unknown, rest) = Message::decode(&bytes).unwrap();
     assert_eq!(unknown, None);
-    assert_eq!(Message::decode(rest), Ok((Some(Message::Pull(Incarnation(1), 2)), &[][..])));
+    assert_eq!(Message::decode(rest), Ok((Some(Message::InventoryRequest(Incarnation(1), 2)), &[][..])));
 }
 
 #[test]
@@ -259,7 +261,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
         Message::Members(VecWithAppendedFields::truncated(vec![member; MEMBERS_PER_SENT_MESSAGE_MAX])),
         // Use a realistic `epoch`, which is a wall-clock time in milliseconds. A full list of status summaries fits in
         // a datagram only with realistic field values, not with the maximum of each integer type.
-        Message::Heads(VecWithAppendedFields::truncated(vec![
+        Message::StatusSummaries(VecWithAppendedFields::truncated(vec![
             NodeStatusSummary {
                 epoch: Incarnation(1 << 42),
                 count: 1 << 24,
@@ -269,7 +271,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
             };
             NODE_STATUSES_PER_DATAGRAM_MAX
         ])),
-        Message::Delta(InventoryDelta {
+        Message::InventoryDelta(InventoryDelta {
             epoch: Incarnation::MAX,
             after: u64::MAX,
             changes: BoundedVec::truncated(vec![InventoryChange::new(1, true); INVENTORY_CHANGES_PER_MESSAGE_MAX]),
@@ -281,10 +283,10 @@ fn longest_message_of_each_kind_fits_its_limit() {
             sequence: u64::MAX,
             sums: BoundedVec::truncated([u64::MAX; 256]),
         }),
-        Message::Renew(BoundedVec::truncated([KEY; LEASES_PER_RENEWAL_MAX])),
-        Message::ZoneRenew(BoundedVec::truncated([KEY; LEASES_PER_RENEWAL_MAX])),
-        Message::Demands(BoundedVec::truncated([request_count; REQUEST_COUNTS_PER_MESSAGE_MAX])),
-        Message::Tops(PopularityReport {
+        Message::LeaseRenewal(BoundedVec::truncated([KEY; LEASES_PER_RENEWAL_MAX])),
+        Message::ZoneLeaseRenewal(BoundedVec::truncated([KEY; LEASES_PER_RENEWAL_MAX])),
+        Message::RequestCounts(BoundedVec::truncated([request_count; REQUEST_COUNTS_PER_MESSAGE_MAX])),
+        Message::PopularityReport(PopularityReport {
             objects: BoundedVec::truncated([request_count; POPULARITY_REPORT_ENTRIES_MAX]),
             names: BoundedVec::truncated(vec![
                 PackageRequestCount {

@@ -64,7 +64,7 @@ impl InventoryAndPeerCopy {
     fn respond_to_inventory_request(&mut self, request: Message) {
         let mut out = Outbox::default();
         match request {
-            Message::Pull(epoch, after) => self.replicas.handle_inventory_changes(
+            Message::InventoryRequest(epoch, after) => self.replicas.handle_inventory_changes(
                 self.now,
                 INVENTORY_OWNER,
                 self.owner.changes_since(epoch, after),
