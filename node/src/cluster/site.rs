@@ -201,16 +201,16 @@ impl Site {
         let jobs = self.0.job_receiver.lock().take();
         let Some(jobs) = jobs else { return };
         let _ = self.0.callbacks.set(callbacks.clone());
-        tasks::spawn("site", self.clone().run_state_machine(jobs, callbacks.clone()));
+        tasks::spawn("cluster state machine", self.clone().run_state_machine(jobs, callbacks.clone()));
         if let Some(endpoint) = self.0.endpoint() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), options);
             tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(callbacks.clone()));
             tasks::spawn(
-                "look around",
+                "report load and addresses",
                 self.clone().report_load_and_addresses(callbacks, discovery.watch_own_addresses(), candidates),
             );
             *self.0.lock_discovery() = Some(discovery);
-            tasks::spawn("peers", self.clone().accept_peer_connections(endpoint));
+            tasks::spawn("accept peers", self.clone().accept_peer_connections(endpoint));
         }
     }
 

@@ -283,7 +283,7 @@ pub(super) async fn find_resumable_download(store: &Store, fetch: &FetchRequest)
         return None;
     }
     let store = store.clone();
-    let partial = tasks::run_blocking("take up a download", move || store.resume_download(key)).await.ok()??;
+    let partial = tasks::run_blocking("resume a download", move || store.resume_download(key)).await.ok()??;
     let headers = partial.version_identifiers().headers;
     let is_version_identified = match fetch.caching {
         CachingPolicy::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
@@ -356,7 +356,7 @@ fn is_resume_response_usable(partial: &PartialObject, result: &Result<UpstreamRe
 
 /// Discards a partial download that cannot be resumed.
 pub(super) async fn discard_partial_download(partial: Arc<PartialObject>) {
-    let _ = tasks::run_blocking("drop a download", move || partial.discard()).await;
+    let _ = tasks::run_blocking("discard a download", move || partial.discard()).await;
 }
 
 /// Reads a small response into memory.

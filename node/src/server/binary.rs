@@ -126,7 +126,7 @@ pub(super) fn sha256_hex(content: &[u8]) -> String {
 async fn read_on_blocking_thread<T: Send + 'static>(
     read: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Fault> {
-    let result = tasks::run_blocking("reading a binary", read).await;
+    let result = tasks::run_blocking("read a binary", read).await;
     result
         .map_err(|_| Fault::internal("cannot read the imirror binary"))?
         .map_err(|error| unreadable_binary_fault(&error))

@@ -76,7 +76,7 @@ impl Store {
         }
         let store = self.clone();
         let started =
-            std::thread::Builder::new().name("refill".into()).spawn(move || store.reconcile_index_with_files());
+            std::thread::Builder::new().name("rebuild-index".into()).spawn(move || store.reconcile_index_with_files());
         if let Err(error) = started {
             tracing::warn!(%error, "cannot start the thread that rebuilds the cache index");
         }

@@ -74,7 +74,8 @@ impl UpstreamClient {
         }
         let request = Request::new(Method::HEAD, url.clone(), HeaderMap::new());
         let upstreams = self.clone();
-        let probe = tasks::spawn("reach", async move { upstreams.send(request).await.is_ok() });
+        let probe =
+            tasks::spawn("check whether a host is reachable", async move { upstreams.send(request).await.is_ok() });
         match tokio::time::timeout(REACHABILITY_TIMEOUT, probe).await {
             Ok(reached) => reached.unwrap_or(true),
             Err(_) => !self.health_record_keys_for(url).any(|host| records.was_last_seen_down(&host)),
@@ -163,7 +164,7 @@ impl UpstreamClient {
         if let Some(since) = self.0.records.record_failure(&host, fault, url) {
             headers::keep_only_health_probe_headers(&mut headers);
             detach_headers_from_read_buffer(&mut headers);
-            tasks::spawn("probe", self.clone().probe_until_up(host, since, url.clone(), headers));
+            tasks::spawn("probe an unreachable host", self.clone().probe_until_up(host, since, url.clone(), headers));
         }
     }
 

@@ -54,7 +54,7 @@ impl TlsClient {
         if let Some(config) = &*cached {
             return Ok(config.clone());
         }
-        let loaded = tasks::run_blocking("ca-roots", config_from_system_trust_store).await;
+        let loaded = tasks::run_blocking("load CA certificates", config_from_system_trust_store).await;
         let config = loaded.unwrap_or_else(|_| Err("loading the CA certificates was interrupted".into()))?;
         Ok(cached.insert(config).clone())
     }

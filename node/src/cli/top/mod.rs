@@ -128,7 +128,7 @@ type PollResult = anyhow::Result<StatusSnapshot>;
 
 fn start_status_poll(socket: &Path, span: ChartTimeSpan) -> JoinHandle<PollResult> {
     let socket = socket.to_owned();
-    tasks::run_blocking("ask the node", move || {
+    tasks::run_blocking("query the node", move || {
         let get = |path: &str| control::request_with_timeout(&socket, "GET", path, Some(STATUS_TIMEOUT));
         Ok(StatusSnapshot {
             status: super::parse_node_response(get("/-/api/status")?)?,

@@ -112,13 +112,15 @@ impl Discovery {
         let mut tasks: Vec<_> = options
             .seeds
             .into_iter()
-            .map(|seed| tasks::spawn("seed", seeds::resolve_seed_periodically(seed, port, discovered.clone())))
+            .map(|seed| {
+                tasks::spawn("resolve a seed", seeds::resolve_seed_periodically(seed, port, discovered.clone()))
+            })
             .collect();
         tasks.push(tasks::spawn(
-            "remembered",
+            "retry remembered peers",
             remembered::load_and_save_addresses(options.remembered_file, receiver, discovered.clone()),
         ));
-        tasks.push(tasks::spawn("addresses", poll_own_addresses(announcement.listen, address_sender)));
+        tasks.push(tasks::spawn("watch own addresses", poll_own_addresses(announcement.listen, address_sender)));
         let (announcement, announced) = watch::channel(announcement);
         let own = addresses.clone();
         let other_site_nodes = OtherSiteNodes::default();

@@ -85,7 +85,7 @@ impl Site {
                 continue;
             }
             let site = self.clone();
-            tasks::spawn("peer", async move {
+            tasks::spawn("peer connection", async move {
                 let address = unmap_ipv4_address(incoming.remote_address());
                 let own = site.own_node_id();
                 match links::accept(incoming).await {

@@ -57,14 +57,14 @@ impl Site {
         let site = self.clone();
         match job {
             BackgroundJob::Dial(address) => {
-                drop(tasks::spawn("dial", async move { site.connect_to_peer(address).await }))
+                drop(tasks::spawn("connect to a peer", async move { site.connect_to_peer(address).await }))
             }
             BackgroundJob::Probe(peer) => {
                 drop(tasks::spawn("probe a link", async move { site.probe_link_speed(peer).await }))
             }
             BackgroundJob::Copy { key, from } => {
                 let copied = callbacks.copy_from_peer(KeyHash(key.0), from);
-                tasks::spawn("copy", async move {
+                tasks::spawn("copy from a peer", async move {
                     let done = copied.await;
                     site.0.feed_state_machine(Input::Copied { key, done });
                 });
