@@ -36,6 +36,7 @@ use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, OutputForm
 use crate::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
 use crate::daemon;
 use crate::os::clock::Clock;
+use crate::server::endpoint::Endpoint;
 use crate::server::queries::percent_encode;
 use crate::telemetry::status::{
     CacheVerificationProgress, DrainProgress, Health, PurgeSummary, Status, UrlLookupResult,
@@ -139,8 +140,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Status(output) => {
             let socket = socket_for_read_only_command()?;
             let (status, health): (Status, Health) = (
-                request_node_api(&socket, "GET", "/-/api/status")?,
-                request_node_api(&socket, "GET", "/-/api/health")?,
+                request_node_api(&socket, "GET", Endpoint::Status.path())?,
+                request_node_api(&socket, "GET", Endpoint::HealthReport.path())?,
             );
             let is_service = socket.parent() == Path::new(control::SERVICE_CONTROL_SOCKET).parent();
             print_text_or_json(&status, output, |status| {
@@ -173,13 +174,13 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Install(options) => write_stdout(&install::install(&Arguments::command(), &options, load)?)?,
         Command::Uninstall { keep, yes } => write_stdout(&install::uninstall(&Arguments::command(), keep, yes)?)?,
         Command::Lookup { url, output } => {
-            let path = format!("/-/api/lookup?{}", percent_encode(&url));
+            let path = Endpoint::Lookup.with_query(&percent_encode(&url));
             let found: UrlLookupResult = request_node_api(&socket_for_read_only_command()?, "GET", &path)?;
             print_text_or_json(&found, output, |found| screen::format_url_lookup(found, Clock::system().now()))?;
         }
         Command::Purge { url, repo, output } => {
             let prefix = if repo { "prefix=" } else { "" };
-            let path = format!("/-/api/purge?{prefix}{}", percent_encode(&url));
+            let path = Endpoint::Purge.with_query(&format!("{prefix}{}", percent_encode(&url)));
             let purged: PurgeSummary = request_node_api(&load()?.config.socket, "POST", &path)?;
             print_text_or_json(&purged, output, |purged| screen::format_purge_result(purged, repo))?;
             return Ok(ExitCode::from(if purged.unanswered.is_empty() { 0 } else { 4 }));
@@ -194,7 +195,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             }));
         }
         Command::Drain { cancel: true, .. } => {
-            let () = request_node_api(&load()?.config.socket, "DELETE", "/-/api/drain")?;
+            let () = request_node_api(&load()?.config.socket, "DELETE", Endpoint::Drain.path())?;
             write_stdout("Drain cancelled. The node remains in service.\n")?;
         }
         Command::Drain { cancel: false, output } => {
@@ -228,7 +229,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             if let Some(file) = args.file_to_keep_updated() {
                 return squid::keep_squid_config_updated(file, &args, &config).map(|()| ExitCode::SUCCESS);
             }
-            let status: Status = request_node_api(&config.socket, "GET", "/-/api/status")?;
+            let status: Status = request_node_api(&config.socket, "GET", Endpoint::Status.path())?;
             print_text_or_json(&args.generate_squid_config(&status, &config)?, args.output, |snippet| {
                 snippet.text.clone()
             })?;
@@ -296,13 +297,13 @@ fn parse_node_response<T: DeserializeOwned>(response: serde_json::Value) -> anyh
 /// Makes the node compare every cached file with its digest, and waits for the result. The node continues the check
 /// even if this process exits.
 fn verify_cache_and_wait(socket: &Path, output: OutputFormat) -> anyhow::Result<CacheVerificationProgress> {
-    let mut report: CacheVerificationProgress = request_node_api(socket, "POST", "/-/api/verify")?;
+    let mut report: CacheVerificationProgress = request_node_api(socket, "POST", Endpoint::Verify.path())?;
     let mut progress = progress::ProgressDisplay::new();
     let mut pause = Duration::from_millis(5);
     while !report.finished {
         std::thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(500));
-        report = request_node_api(socket, "GET", "/-/api/verify")?;
+        report = request_node_api(socket, "GET", Endpoint::Verify.path())?;
         if !output.json {
             progress.show(report.objects, report.objects_total, &screen::format_verify_progress(&report));
         }
@@ -314,11 +315,11 @@ fn verify_cache_and_wait(socket: &Path, output: OutputFormat) -> anyhow::Result<
 /// Makes the node copy its cached files to other nodes (a drain), and waits for the result. The node continues the
 /// drain even if this process exits.
 fn drain_node_and_wait(socket: &Path, output: OutputFormat) -> anyhow::Result<DrainProgress> {
-    let mut report: DrainProgress = request_node_api(socket, "POST", "/-/api/drain")?;
+    let mut report: DrainProgress = request_node_api(socket, "POST", Endpoint::Drain.path())?;
     let mut progress = progress::ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(100));
-        report = request_node_api(socket, "GET", "/-/api/drain")?;
+        report = request_node_api(socket, "GET", Endpoint::Drain.path())?;
         if !output.json {
             progress.show(report.objects, report.objects_total, &screen::format_drain_progress(&report));
         }
@@ -354,7 +355,7 @@ fn check_config(loaded: &LoadedConfig, output: OutputFormat) -> anyhow::Result<(
 
 /// Returns the address of the running node, or a guess based on the configuration if no node is running.
 fn local_node_address(loaded: &LoadedConfig) -> String {
-    let running = control::request_without_timeout(&loaded.config.socket, "GET", "/-/api/status").ok();
+    let running = control::request_without_timeout(&loaded.config.socket, "GET", Endpoint::Status.path()).ok();
     let address = running.and_then(|status| Some(status["node"]["address"].as_str()?.to_owned()));
     address.unwrap_or_else(|| match loaded.config.listen {
         listen if listen.ip().is_unspecified() => format!("localhost:{}", listen.port()),
@@ -366,7 +367,7 @@ fn local_node_address(loaded: &LoadedConfig) -> String {
 /// its running peers, up to `CLIENT_SETUP_NODES_MAX` in all.
 fn running_node_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
     const CLIENT_SETUP_NODES_MAX: usize = 4;
-    let status: Status = request_node_api(socket, "GET", "/-/api/status")
+    let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())
         .map_err(|error| error.context("specify a node with --node HOST:PORT"))?;
     let alive = status.site.nodes.into_iter().filter(|node| node.state == "alive" && node.id != status.node.id);
     let others = alive.map(|node| node.address).filter(|address| !address.is_empty());

@@ -12,6 +12,7 @@ use clap::Subcommand;
 use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
 use super::{OutputFormat, print_text_or_json, request_node_api};
+use crate::server::endpoint::Endpoint;
 use crate::server::queries::percent_encode;
 use crate::telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
 
@@ -71,11 +72,11 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, socket: &Path) -> anyhow::Re
             }));
         }
         PrefetchCommand::List(output) => {
-            let prefetches: Vec<PrefetchPackageStatus> = request_node_api(socket, "GET", "/-/api/prefetch")?;
+            let prefetches: Vec<PrefetchPackageStatus> = request_node_api(socket, "GET", Endpoint::Prefetch.path())?;
             print_text_or_json(&prefetches, output, |prefetches| format_prefetch_list(prefetches))?;
         }
         PrefetchCommand::Status(output) => {
-            let status: Status = request_node_api(socket, "GET", "/-/api/status")?;
+            let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())?;
             print_text_or_json(&status.helper, output, format_status)?;
         }
         PrefetchCommand::Import { folder: dir, output } => {
@@ -94,10 +95,10 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, socket: &Path) -> anyhow::Re
 /// Makes the prefetcher check for new package versions and download them now, and waits until it has finished. The node
 /// continues prefetching even if this process exits.
 fn run_prefetch(socket: &Path, output: OutputFormat) -> anyhow::Result<PrefetcherStatus> {
-    let target_round: u64 = request_node_api(socket, "POST", "/-/api/prefetch")?;
+    let target_round: u64 = request_node_api(socket, "POST", Endpoint::Prefetch.path())?;
     let mut progress = ProgressDisplay::new();
     loop {
-        let status: Status = request_node_api(socket, "GET", "/-/api/status")?;
+        let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())?;
         let prefetcher = status.helper;
         if prefetcher.rounds >= target_round {
             progress.erase_line();
@@ -116,11 +117,11 @@ fn run_import(socket: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     let dir = dir.to_str().with_context(|| format!("the path {} is not valid UTF-8", dir.display()))?;
     let mut report: ImportProgress =
-        request_node_api(socket, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
+        request_node_api(socket, "POST", &Endpoint::Import.with_query(&percent_encode(dir)))?;
     let mut progress = ProgressDisplay::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(50));
-        report = request_node_api(socket, "GET", "/-/api/import")?;
+        report = request_node_api(socket, "GET", Endpoint::Import.path())?;
         if !output.json {
             let text = format!("{} of {} files, {} imported", report.files, report.files_total, report.imported);
             progress.show(report.files, report.files_total, &text);

@@ -72,7 +72,7 @@ pub(super) fn socket_for_read_only_command(
 }
 
 pub(super) fn show_nodes(socket: &Path, output: OutputFormat) -> anyhow::Result<()> {
-    let status: Status = request_node_api(socket, "GET", "/-/api/status")?;
+    let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())?;
     print_text_or_json(&status.site, output, tables::format_nodes)
 }
 
@@ -90,7 +90,7 @@ pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<(
     let ListArgs { pattern, sort, reverse, limit, output } = arguments;
     let query = FileListQuery { pattern: pattern.unwrap_or_default(), order: sort, is_reversed: reverse, limit };
     let listing: FileListing =
-        request_node_api(socket, "GET", &format!("/-/api/list?{}", file_list_query_string(&query)))?;
+        request_node_api(socket, "GET", &Endpoint::FileList.with_query(&file_list_query_string(&query)))?;
     print_text_or_json(&listing, output, |listing| {
         tables::format_cached_files(listing, &query.pattern, Clock::system().now())
     })
@@ -98,7 +98,7 @@ pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<(
 
 pub(super) fn show_why_output(socket: &Path, name: &str, output: OutputFormat) -> anyhow::Result<ExitCode> {
     let explanation: WhyCommandResult =
-        request_node_api(socket, "GET", &format!("/-/api/why?{}", percent_encode(name)))?;
+        request_node_api(socket, "GET", &Endpoint::Why.with_query(&percent_encode(name)))?;
     print_text_or_json(&explanation, output, |explanation| {
         screen::format_why_output(explanation, Clock::system().now())
     })?;
@@ -121,7 +121,7 @@ pub(super) fn show_why_output(socket: &Path, name: &str, output: OutputFormat) -
 /// Removes `node` from the site's list of nodes. If `node` is `None`, the node at `socket` removes itself.
 pub(super) fn remove_node(socket: &Path, node: Option<&str>) -> anyhow::Result<RemovedNode> {
     let query = node.map_or_else(|| "self".into(), |node| format!("node={}", percent_encode(node)));
-    let path = format!("/-/api/remove-node?{query}");
+    let path = Endpoint::RemoveNode.with_query(&query);
     // `imirror uninstall` sends this request too, so use a timeout. Otherwise, a hung node could never be uninstalled.
     super::parse_node_response(control::request_with_timeout(
         socket,

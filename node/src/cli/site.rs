@@ -15,6 +15,7 @@ use super::{UsageError, control, install, request_node_api};
 use crate::cluster::{identity, site_keys};
 use crate::config::{ConfigError, LoadedConfig};
 use crate::server::binary::{self, BinaryInfo};
+use crate::server::endpoint::Endpoint;
 use crate::server::setup;
 use crate::telemetry::status::Status;
 
@@ -87,7 +88,7 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
 pub(super) fn create_site(loaded: &LoadedConfig, force: bool) -> anyhow::Result<SiteInfo> {
     let token = identity::generate_site_token()?;
     save_token(loaded, &token, force)?;
-    if control::request_without_timeout(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
+    if control::request_without_timeout(&loaded.config.socket, "GET", Endpoint::Status.path()).is_ok() {
         let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", node_restart_hint(loaded));
     }
     SiteInfo::from_token(&token)
@@ -139,11 +140,11 @@ pub(super) fn delete_former_signing_keys(loaded: &LoadedConfig) -> anyhow::Resul
 /// Returns the running node's address and the shell commands that set up another machine as its peer or its client.
 /// Returns `None` if no node is running or it has only a loopback address.
 fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, InstallAndSetupCommands)> {
-    let status: Status = request_node_api(socket, "GET", "/-/api/status").ok()?;
+    let status: Status = request_node_api(socket, "GET", Endpoint::Status.path()).ok()?;
     let address = status.node.address;
     let node: SocketAddr = address.parse().ok().filter(|node: &SocketAddr| !node.ip().is_loopback())?;
     // Nodes of older versions do not serve their own binary for download, so there may be no installation command.
-    let binary_info: Option<BinaryInfo> = request_node_api(socket, "GET", "/-/api/program").ok();
+    let binary_info: Option<BinaryInfo> = request_node_api(socket, "GET", Endpoint::BinaryInfo.path()).ok();
     let lines = InstallAndSetupCommands {
         install: binary_info.as_ref().map(|binary_info| node_install_command(&token.to_text(), node, binary_info)),
         client: Some(setup::setup_command(&address)),
@@ -217,7 +218,7 @@ pub(super) fn join_site(loaded: &LoadedConfig, text: &str, node: Option<SocketAd
     let token = read_token(text)?;
     let is_new = save_token_if_changed(loaded, &token)?;
     node.map_or(Ok(()), |node| save_peer_address(loaded, node))?;
-    let running: Option<Status> = request_node_api(&loaded.config.socket, "GET", "/-/api/status").ok();
+    let running: Option<Status> = request_node_api(&loaded.config.socket, "GET", Endpoint::Status.path()).ok();
     let id = token.site_id().to_string();
     Ok(match running {
         Some(running) if running.site.id != id => {

@@ -20,6 +20,7 @@ use crate::config::{ClientAddressForwarding, Config, units};
 use crate::content::Url;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::files::{Durability, FileMode, replace_file};
+use crate::server::endpoint::Endpoint;
 use crate::server::queries::percent_encode;
 use crate::squid::lines::{self, HelperResponse, LineSplitter, ParsedHelperRequest, SplitLine};
 use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
@@ -144,7 +145,7 @@ fn wait_for_peer_discovery(status: &Status) -> Option<Status> {
         }
         std::thread::sleep(NODE_REQUEST_TIMEOUT);
         let response = NodeConnection::open(&status.node.address, NODE_REQUEST_TIMEOUT)
-            .and_then(|mut node| node.get("/-/api/status"));
+            .and_then(|mut node| node.get(Endpoint::Status.path()));
         last = Some(serde_json::from_value(response.ok()?).ok()?);
     }
     last
@@ -165,7 +166,7 @@ pub(super) fn keep_squid_config_updated(file: &Path, args: &SquidConfigArgs, con
     let mut scheduler = SquidReloadScheduler::new(interval, fs::read_to_string(file).ok());
     let mut last_logged = String::new();
     loop {
-        let generated = super::request_node_api::<Status>(&config.socket, "GET", "/-/api/status");
+        let generated = super::request_node_api::<Status>(&config.socket, "GET", Endpoint::Status.path());
         let generated = generated.and_then(|status| args.generate_squid_config(&status, config));
         let problem = generated.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
         log_if_changed(&mut last_logged, problem.unwrap_or_default());
@@ -291,7 +292,7 @@ impl NodeMonitor {
         for (node, connection) in &mut self.nodes {
             let opened = connection.take().map_or_else(|| NodeConnection::open(node, NODE_REQUEST_TIMEOUT), Ok);
             let status = opened.and_then(|mut open| {
-                let status: Status = serde_json::from_value(open.get("/-/api/status")?)?;
+                let status: Status = serde_json::from_value(open.get(Endpoint::Status.path())?)?;
                 *connection = Some(open);
                 Ok(status)
             });
@@ -393,7 +394,7 @@ impl StoreIdClient {
         if count == 0 || self.retry_after.is_some_and(|then| self.clock.now() < then) {
             return nothing();
         }
-        let path = format!("/-/api/store-ids{query}");
+        let path = format!("{}{query}", Endpoint::StoreIds.path());
         // The saved connection may have closed since its last use, so retry once on a new connection.
         let reused = self.connection.take().and_then(|mut connection| Some((connection.get(&path).ok()?, connection)));
         let result = match reused {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{Finding, failure_finding, ok_finding, warning_finding};
 use crate::cli::control;
+use crate::server::endpoint::Endpoint;
 use crate::telemetry::status::{Health, NodeDownReason, Status, TwinOutcome};
 
 /// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
@@ -14,8 +15,8 @@ const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
     let get = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_REQUEST_TIMEOUT));
     let fetch_status = || {
-        let status: Status = crate::cli::parse_node_response(get("/-/api/status")?)?;
-        let health: Health = crate::cli::parse_node_response(get("/-/api/health")?)?;
+        let status: Status = crate::cli::parse_node_response(get(Endpoint::Status.path())?)?;
+        let health: Health = crate::cli::parse_node_response(get(Endpoint::HealthReport.path())?)?;
         anyhow::Ok((status, health))
     };
     match fetch_status() {

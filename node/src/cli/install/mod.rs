@@ -18,6 +18,7 @@ use rustix::fs::Mode;
 use super::{control, doctor, readers, request_node_api, site};
 use crate::config::{Config, LoadedConfig};
 use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
+use crate::server::endpoint::Endpoint;
 use crate::server::setup;
 use crate::telemetry::status::Status;
 pub(super) use files::SYSTEMD_UNIT_PATH;
@@ -201,7 +202,7 @@ fn is_service_up_to_date(config: &Config, token: Option<&Token>, peer: Option<So
         token.is_none_or(|token| status.site.id == token.site_id().to_string()) && peer.is_none_or(is_connected)
     };
     files::matches_running_binary(&Path::new("/proc").join(format!("{}/exe", pid.trim())))
-        && request_node_api(&config.socket, "GET", "/-/api/status").is_ok_and(is_as_requested)
+        && request_node_api(&config.socket, "GET", Endpoint::Status.path()).is_ok_and(is_as_requested)
 }
 
 /// Decides whether the service takes over the cache and site membership of a node that a user started manually. The
@@ -349,7 +350,7 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
 /// Fails unless the user agrees.
 fn confirm_loss_of_site_token() -> anyhow::Result<()> {
     let (socket, timeout) = (Path::new(control::SERVICE_CONTROL_SOCKET), Some(std::time::Duration::from_secs(10)));
-    let status = control::request_with_timeout(socket, "GET", "/-/api/status", timeout);
+    let status = control::request_with_timeout(socket, "GET", Endpoint::Status.path(), timeout);
     let situation = match status.and_then(super::parse_node_response::<Status>) {
         Ok(status) if status.site.running_node_count() > 1 => return Ok(()),
         Ok(_) => "No other node of this site is running, so this node may have the only copy of the site's token.",

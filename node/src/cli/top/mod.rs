@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use super::{UsageError, control};
 use crate::os::clock::Clock;
 use crate::os::tasks;
+use crate::server::endpoint::Endpoint;
 use crate::telemetry::history::ChartTimeSpan;
 use draw::Theme;
 use model::{KeyAction, StatusSnapshot, ViewState};
@@ -131,10 +132,10 @@ fn start_status_poll(socket: &Path, span: ChartTimeSpan) -> JoinHandle<PollResul
     tasks::run_blocking("query the node", move || {
         let get = |path: &str| control::request_with_timeout(&socket, "GET", path, Some(STATUS_TIMEOUT));
         Ok(StatusSnapshot {
-            status: super::parse_node_response(get("/-/api/status")?)?,
-            health: super::parse_node_response(get("/-/api/health")?)?,
+            status: super::parse_node_response(get(Endpoint::Status.path())?)?,
+            health: super::parse_node_response(get(Endpoint::HealthReport.path())?)?,
             span,
-            series: super::parse_node_response(get(&format!("/-/api/history?span={}", span.name()))?)?,
+            series: super::parse_node_response(get(&Endpoint::History.with_query(&format!("span={}", span.name())))?)?,
         })
     })
 }
