@@ -235,7 +235,8 @@ async fn report_progress_of_peers(site: &Site) {
     }
 }
 
-/// For each peer, the URLs that it was downloading from this node at the last check, and the bytes that it had received.
+/// For each peer, the URLs that it was downloading from this node at the last check, and the bytes that it had
+/// received.
 #[derive(Default)]
 struct BytesReceivedByPeers(BTreeMap<NodeId, BTreeSet<(String, u64)>>);
 

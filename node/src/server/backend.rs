@@ -1,5 +1,5 @@
-//! The operations of the running node that the web UI and the HTTP API use. The server for network clients receives only
-//! [`NodeQueries`], so it cannot run an operator's command even if an access rule were wrong.
+//! The operations of the running node that the web UI and the HTTP API use. The server for network clients receives
+//! only [`NodeQueries`], so it cannot run an operator's command even if an access rule were wrong.
 
 use std::net::IpAddr;
 
@@ -18,7 +18,8 @@ use crate::telemetry::status::{
 /// Reads the state of the node and its site.
 pub trait NodeQueries: Send + Sync {
     fn status(&self) -> Status;
-    /// Returns the status with all known clients, whereas [`Self::status`] has only the most recent clients of each node.
+    /// Returns the status with all known clients, whereas [`Self::status`] has only the most recent clients of each
+    /// node.
     fn status_with_all_clients(&self) -> BoxFuture<'_, Status>;
     /// Returns a client's recent requests and errors at all nodes.
     fn client_activity(&self, client: IpAddr) -> BoxFuture<'_, ClientActivity>;

@@ -20,8 +20,8 @@ pub(super) fn member_address_for_clients(member: &MemberStatus) -> String {
 }
 
 impl SiteStatistics {
-    /// Returns the details that `imirror nodes` shows for a peer or for this node: its imirror version, its zone (group of
-    /// nearby nodes), its weight (share of the zone's clients) and its link speeds.
+    /// Returns the details that `imirror nodes` shows for a peer or for this node: its imirror version, its zone (group
+    /// of nearby nodes), its weight (share of the zone's clients) and its link speeds.
     pub(super) fn member_details(&self, node: NodeId) -> NodeVersionAndNetwork {
         let details = self.site.node_details(node);
         NodeVersionAndNetwork {
@@ -35,8 +35,8 @@ impl SiteStatistics {
         }
     }
 
-    /// Builds the part of the status report that describes the whole cluster. This node is listed first, followed by its
-    /// peers in order of their IDs.
+    /// Builds the part of the status report that describes the whole cluster. This node is listed first, followed by
+    /// its peers in order of their IDs.
     pub(crate) fn site_status(&self, usage: &StoreUsage, address: &str) -> SiteStatus {
         self.update_roster();
         let status = self.site.status();
@@ -57,9 +57,9 @@ impl SiteStatistics {
         let member = |member: &MemberStatus| {
             let head = member.head;
             let report = self.reports.report_of(member.node);
-            // There are two object counts for a peer, and both can be too high, so use the smaller one. `head.count` counts
-            // cache keys, and an object can have several keys. The peer's status report counts each object once, but can
-            // include objects that other nodes cannot request.
+            // There are two object counts for a peer, and both can be too high, so use the smaller one. `head.count`
+            // counts cache keys, and an object can have several keys. The peer's status report counts each object once,
+            // but can include objects that other nodes cannot request.
             let reported =
                 report.as_ref().and_then(|report| report.cache.as_ref()).map_or(u64::MAX, |cache| cache.objects);
             let state = match head {
@@ -83,8 +83,8 @@ impl SiteStatistics {
         };
         let mut nodes: Vec<SiteMemberStatus> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
         let (servers, clients_of_absent_nodes) = self.upstream_totals_and_saved_clients(&nodes);
-        // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the two
-        // reads, so the opposite order could make those statistics add up to more than the totals.
+        // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the
+        // two reads, so the opposite order could make those statistics add up to more than the totals.
         self.record_traffic_sample();
         let history = self.recorder.site_traffic_totals(self.clock.wall_time());
         let (down, gone) = {
@@ -111,9 +111,9 @@ impl SiteStatistics {
         }
     }
 
-    /// Returns two lists. The first is the traffic by upstream server, summed over all nodes. The second has the clients of
-    /// the peers that have no current status report in `nodes`, such as peers that are down, taken from this node's saved
-    /// copy of their statistics.
+    /// Returns two lists. The first is the traffic by upstream server, summed over all nodes. The second has the
+    /// clients of the peers that have no current status report in `nodes`, such as peers that are down, taken from this
+    /// node's saved copy of their statistics.
     fn upstream_totals_and_saved_clients(
         &self,
         nodes: &[SiteMemberStatus],

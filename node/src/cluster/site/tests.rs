@@ -349,7 +349,8 @@ async fn a_frame_that_is_too_long_ends_the_connection() {
     let b = TestNode::start(&example_site_token(1), &[a.address]);
     wait_until_all_connected(&[&a, &b]).await;
     // The three frame headers have an invalid length, a length above the limit for all frames, and a length above the
-    // 64-byte limit for message kind 5 (`InventoryRequest`). The node must close the connection without waiting for the body.
+    // 64-byte limit for message kind 5 (`InventoryRequest`). The node must close the connection without waiting for the
+    // body.
     for header in [[200, 0xff, 0xff, 0xff], [200, 0xff, 0xff, 0x7f], [5, 0xff, 0xff, 3]] {
         let mut peer = ScriptedPeer::connect(&example_site_token(1), &a).await;
         peer.send_message(&header).await;

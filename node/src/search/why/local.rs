@@ -129,8 +129,8 @@ impl LocalSearch<'_> {
                 found.extend(Url::parse(entry.url));
             }
         };
-        // Ignore errors. If the cache index cannot be read, `imirror why` still reports matches from the package indexes
-        // and the access log.
+        // Ignore errors. If the cache index cannot be read, `imirror why` still reports matches from the package
+        // indexes and the access log.
         let _ = self.components.store.for_each_entry_summary(is_match, add);
         found
     }
