@@ -49,7 +49,13 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let size = CacheSize::Bytes(1 << 30);
     let options = store::StoreOptions { dir, size, memory_size: 64 << 20, open_files: 1000, clock: clock.clone() };
     let store = Store::open(options).unwrap();
-    let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
+    let upstream = config::Upstream {
+        proxy: None,
+        no_proxy: Vec::new(),
+        allow: Vec::new(),
+        connections_per_host: 8,
+        rate_limit: None,
+    };
     let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 3142, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
     let freshness = Freshness {

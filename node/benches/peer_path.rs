@@ -211,7 +211,13 @@ async fn handle_stream(kind: u8, mut stream: Stream, service: PeerTransferServic
 fn create_peer_service(dir: &Path, size: u64) -> PeerTransferService {
     let (store, clock) = create_store(dir, size);
     store_object_of_size(&store, SMALL_OBJECT_BYTES);
-    let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
+    let upstream = config::Upstream {
+        proxy: None,
+        no_proxy: Vec::new(),
+        allow: Vec::new(),
+        connections_per_host: 8,
+        rate_limit: None,
+    };
     let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
     let freshness = Freshness {

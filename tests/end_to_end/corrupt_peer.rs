@@ -61,7 +61,13 @@ impl CorruptPeer {
             let url = Url::parse(url).unwrap();
             let key = url.key_hash();
             store_object(&store, url, content);
-            let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
+            let upstream = config::Upstream {
+                proxy: None,
+                no_proxy: Vec::new(),
+                allow: Vec::new(),
+                connections_per_host: 8,
+                rate_limit: None,
+            };
             let upstreams =
                 UpstreamClient::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
             let telemetry = Telemetry::new(None);

@@ -10,6 +10,7 @@ mod client_config;
 mod client_list;
 mod clients;
 mod combined_failures;
+mod connections;
 mod corrupt_metadata;
 mod corrupt_peer;
 mod decision_tree;

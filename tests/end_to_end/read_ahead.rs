@@ -14,9 +14,12 @@ use crate::site::start_site;
 /// after it.
 const INITIAL_READ_AHEAD_WINDOW: usize = 10;
 
+/// Allows so many connections that every request that is started early reaches the origin at once.
+const MANY_CONNECTIONS: &str = "connections_per_host = 64\n";
+
 fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
-    let node = Node::start(&[origin.address()], "");
+    let node = Node::start(&[origin.address()], MANY_CONNECTIONS);
     (origin, node)
 }
 
@@ -119,7 +122,7 @@ fn pipelined_package_requests_are_started_early_in_front_of_a_central_proxy() {
     let section = format!(
         "[central_proxy]\nlisten = \"{listen}\"\naddress = \"{address}\"\nclient_address = \"x-forwarded-for\"\n"
     );
-    let node = Node::start(&[origin.address()], &section);
+    let node = Node::start(&[origin.address()], &[MANY_CONNECTIONS, &section].concat());
     publish_packages(&origin, 0..14, &Misbehaviour::NoResponse);
     central.put("/news", Page::new(b"news".to_vec()));
     let page = format!("GET {} HTTP/1.1\r\nHost: {address}\r\n\r\n", central.url("/news"));
@@ -231,21 +234,24 @@ fn failures_and_redirects_in_a_pipeline_affect_only_their_own_requests() {
 }
 
 #[test]
-fn retry_of_a_failed_request_drops_later_uncacheable_responses_instead_of_waiting_for_them() {
-    let (origin, node) = start_origin_and_node();
-    for number in 0..4 {
-        let page = Page::new(package_body(number))
-            .with_status(if number == 0 { 500 } else { 200 })
-            .with_header("Cache-Control: no-store")
-            .with_misbehaviour(Misbehaviour::NoResponse);
-        origin.put(&package_path(number), page);
-    }
-    let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..4));
-    node.wait_for(|| origin_request_count(&origin, 0..4) == 4);
+fn unread_uncacheable_responses_give_way_to_the_request_that_is_due() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "connections_per_host = 4\n");
+    let held = |page: Page| page.with_header("Cache-Control: no-store").with_misbehaviour(Misbehaviour::NoResponse);
+    // A short body would free its connection with the first read.
+    let page = |number| held(Page::new(package_body(number)).with_repeated_body(100));
+    (1..10).for_each(|number| origin.put(&package_path(number), page(number)));
+    // The redirect puts the first request behind the others, whose responses then occupy all connections.
+    origin.put(&package_path(0), held(Page::new(Vec::new()).with_status(302).with_header("Location: /moved")));
+    origin.put("/moved", Page::new(package_body(0)));
+    let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..10));
+    node.wait_for(|| origin_request_count(&origin, 0..10) == 4);
     origin.release_stalled_responses();
-    assert!(connection.read_response(false).unwrap().status >= 500);
-    assert_package_responses(&mut connection, 1..4);
-    assert_eq!(origin_request_count(&origin, 1..4), 6, "each dropped response is requested again");
+    assert_package_responses(&mut connection, 0..1);
+    for number in 1..10 {
+        assert!(connection.read_response(false).unwrap().body == package_body(number).repeat(100));
+    }
+    assert!(origin_request_count(&origin, 1..10) > 9, "each dropped response is requested again");
 }
 
 #[test]
@@ -272,7 +278,7 @@ fn long_pipelines_do_not_starve_another_client() {
         .collect();
     node.wait_for(|| origin_request_count(&origin, 0..500) >= 20);
     assert_package_responses(&mut send(&node.address(), &pipelined_get_requests(&origin, 500..501)), 500..501);
-    assert!(origin_request_count(&origin, 0..500) <= 5 + 18, "five current requests and the node's read-ahead slots");
+    assert!(origin_request_count(&origin, 0..500) <= 5 + 28, "five current requests and the node's read-ahead slots");
 }
 
 #[test]

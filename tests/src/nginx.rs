@@ -1,4 +1,4 @@
-//! Runs nginx for the benchmarks, as a fast origin and as the cache to compare with.
+//! Runs nginx as a real mirror for the tests, and as a fast origin and the cache to compare with for the benchmarks.
 
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command};
@@ -6,6 +6,7 @@ use std::process::{Child, Command};
 use tempfile::TempDir;
 
 use crate::node::reserve_loopback_port;
+use crate::tls::CertificateAuthority;
 use crate::wait::wait_until;
 
 /// A single-process nginx in a temporary directory. It is killed when dropped.
@@ -15,34 +16,68 @@ pub struct Nginx {
     process: Child,
 }
 
+/// A request in nginx's access log.
+#[derive(Debug)]
+pub struct LoggedRequest {
+    /// The serial number of the request's connection.
+    pub connection: u64,
+    pub is_http2: bool,
+    /// Whether the request arrived on its HTTP/1.1 connection before the previous response had been sent.
+    pub is_pipelined: bool,
+    pub status: u16,
+    pub path: String,
+}
+
+const BENCHMARK_DIRECTIVES: &str = "access_log off; keepalive_requests 1000000;";
+
+/// Enables the access log that [`Nginx::requests`] reads, and defines the zone `visitors` for `limit_conn`.
+const MIRROR_DIRECTIVES: &str = "limit_conn_zone $binary_remote_addr zone=visitors:1m;
+     log_format requests '$connection $server_protocol $pipe $status $request_uri'; access_log access.log requests;";
+
 impl Nginx {
+    /// Starts a mirror that logs its requests, with these directives in its only `location` block.
+    pub fn start_mirror(location: &str) -> Self {
+        Self::start(MIRROR_DIRECTIVES, location, None)
+    }
+
+    /// Like [`Self::start_mirror`], but the mirror uses HTTPS and offers HTTP/2. `server` has further directives.
+    pub fn start_http2_mirror(authority: &CertificateAuthority, server: &str, location: &str) -> Self {
+        Self::start(&format!("{MIRROR_DIRECTIVES} {server}"), location, Some(authority))
+    }
+
     /// Starts a web server with these directives in its only `location` block.
     pub fn start_origin(location: &str) -> Self {
-        Self::start("", location)
+        Self::start(BENCHMARK_DIRECTIVES, location, None)
     }
 
     /// Starts a caching proxy for the web server at `origin`.
     pub fn start_cache(origin: SocketAddr) -> Self {
         Self::start(
-            &format!("upstream origin {{ server {origin}; keepalive 8; }}"),
+            &format!("{BENCHMARK_DIRECTIVES} upstream origin {{ server {origin}; keepalive 8; }}"),
             "proxy_pass http://origin; proxy_http_version 1.1; proxy_set_header Connection '';
              proxy_cache packages; proxy_cache_valid 30d;",
+            None,
         )
     }
 
-    fn start(http_directives: &str, location: &str) -> Self {
+    fn start(http_directives: &str, location: &str, authority: Option<&CertificateAuthority>) -> Self {
         let (dir, address) = (tempfile::tempdir().unwrap(), reserve_loopback_port());
         let path = dir.path().display();
+        let tls = authority.map_or(String::new(), |authority| {
+            std::fs::write(dir.path().join("server.pem"), authority.server_pem("127.0.0.1")).unwrap();
+            format!("ssl http2; ssl_certificate {path}/server.pem; ssl_certificate_key {path}/server.pem")
+        });
         let config = format!(
             "daemon off; master_process off; pid {path}/pid; error_log {path}/error.log; events {{ worker_connections 4096; }}
              http {{
-                 access_log off; sendfile on; tcp_nopush on; keepalive_requests 1000000;
-                 client_body_temp_path {path}/body;
+                 sendfile on; tcp_nopush on;
+                 client_body_temp_path {path}/body; proxy_temp_path {path}/proxy;
+                 ssl_protocols TLSv1.2 TLSv1.3;
                  proxy_cache_path {path}/cache keys_zone=packages:8m max_size=4g use_temp_path=off;
                  proxy_buffer_size 64k; proxy_buffers 16 64k; proxy_busy_buffers_size 512k;
                  open_file_cache max=8192 inactive=10m;
                  {http_directives}
-                 server {{ listen {address}; location / {{ {location} }} }}
+                 server {{ listen {address} {tls}; location / {{ {location} }} }}
              }}"
         );
         std::fs::write(dir.path().join("nginx.conf"), config).unwrap();
@@ -60,6 +95,17 @@ impl Nginx {
 
     pub fn pid(&self) -> u32 {
         self.process.id()
+    }
+
+    /// Returns the requests that a mirror has finished.
+    pub fn requests(&self) -> Vec<LoggedRequest> {
+        let parse = |line: &str| {
+            let [connection, protocol, pipe, status, path] = line.split(' ').collect::<Vec<_>>().try_into().ok()?;
+            let (connection, status) = (connection.parse().ok()?, status.parse().ok()?);
+            let (is_http2, is_pipelined) = (protocol == "HTTP/2.0", pipe == "p");
+            Some(LoggedRequest { connection, is_http2, is_pipelined, status, path: path.into() })
+        };
+        std::fs::read_to_string(self.dir.path().join("access.log")).unwrap().lines().filter_map(parse).collect()
     }
 
     /// Empties nginx's cache.

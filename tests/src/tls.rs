@@ -32,6 +32,13 @@ impl CertificateAuthority {
         &self.pem
     }
 
+    /// Returns a new server certificate for `name`, followed by its private key, in PEM format.
+    pub fn server_pem(&self, name: &str) -> String {
+        let key = KeyPair::generate().unwrap();
+        let certificate = CertificateParams::new([name.to_owned()]).unwrap().signed_by(&key, &self.issuer).unwrap();
+        certificate.pem() + &key.serialize_pem()
+    }
+
     /// Returns a TLS server configuration whose certificate is for `name` and is valid between the two `years`.
     pub fn server_config(&self, name: &str, years: (i32, i32)) -> Arc<ServerConfig> {
         self.server_config_for_names(&[name], years)

@@ -99,6 +99,7 @@ impl NodeQueries for Components {
             permit: allow_setting,
             recent_requests: self.telemetry.recent_requests(),
             client_notes: self.telemetry.client_notes(self.clock.now(), |server| self.has_upstream_worked(server)),
+            upstream_limits: self.proxy.components().upstreams.learned_limits(None),
         };
         status.merge_popular_packages_of_peers(POPULAR_PACKAGES_SHOWN_MAX);
         status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));

@@ -3,7 +3,8 @@
 //!
 //! Read-ahead hides round trips. It gains nothing on a link that is already full, where it would only slow down the
 //! response that the client is waiting for. Each connection therefore has a `ReadAheadWindow` that adapts to the link,
-//! and all connections share the fixed number of slots in one `ReadAheadLimiter`.
+//! and all connections share the fixed number of slots in one `ReadAheadLimiter`. These limits say nothing about
+//! connections to upstream, which only the limiter in `upstream/` decides.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -16,10 +17,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{ProxyResponse, ResponseContent};
 use crate::fetch::Download;
 
-/// Maximum number of files that the node downloads early for pipelined requests (read-ahead) at the same time. This is
-/// lower than the limit on package connections to one host, so that read-ahead leaves connections for requests that
-/// clients are waiting for.
-const READ_AHEAD_FILES_MAX: usize = 18;
+/// Maximum number of files that the node downloads early for pipelined requests (read-ahead) at the same time. Each
+/// download takes a thread and a file, and may take one of the streams that a peer allows.
+const READ_AHEAD_FILES_MAX: usize = 28;
 
 /// The number of pipelined requests that a new client connection may start early (the read-ahead window). Together with
 /// the current request, this matches the ten requests that apt pipelines.
@@ -32,56 +32,27 @@ const SATURATED_LINK_READ_AHEAD_REQUESTS: usize = 2;
 /// A body that takes longer than this to arrive is limited by bandwidth rather than by round trips.
 const BODY_TIME_INDICATING_SATURATION: Duration = Duration::from_secs(2);
 
-/// The result of a pipelined request that was started early. It determines how many requests the connection may start
-/// early from then on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadAheadOutcome {
-    /// The read-ahead request downloaded nothing.
-    None,
-    /// The body arrived in this time, measured from the response headers.
-    Downloaded(Duration),
-    /// The request failed, possibly because the server accepts only a few connections.
-    Refused,
-}
-
 /// The number of pipelined requests that one client connection may start early at the same time.
 #[derive(Debug, Clone, Copy)]
-pub struct ReadAheadWindow {
-    size: usize,
-    /// The maximum size of the read-ahead window. The window never grows back to a size at which a server has refused a
-    /// request.
-    ceiling: usize,
-}
+pub struct ReadAheadWindow(usize);
 
 impl Default for ReadAheadWindow {
     fn default() -> Self {
-        Self { size: INITIAL_READ_AHEAD_REQUESTS, ceiling: READ_AHEAD_FILES_MAX }
+        Self(INITIAL_READ_AHEAD_REQUESTS)
     }
 }
 
 impl ReadAheadWindow {
     pub fn size(&self) -> usize {
-        self.size
+        self.0
     }
 
-    /// Adapts the window to the result of one request. `window_at_start` is a copy of the window from the time when
-    /// that request was started.
-    pub fn adjust(&mut self, feedback: ReadAheadOutcome, window_at_start: Self) {
-        let size = match feedback {
-            ReadAheadOutcome::None => self.size,
-            ReadAheadOutcome::Downloaded(time) if time <= BODY_TIME_INDICATING_SATURATION => {
-                self.size + INITIAL_READ_AHEAD_REQUESTS
-            }
-            ReadAheadOutcome::Downloaded(_) => (self.size / 2).max(SATURATED_LINK_READ_AHEAD_REQUESTS),
-            // A server refuses all excess requests at once. The window has already been halved since this request was
-            // started, so this refusal does not show that the smaller window is too large.
-            ReadAheadOutcome::Refused if self.ceiling < window_at_start.ceiling => self.size,
-            ReadAheadOutcome::Refused => {
-                self.ceiling = self.size / 2;
-                self.ceiling
-            }
+    /// Adapts the window to a download whose body arrived in `body_time`, measured from the response headers.
+    pub fn adjust(&mut self, body_time: Duration) {
+        self.0 = match body_time <= BODY_TIME_INDICATING_SATURATION {
+            true => (self.0 + INITIAL_READ_AHEAD_REQUESTS).min(READ_AHEAD_FILES_MAX),
+            false => (self.0 / 2).max(SATURATED_LINK_READ_AHEAD_REQUESTS),
         };
-        self.size = size.min(self.ceiling);
     }
 }
 
@@ -122,7 +93,7 @@ impl ReadAheadLimiter {
 impl ProxyResponse {
     /// Returns whether the response is an error that an overloaded server can cause.
     pub fn may_indicate_server_overload(&self) -> bool {
-        self.status.is_server_error() || self.status == StatusCode::TOO_MANY_REQUESTS
+        self.status.is_server_error() || matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::FORBIDDEN)
     }
 
     /// Returns the download from which the body is read, if there is one.
@@ -147,53 +118,22 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
 
-    const FAST_DOWNLOAD: ReadAheadOutcome = ReadAheadOutcome::Downloaded(BODY_TIME_INDICATING_SATURATION);
-    const SLOW_DOWNLOAD: ReadAheadOutcome = ReadAheadOutcome::Downloaded(Duration::from_secs(3));
+    const FAST_DOWNLOAD: Duration = BODY_TIME_INDICATING_SATURATION;
+    const SLOW_DOWNLOAD: Duration = Duration::from_secs(3);
 
-    /// Returns the window size after a series of requests, each of which starts when the previous one has ended.
-    fn window_size_after(feedback: &[(ReadAheadOutcome, usize)]) -> usize {
+    fn window_size_after(downloads: &[(Duration, usize)]) -> usize {
         let mut window = ReadAheadWindow::default();
-        for (feedback, times) in feedback {
-            for _ in 0..*times {
-                let window_at_start = window;
-                window.adjust(*feedback, window_at_start);
-            }
+        for (body_time, times) in downloads {
+            (0..*times).for_each(|_| window.adjust(*body_time));
         }
         window.size()
     }
 
     #[test]
-    fn read_ahead_window_grows_only_after_fast_downloads() {
-        assert_eq!(window_size_after(&[(ReadAheadOutcome::None, 100)]), INITIAL_READ_AHEAD_REQUESTS);
-        assert_eq!(window_size_after(&[(FAST_DOWNLOAD, 100)]), READ_AHEAD_FILES_MAX);
-    }
-
-    #[test]
     fn read_ahead_window_shrinks_on_saturated_link_and_recovers() {
+        assert_eq!(window_size_after(&[]), INITIAL_READ_AHEAD_REQUESTS);
         assert_eq!(window_size_after(&[(FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 4)]), SATURATED_LINK_READ_AHEAD_REQUESTS);
         assert_eq!(window_size_after(&[(SLOW_DOWNLOAD, 100), (FAST_DOWNLOAD, 100)]), READ_AHEAD_FILES_MAX);
-    }
-
-    #[test]
-    fn read_ahead_window_stays_small_after_refused_requests() {
-        assert_eq!(
-            window_size_after(&[(FAST_DOWNLOAD, 100), (ReadAheadOutcome::Refused, 1), (FAST_DOWNLOAD, 100)]),
-            READ_AHEAD_FILES_MAX / 2
-        );
-        assert_eq!(window_size_after(&[(ReadAheadOutcome::Refused, 4), (FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 1)]), 0);
-    }
-
-    #[test]
-    fn burst_of_refusals_halves_the_read_ahead_window_once() {
-        let mut window = ReadAheadWindow::default();
-        for expected in [4, 2, 1, 0] {
-            let window_at_start = window;
-            for _ in 0..window_at_start.size() {
-                window.adjust(ReadAheadOutcome::Refused, window_at_start);
-            }
-            window.adjust(FAST_DOWNLOAD, window_at_start);
-            assert_eq!(window.size(), expected);
-        }
     }
 
     #[tokio::test]

@@ -52,10 +52,13 @@ impl FileSearch {
         let name = package_name_with_arch(&resolved.key);
         let popularity = name.and_then(|name| self.components().site.package_request_count(&name));
         let nodes = self.names_of_peers_with_file(&resolved.key);
-        let next_action = match (&stored, nodes.first()) {
+        let mut next_action = match (&stored, nodes.first()) {
             (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
             _ => next_action.into(),
         };
+        for limit in self.components().upstreams.learned_limits(resolved.sources.first()) {
+            next_action += &format!("; {limit}");
+        }
         let download = self
             .components()
             .downloads

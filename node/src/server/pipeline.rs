@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::Either;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use http::{HeaderName, HeaderValue, Method, Request};
 use httparse::Status;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::client::{
     ClientConnectionState, REQUEST_HEADERS_MAX, ResponseFuture, into_http_response, response_needs_keep_alive_header,
@@ -30,7 +30,7 @@ use super::meter::ResponseRecorder;
 use crate::content::Url;
 use crate::family::classify_url;
 use crate::os::tasks;
-use crate::proxy::read_ahead::{ReadAheadOutcome, ReadAheadWindow};
+use crate::proxy::read_ahead::ReadAheadWindow;
 use crate::proxy::{ProxyResponse, RequestLineRef};
 use crate::rules::carries_credentials;
 
@@ -43,22 +43,16 @@ const EARLY_STARTED_REQUESTS_MAX: usize = 32;
 /// close the stalled connection after about a minute, which would truncate the response.
 const UNREAD_EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A failed pipelined request is retried only if the client has waited less than this time for the response.
-const RETRYABLE_REQUEST_AGE_MAX: Duration = Duration::from_secs(5);
-
-/// How long the retry of a pipelined request waits for the connection's other downloads to finish. The wait must be
-/// well below 30 seconds, after which package managers time out.
-const OVERLOAD_RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
+/// How often a request whose response is due checks whether it waits for a connection that an unread response occupies.
+const BLOCKED_REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The pipelined requests that a client has sent on one connection and that hyper has not read yet. Dropping the
 /// pipeline cancels the requests that have not started a download.
 pub(super) struct RequestPipeline {
     client: Arc<ClientConnectionState>,
     queue: Mutex<PipelinedRequestQueue>,
-    /// Tracks the tasks that handle pipelined requests ahead of time, each of which holds a receiver of this channel.
-    /// Before a failed request is retried, the retry waits until all receivers are dropped, so that it does not compete
-    /// with those tasks. The retry first sends on the channel, which makes the tasks drop their unread responses.
-    tasks: watch::Sender<()>,
+    /// Tells the tasks that handle pipelined requests early to drop the responses whose bodies are unread.
+    drop_unread_responses: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -67,15 +61,9 @@ struct PipelinedRequestQueue {
     /// The number of requests at the front of the queue that have either been started early, or been found unsuitable
     /// for an early start.
     considered: usize,
-    /// Each task returns its outcome, and the window under which the task was started.
-    running: FuturesUnordered<JoinHandle<(ReadAheadOutcome, ReadAheadWindow)>>,
+    /// Each task returns the time that its download took, if it has downloaded anything.
+    running: FuturesUnordered<JoinHandle<Option<Duration>>>,
     window: ReadAheadWindow,
-    /// Whether any request has been started early. Such a request can cause the server to refuse the current request,
-    /// and can have finished by the time the refusal arrives.
-    has_started_requests_early: bool,
-    /// True while the current request is being retried. No queued request is started in that time, so that the retry
-    /// does not compete with new downloads.
-    is_paused: bool,
 }
 
 struct QueuedRequest {
@@ -106,7 +94,7 @@ pub(super) enum InputAfterQueuedRequests {
 
 impl RequestPipeline {
     pub(super) fn new(client: Arc<ClientConnectionState>) -> Arc<Self> {
-        Arc::new(Self { client, queue: Mutex::default(), tasks: watch::Sender::new(()) })
+        Arc::new(Self { client, queue: Mutex::default(), drop_unread_responses: Arc::default() })
     }
 
     /// Queues the complete requests at the start of `bytes`, and returns what follows them. Queueing stops at the first
@@ -148,14 +136,11 @@ impl RequestPipeline {
         let queue = &mut *self.queue.lock();
         loop {
             while let Poll::Ready(Some(finished)) = queue.running.poll_next_unpin(cx) {
-                if let Ok((feedback, window_at_start)) = finished {
-                    queue.window.adjust(feedback, window_at_start);
+                if let Ok(Some(body_time)) = finished {
+                    queue.window.adjust(body_time);
                 }
             }
-            if queue.is_paused
-                || queue.considered >= EARLY_STARTED_REQUESTS_MAX
-                || queue.running.len() >= queue.window.size()
-            {
+            if queue.considered >= EARLY_STARTED_REQUESTS_MAX || queue.running.len() >= queue.window.size() {
                 return;
             }
             let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
@@ -168,11 +153,9 @@ impl RequestPipeline {
                     request.clone(),
                     due_receiver,
                     response_sender,
-                    self.tasks.subscribe(),
+                    self.drop_unread_responses.clone(),
                 );
-                let window_at_start = queue.window;
-                queue.running.push(tasks::spawn("read ahead", work.map(move |outcome| (outcome, window_at_start))));
-                queue.has_started_requests_early = true;
+                queue.running.push(tasks::spawn("read ahead", work));
                 queued.started = Some(Box::new(EarlyStartedRequest { request, due_sender, response }));
             }
         }
@@ -191,14 +174,13 @@ impl RequestPipeline {
         let (started, has_other_requests) = {
             let queue = &mut *self.queue.lock();
             queue.considered = queue.considered.saturating_sub(1);
-            queue.is_paused = false;
             let started = queue.requests.pop_front().and_then(|queued| queued.started);
             (started, !queue.requests.is_empty() || !queue.running.is_empty())
         };
         // Use the response that was prepared early only if hyper has parsed exactly the same request.
         let started = started.filter(|started| is_same_request(&started.request, &request));
-        let may_need_retry = || has_other_requests && is_bodiless(&request) && is_anonymous_repository_get(&request);
-        if started.is_none() && !may_need_retry() {
+        let may_be_overtaken = || has_other_requests && is_bodiless(&request) && is_anonymous_repository_get(&request);
+        if started.is_none() && !may_be_overtaken() {
             return self.client.handle(request);
         }
         self.client.mark_request_received();
@@ -209,44 +191,44 @@ impl RequestPipeline {
         }
         let (pipeline, request) = (self.clone(), request.map(drop));
         Either::Right(Box::pin(async move {
-            let (proxy_response, recorder) = pipeline.response_with_overload_retry(&request, started).await;
+            let (proxy_response, recorder) = pipeline.response_that_is_due(&request, started).await;
             Ok(into_http_response(proxy_response, recorder, response_needs_keep_alive_header(request.headers())))
         }))
     }
 
-    /// Returns the response to the current request. Starting pipelined requests early can open more connections than
-    /// the upstream server accepts. If the request fails in a way that suggests such an overload, it is retried once,
-    /// after the connection's other downloads have finished.
-    async fn response_with_overload_retry(
+    /// Returns the response to the current request. Later requests can overtake this request and occupy all upstream
+    /// connections with responses that are not cached and that the client cannot read yet. Those responses are then
+    /// dropped, and requested again when they are due.
+    async fn response_that_is_due(
         &self,
         request: &Request<()>,
         started: Option<Box<EarlyStartedRequest>>,
     ) -> (ProxyResponse, ResponseRecorder) {
-        let (client, clock) = (&self.client, &self.client.service.clock);
+        let client = &self.client;
         // This recorder logs the request if the client disconnects before there is a response.
         let mut abort_recorder = client.start_response_recorder(request);
-        let prepared = match started.map(|started| *started) {
-            Some(EarlyStartedRequest { due_sender, response, .. }) => {
+        let response = async {
+            if let Some(EarlyStartedRequest { due_sender, response, .. }) = started.map(|started| *started) {
                 drop(due_sender);
-                response.await.ok()
+                if let Ok(prepared) = response.await {
+                    return prepared;
+                }
             }
-            None => None,
+            build_unrecorded_response(client, request.clone()).await
         };
-        let (mut proxy_response, mut recorder) = match prepared {
-            Some(prepared) => prepared,
-            None => build_unrecorded_response(client, request.clone()).await,
+        let unblock = async {
+            loop {
+                sleep(BLOCKED_REQUEST_CHECK_INTERVAL).await;
+                if client.service.proxy.components().upstreams.is_client_waiting_for_own_bodies(client.address) {
+                    self.drop_unread_responses.notify_waiters();
+                }
+            }
         };
-        let has_started_requests_early = self.queue.lock().has_started_requests_early;
-        if proxy_response.may_indicate_server_overload()
-            && has_started_requests_early
-            && clock.now().since(abort_recorder.request_start_time()) < RETRYABLE_REQUEST_AGE_MAX
-        {
-            drop(proxy_response);
-            self.queue.lock().is_paused = true;
-            self.tasks.send_replace(());
-            let _ = timeout(OVERLOAD_RETRY_DELAY_MAX, self.tasks.closed()).await;
-            (proxy_response, recorder) = build_unrecorded_response(client, request.clone()).await;
-        }
+        let (proxy_response, mut recorder) = tokio::select! {
+            biased;
+            response = response => response,
+            never = unblock => never,
+        };
         abort_recorder.suspend_recording();
         recorder.resume_recording(abort_recorder.request_start_time());
         (proxy_response, recorder)
@@ -266,14 +248,15 @@ async fn build_unrecorded_response(
 
 /// Handles a pipelined request while the responses to earlier requests are still being sent. The node limits the number
 /// of such early requests over all connections, and this request counts towards that limit until its response body has
-/// arrived.
+/// arrived. Returns the time that the body took, if there was a download. If the task ends without sending a response,
+/// the request is handled again when it is due.
 async fn handle_request_early(
     client: Arc<ClientConnectionState>,
     request: Request<()>,
     mut due_receiver: oneshot::Receiver<()>,
     mut response_sender: oneshot::Sender<(ProxyResponse, ResponseRecorder)>,
-    mut retry_receiver: watch::Receiver<()>,
-) -> ReadAheadOutcome {
+    drop_unread_responses: Arc<Notify>,
+) -> Option<Duration> {
     // The node limits how many pipelined requests it handles early. Stop waiting for that limit once all earlier
     // responses have been sent, because the request is then no longer early.
     let slot = tokio::select! {
@@ -283,32 +266,26 @@ async fn handle_request_early(
     };
     let (proxy_response, recorder) = tokio::select! {
         biased;
-        () = response_sender.closed() => return ReadAheadOutcome::None,
+        () = response_sender.closed() => return None,
         prepared = build_unrecorded_response(&client, request) => prepared,
     };
-    let (may_be_overloaded, download, download_start) =
-        (proxy_response.may_indicate_server_overload(), proxy_response.download(), Instant::now());
-    if slot.is_some() && proxy_response.blocks_upstream_until_read() {
+    let (download, download_start) = (proxy_response.download(), Instant::now());
+    let is_early = slot.is_some() && due_receiver.try_recv() == Err(oneshot::error::TryRecvError::Empty);
+    if is_early && proxy_response.may_indicate_server_overload() {
+        // Without a node, this request would not have competed with the client's earlier requests.
+        return None;
+    }
+    if is_early && proxy_response.blocks_upstream_until_read() {
         tokio::select! {
             biased;
             _ = due_receiver => {}
-            // The retry of an earlier request waits for this task, and may need the upstream connection that the unread
-            // body occupies. The file is requested again when its turn comes.
-            _ = retry_receiver.changed() => return ReadAheadOutcome::None,
-            () = sleep(UNREAD_EARLY_RESPONSE_TIMEOUT) => {
-                return ReadAheadOutcome::Downloaded(UNREAD_EARLY_RESPONSE_TIMEOUT);
-            }
+            () = drop_unread_responses.notified() => return None,
+            () = sleep(UNREAD_EARLY_RESPONSE_TIMEOUT) => return Some(UNREAD_EARLY_RESPONSE_TIMEOUT),
         }
     }
     let _ = response_sender.send((proxy_response, recorder));
-    match download {
-        Some(download) => {
-            download.wait_for_completion().await;
-            ReadAheadOutcome::Downloaded(download_start.elapsed())
-        }
-        None if may_be_overloaded => ReadAheadOutcome::Refused,
-        None => ReadAheadOutcome::None,
-    }
+    download?.wait_for_completion().await;
+    Some(download_start.elapsed())
 }
 
 /// Passes each complete request at the start of `bytes` to `accept`. Stops when `accept` returns false, or at a request

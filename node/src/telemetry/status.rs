@@ -59,6 +59,24 @@ pub struct Status {
     /// This node's clients that have recently requested a server that has never worked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<ClientNote>,
+    /// The limits on concurrent downloads that this node has learned from refused requests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub upstream_limits: Vec<UpstreamLimit>,
+}
+
+/// The number of concurrent downloads that an upstream server or the parent proxy accepts from this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpstreamLimit {
+    /// The server's scheme, host and port, or a description of the parent proxy.
+    pub host: String,
+    pub downloads: usize,
+}
+
+impl std::fmt::Display for UpstreamLimit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let plural = if self.downloads == 1 { "" } else { "s" };
+        write!(f, "{} accepts {} download{plural} at once", self.host, self.downloads)
+    }
 }
 
 #[cfg(test)]
@@ -161,6 +179,7 @@ impl Status {
             permit: String::new(),
             recent_requests: vec![],
             client_notes: vec![],
+            upstream_limits: vec![],
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Chooses the connection for a request: an idle one, a new one, or one to another address of the same host.
+//! Prepares a request and validates its response. For an HTTP/1.1 exchange, also chooses the connection: an idle one, a
+//! new one, or one to another address of the same host.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,84 +7,131 @@ use std::sync::Arc;
 use futures_util::future::{FutureExt, select_ok};
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, StatusCode, Uri};
-use hyper::body::Incoming;
 use parking_lot::Mutex;
 
-use super::body::BodyHostAndPool;
-use super::connect::{NextHop, address_health_key};
-use super::exchange;
+use super::connect::{ConnectDeadline, NextHop, address_health_key};
+use super::exchange::{self, Exchange};
 use super::expectation::ResponseValidator;
-use super::host_limit::ConnectionPermit;
-use super::pool::HttpConnection;
+use super::pool::{Connection, PoolRoute};
+use super::queue::Ticket;
 use super::records::{HEALTH_RECORD_TTL, ServerHealth};
 use super::{
-    Request, RequestBody, SLOW_HOST_RESPONSE_TIME, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse, blocked,
-    headers, parent, strip_hop_by_hop,
+    Request, Requester, SLOW_HOST_RESPONSE_TIME, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse, blocked,
+    headers, origin_of, parent, strip_hop_by_hop,
 };
-use crate::config;
+use crate::config::ParentProxy;
 use crate::content::Url;
-use crate::fault::{Cause, Fault};
+use crate::family::ExpectedChecksum;
+use crate::fault::{Cause, Fault, RetryPolicy};
 
 /// An upstream request that is ready to be sent, with its destination and timeouts.
-struct OutgoingRequest<'a> {
-    url: &'a Url,
-    host: &'a Arc<str>,
-    head: http::Request<()>,
-    timeouts: Timeouts,
+pub(super) struct OutgoingRequest<'a> {
+    pub(super) url: &'a Url,
+    pub(super) host: &'a Arc<str>,
+    /// The scheme, host and port of the URL.
+    pub(super) origin: String,
+    pub(super) parent: Option<&'a ParentProxy>,
+    pub(super) route: PoolRoute,
+    /// The request line and headers for HTTP/1.1.
+    pub(super) head: http::Request<()>,
+    pub(super) timeouts: Timeouts,
+    pub(super) requester: &'a Requester,
+    pub(super) checksum: Option<&'a ExpectedChecksum>,
 }
 
-/// A response and the connection from which its body is read.
-type ExchangeResult = (http::Response<Incoming>, HttpConnection);
+impl OutgoingRequest<'_> {
+    /// Returns whether the parent proxy receives the request itself, rather than a CONNECT for a tunnel.
+    pub(super) fn is_forwarded_by_parent(&self) -> bool {
+        self.parent.is_some() && !self.url.is_https()
+    }
+}
+
+pub(super) enum AttemptResult {
+    Response(Box<Exchange>),
+    /// The server selected HTTP/2 for this new connection. The request has not been sent.
+    Http2Selected(Connection),
+}
+
+impl AttemptResult {
+    fn into_exchange(self) -> Result<Exchange, Fault> {
+        match self {
+            Self::Response(exchange) => Ok(*exchange),
+            Self::Http2Selected(_) => Err(Fault::internal("the server selected HTTP/2, which was not offered")),
+        }
+    }
+}
 
 impl UpstreamClient {
+    /// Sends a request. If `is_own_request` is not set, the request stands for one connection that a client would have
+    /// opened itself, so the request bypasses the limiter of its host.
     pub(super) async fn send_and_validate_response(
         &self,
         request: Request,
-        permit: Option<ConnectionPermit>,
+        is_own_request: bool,
     ) -> Result<UpstreamResponse, Fault> {
-        let Request { method, url, mut headers, body, timeouts, .. } = request;
+        let Request { method, url, mut headers, body, timeouts, requester, checksum } = request;
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
         headers::prepare_request_headers(&mut headers, body.is_some());
         let validator = ResponseValidator::for_request(&headers);
-        let host: Arc<str> = url.host().into();
-        let parent = self.0.connector.parent_proxy_for(url.host()).filter(|_| !url.is_https());
-        let route = self.parent_proxy_health_key(&url).filter(|_| parent.is_some());
-        let route = route.unwrap_or_else(|| format!("{}://{}", url.scheme(), url.authority()));
-        let outgoing = build_outgoing_request(&method, &url, headers, parent, body.is_some())?;
-        let prepared = OutgoingRequest { url: &url, host: &host, head: outgoing, timeouts };
-        let (response, mut connection) = match body.is_none() && method.is_idempotent() {
-            // Only idempotent requests without a body reuse an idle connection. The server may just have closed the
-            // connection, and the request must then be sent again.
-            true => {
-                let send = || self.send_with_fallback_address(&prepared, self.0.pool.take(&route)).boxed();
-                let is_forbidden =
-                    |(received, _): &ExchangeResult| blocked::is_squid_denial(received.status(), received.headers());
-                self.retry_while_parent_at_connection_limit(url.host(), timeouts.connect, send, is_forbidden).await?
-            }
-            false => self.send_once(&prepared, None, body, &Mutex::default()).await?,
+        let (host, origin): (Arc<str>, _) = (url.host().into(), origin_of(&url));
+        let parent = self.0.connector.parent_proxy_for(url.host());
+        let forwarding_parent = parent.filter(|_| !url.is_https());
+        let request = OutgoingRequest {
+            url: &url,
+            host: &host,
+            route: self.0.pool.route(if forwarding_parent.is_some() { &self.0.parent_queue.name } else { &origin }),
+            origin,
+            parent,
+            head: build_outgoing_request(&method, &url, headers, forwarding_parent, body.is_some())?,
+            timeouts,
+            requester: &requester,
+            checksum: checksum.as_ref(),
         };
-        connection.permit = permit;
-        if let NextHop::Direct(address) = connection.hop {
+        // Only idempotent requests without a body reuse an idle connection. The server may just have closed the
+        // connection, and the request must then be sent again.
+        let Exchange { response, hop, tickets } = match body.is_none() && method.is_idempotent() {
+            true if is_own_request => self.send_within_limits(&request).await?,
+            true => self.send_idempotent(&request, None, false).boxed().await?.into_exchange()?,
+            false => {
+                let connection = self.connect(&request, None, false, &Mutex::default()).boxed().await?;
+                exchange::send_request_on_connection(connection, &request, body, self.0.read_max).await?
+            }
+        };
+        if let NextHop::Direct(address) = hop {
             self.0.records.remove(&address_health_key(&host, address));
         }
-        let (parts, incoming) = response.into_parts();
+        let (parts, source) = response.into_parts();
         let mut headers = parts.headers;
         detach_headers_from_read_buffer(&mut headers);
-        if let (Some(parent), StatusCode::PROXY_AUTHENTICATION_REQUIRED) = (parent, parts.status) {
+        if let (Some(parent), StatusCode::PROXY_AUTHENTICATION_REQUIRED) = (forwarding_parent, parts.status) {
             let challenges = headers.get_all(PROXY_AUTHENTICATE).iter().map(HeaderValue::as_bytes);
             return Err(parent::parent_proxy_fault(parent, parent::explain_407(parent, challenges)));
         }
         let status = validator.check(&host, parts.status, &mut headers)?;
-        let is_chunked = headers.contains_key(TRANSFER_ENCODING);
+        let body = UpstreamBody::new(source, &headers, tickets, host, self.0.rate_limiter.clone(), timeouts.stall);
         strip_hop_by_hop(&mut headers);
-        let via = connection.hop.clone();
-        let source = BodyHostAndPool { host, pool: self.0.pool.clone(), route };
-        let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-        let limiter = self.0.limiter.clone();
-        let body = UpstreamBody::new(incoming, is_chunked, length, connection, source, limiter, timeouts.stall);
-        Ok(UpstreamResponse { status, headers, body, url, via })
+        Ok(UpstreamResponse { status, headers, body, url, via: hop })
+    }
+
+    /// Sends an idempotent request without a body on a connection of its own. `ticket` is the request's place in the
+    /// queue of its host. If `negotiates` is set, a new connection offers HTTP/2.
+    pub(super) async fn send_idempotent(
+        &self,
+        request: &OutgoingRequest<'_>,
+        ticket: Option<&Ticket>,
+        negotiates: bool,
+    ) -> Result<AttemptResult, Fault> {
+        let send = || self.send_with_fallback_address(request, ticket, negotiates).boxed();
+        let Some(parent) = request.parent.filter(|_| request.is_forwarded_by_parent()) else { return send().await };
+        let send = || send().map(|result| result?.into_exchange()).boxed();
+        let is_forbidden = |sent: &Exchange| blocked::is_squid_denial(sent.response.status(), sent.response.headers());
+        let (mut exchange, parent_ticket) = self
+            .within_parent_limit(parent, request.host, request.requester, request.timeouts.connect, send, is_forbidden)
+            .await?;
+        exchange.tickets.push(parent_ticket);
+        Ok(AttemptResult::Response(Box::new(exchange)))
     }
 
     /// Sends a request, and repeats it on another address of the host if the first address fails or has not responded
@@ -91,10 +139,15 @@ impl UpstreamClient {
     async fn send_with_fallback_address(
         &self,
         request: &OutgoingRequest<'_>,
-        idle: Option<HttpConnection>,
-    ) -> Result<ExchangeResult, Fault> {
-        let dialled = Mutex::default();
-        let mut first = self.send_once(request, idle, None, &dialled).boxed();
+        ticket: Option<&Ticket>,
+        negotiates: bool,
+    ) -> Result<AttemptResult, Fault> {
+        let (idle, dialled) = (request.route.take(), Mutex::default());
+        let offers_http2 = negotiates && idle.is_none();
+        if let Some(ticket) = ticket.filter(|_| negotiates && !offers_http2) {
+            ticket.end_negotiation(false);
+        }
+        let mut first = self.send_once(request, idle, ticket, offers_http2, &dialled).boxed();
         let early_fault = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
             Ok(result) => return result,
@@ -113,48 +166,96 @@ impl UpstreamClient {
         let health = ServerHealth::Unresponsive(request.url.clone());
         self.0.records.insert(address_health_key(request.host, address), health, HEALTH_RECORD_TTL);
         let second_dialled = Mutex::default();
-        let second = self.send_once(request, None, None, &second_dialled).boxed();
-        if let Some(fault) = early_fault {
-            return second.await.map_err(|_| fault);
+        let second = self.send_once(request, None, None, false, &second_dialled).boxed();
+        let result = match early_fault {
+            Some(fault) => second.await.map_err(|_| fault),
+            None => select_ok([first, second]).await.map(|(result, _)| result),
+        };
+        if let (Some(ticket), Ok(AttemptResult::Response(_))) = (ticket.filter(|_| offers_http2), &result) {
+            ticket.end_negotiation(false);
         }
-        select_ok([first, second]).await.map(|(result, _)| result)
+        result
     }
 
     /// Sends a request on the idle connection, if given, or on a new one. Stores the server's address in `dialled`.
     async fn send_once(
         &self,
         request: &OutgoingRequest<'_>,
-        idle: Option<HttpConnection>,
-        body: Option<RequestBody>,
+        idle: Option<Connection>,
+        ticket: Option<&Ticket>,
+        offers_http2: bool,
         dialled: &Mutex<Option<SocketAddr>>,
-    ) -> Result<ExchangeResult, Fault> {
-        let OutgoingRequest { url, host, head, timeouts } = request;
+    ) -> Result<AttemptResult, Fault> {
+        let send = async |connection| {
+            let exchange = exchange::send_request_on_connection(connection, request, None, self.0.read_max).await?;
+            Ok(AttemptResult::Response(Box::new(exchange)))
+        };
         if let Some(idle) = idle {
             if let NextHop::Direct(address) = idle.hop {
                 dialled.lock().replace(address);
             }
-            let (received, before) = (idle.received.clone(), idle.received.total());
-            match exchange::send_request_on_connection(idle, head.clone(), None, host, timeouts.head).await {
+            let received = idle.stream.received_bytes_counter();
+            let before = received.total();
+            match send(idle).await {
                 // The server closed the idle connection just as it was reused, so send the request again on a new
                 // connection.
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.total() == before => {}
                 result => return result,
             }
         }
-        let mut connecting = self.0.connector.connect(url, head.headers(), timeouts.connect, dialled).boxed();
-        let (stream, hop) = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut connecting).await {
-            Ok(connected) => connected?,
-            Err(_) => {
-                // Connecting is slow. Keep trying, but mark the host as down, so that other clients get a cached
-                // version without waiting.
-                let detail = format!("no response after {} ms", SLOW_HOST_RESPONSE_TIME.as_millis()).into();
-                let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
-                self.record_host_failure(url, head.headers().clone(), &fault);
-                connecting.await?
+        let connection = self.connect(request, ticket, offers_http2, dialled).await?;
+        if connection.stream.is_http2() {
+            return Ok(AttemptResult::Http2Selected(connection));
+        }
+        if let Some(ticket) = ticket.filter(|_| offers_http2) {
+            ticket.end_negotiation(true);
+        }
+        send(connection).await
+    }
+
+    /// Opens a connection for a request. For a direct connection, `dialled` is set to the server's address before the
+    /// TLS handshake starts.
+    pub(super) async fn connect(
+        &self,
+        request: &OutgoingRequest<'_>,
+        ticket: Option<&Ticket>,
+        offers_http2: bool,
+        dialled: &Mutex<Option<SocketAddr>>,
+    ) -> Result<Connection, Fault> {
+        let OutgoingRequest { url, head, timeouts, requester, .. } = request;
+        let connecting = async {
+            let (connector, deadline) = (&self.0.connector, || ConnectDeadline::after(timeouts.connect));
+            let (mut stream, hop) = match request.parent.is_some() && url.is_https() {
+                true => {
+                    self.open_tunnel_for(requester, url.host(), url.port(), head.headers(), timeouts.connect).await?
+                }
+                false => connector.open_stream(url.host(), url.port(), None, deadline()).await?,
+            };
+            if let NextHop::Direct(address) = hop {
+                dialled.lock().replace(address);
             }
+            if url.is_https() {
+                stream = connector.start_tls(url.host(), stream, url.host(), offers_http2, deadline()).await?;
+            }
+            Ok(Connection { stream, hop })
         };
-        let connection = exchange::http_handshake(stream, hop, host, self.0.read_max).await?;
-        exchange::send_request_on_connection(connection, head.clone(), body, host, timeouts.head).await
+        let mut connecting = connecting.boxed();
+        if let Ok(connected) = tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut connecting).await {
+            return connected;
+        }
+        if request.parent.is_some() && self.0.parent_queue.is_restricted() {
+            // The delay comes from the parent proxy's connection limit, and says nothing about the host.
+            return connecting.await;
+        }
+        let detail = format!("no response after {} ms", SLOW_HOST_RESPONSE_TIME.as_millis()).into();
+        let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
+        if ticket.is_some_and(|ticket| ticket.is_first_attempt_at_working_host() && !ticket.would_refusal_be_final()) {
+            // The host serves other connections, so its firewall may be dropping those above a limit.
+            return Err(Fault { retry: RetryPolicy::SameSource, ..fault });
+        }
+        // Keep trying, but mark the host as down, so that other clients get a cached version without waiting.
+        self.record_host_failure(url, head.headers().clone(), &fault);
+        connecting.await
     }
 }
 
@@ -173,7 +274,7 @@ fn build_outgoing_request(
     method: &Method,
     url: &Url,
     mut headers: HeaderMap,
-    parent: Option<&config::ParentProxy>,
+    parent: Option<&ParentProxy>,
     has_body: bool,
 ) -> Result<http::Request<()>, Fault> {
     let malformed = |part: &str| Fault::bad_request(format!("{part} cannot be sent in a request"));

@@ -36,9 +36,14 @@ impl UpstreamClient {
     }
 }
 
+/// Returns whether a response is one of Squid's own error pages.
+pub(super) fn is_squid_error(headers: &HeaderMap) -> bool {
+    headers.contains_key(SQUID_ERROR_HEADER)
+}
+
 /// Returns whether Squid's access rules denied the request.
 pub(super) fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
-    status == StatusCode::FORBIDDEN && headers.contains_key(SQUID_ERROR_HEADER)
+    status == StatusCode::FORBIDDEN && is_squid_error(headers)
 }
 
 /// Returns a fault if the response appears to be a proxy's block page.

@@ -1,5 +1,4 @@
-//! The body of an upstream response. Reading the body drives the connection directly, without a separate task or
-//! channel.
+//! The body of an upstream response, with the same timeouts, rate limit and length checks for every transport.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -8,27 +7,69 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use http::HeaderMap;
+use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
-use super::exchange::fault_from_hyper_error;
-use super::pool::{ConnectionPool, HttpConnection, PoolKey};
+use super::exchange::{Http1Body, fault_from_hyper_error};
+use super::http2::Http2Body;
+use super::queue::Ticket;
 use crate::fault::{Cause, Fault};
 use crate::os::rate::RateLimiter;
 
-/// A streaming response body. Dropping it before the end closes the connection.
+/// The transport that delivers a response body.
+pub(super) enum BodySource {
+    Http1(Box<Http1Body>),
+    Http2(Http2Body),
+    /// The complete body of a pipelined response.
+    Buffered(Bytes),
+    /// The body is empty, has been read or has failed.
+    Ended,
+}
+
+impl BodySource {
+    /// Returns whether the body still occupies a connection or a stream.
+    pub(super) fn needs_connection(&self) -> bool {
+        matches!(self, Self::Http1(_) | Self::Http2(_))
+    }
+
+    /// Returns the number of remaining bytes, if the transport enforces it.
+    fn enforced_length(&self) -> Option<u64> {
+        match self {
+            Self::Http1(body) => body.incoming.size_hint().exact(),
+            Self::Http2(_) => None,
+            Self::Buffered(bytes) => Some(bytes.len() as u64),
+            Self::Ended => Some(0),
+        }
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>, host: &Arc<str>) -> Poll<Option<Result<Frame<Bytes>, Cause>>> {
+        match self {
+            Self::Http1(body) => body.poll_frame(cx).map_err(|error| fault_from_hyper_error(host, &error).cause),
+            Self::Http2(body) => body
+                .poll_data(cx)
+                .map_ok(Frame::data)
+                .map_err(|error| Cause::Truncated { host: host.clone(), detail: format!("HTTP/2: {error}").into() }),
+            Self::Buffered(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Self::Ended => Poll::Ready(None),
+        }
+    }
+}
+
+/// A streaming response body. Dropping it before the end closes its connection or resets its stream.
 pub struct UpstreamBody {
     /// Body bytes that were read ahead and have not been returned to the caller yet.
     first_chunk: Option<Bytes>,
-    /// Number of bytes remaining, if the length is known but hyper does not enforce it.
+    /// Number of bytes remaining, if the length is known but the transport does not enforce it.
     remaining: Option<u64>,
-    incoming: Incoming,
+    source: BodySource,
+    /// The lanes that the body occupies until its end. This field is declared after `source`, so that a connection is
+    /// closed before another request can open one.
+    tickets: Vec<Ticket>,
+    host: Arc<str>,
     length: Option<u64>,
     has_framing: bool,
-    /// The connection that delivers the body, or `None` once it has failed or has been returned to the pool.
-    connection: Option<HttpConnection>,
-    source: BodyHostAndPool,
     limiter: Arc<RateLimiter>,
     stall_timeout: Duration,
     /// The timer for the stall timeout, which fails the body if upstream sends nothing. It applies only while waiting
@@ -41,37 +82,30 @@ pub struct UpstreamBody {
     pause: Option<Pin<Box<Sleep>>>,
 }
 
-/// The host that sends a body, and the pool to which its connection is returned.
-pub(super) struct BodyHostAndPool {
-    pub(super) host: Arc<str>,
-    pub(super) pool: Arc<ConnectionPool>,
-    pub(super) route: PoolKey,
-}
-
 impl UpstreamBody {
-    /// Wraps a hyper response body. `content_length`, from the response headers, is enforced here if hyper ignores it.
-    /// hyper ignores it, and reads until the connection closes, if there is a `Transfer-Encoding` such as `identity`
-    /// that names no actual coding.
+    /// Wraps a body whose validated `headers` still include `Transfer-Encoding`. `Content-Length` is enforced here if
+    /// the transport ignores it. hyper ignores it, and reads until the connection closes, if there is a
+    /// `Transfer-Encoding` such as `identity` that names no actual coding.
     pub(super) fn new(
-        incoming: Incoming,
-        is_chunked: bool,
-        content_length: Option<u64>,
-        connection: HttpConnection,
-        source: BodyHostAndPool,
+        source: BodySource,
+        headers: &HeaderMap,
+        tickets: Vec<Ticket>,
+        host: Arc<str>,
         limiter: Arc<RateLimiter>,
         stall_timeout: Duration,
     ) -> Self {
-        let hyper_length = incoming.size_hint().exact();
-        let remaining = content_length.filter(|_| hyper_length.is_none() && !is_chunked);
-        let length = hyper_length.or(remaining);
+        let content_length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let is_chunked = headers.contains_key(TRANSFER_ENCODING);
+        let remaining = content_length.filter(|_| source.enforced_length().is_none() && !is_chunked);
+        let length = source.enforced_length().or(remaining);
         let mut body = Self {
             first_chunk: None,
             remaining,
             length,
-            has_framing: is_chunked || length.is_some(),
-            incoming,
-            connection: Some(connection),
+            has_framing: is_chunked || length.is_some() || matches!(source, BodySource::Http2(_)),
             source,
+            tickets,
+            host,
             limiter,
             stall_timeout,
             deadline: Box::pin(tokio::time::sleep(stall_timeout)),
@@ -79,7 +113,7 @@ impl UpstreamBody {
             fault: None,
             pause: None,
         };
-        body.pool_connection_if_body_ended();
+        body.finish_if_complete();
         body
     }
 
@@ -107,7 +141,7 @@ impl UpstreamBody {
             if buffer.len() > max_bytes {
                 buffer.truncate(max_bytes);
                 let detail = format!("more than {max_bytes} bytes, which is too large for this type of file");
-                break Err(Fault::malformed_response(self.source.host.clone(), detail));
+                break Err(Fault::malformed_response(self.host.clone(), detail));
             }
         };
         (buffer.freeze(), result)
@@ -124,6 +158,27 @@ impl UpstreamBody {
         }
         self.first_chunk = Some(buffer.freeze()).filter(|buffer| !buffer.is_empty());
         Ok(())
+    }
+
+    /// Lets other requests to the host proceed while this body stays unread, for a caller that needs such a request
+    /// before it knows whether to use the body.
+    pub(super) fn leave_queue(&mut self) {
+        self.tickets.clear();
+    }
+
+    /// Returns a future that resolves when the body counts as stalled if it receives nothing from now on. That takes
+    /// `silence`, or longer while the body shares a busy HTTP/2 connection, on which streams take turns.
+    pub fn wait_until_stalled(&self, silence: Duration) -> impl Future<Output = ()> + use<> {
+        let shared = match &self.source {
+            BodySource::Http2(body) => Some(body.connection.wait_until_stalled(silence)),
+            _ => None,
+        };
+        async move {
+            match shared {
+                Some(stalled) => stalled.await,
+                None => tokio::time::sleep(silence).await,
+            }
+        }
     }
 
     /// Sets how long upstream may send no body data before reading fails, and restarts that timer.
@@ -163,15 +218,11 @@ impl UpstreamBody {
         if let Some(fault) = &self.fault {
             return Poll::Ready(Err(fault.clone()));
         }
-        if self.remaining == Some(0) {
-            self.connection = None;
-            return Poll::Ready(Ok(None));
-        }
         if let Some(pause) = &mut self.pause {
             ready!(pause.as_mut().poll(cx));
             self.pause = None;
         }
-        match self.poll_connection_and_body(cx) {
+        match self.source.poll_frame(cx, &self.host) {
             Poll::Ready(Some(Ok(mut frame))) => {
                 if let (Some(remaining), Some(data)) = (&mut self.remaining, frame.data_mut()) {
                     data.truncate(usize::try_from(*remaining).unwrap_or(usize::MAX));
@@ -179,41 +230,23 @@ impl UpstreamBody {
                 }
                 let received = frame.data_ref().map_or(0, |data| data.len() as u64);
                 self.is_waiting = false;
+                self.tickets.iter().for_each(Ticket::record_progress);
                 let wait = self.limiter.reserve_bytes(received, Instant::now());
                 self.pause = (!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait)));
-                self.pool_connection_if_body_ended();
+                self.finish_if_complete();
                 Poll::Ready(Ok(Some(frame)))
             }
-            Poll::Ready(Some(Err(error))) => {
-                let fault = fault_from_hyper_error(&self.source.host, &error);
-                Poll::Ready(Err(self.abort(fault.cause)))
-            }
-            Poll::Ready(None) if self.remaining.is_some() => {
+            Poll::Ready(Some(Err(cause))) => Poll::Ready(Err(self.abort(cause))),
+            Poll::Ready(None) if self.remaining.is_some_and(|remaining| remaining > 0) => {
                 let detail = "the server closed the connection early".into();
-                Poll::Ready(Err(self.abort(Cause::Truncated { host: self.source.host.clone(), detail })))
+                Poll::Ready(Err(self.abort(Cause::Truncated { host: self.host.clone(), detail })))
             }
             Poll::Ready(None) => {
-                self.return_connection_to_pool();
+                self.finish();
                 Poll::Ready(Ok(None))
             }
             Poll::Pending => self.poll_stall_timeout(cx),
         }
-    }
-
-    /// Drives the connection and polls the body for its next frame. Both are polled twice, because hyper's connection
-    /// delivers data only after the body has been polled for it.
-    fn poll_connection_and_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        for _ in 0..2 {
-            if let Some(connection) = &mut self.connection {
-                // Ignore the result. If the connection has ended, polling the body returns the reason.
-                let _ = connection.poll_connection(cx);
-            }
-            let polled = Pin::new(&mut self.incoming).poll_frame(cx);
-            if polled.is_ready() {
-                return polled;
-            }
-        }
-        Poll::Pending
     }
 
     /// Waits for data, and fails when the stall timeout expires.
@@ -223,26 +256,37 @@ impl UpstreamBody {
         }
         ready!(self.deadline.as_mut().poll(cx));
         let waited_ms = u64::try_from(self.stall_timeout.as_millis()).unwrap_or(u64::MAX);
-        Poll::Ready(Err(self.abort(Cause::Stalled { host: self.source.host.clone(), waited_ms })))
+        Poll::Ready(Err(self.abort(Cause::Stalled { host: self.host.clone(), waited_ms })))
     }
 
     fn abort(&mut self, cause: Cause) -> Fault {
-        self.connection = None;
+        if let (BodySource::Http2(_), Some(ticket)) = (&self.source, self.tickets.last()) {
+            ticket.avoid_http2(&cause);
+        }
+        self.source = BodySource::Ended;
+        self.tickets.clear();
         self.fault.insert(Fault::new(cause)).clone()
     }
 
-    /// Returns the connection to the pool as soon as the last byte of the body has arrived. A reader that knows the
-    /// body's length stops polling at that point, so there is no later opportunity.
-    fn pool_connection_if_body_ended(&mut self) {
-        if self.incoming.is_end_stream() {
-            self.return_connection_to_pool();
+    /// Returns the number of bytes that the transport has yet to deliver, if that number is known.
+    fn bytes_to_come(&self) -> Option<u64> {
+        self.remaining.or(self.source.enforced_length()).filter(|_| self.fault.is_none())
+    }
+
+    /// Frees the connection as soon as the last byte of the body has arrived. A reader that knows the body's length
+    /// stops polling at that point, so there is no later opportunity.
+    fn finish_if_complete(&mut self) {
+        if self.bytes_to_come() == Some(0) {
+            self.finish();
         }
     }
 
-    fn return_connection_to_pool(&mut self) {
-        if let Some(connection) = self.connection.take() {
-            self.source.pool.put(&self.source.route, connection);
+    /// Returns the connection to the pool, and only then frees the lanes, so that the next request can reuse it.
+    fn finish(&mut self) {
+        if let BodySource::Http1(body) = std::mem::replace(&mut self.source, BodySource::Ended) {
+            body.pool_connection();
         }
+        self.tickets.clear();
     }
 }
 
@@ -255,13 +299,11 @@ impl Body for UpstreamBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.first_chunk.is_none() && (self.remaining == Some(0) || self.incoming.is_end_stream())
+        self.first_chunk.is_none() && self.bytes_to_come() == Some(0)
     }
 
     fn size_hint(&self) -> SizeHint {
         let first = self.first_chunk.as_ref().map_or(0, |first| first.len() as u64);
-        self.remaining
-            .or(self.incoming.size_hint().exact())
-            .map_or_else(SizeHint::default, |rest| SizeHint::with_exact(first + rest))
+        self.bytes_to_come().map_or_else(SizeHint::default, |rest| SizeHint::with_exact(first + rest))
     }
 }

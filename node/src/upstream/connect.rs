@@ -1,6 +1,6 @@
 //! Opens upstream connections. Each resolved address is checked against the rules for allowed destinations in
-//! `destination.rs`, and exactly that address is dialled. One deadline covers name resolution, the TCP connection, the
-//! parent proxy's CONNECT and the TLS handshake.
+//! `destination.rs`, and exactly that address is dialled. One deadline covers name resolution, the TCP connection and
+//! the parent proxy's CONNECT.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use super::resolve::HostResolver;
 use super::stream::UpstreamStream;
 use super::tls::TlsClient;
 use crate::config::{self, ParentProxy};
-use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::net;
 
@@ -46,8 +45,6 @@ pub(super) struct Connector {
     pub(super) resolver: HostResolver,
     pub(super) tls: TlsClient,
     records: Arc<HealthRecords>,
-    /// Counts the connections to the parent proxy: each connection holds a clone of this `Arc`.
-    parent_connections: Arc<()>,
     /// The host for which the parent proxy most recently accepted a request.
     last_accepted_host: Mutex<Option<Arc<str>>>,
 }
@@ -60,42 +57,12 @@ impl Connector {
         tls: TlsClient,
         records: Arc<HealthRecords>,
     ) -> Self {
-        Self {
-            config,
-            listen_address,
-            resolver,
-            tls,
-            records,
-            parent_connections: Arc::default(),
-            last_accepted_host: Mutex::default(),
-        }
+        Self { config, listen_address, resolver, tls, records, last_accepted_host: Mutex::default() }
     }
 
     /// Returns the parent proxy that requests for this host use, if any.
     pub(super) fn parent_proxy_for(&self, host: &str) -> Option<&ParentProxy> {
         self.config.proxy.as_ref().filter(|_| !parent::bypasses_parent(&self.config.no_proxy, host))
-    }
-
-    /// Connects to the server of a URL. With a parent proxy, plain HTTP connects to the proxy itself, and HTTPS uses a
-    /// CONNECT tunnel. The CONNECT request carries `Via` and `CDN-Loop` from `headers`, for loop detection. For a
-    /// direct connection, `dialled_address` is set to the server's address before the TLS handshake starts.
-    pub(super) async fn connect(
-        &self,
-        url: &Url,
-        headers: &HeaderMap,
-        timeout: Duration,
-        dialled_address: &Mutex<Option<SocketAddr>>,
-    ) -> Result<(UpstreamStream, NextHop), Fault> {
-        let deadline = ConnectDeadline::after(timeout);
-        let tunnel_headers = url.is_https().then_some(headers);
-        let (stream, hop) = self.open_stream(url.host(), url.port(), tunnel_headers, deadline).await?;
-        if let NextHop::Direct(address) = hop {
-            dialled_address.lock().replace(address);
-        }
-        if !url.is_https() {
-            return Ok((stream, hop));
-        }
-        Ok((self.start_tls(url.host(), stream, url.host(), deadline).await?, hop))
     }
 
     /// Connects to a host, directly or through the parent proxy. If `loop_headers` is given, the proxy is asked for a
@@ -126,15 +93,16 @@ impl Connector {
     }
 
     /// Performs the TLS handshake with `host`. The timeout message refers to the host as `name`.
-    async fn start_tls(
+    pub(super) async fn start_tls(
         &self,
         host: &str,
         stream: UpstreamStream,
         name: &str,
+        offers_http2: bool,
         deadline: ConnectDeadline,
     ) -> Result<UpstreamStream, Fault> {
         let late = |late| no_connection_fault(name, format!("the TLS handshake did not complete {late}"));
-        deadline.run_or_time_out(self.tls.handshake(host, stream), late).await
+        deadline.run_or_time_out(self.tls.handshake(host, stream, offers_http2), late).await
     }
 
     async fn dial(
@@ -174,11 +142,11 @@ impl Connector {
         let dialled = self.dial_proxy(&parent.host, parent.port, deadline).await;
         let stream =
             dialled.map_err(|fault| parent::name_proxy_in_fault(&parent::describe_parent_proxy(parent), fault))?;
-        let stream = UpstreamStream::to_parent_proxy(stream, self.parent_connections.clone());
+        let stream = UpstreamStream::plain(stream);
         if !parent.is_tls {
             return Ok(stream);
         }
-        self.start_tls(&parent.host, stream, &parent::describe_parent_proxy(parent), deadline).await
+        self.start_tls(&parent.host, stream, &parent::describe_parent_proxy(parent), false, deadline).await
     }
 
     pub(super) fn record_host_accepted_by_parent(&self, host: &str) {
@@ -190,11 +158,6 @@ impl Connector {
 
     pub(super) fn last_host_accepted_by_parent(&self) -> Option<Arc<str>> {
         self.last_accepted_host.lock().clone()
-    }
-
-    /// Returns the number of open connections to the parent proxy.
-    pub(super) fn parent_connection_count(&self) -> usize {
-        Arc::strong_count(&self.parent_connections) - 1
     }
 
     /// Connects to a proxy from the configuration. Any address is allowed, including loopback, except for this node's

@@ -1,41 +1,97 @@
-//! Sends one request on a connection and receives the response headers.
+//! One HTTP/1.1 exchange. The request that uses a connection also drives it, without a separate task or channel.
 
 use std::error::Error;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Response;
+use futures_util::FutureExt;
+use http::header::CONNECTION;
+use http::{Response, Version};
+use http_body::{Body, Frame};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 
+use super::attempt::OutgoingRequest;
+use super::body::BodySource;
 use super::connect::NextHop;
-use super::pool::HttpConnection;
+use super::pool::{Connection, PoolRoute};
+use super::queue::Ticket;
 use super::stream::UpstreamStream;
 use crate::fault::{Cause, Fault};
 
 /// Maximum size of the response headers in bytes, the same limit as in curl.
-const RESPONSE_HEADER_BYTES_MAX: usize = 300 * 1024;
+pub(super) const RESPONSE_HEADER_BYTES_MAX: usize = 300 * 1024;
 
 const RESPONSE_HEADER_COUNT_MAX: usize = 512;
 
 /// The streaming body of a request to upstream.
 pub type RequestBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
-/// Starts an HTTP/1.1 client on a stream. Each read returns at most `read_max` bytes.
-pub(super) async fn http_handshake(
-    stream: UpstreamStream,
+/// A response whose body has not been read yet.
+pub(super) struct Exchange {
+    pub(super) response: Response<BodySource>,
+    pub(super) hop: NextHop,
+    /// The lanes that the body occupies: at the parent proxy, if it forwards the request, and at the server.
+    pub(super) tickets: Vec<Ticket>,
+}
+
+/// A connection during an exchange.
+struct BusyConnection {
+    sender: http1::SendRequest<RequestBody>,
+    /// The hyper future that performs the I/O, or `None` once the connection has ended.
+    driver: Option<http1::Connection<TokioIo<UpstreamStream>, RequestBody>>,
+}
+
+impl BusyConnection {
+    /// Performs pending I/O. An error is dropped here, because hyper also reports it through the response or its body.
+    fn drive(&mut self, cx: &mut Context<'_>) {
+        self.driver.take_if(|driver| driver.poll_unpin(cx).is_ready());
+    }
+}
+
+/// The body of an HTTP/1.1 response. Dropping it closes the connection.
+pub(super) struct Http1Body {
+    pub(super) incoming: Incoming,
+    connection: BusyConnection,
     hop: NextHop,
-    host: &Arc<str>,
-    read_max: usize,
-) -> Result<HttpConnection, Fault> {
-    let received = stream.received_bytes_counter();
+    route: PoolRoute,
+}
+
+impl Http1Body {
+    /// Drives the connection and polls the body for its next frame. Both are polled twice, because hyper's connection
+    /// delivers data only after the body has been polled for it.
+    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        for _ in 0..2 {
+            self.connection.drive(cx);
+            let polled = Pin::new(&mut self.incoming).poll_frame(cx);
+            if polled.is_ready() {
+                return polled;
+            }
+        }
+        Poll::Pending
+    }
+
+    /// Returns the connection to the pool after the end of the body, if the connection can carry another request.
+    pub(super) fn pool_connection(mut self) {
+        self.connection.drive(&mut Context::from_waker(Waker::noop()));
+        let driver = self.connection.driver.filter(|_| self.connection.sender.is_ready());
+        if let Some(parts) = driver.map(http1::Connection::into_parts).filter(|parts| parts.read_buf.is_empty()) {
+            self.route.put(Connection { stream: parts.io.into_inner(), hop: self.hop });
+        }
+    }
+}
+
+/// Starts an HTTP/1.1 client on a stream. hyper's first reads are small, so that the start of a response reaches the
+/// client quickly, and later reads grow up to `read_max` bytes.
+async fn http_handshake(stream: UpstreamStream, host: &Arc<str>, read_max: usize) -> Result<BusyConnection, Fault> {
     let opened = http1::Builder::new()
         .title_case_headers(true)
         .max_header_size(RESPONSE_HEADER_BYTES_MAX)
@@ -49,20 +105,19 @@ pub(super) async fn http_handshake(
         .handshake(TokioIo::new(stream))
         .await;
     let (sender, driver) = opened.map_err(|error| fault_from_hyper_error(host, &error))?;
-    Ok(HttpConnection::new(sender, driver, received, hop))
+    Ok(BusyConnection { sender, driver: Some(driver) })
 }
 
-/// Sends a request and waits up to `timeout` for the response headers. The timeout is extended while an upload makes
-/// progress.
+/// Sends a request and waits for the response headers. The timeout is extended while an upload makes progress.
 pub(super) async fn send_request_on_connection(
-    mut connection: HttpConnection,
-    request: http::Request<()>,
+    Connection { stream, hop }: Connection,
+    request: &OutgoingRequest<'_>,
     body: Option<RequestBody>,
-    host: &Arc<str>,
-    timeout: Duration,
-) -> Result<(Response<Incoming>, HttpConnection), Fault> {
-    let received_before = connection.received.total();
-    connection.received.begin_response();
+    read_max: usize,
+) -> Result<Exchange, Fault> {
+    let (host, timeout, received) = (request.host, request.timeouts.head, stream.received_bytes_counter());
+    let received_before = received.total();
+    let mut connection = http_handshake(stream, host, read_max).await?;
     let frames_sent = Arc::new(AtomicU64::new(0));
     let body = match body {
         None => Empty::new().map_err(|never| match never {}).boxed_unsync(),
@@ -75,29 +130,45 @@ pub(super) async fn send_request_on_connection(
             body.map_frame(count).boxed_unsync()
         }
     };
-    let mut pending_response = pin!(connection.sender.send_request(request.map(|()| body)));
+    let mut pending_response = pin!(connection.sender.send_request(request.head.clone().map(|()| body)));
     loop {
         let frames_before = frames_sent.load(Ordering::Relaxed);
-        let fault =
-            match tokio::time::timeout(timeout, connection.await_while_driving_io(pending_response.as_mut())).await {
-                Ok(Ok(response)) => return Ok((response, connection)),
-                Ok(Err(error)) => fault_from_hyper_error(host, &error),
-                Err(_) if frames_sent.load(Ordering::Relaxed) > frames_before => continue,
-                Err(_) => {
-                    let waited_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-                    Fault::new(Cause::NoResponse { host: host.clone(), waited_ms })
-                }
-            };
-        return Err(match fault.cause {
-            Cause::Truncated { host, .. } if connection.received.total() == received_before => {
-                Fault::new(Cause::Truncated {
-                    host,
-                    detail: "the server closed the connection without a response".into(),
-                })
+        let response = std::future::poll_fn(|cx| {
+            connection.drive(cx);
+            pending_response.as_mut().poll(cx)
+        });
+        let fault = match tokio::time::timeout(timeout, response).await {
+            Ok(Ok(response)) => {
+                let response = response.map(|incoming| {
+                    let (hop, route) = (hop.clone(), request.route.clone());
+                    BodySource::Http1(Box::new(Http1Body { incoming, connection, hop, route }))
+                });
+                return Ok(Exchange { response, hop, tickets: Vec::new() });
             }
+            Ok(Err(error)) => fault_from_hyper_error(host, &error),
+            Err(_) if frames_sent.load(Ordering::Relaxed) > frames_before => continue,
+            Err(_) => no_response_fault(host, timeout),
+        };
+        return Err(match fault.cause {
+            Cause::Truncated { host, .. } if received.total() == received_before => Fault::new(Cause::Truncated {
+                host,
+                detail: "the server closed the connection without a response".into(),
+            }),
             _ => fault,
         });
     }
+}
+
+/// Returns whether the server keeps an HTTP/1.1 connection open after this response.
+pub(super) fn keeps_connection_open<B>(response: &Response<B>) -> bool {
+    let values = response.headers().get_all(CONNECTION).iter();
+    let mut options = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    response.version() == Version::HTTP_11 && !options.any(|option| option.trim_ascii().eq_ignore_ascii_case(b"close"))
+}
+
+pub(super) fn no_response_fault(host: &Arc<str>, waited: Duration) -> Fault {
+    let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(u64::MAX);
+    Fault::new(Cause::NoResponse { host: host.clone(), waited_ms })
 }
 
 /// Converts a hyper error into a fault.

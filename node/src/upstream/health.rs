@@ -1,10 +1,12 @@
 //! Tracks which upstream servers are down or busy, and probes unreachable servers until they recover.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt, Shared};
 use http::header::{DATE, RANGE, RETRY_AFTER};
 use http::{HeaderMap, Method, StatusCode};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::attempt::detach_headers_from_read_buffer;
@@ -33,6 +35,12 @@ const PARENT_PROXY_KEY_PREFIX: &str = "parent ";
 
 /// Limits how many unreachable hosts are probed concurrently.
 static CONCURRENT_PROBE_PERMITS: Semaphore = Semaphore::const_new(64);
+
+/// Maximum number of hosts that `is_reachable` probes at once.
+const REACHABILITY_PROBES_MAX: usize = 64;
+
+/// The running probes of `is_reachable`, by host and port. Concurrent callers share one probe.
+pub(super) type ReachabilityProbes = Mutex<HashMap<String, Shared<BoxFuture<'static, bool>>>>;
 
 impl UpstreamClient {
     /// Returns the recorded fault if the URL's host is unreachable, or if the URL recently got a 429 or 503 whose
@@ -72,14 +80,29 @@ impl UpstreamClient {
         {
             return true;
         }
-        let request = Request::new(Method::HEAD, url.clone(), HeaderMap::new());
-        let upstreams = self.clone();
-        let probe =
-            tasks::spawn("check whether a host is reachable", async move { upstreams.send(request).await.is_ok() });
-        match tokio::time::timeout(REACHABILITY_TIMEOUT, probe).await {
-            Ok(reached) => reached.unwrap_or(true),
-            Err(_) => !self.health_record_keys_for(url).any(|host| records.was_last_seen_down(&host)),
+        if let Some(probe) = self.join_or_start_reachability_probe(url)
+            && let Ok(is_reachable) = tokio::time::timeout(REACHABILITY_TIMEOUT, probe).await
+        {
+            return is_reachable;
         }
+        !self.health_record_keys_for(url).any(|host| records.was_last_seen_down(&host))
+    }
+
+    /// Returns the probe of this URL's host, or `None` if too many hosts are being probed. The probe outlives its
+    /// callers, so that its result is recorded.
+    fn join_or_start_reachability_probe(&self, url: &Url) -> Option<Shared<BoxFuture<'static, bool>>> {
+        let (mut probes, host) = (self.0.reachability_probes.lock(), host_and_port(url));
+        if !probes.contains_key(&host) && probes.len() < REACHABILITY_PROBES_MAX {
+            let (upstreams, key) = (self.clone(), host.clone());
+            let request = Request::new(Method::HEAD, url.clone(), HeaderMap::new());
+            let probe = tasks::spawn("check whether a host is reachable", async move {
+                let is_reachable = upstreams.send(request).await.is_ok();
+                upstreams.0.reachability_probes.lock().remove(&key);
+                is_reachable
+            });
+            probes.insert(host.clone(), probe.map(|result| result.unwrap_or(true)).boxed().shared());
+        }
+        probes.get(&host).cloned()
     }
 
     /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the
@@ -127,7 +150,7 @@ impl UpstreamClient {
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
                 let request = Request::new(method, url, headers);
                 let _permit = CONCURRENT_PROBE_PERMITS.acquire().await;
-                if let Err(fault) = self.send_and_record_health(request, None, true).await {
+                if let Err(fault) = self.send_and_record_health(request, true).await {
                     tracing::debug!(host = host.1, %fault, "the upstream host is still unreachable");
                 }
                 wait = (wait * 2).min(DOWN_HOST_PROBE_INTERVAL_MAX);
@@ -179,7 +202,7 @@ impl UpstreamClient {
 
     /// Returns the name under which the parent proxy is recorded as up or down, if requests for this URL go through the
     /// proxy.
-    pub(super) fn parent_proxy_health_key(&self, url: &Url) -> Option<String> {
+    fn parent_proxy_health_key(&self, url: &Url) -> Option<String> {
         let parent = self.0.connector.parent_proxy_for(url.host())?;
         Some(format!("{PARENT_PROXY_KEY_PREFIX}{}", parent::format_host_and_port(&parent.host, parent.port)))
     }

@@ -1,10 +1,12 @@
-//! The HTTP/1.1 client for all requests to upstream servers and the parent proxy. Callers decide what to request, and
-//! when.
+//! The HTTP client for all requests to upstream servers and the parent proxy. Callers decide what to request.
 //!
 //! [`UpstreamClient::send`] performs one exchange: `connect` opens a stream to a permitted address, `exchange` sends
 //! the request and waits for the response headers, `expectation` validates them, and `body` streams the content.
-//! [`UpstreamClient::fetch`] also follows redirects. `records` stores why a server is avoided, and `health` contains
-//! the rules for avoiding it.
+//! `records` stores why a server is avoided, and `health` contains the rules for avoiding it.
+//!
+//! [`UpstreamClient::fetch`] also follows redirects, and keeps within the limits of each host. `limiter` decides when
+//! and how a request is sent, `queue` makes the request wait for that decision, and `dispatch` carries it out: with
+//! `exchange`, `http2` or `pipelining`.
 
 mod attempt;
 mod blocked;
@@ -12,14 +14,18 @@ mod body;
 mod connect;
 pub mod destination;
 mod dial;
+mod dispatch;
 mod exchange;
 mod expectation;
 mod headers;
 mod health;
-mod host_limit;
+mod http2;
+mod limiter;
 mod parent;
 mod parent_limit;
+mod pipelining;
 mod pool;
+mod queue;
 mod records;
 mod redirect;
 mod registries;
@@ -54,10 +60,11 @@ use crate::family::ExpectedChecksum;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
+use crate::telemetry::status::UpstreamLimit;
 use connect::{ConnectDeadline, Connector};
-use health::is_overload_status;
-use host_limit::{ConnectionPermit, PerHostConnectionLimiter, RequestPurpose};
-use pool::ConnectionPool;
+use health::{ReachabilityProbes, is_overload_status};
+use pool::{ConnectionPool, IDLE_CONNECTION_TIMEOUT};
+use queue::{HostQueue, HostQueues};
 use records::{HealthRecordScope, HealthRecords};
 use registries::RegistryTokensAndBackoffs;
 use resolve::HostResolver;
@@ -100,7 +107,7 @@ pub struct Request {
     pub body: Option<RequestBody>,
     pub timeouts: Timeouts,
     pub requester: Requester,
-    /// The digest and size of the requested file, if they are known. Only such a file can be pipelined.
+    /// The digest and size of the requested file, if they are known. They allow a small file to be pipelined.
     pub checksum: Option<ExpectedChecksum>,
 }
 
@@ -136,10 +143,13 @@ pub struct UpstreamClient(Arc<UpstreamClientInner>);
 struct UpstreamClientInner {
     connector: Connector,
     pool: Arc<ConnectionPool>,
-    host_limit: PerHostConnectionLimiter,
+    queues: HostQueues,
+    /// The queue for connections to the parent proxy. It has no limit until the proxy refuses connections.
+    parent_queue: Arc<HostQueue>,
     records: Arc<HealthRecords>,
+    reachability_probes: ReachabilityProbes,
     tokens: RegistryTokensAndBackoffs,
-    limiter: Arc<RateLimiter>,
+    rate_limiter: Arc<RateLimiter>,
     /// Maximum size of one read from upstream: [`BYTES_PER_READ_MAX`], or less under a rate limit so that data arrives
     /// evenly.
     read_max: usize,
@@ -159,13 +169,16 @@ impl UpstreamClient {
         clock: Clock,
     ) -> Self {
         let records = Arc::new(HealthRecords::new(clock.clone()));
+        let parent_name = config.proxy.as_ref().map(parent::describe_parent_proxy).unwrap_or_default();
         Self(Arc::new(UpstreamClientInner {
             connector: Connector::new(config.clone(), listen_address, resolver, tls, records.clone()),
             pool: Arc::new(ConnectionPool::new(clock.clone())),
-            host_limit: PerHostConnectionLimiter::default(),
+            queues: HostQueues::new(config.connections_per_host.into()),
+            parent_queue: HostQueue::new(&parent_name, usize::MAX),
             records,
+            reachability_probes: ReachabilityProbes::default(),
             tokens: RegistryTokensAndBackoffs::default(),
-            limiter: Arc::new(RateLimiter::new(config.rate_limit)),
+            rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
             read_max: config.rate_limit.map_or(BYTES_PER_READ_MAX, |rate| {
                 usize::try_from(rate / 4).unwrap_or(BYTES_PER_READ_MAX).clamp(8192, BYTES_PER_READ_MAX)
             }),
@@ -181,8 +194,8 @@ impl UpstreamClient {
     /// Divides the upstream rate limit among `nodes` nodes, including this node. Returns whether this node is currently
     /// using its share of the bandwidth, which is always false if there is no rate limit.
     pub fn divide_rate_limit_among_nodes(&self, nodes: usize) -> bool {
-        self.0.limiter.divide_rate_among(nodes);
-        self.0.limiter.was_used_recently(tokio::time::Instant::now())
+        self.0.rate_limiter.divide_rate_among(nodes);
+        self.0.rate_limiter.was_used_recently(tokio::time::Instant::now())
     }
 
     /// Periodically closes connections that have been idle for too long. Never returns.
@@ -190,8 +203,35 @@ impl UpstreamClient {
         let mut tick = tokio::time::interval(Duration::from_secs(1));
         loop {
             tick.tick().await;
-            self.0.pool.close_expired();
+            let is_parent_full = self.0.parent_queue.has_waiting_requests();
+            self.close_idle_connections(if is_parent_full { Duration::ZERO } else { IDLE_CONNECTION_TIMEOUT });
         }
+    }
+
+    /// Closes the connections that have been idle for `timeout`, and returns whether there were any.
+    fn close_idle_connections(&self, timeout: Duration) -> bool {
+        self.0.pool.close_idle_connections(timeout) | self.0.queues.close_idle_connections(timeout)
+    }
+
+    /// Lists the hosts that have recently refused further concurrent downloads, each with the number of downloads that
+    /// it accepts. With `url`, lists only the URL's server and the parent proxy.
+    pub fn learned_limits(&self, url: Option<&Url>) -> Vec<UpstreamLimit> {
+        let mut queues = match url {
+            Some(url) => self.0.queues.get(&origin_of(url)).into_iter().collect(),
+            None => self.0.queues.all(),
+        };
+        queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        queues.push(self.0.parent_queue.clone());
+        let limit = |queue: &Arc<HostQueue>| {
+            Some(UpstreamLimit { host: queue.name.to_string(), downloads: queue.learned_limit()? })
+        };
+        queues.iter().filter_map(limit).collect()
+    }
+
+    /// Returns whether a request of this client is waiting for a connection that only the end of one of the client's
+    /// response bodies can free. A caller that leaves such bodies unread must then drop them.
+    pub fn is_client_waiting_for_own_bodies(&self, client: IpAddr) -> bool {
+        self.0.queues.all().iter().any(|queue| queue.is_client_waiting_for_own_bodies(client))
     }
 
     /// Loads the CA certificates in advance. Only HTTPS needs them.
@@ -211,20 +251,15 @@ impl UpstreamClient {
     /// # Errors
     /// Fails if no response headers are received, or with `Malformed` if the response does not match the request.
     pub async fn send(&self, request: Request) -> Result<UpstreamResponse, Fault> {
-        self.send_and_record_health(request, None, false).await
+        self.send_and_record_health(request, false).await
     }
 
     /// Sends one request and records whether the host is up or down. A response timeout, a 429 or a 503 is recorded
     /// only if `is_own_request` is set, which means that the node makes the request itself instead of forwarding it for
     /// a client.
-    async fn send_and_record_health(
-        &self,
-        request: Request,
-        permit: Option<ConnectionPermit>,
-        is_own_request: bool,
-    ) -> Result<UpstreamResponse, Fault> {
+    async fn send_and_record_health(&self, request: Request, is_own_request: bool) -> Result<UpstreamResponse, Fault> {
         let (url, headers) = (request.url.clone(), request.headers.clone());
-        let result = self.send_and_validate_response(request, permit).await;
+        let result = self.send_and_validate_response(request, is_own_request).await;
         match &result {
             Ok(response) if is_own_request || !is_overload_status(response.status) => {
                 self.record_host_response(&url, response)
@@ -292,19 +327,6 @@ impl UpstreamClient {
         }
     }
 
-    /// Sends a request that the node makes itself, after waiting for a free slot under the per-host connection limit.
-    async fn send_within_connection_limit(&self, request: Request) -> Result<UpstreamResponse, Fault> {
-        let purpose = RequestPurpose::from_request(&request.method, &request.url);
-        // Requests through a parent proxy all count towards one connection limit, the proxy's, regardless of their
-        // destination.
-        let host = self.parent_proxy_health_key(&request.url).unwrap_or_else(|| host_and_port(&request.url));
-        let requester = request.requester.clone();
-        let (_unanswered, queued) = (requester.count_unanswered(), requester.count_queued());
-        let permit = self.0.host_limit.acquire(host, purpose, request.timeouts.connect).await?;
-        drop(queued);
-        self.send_and_record_health(request, Some(permit), true).await
-    }
-
     /// Opens a stream for a client's CONNECT request, directly or through the parent proxy. The parent proxy receives
     /// the `Via` and `CDN-Loop` headers from `loop_headers`, for loop detection.
     ///
@@ -317,10 +339,29 @@ impl UpstreamClient {
         loop_headers: &HeaderMap,
         timeout: Duration,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
+        self.open_tunnel_for(&Requester::default(), host, port, loop_headers, timeout).await
+    }
+
+    async fn open_tunnel_for(
+        &self,
+        requester: &Requester,
+        host: &str,
+        port: u16,
+        loop_headers: &HeaderMap,
+        timeout: Duration,
+    ) -> Result<(UpstreamStream, NextHop), Fault> {
         let open =
             || self.0.connector.open_stream(host, port, Some(loop_headers), ConnectDeadline::after(timeout)).boxed();
-        self.retry_while_parent_at_connection_limit(host, timeout, open, |_| false).await
+        let Some(parent) = self.0.connector.parent_proxy_for(host) else { return open().await };
+        let ((stream, hop), ticket) =
+            self.within_parent_limit(parent, host, requester, timeout, open, |_| false).await?;
+        Ok((stream.with_parent_ticket(ticket), hop))
     }
+}
+
+/// Returns the scheme, host and port of a URL, which identify its server.
+fn origin_of(url: &Url) -> String {
+    format!("{}://{}", url.scheme(), url.authority())
 }
 
 /// Returns whether the request failed because this node blocks the destination, or because of TLS. The client might

@@ -33,8 +33,8 @@ pub(super) fn parent_proxy_fault(parent: &ParentProxy, detail: String) -> Fault 
     Fault::new(Cause::Parent { proxy: format_host_and_port(&parent.host, parent.port).into(), detail: detail.into() })
 }
 
-/// Creates a fault for a request that the parent proxy's access rules denied. The fault is retryable, because Squid
-/// also denies requests when a connection limit is reached.
+/// Creates a fault for a request that the parent proxy denied or dropped. The fault is retryable, because Squid
+/// also denies or drops requests when a connection limit is reached.
 fn proxy_access_denied_fault(parent: &ParentProxy, detail: String) -> Fault {
     Fault { retry: RetryPolicy::SameSource, ..parent_proxy_fault(parent, detail) }
 }
@@ -129,7 +129,9 @@ fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> 
         }
         Some(407) => explain_407(parent, auth_challenges(head)),
         Some(_) => return Ok(()),
-        None if head.is_empty() => "the proxy closed the connection without a response".into(),
+        None if head.is_empty() => {
+            return Err(proxy_access_denied_fault(parent, "the proxy closed the connection without a response".into()));
+        }
         None => "the service on that port is not an HTTP proxy".into(),
     };
     Err(parent_proxy_fault(parent, reason))

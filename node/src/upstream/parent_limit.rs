@@ -1,18 +1,18 @@
 //! Handles parent proxies that limit the connections per IP address. A node reaches such a limit easily, because it
 //! connects on behalf of all its clients. The proxy then closes new connections without a response or, like Squid with
-//! `maxconn`, denies every request. The node retries until one of its other connections has closed.
+//! `maxconn`, denies every request. This module recognises that state, and the proxy's limiter learns the limit.
 
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use super::UpstreamClient;
+use super::limiter::{RETRY_PAUSE, Refusal, RequestProfile};
 use super::parent::format_host_and_port;
+use super::queue::Ticket;
+use super::{Requester, UpstreamClient};
+use crate::config::ParentProxy;
 use crate::fault::{Cause, Fault, RetryPolicy};
-
-/// Interval between retries while the parent proxy is at its connection limit.
-const PROXY_LIMIT_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Timeout for the probe that checks whether the parent proxy currently accepts any request from this node.
 const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,48 +22,59 @@ const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRIES_AFTER_ACCESS_DENIED_MAX: usize = 2;
 
 impl UpstreamClient {
-    /// Runs `attempt`, retrying while the parent proxy appears to be at its connection limit. Gives up after
-    /// `timeout`, or when this node has no other connections to the proxy. `is_forbidden` identifies a response as a
-    /// denial by the proxy's access rules.
-    pub(super) async fn retry_while_parent_at_connection_limit<'a, T>(
+    /// Runs `attempt`, which reaches `host` through the parent proxy, under the proxy's connection limit. Retries for
+    /// up to `timeout` while the proxy is at that limit. `is_forbidden` identifies a response as a denial by the
+    /// proxy's access rules. The caller must keep the returned ticket for as long as it uses the connection.
+    pub(super) async fn within_parent_limit<'a, T>(
         &self,
+        parent: &ParentProxy,
         host: &str,
+        requester: &Requester,
         timeout: Duration,
         attempt: impl Fn() -> BoxFuture<'a, Result<T, Fault>>,
         is_forbidden: impl Fn(&T) -> bool,
-    ) -> Result<T, Fault> {
-        let deadline = Instant::now() + timeout;
-        let mut denials = 0;
+    ) -> Result<(T, Ticket), Fault> {
+        let queue = &self.0.parent_queue;
+        let (ticket, deadline) = (queue.enqueue(RequestProfile::default()), Instant::now() + timeout);
+        let (mut denials, mut has_closed_idle_connections) = (0, false);
         loop {
+            if queue.has_waiting_requests() {
+                self.close_idle_connections(Duration::ZERO);
+            }
+            ticket.wait_for_turn(requester, timeout).await?;
             let result = attempt().await;
-            let Some(parent) = self.0.connector.parent_proxy_for(host) else { return result };
             let is_closed = match &result {
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) => true,
                 Err(Fault { cause: Cause::Parent { .. }, retry: RetryPolicy::SameSource, .. }) => false,
                 Ok(response) if is_forbidden(response) => false,
                 Ok(_) => {
                     self.0.connector.record_host_accepted_by_parent(host);
-                    return result;
+                    ticket.accept(None);
+                    return Ok((result?, ticket));
                 }
-                Err(_) => return result,
+                Err(_) => return Ok((result?, ticket)),
             };
-            let has_other_connections = self.0.connector.parent_connection_count() > usize::from(result.is_ok());
-            if !has_other_connections || denials == RETRIES_AFTER_ACCESS_DENIED_MAX || Instant::now() >= deadline {
-                return result;
+            // Idle connections count towards the proxy's limit too, so first retry without them.
+            let has_made_room = self.close_idle_connections(Duration::ZERO) && !has_closed_idle_connections;
+            if denials == RETRIES_AFTER_ACCESS_DENIED_MAX || !has_made_room && ticket.would_refusal_be_final() {
+                return Ok((result?, ticket));
             }
-            // Close this connection and the idle ones, because they count towards the parent proxy's connection limit.
             drop(result);
-            self.0.pool.clear();
-            let is_at_limit = is_closed || {
-                let accepted_host = self.0.connector.last_host_accepted_by_parent();
-                let server = format_host_and_port(accepted_host.as_deref().unwrap_or(host), 80);
-                let probed = self.probe_parent_with_destination(parent, &server, PARENT_PROBE_TIMEOUT).await;
-                probed.is_err_and(|fault| fault.retry == RetryPolicy::SameSource)
-            };
-            match is_at_limit {
-                true => sleep(PROXY_LIMIT_RETRY_INTERVAL).await,
-                false => denials += 1,
+            if has_made_room {
+                has_closed_idle_connections = true;
+                sleep(RETRY_PAUSE).await;
+            } else if is_closed && queue.is_restricted() || self.does_parent_refuse_probe(parent, host).await {
+                ticket.refuse(Refusal::AtLimit { deadline });
+            } else {
+                denials += 1;
             }
         }
+    }
+
+    async fn does_parent_refuse_probe(&self, parent: &ParentProxy, host: &str) -> bool {
+        let accepted_host = self.0.connector.last_host_accepted_by_parent();
+        let server = format_host_and_port(accepted_host.as_deref().unwrap_or(host), 80);
+        let probed = self.probe_parent_with_destination(parent, &server, PARENT_PROBE_TIMEOUT).await;
+        probed.is_err_and(|fault| fault.retry == RetryPolicy::SameSource)
     }
 }

@@ -7,7 +7,7 @@ pub use imirror_common::redirect::{is_same_origin, resolve_reference};
 use super::UpstreamResponse;
 
 /// Maximum size of a redirect body that is read so that the connection can be reused.
-const REDIRECT_BODY_BYTES_MAX: u64 = 16 * 1024;
+pub(super) const REDIRECT_BODY_BYTES_MAX: u64 = 16 * 1024;
 
 /// Buffers a redirect's body so that its connection can be reused. Returns the response for possible forwarding, or
 /// `None` if the body is too long, of unknown length or unreadable.

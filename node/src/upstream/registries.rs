@@ -106,7 +106,7 @@ impl UpstreamClient {
         let Some(registry_path) =
             RegistryPath::parse(request.url.path()).filter(|_| !request.headers.contains_key(AUTHORIZATION))
         else {
-            return self.send_within_connection_limit(request).await;
+            return self.send_and_record_health(request, true).await;
         };
         let scope =
             TokenScope { registry: host_and_port(&request.url), repository: registry_path.repository.to_owned() };
@@ -121,7 +121,7 @@ impl UpstreamClient {
             Some(server) => self.anonymous_token_for(&scope, server, request.timeouts).await?,
             None => None,
         };
-        let response = self.send_to_registry(request.clone_without_body(), token.as_deref()).await?;
+        let mut response = self.send_to_registry(request.clone_without_body(), token.as_deref()).await?;
         let server = (response.status == StatusCode::UNAUTHORIZED)
             .then(|| TokenServer::from_headers(&response.url, &response.headers))
             .flatten();
@@ -133,10 +133,14 @@ impl UpstreamClient {
         }
         let server = Arc::new(server);
         tokens.servers.insert(scope.registry.clone(), server.clone());
+        // The token request may need the lane of the 401 response. Reading a short body also frees its connection.
+        if response.body.length().is_some_and(|length| length <= redirect::REDIRECT_BODY_BYTES_MAX) {
+            let _ = response.body.buffer_whole_body().await;
+        }
+        response.body.leave_queue();
         match self.anonymous_token_for(&scope, &server, request.timeouts).await? {
             Some(token) => {
-                // Drain the 401 response so that its connection can be reused.
-                drop(redirect::buffer_redirect_body(response).await);
+                drop(response);
                 self.send_to_registry(request, Some(&token)).await
             }
             None => Ok(response),
@@ -159,12 +163,12 @@ impl UpstreamClient {
             parse_retry_after(&response.headers, self.0.clock.now(), REGISTRY_RETRY_AFTER_MAX)
         };
         let is_limited = |response: &UpstreamResponse| response.status == StatusCode::TOO_MANY_REQUESTS;
-        let mut response = self.send_within_connection_limit(request.clone_without_body()).await?;
+        let mut response = self.send_and_record_health(request.clone_without_body(), true).await?;
         if is_limited(&response) && retry_after(&response).is_none_or(|delay| delay <= RATE_LIMIT_RETRY_DELAY) {
             // Drop the 429 response, so that its connection is not held while waiting to retry.
             drop(response);
             tokio::time::sleep(RATE_LIMIT_RETRY_DELAY).await;
-            response = self.send_within_connection_limit(request).await?;
+            response = self.send_and_record_health(request, true).await?;
         }
         if !is_manifest {
             return Ok(response);

@@ -6,40 +6,22 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-/// The first bytes of each upstream response, up to this many, are read in a small read of their own, so that they
-/// reach the client quickly. Later reads fill the caller's whole buffer.
-const FIRST_RESPONSE_READ_BYTES: usize = 16 * 1024;
+use super::queue::Ticket;
+use super::tls::ALPN_HTTP2;
 
 /// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ReceivedBytesCounter {
-    total: Arc<AtomicU64>,
-    /// The byte count (`total`) up to which reads are kept small, so that the start of the current response reaches the
-    /// client quickly. See `FIRST_RESPONSE_READ_BYTES`.
-    small_reads_until: Arc<AtomicU64>,
-}
+pub(super) struct ReceivedBytesCounter(Arc<AtomicU64>);
 
 impl ReceivedBytesCounter {
     pub(super) fn total(&self) -> u64 {
-        self.total.load(Ordering::Relaxed)
-    }
-
-    /// Marks the start of a new response. Its first `FIRST_RESPONSE_READ_BYTES` are then read in a small read, so that
-    /// they reach the client quickly.
-    pub(super) fn begin_response(&self) {
-        self.small_reads_until.store(self.total() + FIRST_RESPONSE_READ_BYTES as u64, Ordering::Relaxed);
-    }
-
-    /// Returns how many of the first `FIRST_RESPONSE_READ_BYTES` of the current response have not been read yet.
-    fn remaining_first_read_bytes(&self) -> usize {
-        let remaining = self.small_reads_until.load(Ordering::Relaxed).saturating_sub(self.total());
-        usize::try_from(remaining).unwrap_or(FIRST_RESPONSE_READ_BYTES)
+        self.0.load(Ordering::Relaxed)
     }
 }
 
@@ -48,8 +30,9 @@ impl ReceivedBytesCounter {
 pub struct UpstreamStream {
     transport: Box<dyn Transport>,
     received: ReceivedBytesCounter,
-    /// Counts this stream as a connection to the parent proxy while the stream is open. See `parent_limit.rs`.
-    _parent_connection_token: Option<Arc<()>>,
+    is_http2: bool,
+    /// The lane that a tunnel occupies at the parent proxy for as long as the tunnel is open.
+    parent_ticket: Option<Ticket>,
 }
 
 trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
@@ -58,15 +41,34 @@ impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Transport for T {}
 
 impl UpstreamStream {
     pub(super) fn plain(stream: TcpStream) -> Self {
-        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _parent_connection_token: None }
+        let received = ReceivedBytesCounter::default();
+        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None }
     }
 
-    pub(super) fn to_parent_proxy(stream: TcpStream, token: Arc<()>) -> Self {
-        Self { _parent_connection_token: Some(token), ..Self::plain(stream) }
+    pub(super) fn tls(mut stream: TlsStream<Self>) -> Self {
+        let (inner, session) = stream.get_mut();
+        let (is_http2, parent_ticket) = (session.alpn_protocol() == Some(ALPN_HTTP2), inner.parent_ticket.take());
+        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), is_http2, parent_ticket }
     }
 
-    pub(super) fn tls(stream: TlsStream<Self>) -> Self {
-        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _parent_connection_token: None }
+    pub(super) fn with_parent_ticket(self, ticket: Ticket) -> Self {
+        Self { parent_ticket: Some(ticket), ..self }
+    }
+
+    /// Returns whether the server selected HTTP/2 in the TLS handshake.
+    pub(super) fn is_http2(&self) -> bool {
+        self.is_http2
+    }
+
+    /// Returns whether this stream is a tunnel, and other requests are waiting for a connection to the parent proxy.
+    pub(super) fn blocks_requests_to_parent(&self) -> bool {
+        self.parent_ticket.as_ref().is_some_and(|ticket| ticket.queue().has_waiting_requests())
+    }
+
+    /// Returns whether the server has neither closed an idle stream nor sent anything on it.
+    pub(super) fn is_open_and_silent(&mut self) -> bool {
+        let mut cx = Context::from_waker(Waker::noop());
+        Pin::new(self).poll_read(&mut cx, &mut ReadBuf::new(&mut [0])).is_pending()
     }
 
     pub(super) fn received_bytes_counter(&self) -> ReceivedBytesCounter {
@@ -77,17 +79,9 @@ impl UpstreamStream {
 impl AsyncRead for UpstreamStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        match self.received.remaining_first_read_bytes() {
-            remaining @ 1..=FIRST_RESPONSE_READ_BYTES if remaining < buf.remaining() => {
-                let mut buffer = [0; FIRST_RESPONSE_READ_BYTES];
-                let mut small_read = ReadBuf::new(&mut buffer[..remaining]);
-                ready!(Pin::new(&mut self.transport).poll_read(cx, &mut small_read))?;
-                buf.put_slice(small_read.filled());
-            }
-            _ => ready!(Pin::new(&mut self.transport).poll_read(cx, buf))?,
-        }
+        ready!(Pin::new(&mut self.transport).poll_read(cx, buf))?;
         let read = buf.filled().len() - before;
-        self.received.total.fetch_add(read as u64, Ordering::Relaxed);
+        self.received.0.fetch_add(read as u64, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }

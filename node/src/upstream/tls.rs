@@ -11,8 +11,11 @@ use tokio::sync::Mutex;
 use tokio_rustls::TlsConnector;
 
 use super::stream::UpstreamStream;
-use crate::fault::{Cause, Fault};
+use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::os::tasks;
+
+/// The name of HTTP/2 in the TLS handshake (RFC 9113 section 3.2).
+pub(super) const ALPN_HTTP2: &[u8] = b"h2";
 
 /// The TLS client configuration, loaded on first use.
 #[derive(Debug, Default)]
@@ -28,12 +31,22 @@ impl TlsClient {
     /// Performs the TLS handshake and verifies the server's certificate for `host`.
     ///
     /// # Errors
-    /// Fails with `Cause::Tls`, which contains the reason.
-    pub(super) async fn handshake(&self, host: &str, stream: UpstreamStream) -> Result<UpstreamStream, Fault> {
+    /// Fails with `Cause::Tls`, which contains the reason. If the server has only closed the connection, as some
+    /// servers do at their connection limit, the fault allows a retry from the same source.
+    pub(super) async fn handshake(
+        &self,
+        host: &str,
+        stream: UpstreamStream,
+        offers_http2: bool,
+    ) -> Result<UpstreamStream, Fault> {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| tls_fault(host, "the host name is not valid for a TLS certificate"))?;
         let config = self.config().await.map_err(|detail| tls_fault(host, &detail))?;
-        let error = match TlsConnector::from(config).connect(name, stream).await {
+        let mut protocols = config.alpn_protocols.clone();
+        if offers_http2 {
+            protocols.insert(0, ALPN_HTTP2.into());
+        }
+        let error = match TlsConnector::from(config).with_alpn(protocols).connect(name, stream).await {
             Ok(stream) => return Ok(UpstreamStream::tls(stream)),
             Err(error) => error,
         };
@@ -42,7 +55,8 @@ impl TlsClient {
             // Reload the trust store next time, in case the administrator has added this certificate or its CA.
             *self.0.lock().await = None;
         }
-        Err(tls_fault(host, &explain_tls_error(&error, reason)))
+        let fault = tls_fault(host, &explain_tls_error(&error, reason));
+        Err(if reason.is_none() { Fault { retry: RetryPolicy::SameSource, ..fault } } else { fault })
     }
 
     /// Loads the trust store on first use. A failure is not cached, so fixing it requires no restart.

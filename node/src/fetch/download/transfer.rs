@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Download;
-use super::connect::OpenResponse;
+use super::connect::{DownloadSource, OpenResponse};
 use super::hasher::DownloadHasher;
 use super::write_buffer::WriteBuffer;
 use crate::fault::{Cause, Fault};
@@ -111,13 +111,18 @@ impl ResponseBodyReceiver {
     /// Returns the next chunk. If the server stalls, a parallel range request fetches the remainder. The
     /// stalled connection stays open, because the server may stall for everyone and may not support ranges.
     async fn next_chunk(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
-        let is_peer = self.response.supplier.peer.is_some();
+        let stalled = match &self.response.body {
+            DownloadSource::Upstream(response) => {
+                Some(response.body.wait_until_stalled(STALL_BEFORE_SECOND_CONNECTION))
+            }
+            DownloadSource::Peer(_) => None,
+        };
         let mut chunk = pin!(self.response.body.next_chunk(Some(&download.engine.telemetry)));
-        if is_peer {
-            return chunk.await;
-        }
-        if let Ok(chunk) = tokio::time::timeout(STALL_BEFORE_SECOND_CONNECTION, &mut chunk).await {
-            return chunk;
+        let Some(stalled) = stalled else { return chunk.await };
+        tokio::select! {
+            biased;
+            chunk = &mut chunk => return chunk,
+            () = stalled => {}
         }
         download.queue_request_for_remainder(at);
         tokio::select! {

@@ -184,7 +184,13 @@ mod tests {
 
     fn central_proxy_client(client_address: ClientAddressForwarding) -> CentralProxyClient {
         let listen_address = ListenAddress { port: 3142, addresses: Vec::new() };
-        let config = config::Upstream { proxy: None, allow: Vec::new(), rate_limit: None, no_proxy: Vec::new() };
+        let config = config::Upstream {
+            proxy: None,
+            allow: Vec::new(),
+            connections_per_host: 8,
+            rate_limit: None,
+            no_proxy: Vec::new(),
+        };
         let address = config::HostPort { host: "squid.example.org".into(), port: 3129 };
         CentralProxyClient {
             address,

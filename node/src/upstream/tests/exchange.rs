@@ -191,11 +191,7 @@ async fn hundreds_of_package_requests_share_a_few_connections() {
     });
     futures_util::future::join_all(fetched.collect::<Vec<_>>()).await;
     assert_eq!(origin.received_requests().len(), 400);
-    assert!(
-        (1..=host_limit::CONNECTIONS_PER_HOST_MAX).contains(&origin.accepted_connection_count()),
-        "{}",
-        origin.accepted_connection_count()
-    );
+    assert!((1..=8).contains(&origin.accepted_connection_count()), "{}", origin.accepted_connection_count());
 }
 
 #[tokio::test]

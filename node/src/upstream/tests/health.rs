@@ -108,3 +108,13 @@ async fn reachability_is_rechecked_after_record_expires() {
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     while client.is_reachable(&Url::parse(&format!("http://{unused}/")).unwrap()).await {}
 }
+
+#[tokio::test]
+async fn concurrent_reachability_checks_share_one_probe() {
+    let origin = ScriptedServer::start(vec![vec![Hang]]).await;
+    let (client, url) = (client(), origin.url("/"));
+    for _ in 0..2 {
+        assert_eq!(futures_util::future::join_all([(); 20].map(|()| client.is_reachable(&url))).await, [true; 20]);
+    }
+    assert!(origin.accepted_connection_count() <= 1);
+}

@@ -1,0 +1,40 @@
+//! Tests of requests that wait for a connection.
+
+use futures_util::FutureExt;
+
+use super::*;
+
+fn client_with_one_connection() -> UpstreamClient {
+    client_with_config(&config::Upstream { connections_per_host: 1, ..upstream_config(None) })
+}
+
+#[tokio::test]
+async fn dropped_request_leaves_the_queue_without_being_sent() {
+    let origin = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE); 3]]).await;
+    let (client, requester) = (client_with_one_connection(), Requester::default());
+    let unread = client.fetch(Request { requester: requester.clone(), ..get_request(origin.url("/")) }).await.unwrap();
+    assert!(!requester.is_queued());
+    let mut queued = client.fetch(Request { requester: requester.clone(), ..get_request(origin.url("/")) }).boxed();
+    tokio::select! {
+        _ = &mut queued => panic!("the request did not wait"),
+        () = requester.wait_until_queued() => {}
+    }
+    // The connection goes to the queued request, which is dropped before it can use the connection.
+    read_body(unread).await.unwrap();
+    drop(queued);
+    assert!(!requester.is_queued());
+    client.fetch(get_request(origin.url("/last"))).await.unwrap();
+    assert_eq!((origin.received_requests().len(), origin.accepted_connection_count()), (2, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_request_times_out_only_if_the_host_sends_nothing() {
+    let (queue, requester) = (HostQueue::new("example.org", 1), Requester::default());
+    let (running, queued) = (queue.enqueue(Default::default()), queue.enqueue(Default::default()));
+    let mut turn = queued.wait_for_turn(&requester, TEST_TIMEOUTS.connect).boxed();
+    for _ in 0..10 {
+        assert!(tokio::time::timeout(TEST_TIMEOUTS.connect / 2, &mut turn).await.is_err());
+        running.record_progress();
+    }
+    assert_eq!(turn.await.err().unwrap().cause_label(), "limit");
+}

@@ -1,0 +1,199 @@
+//! Counts the connections that a node opens to a real nginx, with and without HTTP/2 and `limit_conn`. nginx gets its
+//! files from an origin that can withhold them, which keeps downloads concurrent until the test releases them.
+
+use std::collections::HashSet;
+use std::process::Command;
+
+use imirror_tests::nginx::{LoggedRequest, Nginx};
+use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::origin::{Misbehaviour, Origin};
+use imirror_tests::pseudo_random_bytes;
+use imirror_tests::tls::CertificateAuthority;
+
+use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, pool_path, publish_deb_repository};
+
+/// The number of packages that are downloaded at once.
+const PACKAGE_COUNT: usize = 30;
+const PUBLISHED_PACKAGE_COUNT: usize = 5 * PACKAGE_COUNT;
+
+struct Mirror {
+    origin: Origin,
+    nginx: Nginx,
+    node: Node,
+    is_https: bool,
+}
+
+fn package_path(number: usize) -> String {
+    pool_path(&format!("p{number}"))
+}
+
+fn package_body(number: usize) -> Vec<u8> {
+    [b"!<arch>\n".to_vec(), pseudo_random_bytes(number as u64, 20_000)].concat()
+}
+
+impl Mirror {
+    /// Starts a mirror whose packages are withheld. It uses HTTP/2 if there are `http2_directives`.
+    fn start(http2_directives: Option<&str>, location: &str, node_config: &str) -> Self {
+        let (origin, authority) = (Origin::start(), CertificateAuthority::default());
+        let packages: Vec<_> =
+            (0..PUBLISHED_PACKAGE_COUNT).map(|number| (format!("p{number}"), package_body(number))).collect();
+        let packages: Vec<_> = packages.iter().map(|(name, body)| (name.as_str(), body.as_slice())).collect();
+        publish_deb_repository(&origin, 1, &packages);
+        for path in (0..packages.len()).map(package_path) {
+            origin.put(&path, origin.page(&path).with_misbehaviour(Misbehaviour::NoResponse));
+        }
+        let location = format!("{location} proxy_pass http://{};", origin.address());
+        let nginx = match http2_directives {
+            Some(directives) => Nginx::start_http2_mirror(&authority, directives, &location),
+            None => Nginx::start_mirror(&location),
+        };
+        let node = Node::new(reserve_loopback_port(), &[&nginx.address().to_string()], node_config);
+        let authority_file = node.dir().join("authority.pem");
+        std::fs::write(&authority_file, authority.pem()).unwrap();
+        let mut node = node.with_env_var("SSL_CERT_FILE", authority_file.to_str().unwrap());
+        node.run();
+        Self { origin, nginx, node, is_https: http2_directives.is_some() }
+    }
+
+    fn url(&self, path: &str) -> String {
+        format!("http://{}{}{path}", if self.is_https { "HTTPS///" } else { "" }, self.nginx.address())
+    }
+
+    /// Lets the node learn the sizes and digests of the packages.
+    fn fetch_metadata(&self) {
+        for path in [RELEASE_PATH, PACKAGES_PATH] {
+            assert_eq!(self.node.get(&self.url(path)).status, 200);
+        }
+    }
+
+    /// Downloads `PACKAGE_COUNT` packages at once, beginning with number `first`. The origin withholds the packages
+    /// until `condition` holds.
+    fn download_packages(&self, first: usize, condition: impl Fn() -> bool) {
+        self.origin.stall_responses_again();
+        std::thread::scope(|scope| {
+            for number in first..first + PACKAGE_COUNT {
+                scope.spawn(move || {
+                    let response = self.node.get(&self.url(&package_path(number)));
+                    assert!(response.status == 200 && response.body == package_body(number), "{}", response.status);
+                });
+            }
+            self.node.wait_for(condition);
+            self.origin.release_stalled_responses();
+        });
+        let served = || self.package_requests().iter().filter(|request| request.status == 200).count();
+        self.node.wait_for(|| served() >= first + PACKAGE_COUNT);
+    }
+
+    fn origin_request_count(&self) -> usize {
+        (0..PUBLISHED_PACKAGE_COUNT).map(|number| self.origin.requests(&package_path(number)).len()).sum()
+    }
+
+    fn package_requests(&self) -> Vec<LoggedRequest> {
+        self.nginx.requests().into_iter().filter(|request| request.path.contains("/pool/")).collect()
+    }
+
+    fn refusal_count(&self) -> usize {
+        self.package_requests().iter().filter(|request| request.status != 200).count()
+    }
+
+    fn connection_count(&self) -> usize {
+        self.nginx.requests().iter().map(|request| request.connection).collect::<HashSet<_>>().len()
+    }
+
+    fn command_output(&self, arguments: &[&str]) -> String {
+        String::from_utf8(self.node.command(arguments).output().unwrap().stdout).unwrap()
+    }
+}
+
+#[test]
+fn one_client_causes_as_many_connections_as_configured() {
+    for (config, expected) in [("", 8), ("connections_per_host = 2\n", 2)] {
+        let mirror = Mirror::start(None, "", config);
+        mirror.download_packages(0, || mirror.origin_request_count() >= expected);
+        assert_eq!((mirror.connection_count(), mirror.package_requests().len()), (expected, PACKAGE_COUNT));
+        assert!(mirror.package_requests().iter().all(|request| !request.is_pipelined), "no digest is known");
+    }
+}
+
+#[test]
+fn small_packages_with_known_digests_are_pipelined() {
+    let mirror = Mirror::start(None, "", "");
+    mirror.fetch_metadata();
+    mirror.download_packages(0, || mirror.origin_request_count() >= 8);
+    assert_eq!((mirror.connection_count(), mirror.package_requests().len()), (8, PACKAGE_COUNT));
+    assert!(mirror.package_requests().iter().any(|request| request.is_pipelined));
+    mirror.node.wait_for_objects(PACKAGE_COUNT as u64 + 2);
+}
+
+#[test]
+fn other_client_is_served_while_one_client_occupies_all_connections() {
+    let mirror = Mirror::start(None, "", "");
+    let path = package_path(PACKAGE_COUNT);
+    mirror.origin.put(&path, mirror.origin.page(&path).with_misbehaviour(Misbehaviour::None));
+    let download_as_other_client = || {
+        let options = ["-fsS", "--interface", "127.0.0.2", "--noproxy", "", "-x", &mirror.node.address()];
+        Command::new("curl").args(options).arg(mirror.url(&path)).output().unwrap().stdout
+    };
+    mirror.download_packages(0, || {
+        mirror.origin_request_count() >= 8 && download_as_other_client() == package_body(PACKAGE_COUNT)
+    });
+    assert_eq!(mirror.connection_count(), 9);
+}
+
+#[test]
+fn http2_carries_all_downloads_at_once_on_one_connection() {
+    let mirror = Mirror::start(Some(""), "", "");
+    mirror.download_packages(0, || mirror.origin_request_count() == PACKAGE_COUNT);
+    assert_eq!((mirror.connection_count(), mirror.package_requests().len()), (1, PACKAGE_COUNT));
+    assert!(mirror.package_requests().iter().all(|request| request.is_http2));
+}
+
+#[test]
+fn mirror_that_sends_goaway_or_allows_one_stream_serves_everything() {
+    for directives in ["keepalive_requests 4;", "http2_max_concurrent_streams 1;"] {
+        let mirror = Mirror::start(Some(directives), "", "");
+        mirror.download_packages(0, || mirror.origin_request_count() >= 4);
+        assert_eq!(mirror.origin_request_count(), PACKAGE_COUNT, "{directives}");
+    }
+}
+
+#[test]
+fn limit_of_a_mirror_is_learned_remembered_and_shown() {
+    // With status 444, nginx closes the connection without a response.
+    for (http2, status) in [(None, 429), (None, 403), (None, 444), (Some(""), 503)] {
+        let mirror = Mirror::start(http2, &format!("limit_conn visitors 3; limit_conn_status {status};"), "");
+        mirror.fetch_metadata();
+        let limit = || mirror.node.status()["upstream_limits"][0]["downloads"].as_u64().unwrap_or(u64::MAX);
+        let mut batches = (0..PUBLISHED_PACKAGE_COUNT).step_by(PACKAGE_COUNT);
+        // A batch can cause as little as one refusal, which does not confirm a limit.
+        while limit() > 3 {
+            let (refusals, requests) = (mirror.refusal_count(), mirror.origin_request_count());
+            mirror.download_packages(batches.next().unwrap(), || {
+                mirror.refusal_count() > refusals && mirror.origin_request_count() >= requests + 3
+            });
+        }
+        let (refusals, requests, first) =
+            (mirror.refusal_count(), mirror.origin_request_count(), batches.next().unwrap());
+        mirror.download_packages(first, || mirror.origin_request_count() > requests);
+        assert_eq!(mirror.refusal_count(), refusals, "{status}");
+        mirror.node.wait_for_objects((first + PACKAGE_COUNT + 2) as u64);
+        let text = format!("{} accepts {} download", mirror.nginx.address(), limit());
+        assert!(mirror.command_output(&["status"]).contains(&text));
+        assert!(mirror.command_output(&["why", "p0"]).contains(&text));
+    }
+}
+
+#[test]
+fn forbidden_package_stays_forbidden_and_teaches_no_limit() {
+    let mirror = Mirror::start(None, "", "");
+    let forbidden = pool_path("forbidden");
+    mirror.origin.put(&forbidden, mirror.origin.page(&package_path(0)).with_misbehaviour(Misbehaviour::Status(403)));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            mirror.node.wait_for(|| mirror.origin_request_count() >= 1);
+            assert_eq!(mirror.node.get(&mirror.url(&forbidden)).status, 403);
+        });
+        mirror.download_packages(0, || mirror.origin_request_count() >= 7);
+    });
+    assert!(!mirror.command_output(&["status"]).contains("at once"));
+}
