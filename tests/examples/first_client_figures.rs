@@ -1,12 +1,13 @@
 //! Measures how long the first client of a site waits: a real apt downloads from a distant mirror, directly and through
-//! empty caches.
+//! empty caches. Then curl downloads many small files at once over HTTP/2, directly and through an empty node.
 //!
 //!     cargo run -p imirror-tests --example first_client_figures
 //!
-//! This program needs root and apt-cacher-ng. Set `IMIRROR_BIN` to measure a release binary. This is a benchmark, not a
+//! This program needs root, nginx and apt-cacher-ng. Set `IMIRROR_BIN` to measure a release binary. This is a benchmark, not a
 //! test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
+use std::collections::HashSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::{Child, Command};
@@ -14,8 +15,10 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::Node;
+use imirror_tests::nginx::Nginx;
+use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
@@ -23,7 +26,56 @@ const PACKAGE_COUNT: usize = 300;
 const PACKAGE_SIZE: usize = 100_000;
 const MIRROR_ROUND_TRIP: Duration = Duration::from_millis(150);
 
+const SMALL_FILE_COUNT: usize = 100;
+const SMALL_FILE_SIZE: usize = 20_000;
+const PARALLEL_DOWNLOADS: usize = 50;
+
 fn main() {
+    measure_http2();
+    measure_apt();
+}
+
+fn measure_http2() {
+    let (authority, directory) = (CertificateAuthority::default(), TempDir::new().unwrap());
+    let authority_file = directory.path().join("authority.pem");
+    std::fs::write(&authority_file, authority.pem()).unwrap();
+    for number in 1..=SMALL_FILE_COUNT {
+        let body = [b"!<arch>\n".to_vec(), pseudo_random_bytes(number as u64, SMALL_FILE_SIZE - 8)].concat();
+        std::fs::write(directory.path().join(format!("file{number}_1_all.deb")), body).unwrap();
+    }
+    let nginx = Nginx::start_http2_mirror(&authority, "", &format!("root {};", directory.path().display()));
+    let mirror = start_delaying_relay(nginx.address()).to_string();
+    let mut node = Node::new(reserve_loopback_port(), &[&mirror], "")
+        .with_env_var("SSL_CERT_FILE", authority_file.to_str().unwrap());
+    node.run();
+    println!(
+        "{SMALL_FILE_COUNT} files of {SMALL_FILE_SIZE} bytes over HTTP/2, {PARALLEL_DOWNLOADS} at a time, \
+         with a round trip of {MIRROR_ROUND_TRIP:?}"
+    );
+    let mut direct = None;
+    // curl multiplexes on its own connection to the mirror. The node speaks HTTP/1.1, so curl connects to it at once.
+    for (path, base, mode) in [
+        ("direct", format!("https://{mirror}"), "--http2"),
+        ("empty node", format!("http://{}/HTTPS///{mirror}", node.address()), "--parallel-immediate"),
+    ] {
+        let (before, start) = (nginx.requests().len(), Instant::now());
+        run_command(
+            Command::new("curl")
+                .args(["-fsS", "--fail-early", "--noproxy", "*", "--parallel", mode, "-o", "/dev/null"])
+                .args(["--parallel-max", &PARALLEL_DOWNLOADS.to_string(), "--cacert", authority_file.to_str().unwrap()])
+                .arg(format!("{base}/file[1-{SMALL_FILE_COUNT}]_1_all.deb")),
+        );
+        let seconds = start.elapsed().as_secs_f64();
+        let ratio = seconds / *direct.get_or_insert(seconds);
+        let connections: HashSet<u64> = nginx.requests()[before..].iter().map(|request| request.connection).collect();
+        println!(
+            "{path:<26} {seconds:5.2} s, {ratio:.2} times direct, connections to the mirror: {}",
+            connections.len()
+        );
+    }
+}
+
+fn measure_apt() {
     let origin = start_debian_mirror();
     let mirror = start_delaying_relay(origin.address().parse().unwrap()).to_string();
     let proxy = |address: &str| format!("echo 'Acquire::http::Proxy \"http://{address}\";' >/etc/apt/apt.conf.d/proxy");
