@@ -6,6 +6,8 @@
 //! The index is generated. It has 60,000 packages whose descriptions, dependencies and file lists are about as long as
 //! Fedora's.
 
+mod measure;
+
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
@@ -13,7 +15,7 @@ use std::path::Path;
 use imirror::family::Family;
 use imirror::repository::catalogue::{CatalogueSet, PackageCatalogue};
 use imirror::repository::resolve::resolve_dependencies;
-use rustix::time::{ClockId, clock_gettime};
+use measure::{cpu_seconds, peak_memory_kib, reset_peak_memory};
 
 const PACKAGE_COUNT: usize = 60_000;
 
@@ -55,24 +57,6 @@ fn main() -> io::Result<()> {
         cpu_seconds() - start
     );
     Ok(())
-}
-
-/// Returns the CPU time of this process, in seconds.
-fn cpu_seconds() -> f64 {
-    let time = clock_gettime(ClockId::ProcessCPUTime);
-    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
-}
-
-/// Resets the peak memory counter and returns the current memory use, in KiB.
-fn reset_peak_memory() -> io::Result<u64> {
-    std::fs::write("/proc/self/clear_refs", "5")?;
-    peak_memory_kib()
-}
-
-fn peak_memory_kib() -> io::Result<u64> {
-    let status = std::fs::read_to_string("/proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    line.and_then(|line| line.split_ascii_whitespace().next()?.parse().ok()).ok_or_else(|| io::Error::other("no VmHWM"))
 }
 
 /// Writes the generated `primary.xml` and returns its length in bytes.

@@ -39,6 +39,7 @@ mod ostree;
 mod packages;
 mod power_cut;
 mod prefetch;
+mod prefetch_upgrades;
 mod read_ahead;
 mod redirected;
 mod reference;

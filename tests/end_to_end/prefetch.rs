@@ -11,19 +11,19 @@ use tempfile::TempDir;
 use super::clients::{apt_install, apt_update, dnf_install, package_downloaded_by_dnf, run_command};
 use super::site::start_site_with_config;
 
-const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
-const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
+pub(super) const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
+pub(super) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 const PREFETCHER_CONFIG: &str = "[helper]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
 
 /// A package in the test repository.
-struct Package {
+pub(super) struct Package {
     name: &'static str,
     version: u8,
     depends: &'static str,
-    body: Vec<u8>,
+    pub(super) body: Vec<u8>,
 }
 
-fn package(name: &'static str, version: u8, depends: &'static str, bytes: usize) -> Package {
+pub(super) fn package(name: &'static str, version: u8, depends: &'static str, bytes: usize) -> Package {
     let seed = name.bytes().map(u64::from).sum::<u64>() * 256 + u64::from(version);
     Package { name, version, depends, body: pseudo_random_bytes(seed, bytes) }
 }
@@ -33,7 +33,7 @@ fn pool_path(name: &str, version: u8) -> String {
 }
 
 /// Publishes a repository of `packages`, dated `day` November 2025.
-fn publish_repository(origin: &Origin, day: u8, packages: &[Package]) {
+pub(super) fn publish_repository(origin: &Origin, day: u8, packages: &[Package]) {
     let paragraph = |Package { name, version, depends, body }: &Package| {
         let (path, size, sha) = (&pool_path(name, *version)[3..], body.len(), sha256_hex(body));
         format!(
@@ -53,14 +53,14 @@ fn publish_repository(origin: &Origin, day: u8, packages: &[Package]) {
 }
 
 /// Requests the metadata as `apt-get update` does.
-fn fetch_metadata(node: &Node, origin: &Origin) {
+pub(super) fn fetch_metadata(node: &Node, origin: &Origin) {
     for path in [RELEASE_PATH, PACKAGES_PATH] {
         let response = node.get_with_headers(&origin.url(path), &["Cache-Control: max-age=0"]);
         assert_eq!(response.status, 200, "{path}");
     }
 }
 
-fn get(node: &Node, origin: &Origin, name: &str, version: u8) -> Vec<u8> {
+pub(super) fn get(node: &Node, origin: &Origin, name: &str, version: u8) -> Vec<u8> {
     let response = node.get(&origin.url(&pool_path(name, version)));
     assert_eq!(response.status, 200, "{name}");
     response.body
@@ -74,7 +74,7 @@ fn wait_for_prefetcher(node: &Node, packages: u64) {
     });
 }
 
-fn run_prefetch_command(node: &Node, arguments: &[&str]) -> (i32, String) {
+pub(super) fn run_prefetch_command(node: &Node, arguments: &[&str]) -> (i32, String) {
     let output = node.command(&[&["prefetch"], arguments].concat()).output().unwrap();
     (
         output.status.code().unwrap(),

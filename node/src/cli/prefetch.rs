@@ -15,6 +15,7 @@ use super::{OutputFormat, print_text_or_json, request_node_api};
 use crate::server::endpoint::Endpoint;
 use crate::server::queries::percent_encode;
 use crate::telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
+use crate::telemetry::text::replace_control_characters;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PrefetchCommand {
@@ -32,8 +33,8 @@ pub(super) enum PrefetchCommand {
     List(OutputFormat),
     /// Show the prefetcher's progress.
     ///
-    /// Shows how many of the selected packages are cached, the current download, and any configured packages that were
-    /// not found.
+    /// Shows how many of the selected packages are cached, the current download, any configured packages that were not
+    /// found, and how much of the prefetched data clients have later requested.
     #[command(after_help = "Example:\n  imirror prefetch status")]
     Status(OutputFormat),
     /// Import packages from a directory.
@@ -77,7 +78,7 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, socket: &Path) -> anyhow::Re
         }
         PrefetchCommand::Status(output) => {
             let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())?;
-            print_text_or_json(&status.helper, output, format_status)?;
+            print_text_or_json(&status.helper, output, |own| format_status(own) + &format_site_usage(&status))?;
         }
         PrefetchCommand::Import { folder: dir, output } => {
             let report = run_import(socket, &dir, output)?;
@@ -199,7 +200,16 @@ fn format_status(prefetcher: &PrefetcherStatus) -> String {
     if prefetcher.missing.len() > LISTED_PROBLEM_FILES_MAX {
         let _ = writeln!(screen, "  and {} more", prefetcher.missing.len() - LISTED_PROBLEM_FILES_MAX);
     }
+    if let Some(usage) = prefetcher.prefetched_bytes.describe(format_bytes) {
+        let _ = writeln!(screen, "Prefetched by this node: {usage}");
+    }
     screen
+}
+
+/// Formats the usage of what all nodes that are up have prefetched. Returns nothing for a node without peers.
+fn format_site_usage(status: &Status) -> String {
+    let usage = status.site_prefetched_bytes().describe(format_bytes).filter(|_| status.has_peers());
+    usage.map_or_else(String::new, |usage| format!("Prefetched by the site:  {usage}\n"))
 }
 
 fn format_prefetch_list(prefetches: &[PrefetchPackageStatus]) -> String {
@@ -213,10 +223,16 @@ fn format_prefetch_list(prefetches: &[PrefetchPackageStatus]) -> String {
     let line = |it: &PrefetchPackageStatus| {
         let error = it.error.as_ref().map_or_else(String::new, |error| format!("  {error}"));
         let size = format_bytes(it.bytes);
-        format!(
-            "{:<8}  {:<7}  {:<name_width$}  {:<version_width$}  {size:>10}{error}\n",
+        let reason = match (&it.needed_by, it.requests) {
+            (Some(dependent), _) => format!("  needed by {dependent}"),
+            (None, Some(requests)) => format!("  {requests:.0} recent requests"),
+            (None, None) => String::new(),
+        };
+        let line = format!(
+            "{:<8}  {:<7}  {:<name_width$}  {:<version_width$}  {size:>10}{reason}{error}",
             it.state, it.why, it.name, it.version
-        )
+        );
+        replace_control_characters(&line) + "\n"
     };
     prefetches.iter().map(line).collect()
 }
@@ -243,7 +259,7 @@ fn format_import_result(report: &ImportProgress) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::status::DownloadProgress;
+    use crate::telemetry::status::{DownloadProgress, PrefetchedBytes};
 
     fn example_prefetcher_status() -> PrefetcherStatus {
         let url = "http://example.org/d/pool/vlc_3_amd64.deb".into();
@@ -288,6 +304,8 @@ mod tests {
             bytes: 2048,
             url: String::new(),
             why: "listed".into(),
+            requests: None,
+            needed_by: None,
             state: state.into(),
             error: error.map(ToOwned::to_owned),
         };
@@ -296,6 +314,14 @@ mod tests {
             format_prefetch_list(&both),
             "present   listed   vlc:amd64  3     2.0 KiB\nfailed    listed   mc:all     3     2.0 KiB  it is gone\n"
         );
+        let popular = PrefetchPackageStatus { requests: Some(2.9), ..both[0].clone() };
+        let needed = PrefetchPackageStatus { needed_by: Some("vlc\x1b".into()), ..both[0].clone() };
+        let list = format_prefetch_list(&[popular, needed]);
+        assert!(list.contains("KiB  3 recent requests\n") && list.ends_with("KiB  needed by vlc\u{fffd}\n"), "{list}");
+        let prefetched_bytes = PrefetchedBytes { requested: 3072, waiting: 0, never_used: 1024 };
+        assert!(format_status(&PrefetcherStatus { prefetched_bytes, ..PrefetcherStatus::default() }).ends_with(
+            "this node: 4.0 KiB, of which 3.0 KiB (75 %) later requested, 0 B not requested yet, 1.0 KiB never used\n"
+        ));
         assert_eq!(format_prefetch_list(&[]), "No packages are selected for prefetching.\n");
         let report = ImportProgress {
             files_total: 9,

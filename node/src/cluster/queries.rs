@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::roster::RosterUpdate;
-use super::site::Site;
+use super::site::{ShortKey, Site};
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TotalsByNode, TrafficHistoryReplica, TrafficRateSeries, TrafficTotals};
@@ -42,6 +42,10 @@ pub(crate) enum PeerQuery {
     Clients(Option<IpAddr>),
     /// Requests the recent requests and errors of a client at the peer.
     ClientActivity(IpAddr),
+    /// Requests how often the peer's clients have requested each package, for the prefetcher.
+    PackageRequestCounts,
+    /// Asks which of these package files the peer's clients have recently requested, for the prefetcher's statistics.
+    RequestedPackages(Vec<ShortKey>),
 }
 
 impl PeerQuery {
@@ -60,6 +64,8 @@ impl PeerQuery {
             Self::Checksum(query) => format!("checksum {}", json(query)?),
             Self::Clients(after) => format!("clients {}", json(after)?),
             Self::ClientActivity(client) => format!("client {client}"),
+            Self::PackageRequestCounts => "popularity".into(),
+            Self::RequestedPackages(keys) => format!("requested {}", json(keys)?),
         })
     }
 
@@ -68,6 +74,7 @@ impl PeerQuery {
         use serde_json::from_str as json;
         match text.split_once(' ') {
             None if text == "now" => Some(Self::Status),
+            None if text == "popularity" => Some(Self::PackageRequestCounts),
             None => ChartTimeSpan::from_name(text).map(Self::TransferRates),
             Some(("counted", totals)) => json(totals).ok().map(Self::TrafficTotals),
             Some(("records", message)) => json(message).ok().map(Self::RosterAndStatistics),
@@ -78,6 +85,7 @@ impl PeerQuery {
             Some(("checksum", query)) => json(query).ok().map(Self::Checksum),
             Some(("clients", after)) => json(after).ok().map(Self::Clients),
             Some(("client", client)) => client.parse().ok().map(Self::ClientActivity),
+            Some(("requested", keys)) => json(keys).ok().map(Self::RequestedPackages),
             Some(_) => None,
         }
     }
@@ -183,6 +191,8 @@ mod tests {
             "hour",
             "days",
             "month",
+            "popularity",
+            "requested [7]",
             "counted {}",
             "why g++ 12",
             "clients null",

@@ -44,7 +44,7 @@ use driver::BackgroundJob;
 use leases::{DownloadLeaseResponse, RevalidationResult};
 use warnings::PeerWarning;
 
-pub use demand::{ObjectRequestCounter, PackagePopularity};
+pub use demand::{ObjectRequestCounter, PackagePopularity, ShortKey, short_key};
 pub use host::{LoadAndCacheUsage, SiteCallbacks};
 pub use leases::{DownloadLease, DownloadLeaseOutcome, RevalidationLease, RevalidationQueryOutcome};
 pub use purge::{PeerPurgeRequest, PurgeResult};
@@ -91,6 +91,7 @@ struct SiteInner {
     /// The cache key of the most recently requested file of each package, by package name. A thread that needs both
     /// this lock and the `state` lock must take this one first.
     latest_package_keys: Mutex<BTreeMap<Arc<str>, Key>>,
+    recent_package_requests: Mutex<demand::RecentKeys>,
     jobs: mpsc::UnboundedSender<BackgroundJob>,
     /// The receiving end of the `jobs` channel. `Site::start` moves the receiver into the task that runs the jobs.
     job_receiver: Mutex<Option<mpsc::UnboundedReceiver<BackgroundJob>>>,
@@ -181,6 +182,7 @@ impl Site {
             deadline_changed: Notify::new(),
             pending_request_counters: Mutex::default(),
             latest_package_keys: Mutex::default(),
+            recent_package_requests: Mutex::default(),
             jobs,
             job_receiver: Mutex::new(Some(job_receiver)),
             next_connection_id: AtomicU64::new(0),

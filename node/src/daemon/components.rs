@@ -124,7 +124,13 @@ impl Components {
         let services =
             SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
         let proxy = Proxy::new(services);
-        let prefetcher = Prefetcher::new(config.helper.clone(), proxy.snapshots.clone(), site.clone(), clock.clone());
+        let prefetcher = Prefetcher::new(
+            config.helper.clone(),
+            &config.state_dir,
+            proxy.snapshots.clone(),
+            site.clone(),
+            clock.clone(),
+        );
         let statistics = SiteStatistics::open(
             config.name.clone(),
             &config.state_dir,

@@ -119,6 +119,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     service::notify_stopping();
     // Otherwise the prefetcher would request files again after the shutdown has interrupted their downloads.
     prefetcher.abort();
+    components.prefetcher.save_statistics().await;
     tracing::info!("stopping: waiting up to {} s for responses in progress to finish", SHUTDOWN_GRACE_PERIOD.as_secs());
     stop.send_replace(true);
     // The web UI's server-sent event streams never end on their own. Close them now, or the shutdown would always take

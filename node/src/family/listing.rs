@@ -30,6 +30,9 @@ pub struct MetadataListing {
     pub digest_aliases: BTreeMap<Digest, Digest>,
     /// Whether files can also be downloaded by digest (`Acquire-By-Hash`).
     pub by_hash: bool,
+    /// Whether package managers take packages from this repository only on request (`NotAutomatic`), as they do with
+    /// Debian's backports.
+    pub is_opt_in: bool,
 }
 
 impl MetadataListing {

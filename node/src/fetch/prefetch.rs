@@ -24,7 +24,8 @@ impl Fetcher {
             || self.components().site.is_available_from_peers(&expected.cache_lookup_key(&key))
     }
 
-    /// Prefetches the content that a repository lists at `url` into this node's cache.
+    /// Prefetches the content that a repository lists at `url` into this node's cache. Returns its size in bytes if it
+    /// was downloaded from upstream, and `None` if this node or a peer supplied it.
     ///
     /// # Errors
     /// Fails if no source has the content, if it does not match the expected checksum, or if it cannot be cached.
@@ -33,7 +34,7 @@ impl Fetcher {
         url: &Url,
         checksum: Option<&ExpectedChecksum>,
         throttle: &Arc<PrefetchThrottle>,
-    ) -> Result<(), Fault> {
+    ) -> Result<Option<u64>, Fault> {
         let (_, expected) = self.components().options.cache_url_and_expected_content(url, checksum);
         let fetch = self.components().new_prefetch(
             self.components().options.repos.resolve(url),
@@ -43,14 +44,17 @@ impl Fetcher {
         );
         match self.fetch(fetch).await.0 {
             FetchOutcome::Downloading(download) => {
-                download.wait_until_stored().await.ok_or_else(|| Fault::internal("the download was interrupted"))?;
+                let entry = download
+                    .wait_until_stored()
+                    .await
+                    .ok_or_else(|| Fault::internal("the download was interrupted"))?;
                 // A download does not wait after its last chunk, so small files would otherwise escape the throttle.
                 // The throttle does not apply to a file that a client has requested.
                 if !download.has_had_readers() {
                     let clients_are_downloading = || self.components().downloads.has_clients_reading_upstream();
                     throttle.wait_until_prefetch_may_continue(0, clients_are_downloading).await;
                 }
-                Ok(())
+                Ok(download.source_peer().is_none().then_some(entry.size))
             }
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => Err(fault),
             FetchOutcome::SmallResponse(response) => {
@@ -62,7 +66,7 @@ impl Fetcher {
             FetchOutcome::Revalidated
             | FetchOutcome::AlreadyStored
             | FetchOutcome::UpstreamOlder
-            | FetchOutcome::Replaced(_) => Ok(()),
+            | FetchOutcome::Replaced(_) => Ok(None),
         }
     }
 

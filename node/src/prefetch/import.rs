@@ -179,8 +179,7 @@ fn match_files_to_packages(
                     || catalogue.metadata_format().file_name_in_client_cache(&catalogue.package_at_index(index)?);
                 let candidates = files.get(base_name).or_else(|| files.get(&client_cache_name()?));
                 let Some((candidates, (planned, checksum))) = candidates.and_then(|candidates| {
-                    let (_, planned) =
-                        plan::planned_file_for_package(view, catalogue, index, plan::PrefetchReason::Listed)?;
+                    let planned = plan::planned_file_for_package(view, catalogue, index, plan::PrefetchReason::Listed)?;
                     let checksum = planned.checksum.clone()?;
                     Some((candidates, (planned, checksum)))
                 }) else {

@@ -1,40 +1,53 @@
-//! Downloads packages before clients request them: new versions of popular packages, and the packages listed in
-//! `prepopulate` with their dependencies.
+//! Downloads packages before clients request them: the files that the next upgrade of the popular packages needs, and
+//! the packages listed in `prepopulate` with their dependencies.
 //!
-//! The plan is based on the metadata that clients have requested through this node. Downloads work like client
+//! The plan is based on the metadata that clients have requested through this node, and on the package requests that
+//! all nodes have counted. Downloads work like client
 //! requests: other nodes are tried first, each file crosses the uplink once, and its digest is verified. Each node
 //! makes its own plan. If several nodes plan the same file, the file's coordinator (the node that grants its download
 //! lease) downloads it, and the other nodes do so only if the coordinator is late. A zone with a slow link leaves the
 //! downloads to its parent zone, and downloads a late file itself only while that link is idle.
 
+mod baseline;
 mod configured;
 mod import;
-mod plan;
+pub mod plan;
+mod popularity;
 mod schedule;
+mod usage;
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
+use baseline::PlannedMetadata;
 pub use import::ImportHandle;
-use plan::{PlanOptions, PlannedFile, PrefetchReason};
+use plan::{PlanOptions, PlannedFile, PrefetchPlan, PrefetchReason, RequestCounts};
+use popularity::{NAMES_PER_NODE_MAX, PeerRequestCounts};
+use usage::UsageTracker;
 
+use crate::cluster::queries::PeerQuery;
 use crate::cluster::site::Site;
 use crate::config;
 use crate::content::Url;
+use crate::fault::Fault;
 use crate::fetch::{Fetcher, PrefetchThrottle};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{entropy, tasks};
+use crate::repository::RepositoryView;
 use crate::snapshots::RepositorySnapshots;
 use crate::telemetry::status;
 
-/// The popularity score (demand) from which new versions of a package are prefetched. The score is a request count in
-/// which older requests weigh less.
-const POPULARITY_SCORE_MIN: f64 = 1.5;
+/// How long the prefetcher waits for the peers' responses to a query.
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A peer's request counts are reused for this long, because every new package index leads to a new plan.
+const PEER_REQUEST_COUNTS_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// Maximum number of popular packages that are kept up to date.
 const POPULAR_PACKAGES_MAX: usize = 2000;
@@ -68,6 +81,8 @@ struct PrefetcherInner {
     clock: Clock,
     throttle: Arc<PrefetchThrottle>,
     state: Mutex<PrefetcherState>,
+    peer_requests: Mutex<PeerRequestCounts>,
+    usage: UsageTracker,
     /// Wakes the prefetcher when a prefetch round is requested manually.
     trigger: Notify,
 }
@@ -78,6 +93,8 @@ struct PrefetcherState {
     items: Vec<PrefetchItem>,
     missing: Vec<String>,
     is_truncated: bool,
+    /// The metadata for which the last finished round was planned.
+    planned_metadata: PlannedMetadata,
     rounds: u64,
     /// Whether a prefetch round has been requested manually and has not started yet.
     is_triggered: bool,
@@ -127,14 +144,43 @@ struct RoundSchedule {
 }
 
 impl Prefetcher {
-    pub fn new(config: config::Prefetcher, snapshots: RepositorySnapshots, site: Site, clock: Clock) -> Self {
+    /// Creates the prefetcher, which keeps its statistics in `state_dir`.
+    pub fn new(
+        config: config::Prefetcher,
+        state_dir: &Path,
+        snapshots: RepositorySnapshots,
+        site: Site,
+        clock: Clock,
+    ) -> Self {
         let throttle = Arc::new(PrefetchThrottle::new(config.rate_limit));
         let (fetcher, state, trigger) = (snapshots.fetcher.clone(), Mutex::default(), Notify::new());
-        Self(Arc::new(PrefetcherInner { config, snapshots, fetcher, site, clock, throttle, state, trigger }))
+        let (peer_requests, usage) = (Mutex::default(), UsageTracker::new(state_dir, site.clone(), clock.clone()));
+        Self(Arc::new(PrefetcherInner {
+            config,
+            snapshots,
+            fetcher,
+            site,
+            clock,
+            throttle,
+            state,
+            peer_requests,
+            usage,
+            trigger,
+        }))
     }
 
     /// Runs the prefetcher until the node stops. If prefetching is disabled, only manually requested rounds run.
     pub async fn run(self) {
+        self.0.usage.restore().await;
+        tokio::join!(self.run_rounds(), self.0.usage.track(self.0.config.interval));
+    }
+
+    /// Saves how much of the prefetched data clients have requested. Call this when the node shuts down.
+    pub async fn save_statistics(&self) {
+        self.0.usage.save_if_changed().await;
+    }
+
+    async fn run_rounds(&self) {
         let mut schedule = RoundSchedule {
             parsed_metadata: self.0.fetcher.components().options.generations.subscribe_to_parsed_metadata(),
             next_check: Instant::now(),
@@ -182,6 +228,7 @@ impl Prefetcher {
 
     /// Returns the prefetcher's current activity and progress.
     pub fn status(&self) -> status::PrefetcherStatus {
+        let prefetched_bytes = self.0.usage.totals();
         let state = self.lock_state();
         let present = || state.items.iter().filter(|item| item.phase == PrefetchItemState::Present);
         let fetching = state.items.iter().find(|item| item.phase == PrefetchItemState::Fetching);
@@ -206,6 +253,7 @@ impl Prefetcher {
             missing: state.missing.clone(),
             is_cut: state.is_truncated,
             rounds: state.rounds,
+            prefetched_bytes,
         }
     }
 
@@ -222,6 +270,11 @@ impl Prefetcher {
                 PrefetchReason::Dependency => "needed",
             }
             .into(),
+            requests: match item.file.reason {
+                PrefetchReason::Popular(requests) => Some(requests),
+                PrefetchReason::Listed | PrefetchReason::Dependency => None,
+            },
+            needed_by: item.file.needed_by.clone(),
             state: match item.phase {
                 PrefetchItemState::Waiting => "waiting",
                 PrefetchItemState::Fetching => "fetching",
@@ -286,9 +339,12 @@ impl Prefetcher {
             self.refresh_repository_metadata().await;
             self.schedule_next_check(schedule);
         }
-        loop {
+        let planned_metadata = loop {
             schedule.parsed_metadata.mark_unchanged();
-            self.update_plan().await;
+            let mut views = self.0.fetcher.components().options.generations.repository_views();
+            self.lock_state().planned_metadata.extend_history(&mut views);
+            let planned_metadata = PlannedMetadata::of_views(&views);
+            self.update_plan(views, is_urgent).await;
             // Keep checking the time while downloading, so that downloads pause when the configured hours for
             // prefetching end.
             let enforce_window = async {
@@ -298,14 +354,15 @@ impl Prefetcher {
                 }
             };
             tokio::select! {
-                () = self.fetch_planned_files(is_urgent) => break,
+                () = self.fetch_planned_files(is_urgent) => break planned_metadata,
                 // New metadata requires a new prefetch plan. The current download continues, and the new plan reuses
                 // that download.
                 Ok(()) = schedule.parsed_metadata.changed() => tokio::time::sleep(DELAY_AFTER_NEW_METADATA).await,
                 () = enforce_window => {}
             }
-        }
+        };
         let mut state = self.lock_state();
+        state.planned_metadata = planned_metadata;
         (state.activity, state.is_urgent) = (PrefetcherActivity::Idle, false);
         state.rounds += 1;
     }
@@ -337,27 +394,44 @@ impl Prefetcher {
         }
     }
 
-    async fn update_plan(&self) {
-        self.lock_state().activity = PrefetcherActivity::Planning;
-        let now = self.0.clock.now();
-        let popular: Vec<(String, f64)> = match self.0.config.popular {
-            true => {
-                self.0.site.popular_packages(POPULAR_PACKAGES_MAX).into_iter().map(|it| (it.name, it.demand)).collect()
-            }
-            false => Vec::new(),
-        };
-        let popular: Vec<_> = popular.into_iter().filter(|(_, demand)| *demand >= POPULARITY_SCORE_MIN).collect();
-        let (views, listed) =
-            (self.0.fetcher.components().options.generations.repository_views(), self.0.config.prepopulate.clone());
+    /// Returns how often the clients of all nodes have requested each package. A manually requested round does not reuse
+    /// the peers' earlier responses.
+    async fn site_request_counts(&self, is_urgent: bool) -> RequestCounts {
+        let (site, now) = (&self.0.site, self.0.clock.now());
+        let age = if is_urgent { Duration::ZERO } else { PEER_REQUEST_COUNTS_AGE_MAX.min(self.0.config.interval / 2) };
+        let mut peers = site.status().members;
+        peers.retain(|peer| !self.0.peer_requests.lock().are_newer_than(peer.node, age, now));
+        let responses = site.query_peers(&peers, &PeerQuery::PackageRequestCounts, PEER_QUERY_TIMEOUT).await;
+        let own = site.local_package_request_counts();
+        let gossiped = site.popular_packages(NAMES_PER_NODE_MAX).into_iter().map(|it| (it.name, it.demand));
+        let mut peer_requests = self.0.peer_requests.lock();
+        peer_requests.update(responses, now);
+        peer_requests.site_totals(&own, gossiped)
+    }
+
+    /// Makes a plan on a thread with the lowest priority, so that planning takes no CPU time from clients.
+    async fn make_plan(&self, views: Vec<RepositoryView>, requests: RequestCounts) -> std::io::Result<PrefetchPlan> {
+        let (listed, now) = (self.0.config.prepopulate.clone(), self.0.clock.now());
         let bytes_max = self.0.fetcher.components().store.usage().limit_bytes / 100 * PREFETCH_CACHE_PERCENT_MAX;
-        let new_plan = tasks::run_blocking("plan", move || {
-            plan::plan_prefetch(&views, PlanOptions { popular: &popular, listed: &listed, bytes_max }, now)
-        });
-        let Ok(new_plan) =
-            new_plan.await.inspect_err(|error| tracing::error!(%error, "the prefetcher cannot plan its downloads"))
-        else {
-            return;
+        let (sender, receiver) = oneshot::channel();
+        // The runtime's thread pool is unsuitable, because a thread cannot raise its priority again.
+        std::thread::Builder::new().name("plan".into()).spawn(move || {
+            tasks::set_lowest_thread_priority();
+            let options =
+                PlanOptions { requests: &requests, popular_max: POPULAR_PACKAGES_MAX, listed: &listed, bytes_max };
+            let _ = sender.send(plan::plan_prefetch(&views, options, now));
+        })?;
+        receiver.await.map_err(std::io::Error::other)
+    }
+
+    async fn update_plan(&self, views: Vec<RepositoryView>, is_urgent: bool) {
+        self.lock_state().activity = PrefetcherActivity::Planning;
+        let requests = if self.0.config.popular { self.site_request_counts(is_urgent).await } else { BTreeMap::new() };
+        let new_plan = match self.make_plan(views, requests).await {
+            Ok(new_plan) => new_plan,
+            Err(error) => return tracing::error!(%error, "the prefetcher cannot plan its downloads"),
         };
+        let now = self.0.clock.now();
         let since: BTreeMap<Url, Timestamp> =
             self.lock_state().items.iter().map(|item| (item.file.url.clone(), item.since)).collect();
         let mut items = Vec::with_capacity(new_plan.files.len());
@@ -381,7 +455,6 @@ impl Prefetcher {
                     Some(_) => continue,
                     None => break,
                 };
-                let fetcher = &self.0.fetcher;
                 if is_own && !is_urgent && !self.is_responsible_for_file(&file) {
                     continue;
                 }
@@ -390,10 +463,7 @@ impl Prefetcher {
                     continue;
                 }
                 self.set_item_state(index, PrefetchItemState::Fetching);
-                let fetched = match fetcher.is_cached_on_any_node(&file.url, file.checksum.as_ref()).await {
-                    true => Ok(()),
-                    false => fetcher.prefetch(&file.url, file.checksum.as_ref(), &self.0.throttle).await,
-                };
+                let fetched = self.fetch_unless_cached(&file).await;
                 self.set_item_state(index, match fetched {
                     Ok(()) => PrefetchItemState::Present,
                     Err(fault) => {
@@ -403,6 +473,20 @@ impl Prefetcher {
                 });
             }
         }
+    }
+
+    /// Downloads a file unless a node has it, and starts to track its usage.
+    async fn fetch_unless_cached(&self, file: &PlannedFile) -> Result<(), Fault> {
+        let (fetcher, checksum) = (&self.0.fetcher, file.checksum.as_ref());
+        if fetcher.is_cached_on_any_node(&file.url, checksum).await {
+            return Ok(());
+        }
+        // A file that came from a peer is not counted, so that the sum over all nodes counts each file once.
+        if let Some(size) = fetcher.prefetch(&file.url, checksum, &self.0.throttle).await? {
+            let (url, expected) = fetcher.components().options.cache_url_and_expected_content(&file.url, checksum);
+            self.0.usage.record_prefetch([expected.cache_lookup_key(&url), url.key_hash()], size);
+        }
+        Ok(())
     }
 
     /// Returns whether this node is responsible for prefetching the file. All nodes derive the same responsible node

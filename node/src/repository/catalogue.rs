@@ -90,12 +90,17 @@ struct PackageRecord<'r> {
     recommends: &'r str,
 }
 
-/// The path, version and architecture of a package, borrowed from its catalogue.
+/// A package without its digest, borrowed from its catalogue. The fields are those of [`Package`].
 #[derive(Debug, Clone, Copy)]
 pub struct PackageSummary<'c> {
     pub path: &'c str,
+    pub name: &'c str,
     pub version: &'c str,
     pub arch: &'c str,
+    pub size: u64,
+    pub provides: &'c str,
+    pub needs: &'c str,
+    pub recommends: &'c str,
 }
 
 impl PackageCatalogue {
@@ -208,10 +213,11 @@ impl PackageCatalogue {
         &self.parent_dirs
     }
 
-    /// Returns the path, version and architecture of the package at position `index`, without allocating.
+    /// Returns the package at position `index`, without allocating.
     pub fn package_summary(&self, index: usize) -> Option<PackageSummary<'_>> {
-        let record = self.decode_record(self.record_offset(index)?)?;
-        Some(PackageSummary { path: record.path, version: record.version, arch: record.arch })
+        let PackageRecord { path, name, version, arch, size, provides, needs, recommends, .. } =
+            self.decode_record(self.record_offset(index)?)?;
+        Some(PackageSummary { path, name, version, arch, size, provides, needs, recommends })
     }
 
     /// Returns the size of the catalogue file in bytes.

@@ -8,6 +8,7 @@ mod decompress;
 mod generations;
 pub mod list;
 pub mod metalink;
+pub mod name_index;
 pub mod resolve;
 pub mod root;
 pub mod signature;

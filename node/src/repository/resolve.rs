@@ -6,8 +6,8 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
-use std::hash::{DefaultHasher, Hash, Hasher};
 
+use super::name_index::PackageNameIndex;
 use crate::family::MetadataFormat;
 use crate::family::relation::{Dependency, ProvidedName, Requirement};
 
@@ -53,6 +53,8 @@ pub trait PackageSet {
 pub struct DependencyResolution {
     /// The indices of the selected packages in breadth-first order, starting with the requested ones.
     pub packages: Vec<usize>,
+    /// Maps the index of each package that was selected as a dependency to the name of the first package that needs it.
+    pub needed_by: BTreeMap<usize, String>,
     /// The dependencies that no package satisfies.
     pub missing: Vec<MissingDependency>,
     /// Whether the resolver reached one of its size or work limits, in which case some of the needed packages may be
@@ -77,8 +79,8 @@ pub fn resolve_dependencies(
     arch: Option<&str>,
     requested: &[&str],
 ) -> DependencyResolution {
-    let index = PackagesByProvidedName::build(packages, metadata_format);
-    let arch = arch.unwrap_or(&index.common_arch);
+    let (index, common_arch) = index_provided_names(packages, metadata_format);
+    let arch = arch.unwrap_or(&common_arch);
     let mut resolver = DependencyResolver {
         packages,
         metadata_format,
@@ -113,7 +115,10 @@ pub fn resolve_dependencies(
                 continue;
             }
             match dependency.any_of.iter().find_map(|relation| resolver.best_package_for(relation, arch)) {
-                Some(found) => queue.extend(resolver.select_package(found, arch)),
+                Some(found) => {
+                    resolver.resolution.needed_by.insert(found, package.name.to_owned());
+                    queue.extend(resolver.select_package(found, arch));
+                }
                 None if dependency.is_optional => {}
                 None => resolver.record_missing_dependency(dependency.to_string(), Some(package.name.to_owned())),
             }
@@ -122,56 +127,29 @@ pub fn resolve_dependencies(
     resolver.resolution
 }
 
-/// Maps each package name and each provided name, such as a virtual package, to the packages that have or provide that
-/// name, using 8 bytes per entry.
-struct PackagesByProvidedName {
-    /// Pairs of a name's hash and a package's position, in ascending order.
-    names: Vec<(u32, u32)>,
-    common_arch: String,
-}
-
-impl PackagesByProvidedName {
-    fn build(packages: &impl PackageSet, metadata_format: &dyn MetadataFormat) -> Self {
-        let mut names = Vec::new();
-        let mut arches: BTreeMap<String, usize> = BTreeMap::new();
-        for (index, package) in (0..packages.count()).filter_map(|index| Some((index, packages.package(index)?))) {
-            let Ok(index) = u32::try_from(index) else { break };
-            if metadata_format.is_source(package.arch) {
-                continue;
-            }
-            if !metadata_format.is_arch_independent(package.arch) {
-                match arches.get_mut(package.arch) {
-                    Some(count) => *count += 1,
-                    None => drop(arches.insert(package.arch.to_owned(), 1)),
-                }
-            }
-            names.push((name_hash(package.name), index));
-            names.extend(package.provides.iter().map(|provided| (name_hash(provided.name), index)));
+/// Indexes the names that the binary packages have or provide. Also returns their most common architecture.
+fn index_provided_names(
+    packages: &impl PackageSet,
+    metadata_format: &dyn MetadataFormat,
+) -> (PackageNameIndex, String) {
+    let mut arches: BTreeMap<&str, usize> = BTreeMap::new();
+    let all = (0..packages.count()).filter_map(|index| Some((index, packages.package(index)?)));
+    let names = all.filter(|(_, package)| !metadata_format.is_source(package.arch)).flat_map(|(index, package)| {
+        if !metadata_format.is_arch_independent(package.arch) {
+            *arches.entry(package.arch).or_default() += 1;
         }
-        names.sort_unstable();
-        names.dedup();
-        let common = arches.into_iter().max_by_key(|(arch, count)| (*count, Reverse(arch.clone())));
-        Self { names, common_arch: common.map(|(arch, _)| arch).unwrap_or_default() }
-    }
-
-    /// Returns, in order, the packages that may have or provide `name`. Hash collisions can cause false positives.
-    fn packages_providing(&self, name: &str) -> impl Iterator<Item = usize> {
-        let target_hash = name_hash(name);
-        let from = self.names.partition_point(|(hash, _)| *hash < target_hash);
-        self.names[from..].iter().take_while(move |(hash, _)| *hash == target_hash).map(|(_, index)| *index as usize)
-    }
-}
-
-fn name_hash(name: &str) -> u32 {
-    let mut hasher = DefaultHasher::new();
-    name.hash(&mut hasher);
-    (hasher.finish() >> 32) as u32
+        let provided = package.provides.into_iter().map(|provided| provided.name);
+        provided.chain([package.name]).map(move |name| (name, index))
+    });
+    let names = names.collect();
+    let common = arches.into_iter().max_by_key(|(arch, count)| (*count, Reverse(*arch)));
+    (names, common.map(|(arch, _)| arch.to_owned()).unwrap_or_default())
 }
 
 struct DependencyResolver<'r, P> {
     packages: &'r P,
     metadata_format: &'r dyn MetadataFormat,
-    index: &'r PackagesByProvidedName,
+    index: &'r PackageNameIndex,
     arch: &'r str,
     /// How many more candidate packages may be examined.
     remaining_candidates: usize,
@@ -215,7 +193,7 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
     fn is_satisfied_by_selection(&mut self, dependency: &Dependency<'_>) -> bool {
         let (index, metadata_format) = (self.index, self.metadata_format);
         dependency.any_of.iter().any(|relation| {
-            index.packages_providing(relation.name).any(|index| {
+            index.positions_for(relation.name).any(|index| {
                 self.selected.contains(&index)
                     && self
                         .load_package(index)
@@ -227,7 +205,7 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
     /// Returns the best package that satisfies `relation` for a package of the architecture `arch` that depends on it.
     fn best_package_for(&mut self, relation: &Requirement<'_>, arch: &str) -> Option<usize> {
         let mut best: Option<(usize, Package<'r>)> = None;
-        for index in self.index.packages_providing(relation.name) {
+        for index in self.index.positions_for(relation.name) {
             let Some(package) = self
                 .load_package(index)
                 .filter(|package| package.satisfies_requirement(self.metadata_format, relation))

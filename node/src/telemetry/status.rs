@@ -21,7 +21,7 @@ pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
 pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode};
 pub use results::{
     CacheVerificationProgress, ChecksumInRepositoryMetadata, DrainProgress, ImportProgress, PrefetchPackageStatus,
-    PurgeSummary, StoredObject, UrlLookupResult,
+    PrefetchedBytes, PurgeSummary, StoredObject, UrlLookupResult,
 };
 pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
 pub use why::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
@@ -531,6 +531,7 @@ pub struct PrefetcherStatus {
     /// The number of prefetch runs completed since the node started. A run checks the repository metadata for updates,
     /// and then downloads the selected packages that are not cached yet.
     pub rounds: u64,
+    pub prefetched_bytes: PrefetchedBytes,
 }
 
 /// Traffic totals that persist across restarts.

@@ -1,7 +1,7 @@
 //! Counts client requests. The counts by object decide which objects the site replicates, and the counts by package
 //! name show which packages are popular.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -16,6 +16,36 @@ const PENDING_REQUEST_COUNTERS_MAX: usize = 16 * 1024;
 
 /// The maximum number of package names whose request counts survive a restart.
 const SAVED_PACKAGE_COUNTS_MAX: usize = 4096;
+
+/// The node remembers at least this many of the package files that its clients have requested most recently.
+const RECENT_PACKAGE_FILES_MIN: usize = 16 * 1024;
+
+/// The first 64 bits of a cache key, which identify a file well enough for statistics.
+pub type ShortKey = u64;
+
+pub fn short_key(key: &KeyHash) -> ShortKey {
+    to_protocol_key(key).short_hash()
+}
+
+/// A bounded set of the most recently added keys. When `newer` is full, it replaces `older`.
+#[derive(Debug, Default)]
+pub(super) struct RecentKeys {
+    newer: HashSet<ShortKey>,
+    older: HashSet<ShortKey>,
+}
+
+impl RecentKeys {
+    fn insert(&mut self, key: ShortKey) {
+        if self.newer.len() >= RECENT_PACKAGE_FILES_MIN {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert(key);
+    }
+
+    fn contains(&self, key: &ShortKey) -> bool {
+        self.newer.contains(key) || self.older.contains(key)
+    }
+}
 
 /// The popularity of a package, identified by its name and architecture.
 #[derive(Debug, Clone, PartialEq)]
@@ -78,10 +108,20 @@ impl Site {
         found.map(|popular| popular.demand)
     }
 
-    /// Returns this node's request counts by package name, so that they can be saved and restored after a restart.
+    /// Returns this node's request counts by package name, for a peer's prefetcher or to save them across a restart.
     pub fn local_package_request_counts(&self) -> Vec<(String, u32)> {
         self.flush_request_counts();
         self.0.lock_state().cluster.local_package_request_counts(SAVED_PACKAGE_COUNTS_MAX)
+    }
+
+    /// Returns those of `keys` whose package files this node's clients have recently requested.
+    pub fn recently_requested_packages(&self, mut keys: Vec<ShortKey>) -> Vec<ShortKey> {
+        if !keys.is_empty() {
+            self.flush_request_counts();
+            let recent = self.0.recent_package_requests.lock();
+            keys.retain(|key| recent.contains(key));
+        }
+        keys
     }
 
     /// Restores the request counts by package name that an earlier run saved.
@@ -119,6 +159,7 @@ impl Site {
                 let amount = times.saturating_mul(COUNTER_UNITS_PER_REQUEST);
                 self.0.feed_state_machine(Input::RequestedName { name: name.to_string(), amount });
                 self.0.record_last_requested_package_key(&name, key);
+                self.0.recent_package_requests.lock().insert(key.short_hash());
             }
         }
     }

@@ -23,6 +23,12 @@ pub struct RepositoryView {
     pub base: String,
     /// When a client last requested the top-level metadata.
     pub requested_at: Timestamp,
+    /// Whether package managers take packages from this repository only on request, as they do with backports.
+    pub is_opt_in: bool,
+    /// When the node received the current metadata version.
+    pub current_since: Timestamp,
+    /// When the node received the metadata version that `earlier` belongs to, if there is one.
+    pub earlier_since: Option<Timestamp>,
     /// The parsed package indexes of the current metadata version.
     pub catalogues: Vec<Arc<PackageCatalogue>>,
     /// The parsed package indexes of an earlier metadata version: the oldest one that has any parsed index. Empty if
@@ -70,6 +76,9 @@ impl MetadataGenerations {
                 url: url.clone(),
                 base: base.to_owned(),
                 requested_at: Timestamp(top_level.requested_at.load(Ordering::Relaxed)),
+                is_opt_in: current.listing.is_opt_in,
+                current_since: current.since,
+                earlier_since: earlier.map(|generation| generation.since),
                 catalogues: current.parsed_indexes.values().cloned().collect(),
                 earlier: earlier
                     .map(|generation| generation.parsed_indexes.values().cloned().collect())

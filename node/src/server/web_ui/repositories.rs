@@ -66,7 +66,9 @@ pub(super) fn render_prefetcher_progress(snapshot: &SiteSnapshot<'_>) -> Markup 
         let heading = snapshot.status.has_peers().then(|| html!("<p><strong>{}</strong></p>", node));
         heading.unwrap_or_default() + describe_prefetcher(prefetcher)
     };
-    snapshot.status.site_prefetchers().into_iter().map(describe).collect()
+    let usage = snapshot.status.site_prefetched_bytes().describe(format_bytes);
+    let usage = usage.map(|usage| html!("<p>Prefetched: {}.</p>", usage));
+    usage.into_iter().chain(snapshot.status.site_prefetchers().into_iter().map(describe)).collect()
 }
 
 fn describe_prefetcher(prefetcher: &PrefetcherStatus) -> Markup {

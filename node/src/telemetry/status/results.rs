@@ -117,6 +117,40 @@ impl DrainProgress {
     }
 }
 
+/// The bytes that a node has prefetched from upstream, by whether the site's clients have used them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PrefetchedBytes {
+    /// Files that a client of any node has requested since they were prefetched.
+    pub requested: u64,
+    /// Files that were prefetched in the last 30 days, and that no client has requested yet.
+    pub waiting: u64,
+    /// Files that no client requested within 30 days.
+    pub never_used: u64,
+}
+
+impl PrefetchedBytes {
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            requested: self.requested.saturating_add(other.requested),
+            waiting: self.waiting.saturating_add(other.waiting),
+            never_used: self.never_used.saturating_add(other.never_used),
+        }
+    }
+
+    /// Describes the figures in one phrase, or returns `None` if nothing has been prefetched.
+    pub fn describe(self, format_bytes: fn(u64) -> String) -> Option<String> {
+        let total = self.requested.saturating_add(self.waiting).saturating_add(self.never_used);
+        let percent = (u128::from(self.requested) * 100).checked_div(total.into())?;
+        let [total, requested, waiting, never_used] =
+            [total, self.requested, self.waiting, self.never_used].map(format_bytes);
+        Some(format!(
+            "{total}, of which {requested} ({percent} %) later requested, {waiting} not requested yet, {never_used} never used"
+        ))
+    }
+}
+
 /// A package that is selected for prefetching.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PrefetchPackageStatus {
@@ -126,8 +160,14 @@ pub struct PrefetchPackageStatus {
     pub bytes: u64,
     pub url: String,
     /// Why the package is prefetched: `popular` if clients often request it, `listed` if it matches the `prepopulate`
-    /// setting, or `needed` if another prefetched package depends on it.
+    /// setting, or `needed` if a popular or listed package depends on it.
     pub why: String,
+    /// For a popular package, how often the site's clients have requested it. Older requests count for less.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub requests: Option<f64>,
+    /// For a needed package, the name of the package that depends on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub needed_by: Option<String>,
     /// The download state: `present`, `waiting`, `fetching` or `failed`.
     pub state: String,
     /// The reason why the download failed.

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     CacheUsage, ClientNote, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage,
-    PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SiteStatus, Status,
-    UpstreamServerTraffic,
+    PrefetchedBytes, PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SiteStatus,
+    Status, UpstreamServerTraffic,
 };
 use crate::telemetry::STATUS_CLIENTS_MAX;
 
@@ -274,11 +274,20 @@ impl Status {
         .collect()
     }
 
-    /// Returns the prefetchers that are enabled or have packages selected, each with the name of its node.
+    /// Returns the prefetchers that are enabled or have been run, each with the name of its node.
     pub fn site_prefetchers(&self) -> Vec<(&str, &PrefetcherStatus)> {
         let others = self.peer_status_reports().map(|(name, report)| (name, &report.helper));
         let all = std::iter::once((self.node.name.as_str(), &self.helper)).chain(others);
-        all.filter(|(_, prefetcher)| prefetcher.enabled || prefetcher.wanted > 0).collect()
+        all.filter(|(_, prefetcher)| {
+            prefetcher.enabled || prefetcher.wanted > 0 || prefetcher.prefetched_bytes != PrefetchedBytes::default()
+        })
+        .collect()
+    }
+
+    /// Returns what this node and the peers that are up have prefetched.
+    pub fn site_prefetched_bytes(&self) -> PrefetchedBytes {
+        let others = self.peer_status_reports().map(|(_, report)| report.helper.prefetched_bytes);
+        others.fold(self.helper.prefetched_bytes, PrefetchedBytes::plus)
     }
 
     /// Returns the reasons why peers are degraded, each with the name of the peer.
