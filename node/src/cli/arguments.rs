@@ -222,8 +222,8 @@ pub(super) enum Command {
     },
     /// Download packages before clients request them.
     ///
-    /// The prefetcher downloads new versions of the packages that clients use, and the packages listed in `[helper]
-    /// prepopulate`. It runs automatically only if `[helper] enabled` is true.
+    /// The prefetcher downloads new versions of the packages that clients use, their dependencies, and the packages
+    /// listed in `[prefetch] prepopulate`. It runs automatically only if `[prefetch] enabled` is true.
     #[command(after_help = "Example:\n  imirror prefetch run")]
     Prefetch {
         #[command(subcommand)]

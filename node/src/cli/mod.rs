@@ -211,7 +211,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Config { command: None | Some(ConfigCommand::Show), output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
-            print_text_or_json(&loaded.settings, output, |settings| screen::format_configuration(settings, &loaded))?;
+            let settings = loaded.settings_with_former_keys();
+            print_text_or_json(&settings, output, |_| screen::format_configuration(&loaded.settings, &loaded))?;
         }
         Command::Config { command: Some(ConfigCommand::Check { .. }), output } => check_config(&load()?, output)?,
         Command::Config { command: Some(ConfigCommand::Example), .. } => {

@@ -21,7 +21,7 @@ use crate::telemetry::text::replace_control_characters;
 pub(super) enum PrefetchCommand {
     /// Check for new versions and download them now.
     ///
-    /// Runs the prefetcher once and shows its progress, even if it is disabled or the time is outside `[helper]
+    /// Runs the prefetcher once and shows its progress, even if it is disabled or the time is outside `[prefetch]
     /// window`.
     #[command(after_help = "Example:\n  imirror prefetch run")]
     Run(OutputFormat),
@@ -56,7 +56,7 @@ const LISTED_PROBLEM_FILES_MAX: usize = 10;
 
 /// The hint that is shown while the prefetcher is disabled and therefore runs only on request.
 const PREFETCHER_DISABLED_HINT: &str = "The prefetcher is disabled and runs only on request. To run it \
-    automatically, add these lines to the configuration and restart the node:\n\x20 [helper]\n\x20 enabled = true\n";
+    automatically, add these lines to the configuration and restart the node:\n\x20 [prefetch]\n\x20 enabled = true\n";
 
 /// The exit code of `imirror prefetch` if some packages could not be downloaded or failed verification.
 const EXIT_CODE_PACKAGES_FAILED: u8 = 4;
@@ -295,7 +295,7 @@ mod tests {
         );
         let off = format_status(&PrefetcherStatus { doing: "off".into(), ..PrefetcherStatus::default() });
         assert!(
-            off.starts_with("off: 0 of 0 packages cached") && off.ends_with("  [helper]\n  enabled = true\n"),
+            off.starts_with("off: 0 of 0 packages cached") && off.ends_with("  [prefetch]\n  enabled = true\n"),
             "{off}"
         );
         let prefetch = |name: &str, state: &str, error: Option<&str>| PrefetchPackageStatus {

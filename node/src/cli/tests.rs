@@ -340,7 +340,7 @@ enabled = true                          # default
 max_copies = 3                          # default
 rate_limit = "50MiB/s"                  # default
 
-[helper]
+[prefetch]
 enabled = false                         # default
 popular = true                          # default
 prepopulate = []                        # default

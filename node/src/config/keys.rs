@@ -19,6 +19,23 @@ const KEYS_BY_SECTION: [&[Key]; 10] = [
     Log::KEYS,
 ];
 
+/// The sections that have been renamed, each with its former and its current name. The former names remain valid.
+const RENAMED_SECTIONS: [(&str, &str); 1] = [("helper", "prefetch")];
+
+/// Returns the name of a section or key with the current name of its section.
+pub fn current_name(name: &str) -> String {
+    RENAMED_SECTIONS.iter().find_map(|(former, current)| rename_section(name, former, current)).unwrap_or(name.into())
+}
+
+/// Returns the former name of a key, if its section has been renamed.
+pub fn former_name(name: &str) -> Option<String> {
+    RENAMED_SECTIONS.iter().find_map(|(former, current)| rename_section(name, current, former))
+}
+
+fn rename_section(name: &str, from: &str, to: &str) -> Option<String> {
+    name.strip_prefix(from).filter(|rest| rest.is_empty() || rest.starts_with('.')).map(|rest| format!("{to}{rest}"))
+}
+
 /// Returns all keys except those under `repos.NAME`, whose full names depend on the repository.
 pub fn all_keys() -> impl Iterator<Item = &'static Key> {
     KEYS_BY_SECTION.into_iter().flatten()

@@ -43,6 +43,14 @@ pub struct DisplayedSetting {
     pub origin: String,
 }
 
+impl LoadedConfig {
+    /// Returns `settings`, followed by a copy of each renamed setting under its former key, which scripts may look for.
+    pub fn settings_with_former_keys(&self) -> Vec<DisplayedSetting> {
+        let former = |it: &DisplayedSetting| Some(DisplayedSetting { key: keys::former_name(&it.key)?, ..it.clone() });
+        self.settings.iter().cloned().chain(self.settings.iter().filter_map(former)).collect()
+    }
+}
+
 /// All problems that were found in an invalid configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigError(pub Vec<ConfigProblem>);

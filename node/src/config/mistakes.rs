@@ -44,10 +44,10 @@ pub(super) fn drop_ins_beside_named_file_warnings(file: &Path) -> Vec<String> {
     file.parent().map(drop_in_files).unwrap_or_default().iter().map(warning).collect()
 }
 
-/// Returns warnings if `[helper] prepopulate` has several package names in one string, or is set while the prefetcher
+/// Returns warnings if `[prefetch] prepopulate` has several package names in one string, or is set while the prefetcher
 /// is disabled.
 pub(super) fn prefetch_package_list_warnings(settings: &RawSettings, config: &Config) -> Vec<String> {
-    let (names, key) = (&config.helper.prepopulate, "helper.prepopulate");
+    let (names, key) = (&config.prefetch.prepopulate, "prefetch.prepopulate");
     let Some(origin) = settings.settings.get(key).map(|setting| &setting.origin) else { return Vec::new() };
     let is_separator = |c: char| c == ',' || c == ';' || c.is_whitespace();
     let joined = names.iter().filter(|name| name.contains(is_separator)).map(|name| {
@@ -57,10 +57,10 @@ pub(super) fn prefetch_package_list_warnings(settings: &RawSettings, config: &Co
              {separate:?}"
         )
     });
-    let unused = (!names.is_empty() && !config.helper.enabled).then(|| {
+    let unused = (!names.is_empty() && !config.prefetch.enabled).then(|| {
         format!(
             "{origin}: `{key}` applies only to `imirror prefetch run` while prefetching is off. To prefetch these \
-             packages automatically, set `enabled = true` under [helper]."
+             packages automatically, set `enabled = true` under [prefetch]."
         )
     });
     joined.chain(unused).collect()

@@ -63,7 +63,7 @@ section! {
         upstream: Upstream = |raw| Upstream::read(raw, "");
         freshness: Freshness = |raw| Freshness::read(raw, "");
         replication: Replication = |raw| Replication::read(raw, "");
-        helper: Prefetcher = |raw| Prefetcher::read(raw, "");
+        prefetch: Prefetcher = |raw| Prefetcher::read(raw, "");
         icp: Icp = |raw| Icp::read(raw, "");
         central_proxy: CentralProxy = CentralProxy::read_and_validate;
         log: Log = |raw| Log::read(raw, "");
@@ -174,7 +174,7 @@ section! {
 
 section! {
     /// Settings for the prefetcher, which downloads packages before clients request them.
-    pub struct Prefetcher in "helper." {
+    pub struct Prefetcher in "prefetch." {
         /// Enable the prefetcher, which downloads packages before clients request them.
         enabled: bool = false, ConfigKeyReader::parse_bool;
         /// Prefetch new versions of the packages that clients use.

@@ -105,8 +105,13 @@ impl RawSettings {
     pub fn read_environment_variables(&mut self, variables: &BTreeMap<String, String>) {
         const VARIABLES_WITHOUT_CONFIG_KEY: [&str; 4] =
             ["IMIRROR_BIN", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
-        let valid_keys: BTreeMap<String, &Key> =
-            keys::all_keys().map(|key| (keys::environment_variable_name(key.name), key)).collect();
+        let names = |key: &'static Key| {
+            keys::former_name(key.name)
+                .into_iter()
+                .chain([key.name.into()])
+                .map(move |name| (keys::environment_variable_name(&name), key))
+        };
+        let valid_keys: BTreeMap<String, &Key> = keys::all_keys().flat_map(names).collect();
         for (variable, text) in variables.iter().filter(|(name, _)| name.starts_with("IMIRROR_")) {
             match valid_keys.get(variable) {
                 Some(key) => self.read_flag_or_variable(key.name, text, SettingOrigin::Variable(variable.clone())),
@@ -130,6 +135,7 @@ impl RawSettings {
     /// Adds one setting from an environment variable or a command-line flag. The value can be TOML or plain text, with
     /// commas between list items.
     pub fn read_flag_or_variable(&mut self, name: &str, text: &str, origin: SettingOrigin) {
+        let name = &keys::current_name(name);
         let Some(key) = keys::find_key(name) else {
             let message = match &keys::keys_in_section(name)[..] {
                 [] => unknown_key_message(name),
@@ -160,7 +166,7 @@ impl TomlReader<'_> {
         for (name, value) in table {
             let at = name.span().start;
             let full_name = match section {
-                "" => name.get_ref().to_string(),
+                "" => keys::current_name(name.get_ref()),
                 section => format!("{section}.{}", name.get_ref()),
             };
             match value.get_ref() {

@@ -125,7 +125,7 @@ impl Components {
             SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
         let proxy = Proxy::new(services);
         let prefetcher = Prefetcher::new(
-            config.helper.clone(),
+            config.prefetch.clone(),
             &config.state_dir,
             proxy.snapshots.clone(),
             site.clone(),

@@ -93,7 +93,7 @@ impl PanelTable {
             Panel::Repositories => (repository_rows(snapshot, now), "No repository metadata has been requested yet."),
             Panel::Prefetcher => (
                 site_prefetcher_rows(snapshot),
-                "The prefetcher is disabled. To enable it, set `helper.enabled` to true.",
+                "The prefetcher is disabled. To enable it, set `prefetch.enabled` to true.",
             ),
             Panel::Errors => (error_rows(snapshot, now), "No recent errors."),
             Panel::Clients => (client_rows(snapshot, now), "No clients have been served yet."),

@@ -84,7 +84,7 @@ fn empty_configuration_gives_working_defaults() {
     assert!(config.clients.allow.contains(&ClientNetwork::DirectlyConnected));
     assert_eq!(config.clients.connect_ports, [443, 8443]);
     assert_eq!((config.replication.max_copies, config.replication.rate_limit), (3, Some(50 << 20)));
-    assert!(!config.helper.enabled && config.upstream.proxy.is_none() && config.upstream.rate_limit.is_none());
+    assert!(!config.prefetch.enabled && config.upstream.proxy.is_none() && config.upstream.rate_limit.is_none());
     assert_eq!(machine.strip_temp_dir_prefix(&config.state_dir.display().to_string()), "var/lib/imirror");
     assert_eq!(machine.strip_temp_dir_prefix(&config.cache_dir.display().to_string()), "var/cache/imirror");
     assert_eq!(machine.strip_temp_dir_prefix(&config.socket.display().to_string()), "run/imirror/control.sock");
@@ -125,7 +125,7 @@ other = "pass"
 enabled = true
 max_copies = 3
 rate_limit = "50MiB/s"
-[helper]
+[prefetch]
 enabled = false
 popular = true
 prepopulate = ["vlc", "mplayer", "gstreamer*"]
@@ -161,7 +161,7 @@ access = "json"
         (config.freshness.package, config.freshness.other),
         (FreshnessWindow::Immutable, NonRepositoryContentPolicy::Pass)
     );
-    assert_eq!((config.helper.window, config.icp.listen.unwrap().port()), (Some((60, 360)), 3130));
+    assert_eq!((config.prefetch.window, config.icp.listen.unwrap().port()), (Some((60, 360)), 3130));
     assert_eq!(config.log.access, AccessLogFormat::Json);
     assert_eq!(config.site.token.as_ref().unwrap().to_text(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
     assert!(!format!("{loaded:?}").contains("or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72"), "secrets are not shown");
@@ -243,8 +243,8 @@ fn invalid_values_are_reported_with_file_and_line() {
              \"lab2.example.org\" or \"[2001:db8::2]:3142\"",
         ),
         (
-            "[helper]\ninterval = \"0s\"",
-            "2: `helper.interval` = \"0s\": expected a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"",
+            "[prefetch]\ninterval = \"0s\"",
+            "2: `prefetch.interval` = \"0s\": expected a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"",
         ),
     ] {
         let error = load_from_text(text).unwrap_err();
@@ -402,7 +402,7 @@ fn misnamed_drop_in_and_ineffective_prepopulate_setting_cause_warnings() {
     for name in ["size.conf", "size.toml~", "old.toml.dpkg-old"] {
         machine.write(&format!("etc/imirror/conf.d/{name}"), "cache_size = \"1GiB\"");
     }
-    machine.write("etc/imirror/imirror.toml", "[helper]\nprepopulate = [\"vlc, gimp\", \"lib*\"]");
+    machine.write("etc/imirror/imirror.toml", "[prefetch]\nprepopulate = [\"vlc, gimp\", \"lib*\"]");
     let warnings: Vec<String> =
         machine.load(&[]).unwrap().warnings.iter().map(|it| machine.strip_temp_dir_prefix(it)).collect();
     let [ignored, joined, unused] = &warnings[..] else { panic!("{warnings:?}") };
@@ -412,7 +412,7 @@ fn misnamed_drop_in_and_ineffective_prepopulate_setting_cause_warnings() {
     );
     assert!(joined.starts_with("etc/imirror/imirror.toml:2") && joined.ends_with("[\"vlc\", \"gimp\"]"), "{joined}");
     assert!(unused.contains("while prefetching is off"), "{unused}");
-    assert!(load_from_text("[helper]\nenabled = true\nprepopulate = [\"vlc\"]").unwrap().warnings.is_empty());
+    assert!(load_from_text("[prefetch]\nenabled = true\nprepopulate = [\"vlc\"]").unwrap().warnings.is_empty());
 }
 
 #[test]
@@ -444,4 +444,18 @@ fn drop_ins_beside_a_named_file_are_ignored_with_a_warning() {
     assert_eq!(loaded.config.name, "own");
     let warnings = machine.strip_temp_dir_prefix(&loaded.warnings.concat());
     assert!(warnings.starts_with("conf.d/name.toml is ignored, because only own.toml is read"), "{warnings}");
+}
+
+#[test]
+fn helper_is_an_alias_of_the_prefetch_section() {
+    let loaded = load_from_text("[helper]\nenabled = true\n[prefetch]\npopular = false").unwrap();
+    assert!(loaded.config.prefetch.enabled && !loaded.config.prefetch.popular && loaded.warnings.is_empty());
+    let enabled = loaded.settings_with_former_keys().into_iter().filter(|it| it.value.as_deref() == Some("true"));
+    let enabled: Vec<String> = enabled.map(|setting| setting.key).collect();
+    assert!(["prefetch.enabled", "helper.enabled"].iter().all(|key| enabled.contains(&(*key).into())), "{enabled:?}");
+    let mut raw = RawSettings::default();
+    raw.read_environment_variables(&[("IMIRROR_HELPER_RATE_LIMIT".into(), "0".into())].into());
+    raw.read_flag_or_variable("helper.popular", "false", SettingOrigin::Flag("--set".into()));
+    assert_eq!(raw.settings.keys().collect::<Vec<_>>(), ["prefetch.popular", "prefetch.rate_limit"]);
+    assert!(load_from_text("[helpers]\nenabled = true").is_err());
 }
