@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods)] // Other processes are waited for on the real clock.
 
 mod apk;
+mod apt_cacher_ng;
 mod bad_inputs;
 mod by_digest;
 mod claims;
@@ -22,6 +23,7 @@ mod exec;
 mod following;
 mod forwarding_loops;
 mod icp;
+mod import;
 mod indexes;
 mod install;
 mod installers;

@@ -401,41 +401,6 @@ fn disabled_prefetcher_runs_only_on_request() {
 }
 
 #[test]
-fn import_command_caches_only_packages_that_match_the_index() {
-    let origin = Origin::start();
-    let packages = [package("vlc", 1, "", 200_000), package("mc", 1, "", 1000), package("bad", 1, "", 500)];
-    publish_repository(&origin, 1, &packages);
-    let node = Node::start(&[origin.address()], "");
-    let directory = TempDir::new().unwrap();
-    let put = |path: &str, bytes: &[u8]| std::fs::write(directory.path().join(path), bytes).unwrap();
-    std::fs::create_dir(directory.path().join("partial")).unwrap();
-    put("vlc_1_amd64.deb", &packages[0].body);
-    put("partial/mc_1_amd64.deb", &packages[1].body);
-    put("bad_1_amd64.deb", &pseudo_random_bytes(99, 500));
-    put("foreign_1_amd64.deb", b"what is this?");
-    put("lock", b"");
-    let dir = directory.path().to_str().unwrap();
-    let (code, text) = run_prefetch_command(&node, &["import", dir]);
-    assert!(code == 0 && text.contains("5 files: 0 imported (0 B), 0 already cached, 5 not listed"), "{text}");
-
-    fetch_metadata(&node, &origin);
-    get(&node, &origin, "mc", 1);
-    let (code, text) = run_prefetch_command(&node, &["import", dir]);
-    assert!(
-        text.contains(
-            "5 files: 1 imported (195.3 KiB), 1 already cached, 2 not listed in any known repository, 1 rejected"
-        ),
-        "{text}"
-    );
-    assert!(code == 4 && text.contains("bad_1_amd64.deb: the file does not match"), "{text}");
-    assert_eq!(get(&node, &origin, "vlc", 1), packages[0].body);
-    assert_eq!(origin.body_bytes_sent("vlc_1_amd64.deb"), 0);
-    assert_eq!(get(&node, &origin, "bad", 1), packages[2].body);
-    let (code, text) = run_prefetch_command(&node, &["import", "/nonexistent/folder"]);
-    assert!(code == 1 && text.contains("cannot find /nonexistent/folder"), "{text}");
-}
-
-#[test]
 fn superseded_packages_are_evicted_first() {
     let origin = Origin::start();
     let size = 4_000_000;

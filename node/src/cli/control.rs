@@ -76,12 +76,34 @@ pub(super) fn request_with_timeout(
     path: &str,
     timeout: Option<Duration>,
 ) -> anyhow::Result<Value> {
-    let not_running = |error| NodeConnectionError { socket: socket.display().to_string(), error };
-    let stream = UnixStream::connect(socket).map_err(not_running)?;
+    let stream = connect(socket)?;
     stream.set_read_timeout(timeout).context("cannot set a timeout on the control socket")?;
     stream.set_write_timeout(timeout).context("cannot set a timeout on the control socket")?;
     let response =
         http_client::send_request(&mut BufReader::new(stream), method, path, "localhost").map_err(request_error)?;
+    parse_json_response(&response)
+}
+
+/// Sends a PUT request whose body `write_body` writes to the node's control socket, and returns the JSON response. There
+/// is no timeout.
+pub(super) fn upload(
+    socket: &Path,
+    path: &str,
+    write_body: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+) -> anyhow::Result<Value> {
+    let response =
+        http_client::send_upload(&mut BufReader::new(connect(socket)?), path, write_body).map_err(request_error)?;
+    if response.status == 404 {
+        bail!("the running node is older than this command. Restart the node, and try again.");
+    }
+    parse_json_response(&response)
+}
+
+fn connect(socket: &Path) -> Result<UnixStream, NodeConnectionError> {
+    UnixStream::connect(socket).map_err(|error| NodeConnectionError { socket: socket.display().to_string(), error })
+}
+
+fn parse_json_response(response: &http_client::NodeResponse) -> anyhow::Result<Value> {
     if response.status != 200 {
         bail!("the node reported an error: {}", String::from_utf8_lossy(&response.body).trim());
     }

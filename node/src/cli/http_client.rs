@@ -33,6 +33,37 @@ pub(super) fn send_request<S: Read + Write>(
     read_response(stream)
 }
 
+/// Sends a PUT request whose body `write_body` writes, and reads the response.
+pub(super) fn send_upload<S: Read + Write>(
+    stream: &mut BufReader<S>,
+    path: &str,
+    write_body: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<NodeResponse> {
+    let out = stream.get_mut();
+    out.write_all(format!("PUT {path} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n").as_bytes())?;
+    let sent = write_body(&mut ChunkedWriter(&mut *out)).and_then(|()| out.write_all(b"0\r\n\r\n"));
+    // A node that refuses the body responds and closes the connection, and its response explains the failure better.
+    read_response(stream).map_err(|error| sent.err().unwrap_or(error))
+}
+
+/// Writes each buffer as one chunk of a chunked HTTP body.
+struct ChunkedWriter<W>(W);
+
+impl<W: Write> Write for ChunkedWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // An empty chunk would end the body.
+        if !bytes.is_empty() {
+            let size = format!("{:x}\r\n", bytes.len());
+            [size.as_bytes(), bytes, b"\r\n"].iter().try_for_each(|part| self.0.write_all(part))?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 fn read_response(stream: &mut impl BufRead) -> io::Result<NodeResponse> {
     let (status, length) = read_status_and_length(&mut stream.by_ref().take(RESPONSE_HEADERS_BYTES_MAX))?;
     let mut body = Vec::new();

@@ -11,9 +11,9 @@ use clap::Subcommand;
 
 use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
-use super::{OutputFormat, print_text_or_json, request_node_api};
+use super::{OutputFormat, control, print_text_or_json, request_node_api};
+use crate::prefetch::PackageDirectory;
 use crate::server::endpoint::Endpoint;
-use crate::server::queries::percent_encode;
 use crate::telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
 use crate::telemetry::text::replace_control_characters;
 
@@ -39,8 +39,9 @@ pub(super) enum PrefetchCommand {
     Status(OutputFormat),
     /// Import packages from a directory.
     ///
-    /// Use this to fill the cache from installation media or from a client's package cache. Each file is verified
-    /// against the metadata of a repository that clients use.
+    /// Use this to fill the cache from installation media, a client's package cache or the cache of another proxy. The
+    /// deb, RPM and pacman packages under the directory are copied, and each is served once a repository's metadata lists
+    /// its digest. Nothing is evicted to make space.
     #[command(after_help = "Example:\n  imirror prefetch import /var/cache/apt/archives")]
     Import {
         /// The directory that contains the packages.
@@ -58,7 +59,7 @@ const LISTED_PROBLEM_FILES_MAX: usize = 10;
 const PREFETCHER_DISABLED_HINT: &str = "The prefetcher is disabled and runs only on request. To run it \
     automatically, add these lines to the configuration and restart the node:\n\x20 [prefetch]\n\x20 enabled = true\n";
 
-/// The exit code of `imirror prefetch` if some packages could not be downloaded or failed verification.
+/// The exit code of `imirror prefetch` if some packages could not be downloaded or imported.
 const EXIT_CODE_PACKAGES_FAILED: u8 = 4;
 
 pub(super) fn dispatch(subcommand: PrefetchCommand, socket: &Path) -> anyhow::Result<ExitCode> {
@@ -85,8 +86,10 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, socket: &Path) -> anyhow::Re
             print_text_or_json(&report, output, format_import_result)?;
             return Ok(ExitCode::from(match report {
                 ImportProgress { error: Some(_), .. } => 1,
-                ImportProgress { refused_total: 0, .. } => 0,
-                _ => EXIT_CODE_PACKAGES_FAILED,
+                ImportProgress { refused_total: 1.., .. } => EXIT_CODE_PACKAGES_FAILED,
+                ImportProgress { imported: 0, known: 0, .. } => 1,
+                ImportProgress { no_space: 1.., .. } => EXIT_CODE_PACKAGES_FAILED,
+                _ => 0,
             }));
         }
     }
@@ -113,23 +116,19 @@ fn run_prefetch(socket: &Path, output: OutputFormat) -> anyhow::Result<Prefetche
     }
 }
 
-/// Makes the node import the packages in a directory, and waits for the result.
+/// Sends the packages under a directory to the node, and returns the result of their import.
 fn run_import(socket: &Path, dir: &Path, output: OutputFormat) -> anyhow::Result<ImportProgress> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
-    let dir = dir.to_str().with_context(|| format!("the path {} is not valid UTF-8", dir.display()))?;
-    let mut report: ImportProgress =
-        request_node_api(socket, "POST", &Endpoint::Import.with_query(&percent_encode(dir)))?;
-    let mut progress = ProgressDisplay::new();
-    while !report.finished {
-        std::thread::sleep(Duration::from_millis(50));
-        report = request_node_api(socket, "GET", Endpoint::Import.path())?;
+    let packages = PackageDirectory::scan(&dir).with_context(|| format!("cannot read {}", dir.display()))?;
+    let (mut progress, total) = (ProgressDisplay::new(), packages.package_count());
+    let show_progress = |count: u64, bytes| {
         if !output.json {
-            let text = format!("{} of {} files, {} imported", report.files, report.files_total, report.imported);
-            progress.show(report.files, report.files_total, &text);
+            progress.show(count, total, &format!("{count} of {total} packages, {}", format_bytes(bytes)));
         }
-    }
+    };
+    let report = control::upload(socket, Endpoint::Import.path(), |body| packages.write_stream(body, show_progress));
     progress.erase_line();
-    Ok(report)
+    serde_json::from_value(report?).context("the node sent an invalid response")
 }
 
 /// Formats the progress line: a bar, the amount downloaded, the rate and the remaining time.
@@ -238,22 +237,28 @@ fn format_prefetch_list(prefetches: &[PrefetchPackageStatus]) -> String {
 }
 
 fn format_import_result(report: &ImportProgress) -> String {
-    if let Some(error) = &report.error {
-        return format!("Nothing was imported: {error}\n");
-    }
-    let mut screen = format!(
-        "{} files: {} imported ({}), {} already cached, {} not listed in any known repository, {} rejected\n",
+    let mut lines = vec![format!(
+        "{} files: {} imported ({}), {} already cached, {} skipped (not deb, RPM or pacman packages), {} rejected",
         report.files_total,
         report.imported,
         format_bytes(report.bytes),
         report.known,
         report.unknown,
         report.refused_total
-    );
-    for refused in report.refused.iter().take(LISTED_PROBLEM_FILES_MAX) {
-        let _ = writeln!(screen, "  {refused}");
+    )];
+    lines.extend(report.refused.iter().take(LISTED_PROBLEM_FILES_MAX).map(|refused| format!("  {refused}")));
+    if report.no_space > 0 {
+        lines.push(format!(
+            "The cache is full, so {} did not fit. Increase `cache_size` or free disk space, and import again.",
+            report.no_space
+        ));
     }
-    screen
+    match &report.error {
+        Some(error) => lines.push(format!("The import failed: {error}")),
+        None if report.imported + report.known == 0 => lines.push("Nothing was imported.".into()),
+        None => {}
+    }
+    lines.iter().map(|line| replace_control_characters(line) + "\n").collect()
 }
 
 #[cfg(test)]
@@ -332,7 +337,7 @@ mod tests {
             refused_total: 1,
             ..ImportProgress::default()
         };
-        let expected = "9 files: 2 imported (4.0 KiB), 3 already cached, 3 not listed in any known repository, 1 rejected\n  /a: torn\n";
+        let expected = "9 files: 2 imported (4.0 KiB), 3 already cached, 3 skipped (not deb, RPM or pacman packages), 1 rejected\n  /a: torn\n";
         assert_eq!(format_import_result(&ImportProgress { refused: vec!["/a: torn".into()], ..report }), expected);
     }
 }

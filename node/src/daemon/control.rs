@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context;
-use http::Request;
+use http::{Method, Request};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -20,6 +20,9 @@ use tokio::sync::{Semaphore, watch};
 use super::Components;
 use crate::os::{net, tasks};
 use crate::server::api::{self, RequestSender};
+use crate::server::endpoint::Endpoint;
+use crate::server::response::json_response;
+use crate::telemetry::redaction::RedactSecrets;
 
 /// The maximum number of connections to the control socket, and separately to the public socket. The limit keeps local
 /// users from using up the node's file descriptors.
@@ -104,6 +107,15 @@ pub(super) async fn serve(
                 let components = components.clone();
                 async move {
                     let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
+                    // This is the only request with a body, which the rest of the API does not see.
+                    if matches!(kind, SocketKind::Control)
+                        && request.method() == Method::PUT
+                        && path == Endpoint::Import.path()
+                    {
+                        let result =
+                            components.import.import_request_body(&components.proxy.fetcher, request.into_body()).await;
+                        return Ok(json_response(&result.hidden()).map(Full::new));
+                    }
                     let sender = match kind {
                         SocketKind::Control => RequestSender::Operator(&*components),
                         SocketKind::Public => RequestSender::LocalUser,

@@ -268,9 +268,9 @@ pub trait MetadataFormat: Debug + Sync {
     /// a repository's top-level metadata.
     fn release_name(&self, dirs: &[&str]) -> Option<String>;
 
-    /// Returns the file name that the package manager uses in its own cache, if that differs from the name in the
-    /// repository.
-    fn file_name_in_client_cache(&self, package: &Package) -> Option<String>;
+    /// Given the name of a package file in a local directory, such as a package manager's cache, returns the file's name
+    /// in the repository. Returns `None` if package indexes list no digest for such a file.
+    fn importable_file_name(&self, local_name: &str) -> Option<String>;
 }
 
 /// Where the signature of top-level metadata is stored.

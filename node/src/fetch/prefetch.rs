@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{FetchOutcome, Fetcher, PrefetchThrottle};
-use crate::content::{KeyHash, Url};
+use crate::content::Url;
 use crate::fault::Fault;
 use crate::repository::ExpectedChecksum;
-use crate::rules::packages;
 use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
 
 /// Size of the read buffer for an import, in bytes.
-const IMPORT_CHUNK_BYTES: usize = 1024 * 1024;
+const IMPORT_CHUNK_BYTES: usize = 256 * 1024;
 
 impl Fetcher {
     /// Returns whether this node, or a peer that this node would download from, has the content that a repository lists
@@ -70,29 +69,13 @@ impl Fetcher {
         }
     }
 
-    /// Imports a local file into the cache under its repository URL. The file is read on a blocking thread.
-    ///
-    /// # Errors
-    /// Fails if the file does not match `checksum`, or cannot be read or cached.
-    pub async fn import_local_file(
+    /// Copies `file` into the cache as [`copy_into_cache`] does, but on the calling thread, which it blocks.
+    pub(crate) fn copy_into_cache_blocking(
         &self,
-        url: &Url,
-        checksum: &ExpectedChecksum,
-        file: impl Read + Send + 'static,
-    ) -> Result<(), Fault> {
-        let (key, expected) = self.components().options.cache_url_and_expected_content(url, Some(checksum));
-        // Use a temporary cache key, because a download of the same content may be in progress.
-        let temporary_key = KeyHash::of(format!("import {key}").as_bytes());
-        let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), self.components().clock.now());
-        let metadata = NewObjectMetadata::new(key.clone(), temporary_key, expected.class, head, checksum.size);
-        let metadata = NewObjectMetadata { digest: Some(checksum.digest.clone()), ..metadata };
-        let entry = copy_into_cache(&self.components().store, metadata, file).await?;
-        let linked = self.components().store.add_key_for_object(&entry, key.key_hash(), key).await;
-        let _ = self.components().store.remove(entry.key).await;
-        let linked =
-            linked.ok_or_else(|| Fault::internal("the imported file was removed from the cache during the import"))?;
-        self.components().store.link_url_and_digest(&linked).await;
-        Ok(())
+        metadata: NewObjectMetadata,
+        file: impl Read,
+    ) -> Result<Arc<CacheEntry>, Fault> {
+        copy_blocking(&self.components().store, metadata, file)
     }
 }
 
@@ -103,29 +86,30 @@ impl Fetcher {
 pub(crate) async fn copy_into_cache(
     store: &Store,
     metadata: NewObjectMetadata,
-    mut file: impl Read + Send + 'static,
+    file: impl Read + Send + 'static,
 ) -> Result<Arc<CacheEntry>, Fault> {
     let store = store.clone();
-    run_blocking("import", move || {
-        let partial = store.begin_download(metadata)?;
-        let stored = (|| {
-            let mut buffer = vec![0; IMPORT_CHUNK_BYTES];
-            let mut at = 0;
-            loop {
-                let read = file
-                    .read(&mut buffer)
-                    .map_err(|error| Fault::from_disk_error("cannot read the file to import", &error))?;
-                if read == 0 || at >= partial.metadata().total.unwrap_or(u64::MAX) {
-                    break;
-                }
-                partial.write_at(at, &buffer[..read])?;
-                at += read as u64;
+    run_blocking("import", move || copy_blocking(&store, metadata, file)).await
+}
+
+fn copy_blocking(store: &Store, metadata: NewObjectMetadata, mut file: impl Read) -> Result<Arc<CacheEntry>, Fault> {
+    let partial = store.begin_download(metadata)?;
+    let stored = (|| {
+        let mut buffer = vec![0; IMPORT_CHUNK_BYTES];
+        let mut at = 0;
+        loop {
+            let read = file
+                .read(&mut buffer)
+                .map_err(|error| Fault::from_disk_error("cannot read the file to import", &error))?;
+            if read == 0 || at >= partial.metadata().total.unwrap_or(u64::MAX) {
+                break;
             }
-            partial.hash_received_blocks()?;
-            partial.finish_and_verify_hashes(at)?;
-            partial.commit_to_cache()
-        })();
-        stored.inspect_err(|_| partial.discard())
-    })
-    .await
+            partial.write_at(at, &buffer[..read])?;
+            at += read as u64;
+        }
+        partial.hash_received_blocks()?;
+        partial.finish_and_verify_hashes(at)?;
+        partial.commit_to_cache()
+    })();
+    stored.inspect_err(|_| partial.discard())
 }

@@ -1,7 +1,6 @@
 //! Discovers configured repositories that no client has used yet. The prefetcher probes each package format's standard
 //! locations for top-level metadata, and then downloads the package indexes as a client would.
 
-use std::collections::BTreeMap;
 use std::env::consts::ARCH;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use super::plan::is_repository_in_use;
 use super::{METADATA_REVALIDATION_AGE_MAX, Prefetcher};
 use crate::content::Url;
 use crate::family::{Family, MetadataFormat};
-use crate::repository::{ListedFile, RepositoryView, root};
+use crate::repository::{ListedFile, RepositoryView, root, smallest_indexes_for_arch};
 use crate::upstream::Request;
 
 /// How many seconds to wait for a repository's mirrors, which may be unknown until its mirror list has been fetched.
@@ -193,17 +192,7 @@ fn select_initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arc
     else {
         return Vec::new();
     };
-    let mut smallest: BTreeMap<String, ListedFile> = BTreeMap::new();
-    for index in package_indexes {
-        let Some((dir, _)) = index.url.as_str().rsplit_once('/') else { continue };
-        let bytes = |index: &ListedFile| index.checksum.size.unwrap_or(u64::MAX);
-        if metadata.is_index_used_by_arch(metadata.distribution_arch_name(arch), index.url.path())
-            && smallest.get(dir).is_none_or(|known| bytes(&index) < bytes(known))
-        {
-            smallest.insert(dir.to_owned(), index);
-        }
-    }
-    smallest.into_values().collect()
+    smallest_indexes_for_arch(metadata, metadata.distribution_arch_name(arch), package_indexes)
 }
 
 #[cfg(test)]

@@ -1,195 +1,250 @@
-//! Imports packages from a directory, such as removable media or a client's package cache. A file is imported only if a
-//! known repository lists it and its digest matches.
+//! Imports packages from a directory, such as removable media or the cache of another proxy.
+//!
+//! An import needs no repository metadata. Each package is cached under its SHA-256 digest, so it is served only when a
+//! repository's metadata lists that digest. An import never evicts anything.
 
-use std::collections::{BTreeMap, HashMap};
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+mod stream;
+
+use std::collections::HashMap;
+use std::io::{self, BufRead, Read};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use bytes::{Buf, Bytes};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
-use crate::content::Url;
+pub use stream::PackageDirectory;
+use stream::{BUFFER_BYTES, Record};
+
+use crate::content::{Algorithm, Digest};
+use crate::family::ContentClass;
 use crate::fault::Cause;
 use crate::fetch::Fetcher;
 use crate::os::tasks;
-use crate::repository::{ExpectedChecksum, RepositoryView};
+use crate::repository::RepositoryView;
+use crate::repository::catalogue::PackageCatalogue;
+use crate::rules::packages;
+use crate::snapshots::imported_package_url;
+use crate::store::NewObjectMetadata;
 use crate::telemetry::status::ImportProgress;
-
-use super::plan;
-
-/// Maximum number of files examined in one import.
-const IMPORTED_FILES_MAX: usize = 1_000_000;
-
-/// Maximum depth of subdirectories that are searched for packages to import.
-const DIRECTORY_DEPTH_MAX: usize = 32;
 
 /// Maximum number of rejected files that are reported by name.
 const REPORTED_REJECTED_FILES_MAX: usize = 20;
+
+/// Maximum length of a record in the import stream, in bytes. It is enough for the longest path, even if escaped.
+const RECORD_BYTES_MAX: u64 = 64 * 1024;
+
+/// An import leaves this percentage of the cache size free. Otherwise, the metadata that clients request next would
+/// evict packages at once.
+const CACHE_PERCENT_LEFT_FREE: u64 = 2;
 
 /// A shared handle to the progress of the most recent import.
 #[derive(Clone, Default)]
 pub struct ImportHandle(Arc<Mutex<Option<ImportProgress>>>);
 
-/// A file on disk that may be a package.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct ImportCandidate {
-    path: PathBuf,
-    size: u64,
+/// What happened to one package.
+enum ImportOutcome {
+    Imported(u64),
+    AlreadyCached,
+    NoSpace,
+    Rejected { path: String, reason: String },
 }
 
 impl ImportHandle {
-    /// Starts to import the packages under `dir` into the cache unless an import is already running, and returns the
-    /// progress of the active import.
+    /// Starts to import the packages under `dir`, which the node reads itself, unless an import is already running.
+    /// Returns the progress of the active import.
     pub fn start_import(&self, fetcher: &Fetcher, dir: PathBuf) -> ImportProgress {
-        let mut state = self.lock_progress();
-        if let Some(in_progress) = state.as_ref().filter(|import| !import.finished) {
-            return in_progress.clone();
+        if let Err(running) = self.begin() {
+            return running;
         }
-        *state = Some(ImportProgress::default());
-        tasks::spawn("import", self.clone().run_import(fetcher.clone(), dir));
+        let open_stream = move || {
+            if !dir.is_absolute() {
+                return Err(io::Error::other(format!("{} is not an absolute path", dir.display())));
+            }
+            let packages = PackageDirectory::scan(&dir).map_err(|error| {
+                let hint = "`imirror prefetch import` can read directories that the node cannot";
+                io::Error::other(format!("cannot read {}: {error}; {hint}", dir.display()))
+            })?;
+            let (reader, writer) = io::pipe()?;
+            tasks::run_blocking("read packages", move || packages.write_stream(writer, |_, _| ()));
+            Ok(reader)
+        };
+        tasks::spawn("import", self.clone().run(fetcher.clone(), open_stream));
         ImportProgress::default()
+    }
+
+    /// Imports the packages in a request body that [`PackageDirectory::write_stream`] has written, and returns the
+    /// result. The import fails if another one is running.
+    pub async fn import_request_body(&self, fetcher: &Fetcher, body: Incoming) -> ImportProgress {
+        if self.begin().is_err() {
+            let error = Some("another import is running. Try again when it has finished".into());
+            return ImportProgress { error, finished: true, ..ImportProgress::default() };
+        }
+        let reader = BlockingBodyReader { body, chunk: Bytes::new(), runtime: Handle::current() };
+        // Use a task, so that the import is marked as finished even if the sender disconnects.
+        tasks::spawn("import", self.clone().run(fetcher.clone(), || Ok(reader))).await.unwrap_or_default()
     }
 
     /// Returns the progress of the most recent import, or `None` if there has been none.
     pub fn progress(&self) -> Option<ImportProgress> {
-        self.lock_progress().clone()
+        self.0.lock().clone()
     }
 
-    async fn run_import(self, fetcher: Fetcher, dir: PathBuf) {
-        if let Err(error) = self.import_dir(&fetcher, dir).await {
-            self.update_progress(|import| import.error = Some(error));
+    /// Marks an import as running, or returns the progress of the import that is already running.
+    #[allow(clippy::result_large_err)] // This runs once for each import.
+    fn begin(&self) -> Result<(), ImportProgress> {
+        let mut progress = self.0.lock();
+        match progress.as_ref().filter(|import| !import.finished) {
+            Some(running) => Err(running.clone()),
+            None => {
+                *progress = Some(ImportProgress::default());
+                Ok(())
+            }
         }
-        self.update_progress(|import| import.finished = true);
     }
 
-    async fn import_dir(&self, fetcher: &Fetcher, dir: PathBuf) -> Result<(), String> {
-        if !dir.is_absolute() {
-            return Err(format!("{} is not an absolute path", dir.display()));
-        }
+    async fn run<R: Read>(
+        self,
+        fetcher: Fetcher,
+        open_stream: impl FnOnce() -> io::Result<R> + Send + 'static,
+    ) -> ImportProgress {
+        let handle = self.clone();
+        let result = tasks::run_blocking("import", move || handle.import_stream(&fetcher, open_stream()?)).await;
+        let error = result.unwrap_or_else(|panic| Err(io::Error::other(panic))).err();
+        let mut progress = self.0.lock();
+        let import = progress.get_or_insert_default();
+        (import.error, import.finished) = (error.map(|error| error.to_string()), true);
+        import.clone()
+    }
+
+    /// Imports all packages of a stream. This function blocks.
+    fn import_stream(&self, fetcher: &Fetcher, stream: impl Read) -> io::Result<()> {
         let views = fetcher.components().options.generations.repository_views();
-        let scan = tasks::run_blocking("look for packages", move || {
-            let files = find_files_recursively(&dir)?;
-            let count = files.values().map(Vec::len).sum::<usize>();
-            Ok::<_, String>((count, match_files_to_packages(&views, files)))
-        });
-        let (total, found) = scan.await.map_err(|panic| panic.to_string())??;
-        let matched: u64 = found.len() as u64;
-        self.update_progress(|import| {
-            import.files_total = total as u64;
-            import.unknown = (total as u64).saturating_sub(matched);
-            import.files = import.unknown;
-        });
-        for (candidate, targets) in found {
-            let outcome = import_file(fetcher, &candidate, &targets).await;
-            self.update_progress(|import| {
-                import.files += 1;
-                match outcome {
-                    Ok(true) => {
-                        import.imported += 1;
-                        import.bytes += candidate.size;
-                    }
-                    Ok(false) => import.known += 1,
-                    Err(reason) => {
-                        import.refused_total += 1;
-                        if import.refused.len() < REPORTED_REJECTED_FILES_MAX {
-                            import.refused.push(format!("{}: {reason}", candidate.path.display()));
-                        }
-                    }
+        let listed = ListedPackages::of_views(&views);
+        let (mut stream, mut line) = (io::BufReader::with_capacity(BUFFER_BYTES, stream), Vec::new());
+        loop {
+            line.clear();
+            (&mut stream).take(RECORD_BYTES_MAX).read_until(b'\n', &mut line)?;
+            let record = serde_json::from_slice(&line).map_err(|error| {
+                io::Error::other(format!("the list of packages is incomplete or malformed: {error}"))
+            })?;
+            match record {
+                Record::Start { files, other_files } => {
+                    let counts = ImportProgress { files_total: files, ..ImportProgress::default() };
+                    *self.0.lock() = Some(ImportProgress { files: other_files, unknown: other_files, ..counts });
                 }
-            });
-        }
-        Ok(())
-    }
-
-    fn update_progress(&self, change: impl FnOnce(&mut ImportProgress)) {
-        change(self.lock_progress().get_or_insert_default());
-    }
-
-    fn lock_progress(&self) -> MutexGuard<'_, Option<ImportProgress>> {
-        self.0.lock()
-    }
-}
-
-/// The URLs and checksums that a local file might match. Repositories can have different files with the same name.
-type ImportTargets = Vec<(Url, ExpectedChecksum)>;
-
-/// Caches a local file under the first URL in `targets` whose checksum the file matches. Returns `false` if the file
-/// was already cached.
-async fn import_file(fetcher: &Fetcher, candidate: &ImportCandidate, targets: &ImportTargets) -> Result<bool, String> {
-    let mut refusal = "no repository in use lists a package with this file name and size".to_owned();
-    for (url, checksum) in targets.iter().filter(|(_, checksum)| checksum.size == Some(candidate.size)) {
-        let (key, classified) = fetcher.components().options.cache_url_and_expected_content(url, Some(checksum));
-        if fetcher.components().find_cached_entry(&key, &classified).await.is_some() {
-            return Ok(false);
-        }
-        let path = candidate.path.clone();
-        let opened = tasks::run_blocking("open a file", move || File::open(path)).await;
-        let file = opened.map_err(|panic| panic.to_string())?.map_err(|error| error.to_string())?;
-        match fetcher.import_local_file(url, checksum, file).await {
-            Ok(()) => return Ok(true),
-            Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => {
-                refusal = format!("the file does not match the expected checksum of {url}");
-            }
-            Err(fault) => return Err(fault.to_string()),
-        }
-    }
-    Err(refusal)
-}
-
-/// Finds all files under a directory and groups them by name. Symbolic links are not followed. This function blocks.
-fn find_files_recursively(dir: &Path) -> Result<HashMap<String, Vec<ImportCandidate>>, String> {
-    let mut files: HashMap<String, Vec<ImportCandidate>> = HashMap::new();
-    let mut dirs = vec![(dir.to_owned(), 0)];
-    let mut count = 0;
-    while let Some((dir, depth)) = dirs.pop() {
-        let entries = match fs::read_dir(&dir) {
-            Ok(entries) => entries,
-            Err(error) if depth == 0 => {
-                let hint = "the node runs as a separate user, which needs read access";
-                return Err(format!("cannot read {}: {error}; {hint}", dir.display()));
-            }
-            Err(_) => continue,
-        };
-        for entry in entries.flatten() {
-            let Ok(metadata) = entry.metadata() else { continue };
-            if metadata.is_dir() && depth < DIRECTORY_DEPTH_MAX {
-                dirs.push((entry.path(), depth + 1));
-            } else if metadata.is_file() && count < IMPORTED_FILES_MAX {
-                count += 1;
-                let name = entry.file_name().to_string_lossy().into_owned();
-                files.entry(name).or_default().push(ImportCandidate { path: entry.path(), size: metadata.len() });
+                Record::Package { path, size, digest } => {
+                    let mut content = (&mut stream).take(size);
+                    let outcome = import_package(fetcher, &listed, &path, digest, &mut content);
+                    self.count(outcome.unwrap_or_else(|reason| ImportOutcome::Rejected { path, reason }));
+                    io::copy(&mut content, &mut io::sink())?;
+                }
+                Record::Unreadable { path, reason } => self.count(ImportOutcome::Rejected { path, reason }),
+                Record::End => return Ok(()),
             }
         }
     }
-    Ok(files)
-}
 
-/// Matches local files by name against the known packages, in a single pass over all package indexes.
-fn match_files_to_packages(
-    views: &[RepositoryView],
-    files: HashMap<String, Vec<ImportCandidate>>,
-) -> BTreeMap<ImportCandidate, ImportTargets> {
-    let mut found: BTreeMap<ImportCandidate, ImportTargets> = BTreeMap::new();
-    for view in views {
-        for catalogue in &view.catalogues {
-            for index in 0..catalogue.len() {
-                let Some(summary) = catalogue.package_summary(index) else { continue };
-                let base_name = summary.path.rsplit('/').next().unwrap_or_default();
-                let client_cache_name =
-                    || catalogue.metadata_format().file_name_in_client_cache(&catalogue.package_at_index(index)?);
-                let candidates = files.get(base_name).or_else(|| files.get(&client_cache_name()?));
-                let Some((candidates, (planned, checksum))) = candidates.and_then(|candidates| {
-                    let planned = plan::planned_file_for_package(view, catalogue, index, plan::PrefetchReason::Listed)?;
-                    let checksum = planned.checksum.clone()?;
-                    Some((candidates, (planned, checksum)))
-                }) else {
-                    continue;
-                };
-                for candidate in candidates {
-                    found.entry(candidate.clone()).or_default().push((planned.url.clone(), checksum.clone()));
+    fn count(&self, outcome: ImportOutcome) {
+        let mut progress = self.0.lock();
+        let import = progress.get_or_insert_default();
+        import.files += 1;
+        match outcome {
+            ImportOutcome::Imported(size) => {
+                (import.imported, import.bytes) = (import.imported + 1, import.bytes + size)
+            }
+            ImportOutcome::AlreadyCached => import.known += 1,
+            ImportOutcome::NoSpace => import.no_space += 1,
+            ImportOutcome::Rejected { path, reason } => {
+                import.refused_total += 1;
+                if import.refused.len() < REPORTED_REJECTED_FILES_MAX {
+                    import.refused.push(format!("{path}: {reason}"));
                 }
             }
         }
     }
-    found
+}
+
+/// Caches one package under its digest, and under its file name for [`imported_package_url`]. The error is the reason
+/// why the package was rejected. This function blocks.
+fn import_package(
+    fetcher: &Fetcher,
+    listed: &ListedPackages<'_>,
+    path: &str,
+    digest: Digest,
+    content: &mut io::Take<impl BufRead>,
+) -> Result<ImportOutcome, String> {
+    let (store, runtime, size) = (&fetcher.components().store, Handle::current(), content.limit());
+    let file_name = path.rsplit('/').next().unwrap_or(path);
+    let (url, key) = imported_package_url(file_name).zip(digest.content_cache_key()).ok_or("not a package")?;
+    if runtime.block_on(store.lookup(key)).is_ok_and(|entry| entry.is_some()) {
+        return Ok(ImportOutcome::AlreadyCached);
+    }
+    if listed.contradicts(file_name, size, &digest) {
+        return Err("the file does not match the checksum in its repository's metadata".into());
+    }
+    if !store.has_free_space_for(size.saturating_add(store.usage().limit_bytes / 100 * CACHE_PERCENT_LEFT_FREE)) {
+        return Ok(ImportOutcome::NoSpace);
+    }
+    let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), fetcher.components().clock.now());
+    // A download of the same content would use the digest as its key, so the import uses the key of the file name.
+    let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, Some(size));
+    let entry = fetcher.copy_into_cache_blocking(NewObjectMetadata { digest: Some(digest), ..metadata }, content);
+    let entry = entry.map_err(|fault| match fault.cause {
+        Cause::WrongDigest { .. } => "the file changed while it was being imported".to_owned(),
+        _ => fault.to_string(),
+    })?;
+    runtime.block_on(store.add_key_for_object(&entry, key, url)).ok_or("the file could not be added to the cache")?;
+    Ok(ImportOutcome::Imported(size))
+}
+
+/// The packages that the known repositories list, by file name and size.
+struct ListedPackages<'v>(HashMap<(&'v str, u64), Vec<(&'v PackageCatalogue, usize)>>);
+
+impl<'v> ListedPackages<'v> {
+    fn of_views(views: &'v [RepositoryView]) -> Self {
+        let mut listed: HashMap<_, Vec<_>> = HashMap::new();
+        for catalogue in views.iter().flat_map(|view| &view.catalogues) {
+            for (position, package) in (0..catalogue.len()).filter_map(|at| Some((at, catalogue.package_summary(at)?)))
+            {
+                let file_name = package.path.rsplit('/').next().unwrap_or(package.path);
+                listed.entry((file_name, package.size)).or_default().push((&**catalogue, position));
+            }
+        }
+        Self(listed)
+    }
+
+    /// Returns whether a file appears to be damaged: repositories list its name and size, but only with other digests.
+    /// The name alone proves nothing, because distributions build different files under the same name.
+    fn contradicts(&self, file_name: &str, size: u64, digest: &Digest) -> bool {
+        let is_other = |listed: Digest| listed.algorithm() == Algorithm::Sha256 && listed != *digest;
+        self.0.get(&(file_name, size)).is_some_and(|packages| {
+            packages
+                .iter()
+                .all(|(catalogue, at)| catalogue.package_at_index(*at).and_then(|it| it.digest).is_some_and(is_other))
+        })
+    }
+}
+
+/// Reads a request body on a thread that may block.
+struct BlockingBodyReader {
+    body: Incoming,
+    /// The part of the latest frame that has not been read yet.
+    chunk: Bytes,
+    runtime: Handle,
+}
+
+impl Read for BlockingBodyReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            let Some(frame) = self.runtime.block_on(self.body.frame()) else { return Ok(0) };
+            self.chunk = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        }
+        let length = buffer.len().min(self.chunk.len());
+        self.chunk.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
+    }
 }

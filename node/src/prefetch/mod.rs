@@ -26,7 +26,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 use baseline::PlannedMetadata;
-pub use import::ImportHandle;
+pub use import::{ImportHandle, PackageDirectory};
 use plan::{PlanOptions, PlannedFile, PrefetchPlan, PrefetchReason, RequestCounts};
 use popularity::{NAMES_PER_NODE_MAX, PeerRequestCounts};
 use usage::UsageTracker;

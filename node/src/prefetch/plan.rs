@@ -115,7 +115,7 @@ fn release_from_metadata_url(top_level: &Url) -> Option<String> {
 }
 
 /// Builds the prefetch plan's entry for the package at `index` in `catalogue`.
-pub(super) fn planned_file_for_package(
+fn planned_file_for_package(
     view: &RepositoryView,
     catalogue: &PackageCatalogue,
     index: usize,

@@ -187,6 +187,7 @@ impl Proxy {
         let is_inherited = matches!(inherited, PreviousNodeChecksum::Checksum(..));
         if !is_inherited && !RequestDirectives::from_headers(&request.headers).only_if_cached {
             snapshots.refresh_metadata_for_client(url, classification, request.client, &inherited).await;
+            snapshots.prepare_imported_package(url, classification).await;
         }
         let epoch = self.components().options.generations.checksum_change_count();
         let expected = match &inherited {

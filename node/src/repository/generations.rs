@@ -43,7 +43,7 @@ use paths::{directory_prefixes, percent_decode, percent_encoded_suffix};
 pub use state::TRACKED_REPOSITORIES_MAX;
 use state::{GenerationsState, MetadataGeneration, TopLevelMetadata};
 use storage::MetadataDir;
-pub use view::RepositoryView;
+pub use view::{RepositoryView, smallest_indexes_for_arch};
 
 /// Maximum number of alternative mirrors returned for one file.
 const ALTERNATIVE_MIRRORS_MAX: usize = 4;

@@ -367,6 +367,10 @@ pub(super) fn into_http_response(
         // this response for the response to its download, and then rejects a redirect.
         response.extensions_mut().insert(ReasonPhrase::from_static(b"Connection established"));
     }
+    if (proxy_response.outcome, proxy_response.status) == (Outcome::Own, http::StatusCode::NOT_ACCEPTABLE) {
+        // auto-apt-proxy recognises a proxy by this reason phrase.
+        response.extensions_mut().insert(ReasonPhrase::from_static(b"Usage Information"));
+    }
     if matches!(proxy_response.outcome, Outcome::Error | Outcome::Denied) {
         response.extensions_mut().insert(NodeGeneratedErrorMarker);
     }

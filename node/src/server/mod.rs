@@ -22,7 +22,7 @@ pub mod peer;
 mod pipeline;
 pub mod queries;
 pub mod redirected;
-mod response;
+pub(crate) mod response;
 mod routes;
 pub mod setup;
 mod upload;

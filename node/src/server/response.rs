@@ -19,7 +19,7 @@ pub(super) fn json_or_error_response<T: serde::Serialize>(result: Result<T, Faul
     }
 }
 
-pub(super) fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
+pub(crate) fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
     match serde_json::to_string(value) {
         Ok(body) => text_response(StatusCode::OK, "application/json", body),
         Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),

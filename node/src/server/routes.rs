@@ -121,6 +121,10 @@ impl ClientService {
                 recorder.set_request_target(RequestTarget::Text(format!("{host}:{port}")), RequestedContentKind::Other);
                 self.open_connect_tunnel(request, client.address, &host, port).await
             }
+            ParsedTarget::Own { path, .. } if is_auto_apt_proxy_probe(&path, headers) => {
+                recorder.set_request_target(RequestTarget::Text(path), RequestedContentKind::Own);
+                Ok(ProxyResponse::text(StatusCode::NOT_ACCEPTABLE, "This is an apt proxy.\n", Outcome::Own))
+            }
             ParsedTarget::Own { path, is_own_host } => {
                 recorder.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
                 let target = EndpointTarget::parse(&path);
@@ -329,6 +333,12 @@ fn into_client_request(
     let client = Some(recorder.client().connection.ignoring_connection_if_proxied(&parts.headers));
     let (method, headers) = (parts.method, parts.headers);
     (ClientRequest { method, url, key: resolved.key, sources: resolved.sources, headers, line, client }, body)
+}
+
+/// Recognises the request with which auto-apt-proxy looks for apt-cacher-ng. It accepts a proxy whose root page is
+/// `406 Usage Information`. Nothing else requests that page with apt's downloader.
+fn is_auto_apt_proxy_probe(path: &str, headers: &HeaderMap) -> bool {
+    path == "/" && headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Debian APT-HTTP/"))
 }
 
 /// Converts one of the node's own pages into a `ProxyResponse`.

@@ -7,6 +7,7 @@
 
 mod checksums;
 mod client_roots;
+mod imported;
 mod previous_node;
 mod signatures;
 mod switch;
@@ -35,6 +36,7 @@ use signatures::read_metadata_into_memory;
 
 pub(crate) use checksums::{ChecksumMismatchDecision, ServedMetadata};
 pub use client_roots::ClientConnection;
+pub use imported::imported_package_url;
 pub(crate) use previous_node::PreviousNodeChecksum;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
@@ -59,6 +61,7 @@ struct RepositorySnapshotsInner {
     client_generations: ClientMetadataVersions,
     previous_nodes: PreviousNodeByClient,
     refreshes: MetadataRevalidationLimiter,
+    index_load_attempts: imported::IndexLoadAttempts,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
@@ -76,6 +79,7 @@ impl RepositorySnapshots {
             client_generations: ClientMetadataVersions::new(),
             previous_nodes: PreviousNodeByClient::new(),
             refreshes: MetadataRevalidationLimiter::new(),
+            index_load_attempts: imported::IndexLoadAttempts::default(),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
         });

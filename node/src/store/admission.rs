@@ -36,6 +36,11 @@ fn is_requested_by_digest(url: &str) -> bool {
 }
 
 impl Store {
+    /// Returns whether `bytes` more bytes fit in the cache and on its disk without evicting anything.
+    pub fn has_free_space_for(&self, bytes: u64) -> bool {
+        self.usage_and_limits().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
+    }
+
     /// Checks whether a download of unknown length may grow by `more` bytes, to `size` bytes.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! Implements `imirror install` and `imirror uninstall`. The binary installs itself as a service with the same files as
 //! the distribution packages, and can remove all of them again.
 
+mod apt_cacher_ng;
 mod files;
 mod machine;
 pub(super) mod takeover;
@@ -58,13 +59,17 @@ pub(super) struct InstallArgs {
 }
 
 impl InstallArgs {
-    /// Returns a message with the command that moves the cache and site membership of `user`'s node to the service.
-    fn takeover_hint(&self, user: &str) -> String {
-        let install = match &self.from {
+    /// Returns the command with which the user has started the installation, without its options.
+    fn command(&self) -> String {
+        match &self.from {
             Some(from) => format!("curl -fsS {from}/install | sudo sh -s --"),
             None => format!("sudo {} install", std::env::args().next().as_deref().unwrap_or("imirror")),
-        };
-        format!("To take over the cache and site of {user}'s node, run: {install} --take-over {user}")
+        }
+    }
+
+    /// Returns a message with the command that moves the cache and site membership of `user`'s node to the service.
+    fn takeover_hint(&self, user: &str) -> String {
+        format!("To take over the cache and site of {user}'s node, run: {} --take-over {user}", self.command())
     }
 }
 
@@ -279,6 +284,9 @@ fn ensure_listen_port_is_free(config: &Config, options: &InstallArgs) -> anyhow:
     let Some(problem) = doctor::check_listen_port(config, is_service_active()).describe_problem() else {
         return Ok(());
     };
+    if apt_cacher_ng::is_listening(config.listen) {
+        bail!(apt_cacher_ng::switching_steps(Path::new(apt_cacher_ng::CONFIG_DIR), &options.command()));
+    }
     match takeover::unprivileged_node_owner() {
         Some(user) => bail!("{problem} A node is already running as user {user}. {}", options.takeover_hint(&user)),
         None => bail!(problem),

@@ -101,7 +101,8 @@ impl MetadataFormat for AlpineRules {
         find_release_number(dirs)
     }
 
-    fn file_name_in_client_cache(&self, _: &Package) -> Option<String> {
+    /// Returns `None`, because `APKINDEX` lists no digests of whole files.
+    fn importable_file_name(&self, _: &str) -> Option<String> {
         None
     }
 }

@@ -98,7 +98,7 @@ impl MetadataFormat for ArchRules {
         find_release_number(dirs)
     }
 
-    fn file_name_in_client_cache(&self, _: &Package) -> Option<String> {
-        None
+    fn importable_file_name(&self, local_name: &str) -> Option<String> {
+        (!local_name.ends_with(".sig")).then(|| local_name.to_owned())
     }
 }

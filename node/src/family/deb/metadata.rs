@@ -132,9 +132,12 @@ impl MetadataFormat for DebRules {
     }
 
     /// In its own cache, apt includes the epoch in the file name and escapes the colon: `vlc_1%3a3.0.21-1_amd64.deb`.
-    fn file_name_in_client_cache(&self, package: &Package) -> Option<String> {
-        let (name, _) = package.path.rsplit('/').next()?.split_once('_')?;
-        let version = package.version.contains(':').then(|| package.version.replace(':', "%3a"))?;
-        Some(format!("{name}_{version}_{}.deb", package.arch))
+    /// Repositories leave the epoch out.
+    fn importable_file_name(&self, local_name: &str) -> Option<String> {
+        let without_epoch = local_name.split_once('_').and_then(|(name, rest)| {
+            let (_, rest) = rest.split_once("%3a").or_else(|| rest.split_once(':'))?;
+            Some(format!("{name}_{rest}"))
+        });
+        Some(without_epoch.unwrap_or_else(|| local_name.to_owned()))
     }
 }

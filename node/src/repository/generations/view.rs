@@ -1,14 +1,15 @@
 //! Read-only views of the known repositories for the prefetcher, which downloads packages before clients request them.
 //! A view has a repository's current and earlier package indexes, and the indexes that have not been parsed yet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::env::consts::ARCH;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::state::{MetadataGeneration, TopLevelMetadata, index_name_from_digest};
 use super::{ContentId, ListedFile, MetadataGenerations};
 use crate::content::Url;
-use crate::family::package_name_with_arch;
+use crate::family::{MetadataFormat, package_name_with_arch};
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 use crate::repository::catalogue::PackageCatalogue;
@@ -104,6 +105,34 @@ impl MetadataGenerations {
         current.map(|current| top_level.listed_files(current.listing.package_indexes.iter())).unwrap_or_default()
     }
 
+    /// Returns the package indexes that may list the package at `url` and that have not been parsed, the most likely
+    /// index first.
+    pub fn unparsed_indexes_for_package(&self, url: &Url) -> Vec<ListedFile> {
+        let name = package_name_with_arch(url).unwrap_or_default();
+        let indexes = self.find_all_in_repositories(url, |_, top_level, _| {
+            let current = top_level.generations.first()?;
+            let format = current.family?.metadata_format()?;
+            let arch = name.rsplit_once(':').map(|(_, arch)| arch).filter(|arch| !format.is_arch_independent(arch));
+            let arch = arch.unwrap_or(format.distribution_arch_name(ARCH));
+            let (parsed, mut unparsed): (Vec<_>, Vec<_>) = (top_level
+                .listed_files(current.listing.package_indexes.iter()))
+            .into_iter()
+            .partition(|it| current.parsed_indexes.contains_key(&*index_name_from_digest(&it.checksum.digest)));
+            let parsed_dirs: BTreeSet<&str> = parsed.iter().map(dir_of).collect();
+            unparsed.retain(|index| !parsed_dirs.contains(dir_of(index)));
+            // A component such as `main` appears both in the path of its index and in the paths of its packages.
+            let with_rank = |index: ListedFile| {
+                let path = index.url.as_str().strip_prefix(&top_level.dir).unwrap_or_default();
+                let shares_dir = path.split('/').any(|dir| url.path().contains(&format!("/{dir}/")));
+                ((!shares_dir, !path.contains(arch), index.checksum.size), index)
+            };
+            Some(smallest_indexes_for_arch(format, arch, unparsed).into_iter().map(with_rank).collect::<Vec<_>>())
+        });
+        let mut indexes = indexes.unwrap_or_default().concat();
+        indexes.sort_by_key(|(rank, _)| *rank);
+        indexes.into_iter().map(|(_, index)| index).collect()
+    }
+
     /// Returns the hash of the current version of the top-level metadata at `top_level`.
     pub fn current_metadata_hash(&self, top_level: &Url) -> Option<ContentId> {
         Some(self.read_state().top_level_metadata(top_level)?.generations.first()?.object)
@@ -135,6 +164,23 @@ impl MetadataGenerations {
         };
         self.find_in_repositories(url, |_, top_level, _| serves_arch(top_level)).is_some()
     }
+}
+
+/// Selects the package indexes that a machine with the architecture `arch` would use, each in its smallest compression
+/// format. `arch` is the distribution's name for the architecture.
+pub fn smallest_indexes_for_arch(
+    format: &dyn MetadataFormat,
+    arch: &str,
+    mut indexes: Vec<ListedFile>,
+) -> Vec<ListedFile> {
+    indexes.retain(|index| format.is_index_used_by_arch(arch, index.url.path()));
+    indexes.sort_by_cached_key(|index| (dir_of(index).to_owned(), index.checksum.size.unwrap_or(u64::MAX)));
+    indexes.dedup_by(|a, b| dir_of(a) == dir_of(b));
+    indexes
+}
+
+fn dir_of(file: &ListedFile) -> &str {
+    file.url.as_str().rsplit_once('/').map_or("", |(dir, _)| dir)
 }
 
 impl TopLevelMetadata {

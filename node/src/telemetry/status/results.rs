@@ -177,6 +177,7 @@ pub struct PrefetchPackageStatus {
 
 /// The progress and result of importing local files into the cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ImportProgress {
     /// The number of files checked so far, out of `files_total`.
     pub files: u64,
@@ -186,12 +187,14 @@ pub struct ImportProgress {
     pub bytes: u64,
     /// The number of files that were already cached.
     pub known: u64,
-    /// The number of files that cannot be verified because no repository in use lists them.
+    /// The number of files that were skipped because they are not deb, RPM or pacman packages.
     pub unknown: u64,
+    /// The number of packages that were left out because the cache is full.
+    pub no_space: u64,
     /// The first few files that were unreadable or did not match the repository metadata.
     pub refused: Vec<String>,
     pub refused_total: u64,
     pub finished: bool,
-    /// The reason why the import could not check any files.
+    /// The reason why the import could not start or was interrupted.
     pub error: Option<String>,
 }
