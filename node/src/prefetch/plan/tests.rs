@@ -125,10 +125,10 @@ fn prepopulate_packages_are_planned_with_dependencies_for_each_release() {
 
 #[test]
 fn installer_images_named_in_prepopulate_are_planned() {
-    let digest = Digest::new(Algorithm::Sha256, &[1; 32]).unwrap();
+    let digest = |path: &str| Digest::new(Algorithm::Sha256, blake3::hash(path.as_bytes()).as_bytes()).unwrap();
     let image = |path: &str| ListedFile {
         url: Url::parse(&format!("http://a.example.org/os/images/{path}")).unwrap(),
-        checksum: ExpectedChecksum { digest: digest.clone(), size: None },
+        checksum: ExpectedChecksum { digest: digest(path), size: None },
     };
     let mut tree = repository_view("http://a.example.org/os/.treeinfo", &[], &[]);
     tree.images = ["boot.iso", "install.img", "pxeboot/vmlinuz"].map(image).to_vec();
