@@ -118,6 +118,7 @@ fn repository_view(
         base: format!("http://example.org/{suite}/"),
         requested_at: Timestamp(0),
         is_opt_in: false,
+        origin: Some("Debian".into()),
         current_since: Timestamp(0),
         earlier_since: None,
         catalogues,

@@ -33,6 +33,8 @@ pub struct MetadataListing {
     /// Whether package managers take packages from this repository only on request (`NotAutomatic`), as they do with
     /// Debian's backports.
     pub is_opt_in: bool,
+    /// The publisher (`Origin`). The main, update and security suites of a distribution have the same one.
+    pub origin: Option<String>,
 }
 
 impl MetadataListing {

@@ -18,13 +18,14 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
     let mut paragraph_count = 0;
     for_each_paragraph(
         strip_inline_signature(bytes)?,
-        &["date", "acquire-by-hash", "notautomatic", "sha256", "sha512", "sha1", "md5sum"],
+        &["date", "acquire-by-hash", "notautomatic", "origin", "sha256", "sha512", "sha1", "md5sum"],
         |fields| {
             paragraph_count += 1;
             listing.published = listing.published.or_else(|| parse_date(fields.get("date")?));
             let is_set = |name| fields.get(name).is_some_and(|value| value.eq_ignore_ascii_case("yes"));
             listing.by_hash |= is_set("acquire-by-hash");
             listing.is_opt_in |= is_set("notautomatic");
+            listing.origin = fields.get("origin").map(str::to_owned);
             let Some((files, algorithm)) =
                 DIGEST_FIELDS.iter().find_map(|(name, algorithm)| Some((fields.get(name)?, *algorithm)))
             else {

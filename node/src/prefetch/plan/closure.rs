@@ -5,7 +5,8 @@
 //! packages that clients have requested.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
 use super::RequestCounts;
 use crate::family::relation::{self, Dependency, ProvidedName, Requirement};
@@ -53,6 +54,9 @@ pub(super) struct ListedPackage<'s> {
     pub package: PackageSummary<'s>,
 }
 
+/// The release, publisher, name and architecture of a package.
+type PublishedName<'s> = (usize, &'s str, &'s str, &'s str);
+
 /// A dependency, with everything else that determines which packages satisfy it.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct DependencyInContext<'s> {
@@ -74,6 +78,8 @@ pub(super) struct DependencyClosure<'s> {
     files: HashSet<(usize, &'s str)>,
     /// The release and name of each package in the closure.
     names: HashSet<(usize, &'s str)>,
+    /// The newest version of each package among the suites of one publisher.
+    newest_versions: HashMap<PublishedName<'s>, &'s str>,
     /// The repository and path of each package whose dependencies have been followed, and for which architecture.
     followed_packages: HashSet<(usize, &'s str, &'s str)>,
     followed_dependencies: HashSet<DependencyInContext<'s>>,
@@ -97,7 +103,14 @@ fn without_arch(name_with_arch: &str) -> &str {
     name_with_arch.rsplit_once(':').map_or(name_with_arch, |(name, _)| name)
 }
 
-impl ListedPackage<'_> {
+impl<'s> ListedPackage<'s> {
+    /// Returns `None` if the publisher is unknown, or if clients use the repository only on request.
+    fn published_name(&self) -> Option<PublishedName<'s>> {
+        let view = self.source.view;
+        let origin = view.origin.as_deref().filter(|_| !view.is_opt_in)?;
+        Some((self.release, origin, self.package.name, self.package.arch))
+    }
+
     /// Returns the name under which requests for this package are counted, such as `vlc:amd64`.
     fn counted_name(&self) -> Option<String> {
         package_name_from_path(&format!("{}{}", self.source.view.base, self.package.path))
@@ -158,6 +171,7 @@ impl<'s> DependencyClosure<'s> {
             earlier,
             files: HashSet::new(),
             names: HashSet::new(),
+            newest_versions: HashMap::new(),
             followed_packages: HashSet::new(),
             followed_dependencies: HashSet::new(),
             steps: 0,
@@ -190,8 +204,14 @@ impl<'s> DependencyClosure<'s> {
         let mut added = Vec::new();
         while let Some((listed, arch, needed_by)) = queue.pop_front() {
             let (repository, package) = (listed.source.repository, listed.package);
-            if self.files.insert((repository, package.path)) {
-                self.names.insert((listed.release, package.name));
+            // A suite can gain a version that clients already have, or have left behind, through another suite. This
+            // happens when a point release takes over the security updates.
+            let earlier = self.earlier.filter(|earlier| !earlier.contains(&listed));
+            let order = earlier.and_then(|earlier| earlier.compare_with_newest(&listed));
+            if order == Some(Ordering::Less) {
+                continue;
+            }
+            if self.insert(&listed) && order != Some(Ordering::Equal) {
                 added.push((listed, needed_by));
             }
             if !self.is_complete() || !self.followed_packages.insert((repository, package.path, arch)) {
@@ -205,6 +225,23 @@ impl<'s> DependencyClosure<'s> {
             }
         }
         added
+    }
+
+    /// Adds a package without its dependencies, and returns whether it is new to the closure.
+    fn insert(&mut self, listed: &ListedPackage<'s>) -> bool {
+        self.names.insert((listed.release, listed.package.name));
+        if let Some(name) = listed.published_name()
+            && self.compare_with_newest(listed).is_none_or(Ordering::is_gt)
+        {
+            self.newest_versions.insert(name, listed.package.version);
+        }
+        self.files.insert((listed.source.repository, listed.package.path))
+    }
+
+    /// Compares the version of a package with the newest version from the same publisher that the closure has.
+    fn compare_with_newest(&self, listed: &ListedPackage<'s>) -> Option<Ordering> {
+        let newest = self.newest_versions.get(&listed.published_name()?)?;
+        Some(self.sources.format.compare_versions(listed.package.version, newest))
     }
 
     /// Returns the dependencies of a package, including the recommended packages, which are installed by default.

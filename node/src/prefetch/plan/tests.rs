@@ -43,6 +43,7 @@ fn repository_view(
         base,
         requested_at: Timestamp(100 * DAY_MILLIS),
         is_opt_in: false,
+        origin: None,
         current_since: Timestamp(2),
         earlier_since: (!earlier.is_empty()).then_some(Timestamp(1)),
         catalogues: all(package_indexes),

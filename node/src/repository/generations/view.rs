@@ -26,6 +26,8 @@ pub struct RepositoryView {
     pub requested_at: Timestamp,
     /// Whether package managers take packages from this repository only on request, as they do with backports.
     pub is_opt_in: bool,
+    /// The publisher, if the metadata names one. All suites of a distribution have the same publisher.
+    pub origin: Option<String>,
     /// When the node received the current metadata version.
     pub current_since: Timestamp,
     /// When the node received the metadata version that `earlier` belongs to, if there is one.
@@ -78,6 +80,7 @@ impl MetadataGenerations {
                 base: base.to_owned(),
                 requested_at: Timestamp(top_level.requested_at.load(Ordering::Relaxed)),
                 is_opt_in: current.listing.is_opt_in,
+                origin: current.listing.origin.clone(),
                 current_since: current.since,
                 earlier_since: earlier.map(|generation| generation.since),
                 catalogues: current.parsed_indexes.values().cloned().collect(),

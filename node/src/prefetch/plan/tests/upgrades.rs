@@ -274,3 +274,15 @@ fn update_is_planned_although_all_retained_metadata_versions_list_it() {
     PlannedMetadata::of_views(&views).extend_history(&mut views);
     assert_eq!(plan(&views, "app:amd64"), ["app:amd64 2"], "newer indexes do not replace the retained ones");
 }
+
+#[test]
+fn version_that_clients_have_from_another_suite_of_the_same_publisher_is_not_planned() {
+    let views = |security_origin: &str| {
+        let main = changed(Family::Deb, MAIN, "a 1 amd64\nb 1 amd64", "a 2 amd64; a-2\na-2 2 amd64\nb 2 amd64");
+        let security = unchanged(SECURITY, "a 3 amd64\nb 2 amd64");
+        [(main, "Debian"), (security, security_origin)]
+            .map(|(view, origin)| RepositoryView { origin: Some(origin.into()), ..view })
+    };
+    assert_eq!(plan(&views("Debian"), "a:amd64 b:amd64"), [""; 0]);
+    assert_eq!(plan(&views("Vendor"), "a:amd64 b:amd64"), ["a:amd64 2", "a-2:amd64 2 for a", "b:amd64 2"]);
+}
