@@ -105,6 +105,25 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
 }
 
 #[test]
+fn setup_causes_no_errors_and_a_switch_to_a_fixed_list_is_shown_at_once() {
+    let (lan, tree) = (Lan::new(2), TempDir::new().unwrap());
+    signed_deb_repository(tree.path());
+    let origin = start_origin(&lan);
+    origin.serve_directory(&tree.path().join("repo"));
+    let source =
+        format!("deb [arch=amd64 signed-by={}/key.gpg] {} stable main\n", tree.path().display(), origin.url(""));
+    let machine = Machine::with_files(&[(APT_SETTINGS.0, APT_SETTINGS.1.into()), ("/etc/apt/sources.list", source)]);
+    let (node, client) = (start_node(&lan, 0, SITE_TOKEN, ""), lan.host(1));
+    for (options, follows_site) in [(String::new(), true), (format!("--node {}", node.address()), false)] {
+        let setup = format!("curl -fsS http://{}/-/setup | sh -s -- --family apt {options}", node.address());
+        client.run_in_network_namespace(|| machine.sh(&setup));
+        node.wait_for(|| client_statistics(&node, client)["follows_site"] == follows_site);
+    }
+    assert_eq!(client_statistics(&node, client)["system"], "apt");
+    assert_eq!(node.status()["traffic"]["errors"], 0);
+}
+
+#[test]
 fn client_finds_a_node_by_mdns_and_accepts_a_new_site_token_until_the_old_key_is_dropped() {
     for lan in [Lan::new(3), Lan::ipv6_only(3)] {
         let mut first = start_node(&lan, 0, SITE_TOKEN, "");
