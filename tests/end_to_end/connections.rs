@@ -16,6 +16,9 @@ use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, pool_path, publish_deb_re
 const PACKAGE_COUNT: usize = 30;
 const PUBLISHED_PACKAGE_COUNT: usize = 5 * PACKAGE_COUNT;
 
+/// The status with which nginx closes a connection without a response.
+const CLOSED_WITHOUT_RESPONSE: u16 = 444;
+
 struct Mirror {
     origin: Origin,
     nginx: Nginx,
@@ -92,8 +95,17 @@ impl Mirror {
         self.nginx.requests().into_iter().filter(|request| request.path.contains("/pool/")).collect()
     }
 
+    /// Counts the refused requests. A reused connection that nginx closes without a response does not count, because the
+    /// node cannot tell that from the end of an idle connection.
     fn refusal_count(&self) -> usize {
-        self.package_requests().iter().filter(|request| request.status != 200).count()
+        let requests = self.package_requests();
+        let was_reused = |connection: u64| requests.iter().filter(|other| other.connection == connection).count() > 1;
+        let is_refusal = |request: &&LoggedRequest| match request.status {
+            200 => false,
+            CLOSED_WITHOUT_RESPONSE => !was_reused(request.connection),
+            _ => true,
+        };
+        requests.iter().filter(is_refusal).count()
     }
 
     fn connection_count(&self) -> usize {
@@ -159,10 +171,13 @@ fn mirror_that_sends_goaway_or_allows_one_stream_serves_everything() {
 
 #[test]
 fn limit_of_a_mirror_is_learned_remembered_and_shown() {
-    // With status 444, nginx closes the connection without a response.
-    for (http2, status) in [(None, 429), (None, 403), (None, 444), (Some(""), 503)] {
+    for (http2, status) in [(None, 429), (None, 403), (None, CLOSED_WITHOUT_RESPONSE), (Some(""), 503)] {
         let mirror = Mirror::start(http2, &format!("limit_conn visitors 3; limit_conn_status {status};"), "");
-        mirror.fetch_metadata();
+        // A pipeline that is closed is not a refusal yet. The node first repeats its requests one by one.
+        let metadata_files = if status == CLOSED_WITHOUT_RESPONSE { 0 } else { 2 };
+        if metadata_files > 0 {
+            mirror.fetch_metadata();
+        }
         let limit = || mirror.node.status()["upstream_limits"][0]["downloads"].as_u64().unwrap_or(u64::MAX);
         let mut batches = (0..PUBLISHED_PACKAGE_COUNT).step_by(PACKAGE_COUNT);
         // A batch can cause as little as one refusal, which does not confirm a limit.
@@ -176,7 +191,7 @@ fn limit_of_a_mirror_is_learned_remembered_and_shown() {
             (mirror.refusal_count(), mirror.origin_request_count(), batches.next().unwrap());
         mirror.download_packages(first, || mirror.origin_request_count() > requests);
         assert_eq!(mirror.refusal_count(), refusals, "{status}");
-        mirror.node.wait_for_objects((first + PACKAGE_COUNT + 2) as u64);
+        mirror.node.wait_for_objects((first + PACKAGE_COUNT + metadata_files) as u64);
         let text = format!("{} accepts {} download", mirror.nginx.address(), limit());
         assert!(mirror.command_output(&["status"]).contains(&text));
         assert!(mirror.command_output(&["why", "p0"]).contains(&text));

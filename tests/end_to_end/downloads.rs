@@ -278,7 +278,8 @@ fn range_far_ahead_of_a_stalled_download_is_served_without_waiting() {
 
 #[test]
 fn shutdown_during_downloads_is_clean() {
-    let (origin, mut node) = start_origin_and_node();
+    let origin = Origin::start();
+    let mut node = Node::start(&[origin.address()], "connections_per_host = 20\n");
     let mut clients = Vec::new();
     for i in 0..20 {
         let path = format!("/Packages/p{i}-1-1.x86_64.rpm");
