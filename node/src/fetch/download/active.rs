@@ -131,9 +131,15 @@ impl ActiveDownloads {
 
     /// Returns the URL, progress and source of each running download.
     pub fn status(&self, now: Timestamp) -> Vec<status::DownloadProgress> {
-        // Other content is omitted, because the list is public and would reveal what people browse.
-        let is_public = |download: &&Arc<Download>| download.object_metadata().class.is_repository_content();
-        self.lock_running_downloads().values().filter(is_public).map(|download| download.status(now)).collect()
+        let describe = |download: &Arc<Download>| {
+            let mut progress = download.status(now);
+            // The list is public, and the URLs of other content would reveal what people browse.
+            if !download.object_metadata().class.is_repository_content() {
+                progress.url = "other content".into();
+            }
+            progress
+        };
+        self.lock_running_downloads().values().map(describe).collect()
     }
 
     /// Waits until all downloads that are in progress now have been stored, or have failed.
