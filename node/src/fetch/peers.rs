@@ -24,7 +24,7 @@ use crate::cluster::source::{PeerDownload, PeerObjectInfo};
 use crate::cluster::transfer::KnownContentHashes;
 use crate::config::FreshnessWindow;
 use crate::content::{Digest, KeyHash};
-use crate::family::{ContentClass, classify_url};
+use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::repository::ResolvedUrl;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{CacheDecision, FetchPurpose, FileVersion, cross_server};
@@ -50,14 +50,14 @@ impl PeerStageResult {
         Self::Obtained(outcome.into())
     }
 
-    /// Returns `outcome` if there is one, and otherwise sends this node upstream without a lease.
+    /// Returns `outcome` if there is one, and otherwise sends this node upstream.
     fn obtained_or_upstream(outcome: Option<SourceOutcome>) -> Self {
         outcome.map_or_else(|| Self::UseUpstream(UpstreamAccessLeases::default()), Self::Obtained)
     }
 }
 
-/// The leases that this node holds for one fetch. A lease makes this node the only node that downloads or revalidates
-/// the file with upstream, while the other nodes wait for the result.
+/// The leases that last for a whole fetch, and make other nodes wait for its result. The lease for an ordinary download
+/// is in the fetch's [`Sources`] instead, and passes to the download.
 #[derive(Default)]
 pub(crate) struct UpstreamAccessLeases {
     /// The lease to download new top-level metadata. Other downloads hold their lease themselves.
@@ -275,11 +275,15 @@ impl Fetcher {
             return false;
         }
         let ResolvedUrl { sources, .. } = self.components().options.repos.resolve(&url);
-        let expected = classify_url(&url).expected_content();
+        // The URL alone does not show that a Python source archive is a package.
+        let expected = ExpectedContent { class: offer.metadata.class, ..classify_url(&url).expected_content() };
         let fetch = FetchRequest {
             key,
             ..self.components().new_fetch(ResolvedUrl { key: url, sources }, expected, FetchPurpose::Node)
         };
+        if !fetch.plan.may_accept_replica {
+            return false;
+        }
         let (sources, candidate) = (self.sources_for(&fetch), PeerCandidate::new(from, key));
         let parameters =
             self.peer_download_parameters(&fetch, &sources, &candidate, (source, offer), PeerCopyUse::Replicate);

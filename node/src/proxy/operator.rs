@@ -17,6 +17,7 @@ use crate::family::{ExpectedContent, classify_url};
 use crate::fault::Fault;
 use crate::repository::KnownRepositories;
 use crate::rules::CacheDecision;
+use crate::rules::FetchPurpose;
 use crate::rules::packages::RequestDirectives;
 use crate::store::CacheEntry;
 use crate::telemetry::status::PurgeSummary;
@@ -70,7 +71,9 @@ impl Proxy {
             return true;
         }
         let keys = [expected.cache_lookup_key(key), key.key_hash()];
-        let may_come_from_peers = self.components().options.keyring_for(key).is_none();
+        let resolved = self.components().options.repos.resolve(key);
+        let may_come_from_peers =
+            self.components().new_fetch(resolved, expected, FetchPurpose::Client).plan.may_use_peers;
         keys.iter().any(|key| self.components().downloads.is_downloading(key))
             || may_come_from_peers && keys.iter().any(|key| self.components().site.is_available_from_peers(key))
     }

@@ -33,6 +33,8 @@ pub struct FetchConditions {
 pub struct FetchPlan {
     /// Whether other nodes may supply the content or its headers, or confirm that a cached version is current.
     pub may_use_peers: bool,
+    /// Whether the node copies the content when another node offers it as a replica.
+    pub may_accept_replica: bool,
     /// Whether a node in another zone may download the content on this node's behalf.
     pub may_delegate: bool,
     /// Whether another zone is tried if upstream is unreachable.
@@ -59,13 +61,16 @@ impl FetchPlan {
     pub fn new(expected: &ExpectedContent, conditions: FetchConditions) -> Self {
         let FetchConditions { purpose, force_revalidate, is_top_level, has_keyring } = conditions;
         let (has_digest, is_package) = (expected.digest().is_some(), expected.class == ContentClass::Package);
-        // Metadata whose signature is verified must come from the same mirror as that signature.
-        let may_use_peers = expected.class.is_repository_content() && !has_keyring;
+        let is_shared_within_site = expected.class.is_repository_content();
+        // Metadata whose signature is verified must come from the same mirror as that signature. A replica of such
+        // metadata is harmless, because every cached copy is verified before it is served.
+        let may_use_peers = is_shared_within_site && !has_keyring;
         // A node in another zone would not apply this node's rate limit for prefetching.
         let may_use_other_zones = may_use_peers && purpose != FetchPurpose::Prefetch;
         let is_same_for_all_nodes = !is_top_level && (has_digest || !(expected.may_change() || force_revalidate));
         Self {
             may_use_peers,
+            may_accept_replica: is_shared_within_site,
             may_delegate: may_use_other_zones && is_same_for_all_nodes,
             may_fall_back_to_other_zone: may_use_other_zones,
             // Resumed and forwarded responses reach the client before a signature could be verified.
@@ -96,6 +101,7 @@ mod tests {
     fn summary(plan: FetchPlan) -> String {
         let fields = [
             (plan.may_use_peers, "peers"),
+            (plan.may_accept_replica, "replica"),
             (plan.may_delegate, "delegate"),
             (plan.may_fall_back_to_other_zone, "zones"),
             (plan.may_resume, "resume"),
@@ -124,17 +130,17 @@ mod tests {
         let top_level = FetchConditions { is_top_level: true, ..client };
         let keyring = FetchConditions { has_keyring: true, ..top_level };
         for (class, selector, conditions, plan) in [
-            (Package, listed(), client, "peers delegate zones resume pass truncation tail blame url ends"),
-            (Package, listed(), reloading, "peers delegate zones resume pass truncation tail blame url ends"),
-            (Package, listed(), prefetch, "peers resume pass truncation tail blame url"),
-            (Package, claimed(), client, "peers delegate zones resume pass truncation tail url ends"),
-            (Package, Immutable, client, "peers delegate zones resume pass url ends"),
-            (Package, Immutable, reloading, "peers zones resume pass url ends"),
-            (Package, Current, client, "peers zones resume pass url ends"),
-            (ImmutableMetadata, listed(), node, "peers delegate zones resume pass truncation tail blame"),
-            (MutableMetadata, Current, top_level, "peers zones resume pass tail url"),
-            (MutableMetadata, listed(), top_level, "peers zones resume pass truncation tail blame url"),
-            (MutableMetadata, Current, keyring, "signature truncation tail url"),
+            (Package, listed(), client, "peers replica delegate zones resume pass truncation tail blame url ends"),
+            (Package, listed(), reloading, "peers replica delegate zones resume pass truncation tail blame url ends"),
+            (Package, listed(), prefetch, "peers replica resume pass truncation tail blame url"),
+            (Package, claimed(), client, "peers replica delegate zones resume pass truncation tail url ends"),
+            (Package, Immutable, client, "peers replica delegate zones resume pass url ends"),
+            (Package, Immutable, reloading, "peers replica zones resume pass url ends"),
+            (Package, Current, client, "peers replica zones resume pass url ends"),
+            (ImmutableMetadata, listed(), node, "peers replica delegate zones resume pass truncation tail blame"),
+            (MutableMetadata, Current, top_level, "peers replica zones resume pass tail url"),
+            (MutableMetadata, listed(), top_level, "peers replica zones resume pass truncation tail blame url"),
+            (MutableMetadata, Current, keyring, "replica signature truncation tail url"),
             (Other, Immutable, client, "resume pass url"),
         ] {
             let expected = ExpectedContent { class, selector };

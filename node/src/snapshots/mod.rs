@@ -100,7 +100,7 @@ impl RepositorySnapshots {
         let repo = self.components().options.repos.find_by_repomd_url(&fetch.url);
         match repo.and_then(|repo| repo.repomd_versions_from_metalink()) {
             Some(permitted) => self.fetch_repomd_listed_in_metalink(fetch, &permitted).await,
-            None => self.fetch_and_activate_metadata(fetch).await,
+            None => self.fetch_file_or_switch_metadata(fetch).await,
         }
     }
 

@@ -68,7 +68,7 @@ impl RepositorySnapshots {
                 return FetchOutcome::Replaced(linked);
             }
 
-            let outcome = match self.fetch_and_activate_metadata(listed).await {
+            let outcome = match self.fetch_file_or_switch_metadata(listed).await {
                 FetchOutcome::Downloading(download) => {
                     // The file is small, so verify it completely before serving any of it.
                     if let Some(entry) = download.wait_until_stored().await {
@@ -107,7 +107,7 @@ impl RepositorySnapshots {
 
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also fetches the
     /// listed package indexes that clients use, and then starts to serve the new version.
-    pub(super) async fn fetch_and_activate_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
+    pub(super) async fn fetch_file_or_switch_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
         match self.fetcher.fetch_from_sources(&mut fetch).await {
             SourceOutcome::Final(outcome) => outcome,
             SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,

@@ -325,8 +325,8 @@ impl Download {
     /// for resuming or discarded.
     async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {
         if let Err(fault) = &outcome {
-            // Resuming cannot fix these errors. Disk errors are included, because bytes that the disk cannot read now
-            // will be unreadable next time too.
+            // Resuming cannot fix these errors. A failing disk is included, because bytes that it cannot read now
+            // will be unreadable next time too. A full disk is not.
             let cannot_resume = matches!(
                 fault.cause,
                 Cause::Changed { .. } | Cause::WrongDigest { .. } | Cause::TooLarge { .. } | Cause::Disk { .. }

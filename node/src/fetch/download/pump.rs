@@ -14,7 +14,7 @@ use super::connect::OpenResponse;
 use super::hasher::DownloadHasher;
 use super::multi_peer::MultiPeerDownload;
 use super::transfer::ResponseBodyReceiver;
-use super::{Download, DownloadSource};
+use super::{Download, DownloadSource, is_caching_failure};
 use crate::fault::{Cause, Fault};
 use crate::store::CacheEntry;
 
@@ -130,7 +130,9 @@ async fn resume(download: &Download, gap: Range<u64>) -> Result<ResponseBodyRece
 
 /// Waits for the backoff after a failure. Returns `fault` if the download should give up.
 async fn wait_before_retry(download: &Download, fault: Fault) -> Result<(), Fault> {
-    tracing::info!(url = %download.object_metadata().url, %fault, "a server or peer failed during a download");
+    if !is_caching_failure(&fault) {
+        tracing::info!(url = %download.object_metadata().url, %fault, "a server or peer failed during a download");
+    }
     tokio::time::sleep(download.sources.delay_after(&fault).ok_or(fault)?).await;
     Ok(())
 }

@@ -302,8 +302,6 @@ impl SourceSearch<'_> {
         details: LeaseRequestDetails,
         failed_peer: Option<NodeId>,
     ) -> Self {
-        // A lease that was granted for reading from a peer ends when that peer has failed.
-        self.sources.release_relay_lease();
         let coordinator = CoordinatorRequests { key, details, failed_peer, remaining: DOWNLOAD_LEASE_REQUESTS_MAX };
         Self { coordinator: Some(coordinator), ..self }
     }
@@ -339,6 +337,8 @@ impl SourceSearch<'_> {
             return None;
         }
         self.route = None;
+        // A lease that was granted for reading from a peer ends when that peer has failed.
+        self.sources.release_relay_lease();
         while let Some(listed) = self.candidates.pop_front() {
             let candidate = PeerCandidate { key: self.sources.key_at_peer(listed.peer, listed.key), ..listed };
             if self.sources.begin_attempt(&candidate) {
@@ -358,7 +358,6 @@ impl SourceSearch<'_> {
     /// that failure may have been temporary.
     async fn ask_coordinator(&mut self) -> Option<PeerCandidate> {
         let (sources, coordinator) = (self.sources, self.coordinator.as_mut()?);
-        sources.release_relay_lease();
         // Other nodes are waiting for the holder of the lease, so another request could make it wait for one of them.
         coordinator.remaining = coordinator.remaining.checked_sub(1).filter(|_| !sources.has_lease())?;
         let CoordinatorRequests { key, details, failed_peer, .. } = *coordinator;
