@@ -32,6 +32,7 @@ mod lan_site;
 mod languages;
 mod memory;
 mod metalinks;
+mod mirror_fallback;
 mod mirror_list_urls;
 mod monitoring;
 mod multi_source;

@@ -148,7 +148,8 @@ impl Fetcher {
             let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
             MirrorResponse { response, partial, exchange }
         };
-        if let Some(partial_object) = partial {
+        // The attempt at an earlier mirror may have discarded the partial download.
+        if let Some(partial_object) = partial.filter(|partial| !partial.has_ended()) {
             let resume_request = resume::build_resume_request(
                 partial_object.version_identifiers(),
                 partial_object.end_of_received_data_at(0),

@@ -379,6 +379,11 @@ impl PartialObject {
         matches!((at_path, file.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino() && a.dev() == b.dev())
     }
 
+    /// Returns whether the download has been committed or discarded, so that further bytes would not be cached.
+    pub fn has_ended(&self) -> bool {
+        self.ended.load(Ordering::Relaxed)
+    }
+
     /// Abandons the download and deletes its files. Existing readers can still read the received data.
     pub fn discard(&self) {
         let _creation_guard = self.file.lock_file_creation();

@@ -47,7 +47,8 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
         if !download.sources.skip_mirror() || !download.discard_bytes_if_unread() {
             return Err(fault);
         }
-        transfer = resume(download, 0..download.partial.total_length().unwrap_or(u64::MAX)).await?;
+        let Ok(ControlFlow::Continue(next)) = request_next_missing_range(download).await else { return Err(fault) };
+        transfer = next;
     }
 }
 
