@@ -284,11 +284,14 @@ mod tests {
         let (proxy, request) = (&lab.proxy, lab.client_request("/page", HeaderMap::new()));
         assert_eq!(proxy.serve_non_repository_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
         proxy.components().downloads.wait_for_running_downloads().await;
-        let mut fetch = self.non_repository_fetch_for(&request);
+        let mut fetch = proxy.non_repository_fetch_for(&request);
         let (cached, _) = proxy.look_up_non_repository_content(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
         proxy.components().store.mark_revalidated(&cached.as_ref().unwrap().0, None);
-        assert!(matches!(proxy.fetcher.fetch(fetch).await, (Rfc9111Outcome::AlreadyStored, false)));
+        assert!(matches!(
+            proxy.fetcher.fetch_non_repository_content(&fetch).await,
+            (Rfc9111Outcome::StartAgain, false)
+        ));
     }
 }

@@ -660,9 +660,19 @@ async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
         assert_eq!(evicted_counts(), expected, "{more} more");
     }
     let (size, copy) = (CHUNK_BYTES as u64, key_of_url(&url("spare", 0)));
-    assert!(store.make_space_for_replica(&copy, size), "a spare copy can be evicted");
-    assert!(!store.make_space_for_replica(&copy, 2 * size));
-    assert!(store.make_space_for_replica(&key_of_url(URL_A), 2 * size), "the site has no other copy");
+    let new_file = |size| {
+        let head = CachedResponseHead { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
+        NewObjectMetadata::new(
+            crate::content::Url::parse(URL_A).unwrap(),
+            key_of_url(URL_A),
+            crate::family::ContentClass::Package,
+            head,
+            Some(size),
+        )
+    };
+    assert!(store.is_held_by_peer(&copy) && !store.is_held_by_peer(&key_of_url(URL_A)));
+    assert!(store.begin_download_sparing_sole_copies(new_file(size)).is_ok(), "a spare copy can be evicted");
+    assert!(store.begin_download_sparing_sole_copies(new_file(2 * size)).is_err());
     store.wait_until_entries_written();
     assert_eq!(evicted_counts(), [0, 20, 20]);
     cache_content(&store, URL_A, &content("a", 0)).await;
