@@ -176,3 +176,19 @@ fn content_with_a_wrong_digest_never_arrives_whole_and_the_right_content_does() 
         assert!(response.complete && response.body == sent, "{name}");
     }
 }
+
+#[test]
+fn mirror_that_has_sent_wrong_bytes_is_not_used_for_clients_of_other_mirrors() {
+    let (mirror, other, path) = (Origin::start(), Origin::start(), pool_path("tool"));
+    let (node, body) = (Node::start(&[mirror.address(), other.address()], ""), pseudo_random_bytes(1, 500_000));
+    for origin in [&mirror, &other] {
+        publish_deb_repository(origin, 1, &[("tool", &body)]);
+        fetch_metadata(&node, origin);
+    }
+    other.put(&path, Page::new(pseudo_random_bytes(2, 500_000)));
+    mirror.put(&path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(503)));
+    assert!(node.get(&mirror.url(&path)).body != *other.page(&path).body);
+    let requests = other.requests(&path).len();
+    assert_eq!(node.get(&mirror.url(&path)).status, 503);
+    assert!(requests > 0 && other.requests(&path).len() == requests);
+}

@@ -100,20 +100,21 @@ impl Fetcher {
         requested: &Url,
         expected: &ExpectedContent,
     ) -> bool {
-        let has_digest_failed_before =
-            expected.digest().is_some_and(|digest| self.components().checksum_mismatches.has_digest_failed(digest));
-        cross_server::may_stream_unverified(
-            UnverifiedDownload { url, total, has_digest_failed_before },
-            requested,
-            expected,
-        )
+        let components = self.components();
+        let has_failed_before = components.upstreams.has_host_sent_wrong_content(url)
+            || expected.digest().is_some_and(|digest| components.checksum_mismatches.has_digest_failed(digest));
+        cross_server::may_stream_unverified(UnverifiedDownload { url, total, has_failed_before }, requested, expected)
     }
 
     /// Returns whether a request for `requested` may read `download` before that download has ended.
     pub(crate) fn may_join_download(&self, download: &Download, requested: &Url, expected: &ExpectedContent) -> bool {
-        let metadata = download.object_metadata();
         download.expected_object_id().is_some()
-            || self.may_stream_unverified(&metadata.url, metadata.total, requested, expected)
+            || self.may_stream_unverified(
+                download.originally_requested_url(),
+                download.object_metadata().total,
+                requested,
+                expected,
+            )
     }
 
     /// Returns the running download of the content of `fetch`, if there is one that `fetch` may read.

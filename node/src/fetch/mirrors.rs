@@ -303,10 +303,14 @@ impl SharedComponents {
     /// Returns the upstream URLs for `fetch` in the order in which to try them. If the digest is known, they include
     /// other mirrors of the same repository.
     pub(super) fn mirrors_to_try(&self, fetch: &FetchRequest) -> Vec<Url> {
-        let mirrors = match fetch.expected.digest() {
+        let mut mirrors = match fetch.expected.digest() {
             Some(_) => self.options.append_known_mirrors(&fetch.url, fetch.sources.clone()),
             None => fetch.sources.clone(),
         };
+        // Any client can make its server known as a mirror, so such a server gets no second chance.
+        mirrors.retain(|mirror| {
+            fetch.sources.contains(mirror) || !self.has_sent_wrong_content(mirror, fetch.expected.digest())
+        });
         self.order_by_health(mirrors, fetch.expected.digest())
     }
 

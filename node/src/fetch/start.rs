@@ -8,7 +8,7 @@ use super::{
     FetchOutcome, FetchRequest, Fetcher, Sources,
 };
 use crate::cluster::source::{PeerDownload, PeerObjectInfo};
-use crate::content::Url;
+use crate::content::{Url, is_same_origin};
 use crate::fault::Fault;
 use crate::rules::{CachedResponseHead, cross_server, packages};
 use crate::store::NewObjectMetadata;
@@ -98,15 +98,16 @@ impl Fetcher {
             class: fetch.expected.class,
             is_replica: usage == PeerCopyUse::Replicate,
             is_worth_a_copy: candidate.is_worth_a_copy,
-            // Gossip may not have reported the peer's copy yet. A replica can come from a node that is leaving.
-            is_held_by_peer: store.is_held_by_peer(&fetch.key)
-                || offer.object.is_some() && usage != PeerCopyUse::Replicate,
+            // Gossip may not have reported the peer's copy yet. Only a replica can come from a node that is leaving.
+            is_held_by_peer: usage != PeerCopyUse::Replicate || store.is_held_by_peer(&fetch.key),
             needs_file: usage == PeerCopyUse::VerifyFirst || sources.has_lease(),
         });
         // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
         // nodes that join this download.
         let age = (!offer.is_arriving_from_upstream()).then_some(offer.confirmed_age);
         let head = cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &fetch.url).into_owned();
+        let url_at_peer =
+            Some(offer.metadata.url).filter(|url| offer.object.is_none() && !is_same_origin(url, &fetch.url));
         let mut metadata = object_metadata(fetch, head, offer.total);
         metadata.digest = metadata.digest.or(offer.metadata.digest);
         metadata.confirmed_at = age.map(|age| now.earlier_by(age));
@@ -117,7 +118,7 @@ impl Fetcher {
             destination,
             resumed: None,
             object: offer.object,
-            options: self.download_options(fetch),
+            options: DownloadOptions { url_at_peer, ..self.download_options(fetch) },
         }
     }
 
@@ -125,6 +126,7 @@ impl Fetcher {
         DownloadOptions {
             headers: fetch.request_headers(&self.components().hops),
             requester: fetch.requester.clone(),
+            url_at_peer: None,
             listed_size: fetch.expected.size(),
             detects_truncation: fetch.plan.detects_truncation,
             withhold_tail: fetch.plan.withholds_tail,
@@ -141,7 +143,8 @@ impl Fetcher {
         let accountable = if fetch.plan.blames_mirror { fetch.sources.clone() } else { Vec::new() };
         Some(Box::new(move |mirror, fault| {
             fetcher.components().checksum_mismatches.record_mirror(mirror, &digest);
-            if accountable.contains(mirror) {
+            let listed = fetcher.components().options.generations.current_checksum(mirror);
+            if accountable.contains(mirror) || listed.is_some_and(|listed| listed.digest == digest) {
                 tracing::warn!(source = %mirror, %fault, "a server sent wrong bytes; other servers will be tried first");
                 fetcher.components().upstreams.record_wrong_content_from_host(mirror, fault);
             } else {

@@ -184,13 +184,13 @@ async fn serve_page_from_peer(
 /// Records the digests on a page that was rewritten earlier, by this node or by a peer. Digests are kept only in
 /// memory, so without this step a restarted node would cache the page's files without verifying them.
 async fn record_digests_of_rewritten_page(proxy: &Proxy, url: &Url, page: Vec<Bytes>) -> Result<(), Fault> {
-    let url = url.clone();
+    let (url, is_configured) = (url.clone(), is_configured_index(proxy, url));
     let digests = tasks::run_blocking("read a cached page", move || {
         let mut digests = Vec::new();
         // The page was within the limits when it was cached. If it exceeds them now, keep the digests found so far.
         let _ = rewrite_links(&page.concat(), &url, LinkFragments::Unchanged, |file| {
             let file_url = Url::from_request_path_on_cache(file.url.path_and_query());
-            digests.extend(file_url.and_then(|file_url| trusted_digest(&url, file_url, file.digest)));
+            digests.extend(file_url.and_then(|file_url| trusted_digest(&url, is_configured, file_url, file.digest)));
             LinkDestination::Direct
         });
         digests
@@ -200,10 +200,15 @@ async fn record_digests_of_rewritten_page(proxy: &Proxy, url: &Url, page: Vec<By
     Ok(())
 }
 
-/// Returns a linked file with its digest, if the file is on the page's own server. The digest decides what every client
-/// gets for that URL, and any client can request a page that links to other servers with invented digests.
-fn trusted_digest(page: &Url, file: Url, digest: Option<Digest>) -> Option<(Url, Digest)> {
-    is_same_origin(page, &file).then_some(file).zip(digest)
+/// Returns a linked file with its digest, if the file is on the page's own server or the administrator has configured the
+/// index. The digest decides what every client gets for that URL, and any client can request a page that links to other
+/// servers with invented digests.
+fn trusted_digest(page: &Url, is_configured: bool, file: Url, digest: Option<Digest>) -> Option<(Url, Digest)> {
+    (is_configured || is_same_origin(page, &file)).then_some(file).zip(digest)
+}
+
+fn is_configured_index(proxy: &Proxy, page: &Url) -> bool {
+    proxy.components().options.repos.configured_name_for_url(page).is_some()
 }
 
 /// Revalidates the cached page with the Python package index, and caches the new page if it has changed.
@@ -269,12 +274,13 @@ async fn read_page_and_rewrite_links(
     read_result?;
     let is_compressed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
     headers.remove(CONTENT_LENGTH);
+    let is_configured = is_configured_index(proxy, &url);
     let page = tasks::run_blocking("read a page", move || {
         let text = if is_compressed { decompress_page(&text)?.into() } else { text };
         let mut digests = Vec::new();
         let page = rewrite_links(&text, &url, LinkFragments::Unchanged, |file| {
             let bypasses = credentials_url.as_ref().is_some_and(|index| !is_same_origin(index, &file.url));
-            digests.extend(trusted_digest(&url, file.url, file.digest));
+            digests.extend(trusted_digest(&url, is_configured, file.url, file.digest));
             if bypasses { LinkDestination::Direct } else { LinkDestination::Cache }
         })?;
         Ok::<_, PageRewriteError>((page, digests))

@@ -82,8 +82,10 @@ impl Proxy {
         if request.method != Method::GET || !status.is_success() || expected.digest().is_none() {
             return Ok(self.pass_through_response(response));
         }
-        let is_whole_range =
-            || ContentRange::from_headers(&response.headers).is_some_and(ContentRange::covers_whole_file);
+        let is_whole_range = || {
+            request.headers.get(RANGE).is_some_and(|range| range == "bytes=0-")
+                || ContentRange::from_headers(&response.headers).is_some_and(ContentRange::covers_whole_file)
+        };
         match status {
             StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION => {}
             StatusCode::PARTIAL_CONTENT if is_whole_range() => {}

@@ -37,8 +37,8 @@ pub struct UnverifiedDownload<'a> {
     pub url: &'a Url,
     /// The length in bytes that the download's server has announced.
     pub total: Option<u64>,
-    /// Whether an earlier download has failed to match the same digest.
-    pub has_digest_failed_before: bool,
+    /// Whether an earlier download of the same digest, or from the same host, has delivered wrong content.
+    pub has_failed_before: bool,
 }
 
 /// Returns whether a request for `requested` may receive the bytes of `download` before they are verified.
@@ -52,7 +52,7 @@ pub fn may_stream_unverified(download: UnverifiedDownload<'_>, requested: &Url, 
     };
     is_same_origin(download.url, requested)
         || matches!(expected.digest_origin(), Some(DigestOrigin::Metadata | DigestOrigin::Peer))
-            && !download.has_digest_failed_before
+            && !download.has_failed_before
             && download.total.zip(expected.size()).is_none_or(|(announced, listed)| announced == listed)
             && is_same_kind_of_file()
 }
@@ -73,7 +73,7 @@ mod tests {
         const MIRRORED: &str = "http://b.example.org/debian/pool/p_1_all.deb";
         const LAYER: &str = "https://a.example.org/v2/app/blobs/sha256:DIGEST";
         let checksum = ExpectedChecksum { digest: Digest::new(Algorithm::Sha256, &[0xaa; 32]).unwrap(), size: Some(9) };
-        for (requested, downloading, total, has_digest_failed_before, is_allowed) in [
+        for (requested, downloading, total, has_failed_before, is_allowed) in [
             (PACKAGE, PACKAGE, 9, true, true),
             (PACKAGE, MIRRORED, 9, false, true),
             (PACKAGE, MIRRORED, 9, true, false),
@@ -85,7 +85,7 @@ mod tests {
         ] {
             let expected = classify_url(&url(requested)).expected_content();
             let expected = if requested == PACKAGE { expected.with_checksum(&checksum) } else { expected };
-            let download = UnverifiedDownload { url: &url(downloading), total: Some(total), has_digest_failed_before };
+            let download = UnverifiedDownload { url: &url(downloading), total: Some(total), has_failed_before };
             assert_eq!(
                 may_stream_unverified(download, &url(requested), &expected),
                 is_allowed,

@@ -48,7 +48,7 @@ pub use throttle::PrefetchThrottle;
 pub(crate) use timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, PEER_FIRST_BYTE_TIMEOUT, silent_peer_timeout};
 
 use crate::cluster::site::DownloadLease;
-use crate::content::KeyHash;
+use crate::content::{KeyHash, Url, is_same_origin};
 use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
@@ -202,6 +202,18 @@ impl Download {
     /// Unlike content that is arriving from upstream, such a file may be outdated.
     pub fn is_copy_of_cached_file(&self) -> bool {
         self.expected_object_id().is_some() || self.object_metadata().confirmed_at.is_some()
+    }
+
+    /// Returns the URL for which the unverified bytes were first requested, on this node or on a peer.
+    pub(super) fn originally_requested_url(&self) -> &Url {
+        self.options.url_at_peer.as_ref().unwrap_or(&self.object_metadata().url)
+    }
+
+    /// Returns whether the bytes come unverified from a server that none of `urls` names.
+    fn is_from_other_server(&self, urls: &[Url]) -> bool {
+        let mirror = self.suppliers.lock().current.mirror.clone();
+        let server = mirror.as_ref().or(self.options.url_at_peer.as_ref());
+        server.is_some_and(|server| !urls.iter().any(|url| is_same_origin(url, server)))
     }
 
     /// Gives this download from a peer the download lease that was granted for it, unless the download has ended.

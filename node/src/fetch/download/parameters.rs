@@ -34,6 +34,8 @@ pub struct DownloadOptions {
     pub headers: HeaderMap,
     /// The party for which missing ranges are requested.
     pub requester: Requester,
+    /// The URL for which the peer is downloading the content, if that URL names another server than this download's.
+    pub url_at_peer: Option<Url>,
     /// The size that the repository's metadata lists for the file, if any.
     pub listed_size: Option<u64>,
     /// Whether a later check reveals a truncated body, so that the end of the connection may end the body.

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::stream::UncachedStream;
 use super::timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, silent_peer_timeout};
@@ -14,6 +15,10 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
 use crate::store::run_blocking;
+
+/// A server that a client has not named must deliver this many bytes within each `OTHER_CLIENTS_MIRROR_TIMEOUT`.
+/// Otherwise a server that trickles could hold up the clients of all other mirrors.
+const OTHER_SERVERS_PROGRESS_BYTES_MIN: u64 = 32 * 1024;
 
 /// A cursor over the content of a download. Dropping the cursor tells the download that this reader has left.
 pub struct DownloadReader {
@@ -29,8 +34,33 @@ pub struct DownloadReader {
 /// server and that download fails or stalls.
 struct ClientFallbackSources {
     urls: Vec<Url>,
-    /// How long the download can go without progress before `urls` are tried.
+    /// `urls` are tried if the download advances by less than `progress_min` bytes within this time.
     timeout: Duration,
+    progress_min: u64,
+    /// The number of received bytes and the time when the download last met that requirement.
+    checkpoint: (u64, Instant),
+}
+
+impl ClientFallbackSources {
+    /// Waits until the download has fallen behind. The time counts across calls, because a download that trickles
+    /// completes every single read.
+    async fn wait_until_too_slow(&mut self, download: &Download) {
+        loop {
+            let (before, since) = self.checkpoint;
+            let received = || download.partial.received_byte_count();
+            let has_advanced = || received().abs_diff(before) >= self.progress_min || download.has_all_bytes();
+            if tokio::time::timeout_at(since + self.timeout, download.wait_until(|| has_advanced().then_some(())))
+                .await
+                .is_err()
+            {
+                return;
+            }
+            if download.has_all_bytes() {
+                return std::future::pending().await;
+            }
+            self.checkpoint = (received(), Instant::now());
+        }
+    }
 }
 
 impl DownloadReader {
@@ -49,14 +79,19 @@ impl DownloadReader {
     /// servers have the same content.
     pub fn with_fallback_urls(mut self, urls: &[Url]) -> Self {
         let download = &self.download;
-        let timeout = match urls.first().filter(|_| download.object_metadata().has_byte_exact_digest()) {
-            Some(url) if !download.sources.mirrors().contains(url) => OTHER_CLIENTS_MIRROR_TIMEOUT,
+        let (timeout, progress_min) = match urls.first().filter(|_| download.object_metadata().has_byte_exact_digest())
+        {
+            Some(_) if download.is_from_other_server(urls) => {
+                (OTHER_CLIENTS_MIRROR_TIMEOUT, OTHER_SERVERS_PROGRESS_BYTES_MIN)
+            }
+            Some(url) if !download.sources.mirrors().contains(url) => (OTHER_CLIENTS_MIRROR_TIMEOUT, 1),
             Some(url) if download.source_peer().is_some() && download.expected_object_id().is_none() => {
-                silent_peer_timeout(url)
+                (silent_peer_timeout(url), 1)
             }
             _ => return self,
         };
-        self.fallback_sources = Some(ClientFallbackSources { urls: urls.to_vec(), timeout });
+        let checkpoint = (download.partial.received_byte_count(), Instant::now());
+        self.fallback_sources = Some(ClientFallbackSources { urls: urls.to_vec(), timeout, progress_min, checkpoint });
         self
     }
 
@@ -106,24 +141,58 @@ impl DownloadReader {
         if let Some(stream) = &mut self.direct_stream {
             return stream.next_chunk(range).await;
         }
-        let (download, fallback) = (&self.download, self.fallback_sources.as_ref());
-        let stream = tokio::select! {
-            biased;
-            arrived = wait_for_bytes_and_read(download, range.clone(), needs_memory) => match arrived {
-                Ok(bytes) => return Ok(bytes),
-                Err(fault) if self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) => {
-                    // The download has switched to another mirror. A client may get mismatching bytes only from the
-                    // mirror that it requested, so stream the file from the first mirror again.
-                    if download.has_changed_mirror.load(Ordering::Relaxed) {
-                        let stream = Box::pin(stream_without_digest_check(download, range.start, fault)).await?;
-                        return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await;
-                    }
-                    let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
-                    return if rest.is_empty() { Ok(None) } else { read_received_range(download, rest, needs_memory).await.map(Some) };
-                }
-                Err(fault) => Box::pin(stream_directly_after_failure(download, fallback, range.start, fault)).await?,
-            },
-            stream = stream_directly_after_stall(download, fallback, range.start) => stream,
+        let arrived = loop {
+            let (download, read) =
+                (&self.download, wait_for_bytes_and_read(&self.download, range.clone(), needs_memory));
+            let Some(fallback) = &mut self.fallback_sources else { break read.await };
+            tokio::select! {
+                biased;
+                arrived = read => break arrived,
+                () = fallback.wait_until_too_slow(download) => {}
+            }
+            let stalled = Fault::internal("the download that this request shares with other clients has stalled");
+            let own = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, range.start, stalled));
+            // The client's own server may be no better, so return to the download if it ends first.
+            let stream = tokio::select! {
+                biased;
+                stream = own => stream,
+                () = download.wait_until(|| (download.has_all_bytes() || download.ending.get().is_some()).then_some(())) => continue,
+            };
+            match stream {
+                Ok(stream) => return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await,
+                Err(_) => fallback.checkpoint = (download.partial.received_byte_count(), Instant::now()),
+            }
+        };
+        match arrived {
+            Ok(bytes) => Ok(bytes),
+            Err(fault) => Box::pin(self.continue_after_failure(range, needs_memory, fault)).await,
+        }
+    }
+
+    /// Returns the next bytes of `range` after the shared download has ended with `fault`, if there is a way.
+    async fn continue_after_failure(
+        &mut self,
+        range: Range<u64>,
+        needs_memory: bool,
+        fault: Fault,
+    ) -> Result<Option<Bytes>, Fault> {
+        let download = &self.download;
+        let stream = match self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) {
+            false => {
+                stream_directly_after_failure(download, self.fallback_sources.as_ref(), range.start, fault).await?
+            }
+            // A client may get mismatching bytes only from the mirror that it requested, so stream the file from the
+            // first mirror again.
+            true if download.has_changed_mirror.load(Ordering::Relaxed) => {
+                stream_without_digest_check(download, range.start, fault).await?
+            }
+            true => {
+                let rest = range.start..download.partial.end_of_received_data_at(range.start).min(range.end);
+                return match rest.is_empty() {
+                    true => Ok(None),
+                    false => read_received_range(download, rest, needs_memory).await.map(Some),
+                };
+            }
         };
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
     }
@@ -199,30 +268,6 @@ async fn stream_directly_after_failure(
         Some(fallback) => UncachedStream::from_fallback_urls(download, &fallback.urls, from, fault).await,
         None => Err(fault),
     }
-}
-
-/// Waits until the shared download stalls, and then opens a direct, uncached stream from the client's own URLs. Never
-/// returns if there are no such URLs or none of them responds.
-async fn stream_directly_after_stall(
-    download: &Arc<Download>,
-    fallback: Option<&ClientFallbackSources>,
-    from: u64,
-) -> UncachedStream {
-    if let Some(fallback) = fallback {
-        loop {
-            let before = download.partial.received_byte_count();
-            let progress = download.wait_until(|| (download.partial.received_byte_count() != before).then_some(()));
-            if tokio::time::timeout(fallback.timeout, progress).await.is_err() && !download.has_all_bytes() {
-                break;
-            }
-        }
-        let stalled = Fault::internal("the download that this request shares with other clients has stalled");
-        if let Ok(stream) = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, from, stalled)).await
-        {
-            return stream;
-        }
-    }
-    std::future::pending().await
 }
 
 /// Opens a direct, uncached stream from the download's first URL, without a digest check. Returns `fault` if the client
