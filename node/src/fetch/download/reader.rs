@@ -46,20 +46,31 @@ impl ClientFallbackSources {
     /// completes every single read.
     async fn wait_until_too_slow(&mut self, download: &Download) {
         loop {
-            let (before, since) = self.checkpoint;
-            let received = || download.partial.received_byte_count();
-            let has_advanced = || received().abs_diff(before) >= self.progress_min || download.has_all_bytes();
-            if tokio::time::timeout_at(since + self.timeout, download.wait_until(|| has_advanced().then_some(())))
+            if tokio::time::timeout_at(self.checkpoint.1 + self.timeout, self.wait_for_progress(download))
                 .await
                 .is_err()
             {
                 return;
             }
-            if download.has_all_bytes() {
+            if download.has_all_bytes() || download.ending.get().is_some() {
                 return std::future::pending().await;
             }
-            self.checkpoint = (received(), Instant::now());
+            self.restart_measurement(download);
         }
+    }
+
+    /// Waits until the download has advanced by `progress_min` bytes since the checkpoint, or has ended.
+    async fn wait_for_progress(&self, download: &Download) {
+        let has_advanced = || download.partial.received_byte_count().abs_diff(self.checkpoint.0) >= self.progress_min;
+        download
+            .wait_until(|| {
+                (has_advanced() || download.has_all_bytes() || download.ending.get().is_some()).then_some(())
+            })
+            .await;
+    }
+
+    fn restart_measurement(&mut self, download: &Download) {
+        self.checkpoint = (download.partial.received_byte_count(), Instant::now());
     }
 }
 
@@ -152,15 +163,15 @@ impl DownloadReader {
             }
             let stalled = Fault::internal("the download that this request shares with other clients has stalled");
             let own = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, range.start, stalled));
-            // The client's own server may be no better, so return to the download if it ends first.
+            // The client's own server may be no better, so return to the download if it recovers first.
             let stream = tokio::select! {
                 biased;
                 stream = own => stream,
-                () = download.wait_until(|| (download.has_all_bytes() || download.ending.get().is_some()).then_some(())) => continue,
+                () = fallback.wait_for_progress(download) => continue,
             };
             match stream {
                 Ok(stream) => return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await,
-                Err(_) => fallback.checkpoint = (download.partial.received_byte_count(), Instant::now()),
+                Err(_) => fallback.restart_measurement(download),
             }
         };
         match arrived {
