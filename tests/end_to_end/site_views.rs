@@ -9,6 +9,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use serde_json::{Value, json};
 
+use crate::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 use crate::site::{live_node_count, start_site};
 use crate::web_ui::check_appearance;
 
@@ -260,7 +261,9 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
 fn corrupt_package_is_reported_as_a_checksum_mismatch_and_fails_doctor_strict() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    let path = format!("/v2/team/app/blobs/sha256:{}", sha256_hex(&pseudo_random_bytes(1, 3000)));
+    publish_deb_repository(&origin, 1, &[("tool", &pseudo_random_bytes(1, 3000))]);
+    fetch_metadata(&node, &origin);
+    let path = pool_path("tool");
     origin.put(&path, Page::new(pseudo_random_bytes(2, 3000)));
     node.get(&origin.url(&path));
     node.wait_for(|| output_of(&node, &["status"]).contains("checksum mismatch at"));

@@ -9,7 +9,7 @@ _imirror_directory=@DIRECTORY@
 _imirror_address=@ADDRESS@
 _imirror_tool=${0##*/}
 
-# Prints the first argument that is not an option.
+# Prints the first argument that is not an option. Uses no variables.
 print_subcommand() ( # ARGUMENT…
   for word; do
     case $word in -*) ;; *) printf '%s\n' "$word" && return ;; esac
@@ -17,6 +17,7 @@ print_subcommand() ( # ARGUMENT…
 )
 
 # Prints the GOPROXY that puts the local proxy first. Fails unless Go uses the defaults of its installation.
+# Reads _imirror_program and _imirror_address.
 print_go_proxy() (
   export GOTOOLCHAIN=local
   defaults=$(GOENV=off GOPROXY='' GOSUMDB='' "$_imirror_program" env GOPROXY GOSUMDB) &&
@@ -33,6 +34,7 @@ print_go_proxy() (
 
 # Creates a PIXI_HOME that has the user's own files and settings, and the local proxy as a mirror. Prints its path.
 # Fails if pixi has a mirror or a proxy of its own, or would send requests for 127.0.0.1 to a proxy.
+# Reads _imirror_program, _imirror_directory and _imirror_address.
 create_pixi_home() ( # ARGUMENT…
   case ${http_proxy-}${HTTP_PROXY-}${all_proxy-}${ALL_PROXY-}:,${NO_PROXY-${no_proxy-}}, in
     :* | *,127.0.0.1,*) ;;
@@ -66,7 +68,7 @@ create_pixi_home() ( # ARGUMENT…
   } >>"$home/config.toml" && printf '%s\n' "$home"
 )
 
-# Prints PATH without the directory of the wrappers.
+# Prints PATH without the directory of the wrappers. Reads _imirror_directory.
 print_path_without_wrappers() (
   set -f
   IFS=: path=''

@@ -329,6 +329,7 @@ connect_ports = [443, 8443]             # default
 proxy = "http://(secret)@squid:3128"    # flag --set
 allow = []                              # default
 rate_limit = "0"                        # default
+connections_per_host = 8                # default
 
 [freshness]
 metadata = "revalidate"                 # default

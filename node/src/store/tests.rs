@@ -625,7 +625,8 @@ impl StoreObserver for FakePeers {
 
 #[tokio::test]
 async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
-    const CHUNK_BYTES: usize = 1 << 20;
+    // Together with its index entry, an object needs a little less than 1 MiB.
+    const CHUNK_BYTES: usize = (1 << 20) - 8192;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = open_store_in(&dir);
     let peers = Arc::new(FakePeers::default());
@@ -662,13 +663,7 @@ async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
     let (size, copy) = (CHUNK_BYTES as u64, key_of_url(&url("spare", 0)));
     let new_file = |size| {
         let head = CachedResponseHead { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
-        NewObjectMetadata::new(
-            crate::content::Url::parse(URL_A).unwrap(),
-            key_of_url(URL_A),
-            crate::family::ContentClass::Package,
-            head,
-            Some(size),
-        )
+        NewObjectMetadata::new(Url::parse(URL_A).unwrap(), key_of_url(URL_A), ContentClass::Package, head, Some(size))
     };
     assert!(store.is_held_by_peer(&copy) && !store.is_held_by_peer(&key_of_url(URL_A)));
     assert!(store.begin_download_sparing_sole_copies(new_file(size)).is_ok(), "a spare copy can be evicted");

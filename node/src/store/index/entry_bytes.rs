@@ -68,8 +68,7 @@ mod tests {
         index.load_entry_bytes();
         assert_eq!(index.entry_bytes(), total);
 
-        assert!(store.remove(long.key).await.unwrap());
-        store.wait_until_entries_written();
+        assert_eq!(store.remove_where(vec![long.key], |_| true).await.unwrap(), 1);
         assert_eq!(index.entry_bytes(), short.entry_disk_usage());
     }
 }
