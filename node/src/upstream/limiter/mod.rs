@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use refusals::{LearnedLimit, RetryState};
+use refusals::{LIMIT_TEST_INTERVAL, LearnedLimit, RetryState};
 pub(super) use refusals::{RETRY_PAUSE, Refusal};
 
 /// The size of the largest file that counts as small, in bytes. Only small files are pipelined, so that no file waits
@@ -102,6 +102,8 @@ pub(super) struct HostLimiter {
     keeps_connections_open: bool,
     pipelining_avoided_until: Option<Instant>,
     learned: Option<LearnedLimit>,
+    /// The time before which no request tests a limit, because an earlier test has not succeeded.
+    limit_test_avoided_until: Option<Instant>,
     /// Increases whenever the host accepts a request, and again when that request ends.
     success_count: u64,
     last_lane_ended_at: Option<Instant>,
@@ -114,6 +116,8 @@ struct RequestState {
     /// The lane in which the request runs, or `None` while the request waits.
     lane: Option<LaneId>,
     is_accepted: bool,
+    /// Whether the request was last started above a learned or suspected limit, to test that limit.
+    is_limit_test: bool,
     /// Set from the request's first refusal until the host accepts the request.
     retry: Option<RetryState>,
 }
@@ -192,6 +196,7 @@ impl HostLimiter {
             keeps_connections_open: false,
             pipelining_avoided_until: None,
             learned: None,
+            limit_test_avoided_until: None,
             success_count: 0,
             last_lane_ended_at: None,
         }
@@ -206,6 +211,7 @@ impl HostLimiter {
             success_count_at_arrival: self.success_count,
             lane: None,
             is_accepted: false,
+            is_limit_test: false,
             retry: None,
         };
         self.requests.insert(self.next_id, request);
@@ -286,7 +292,8 @@ impl HostLimiter {
     pub(super) fn next_timer(&self, id: RequestId, now: Instant) -> Option<Instant> {
         let request = self.requests.get(&id)?;
         let retry_timers = request.retry.iter().flat_map(|retry| [retry.paused_until, retry.waits_until]);
-        retry_timers.chain([request.arrived_at + WAIT_FOR_OTHERS_MAX]).filter(|timer| *timer > now).min()
+        let other_timers = [request.arrived_at + WAIT_FOR_OTHERS_MAX, self.limit_test_time(request.arrived_at)];
+        retry_timers.chain(other_timers).filter(|timer| *timer > now).min()
     }
 
     /// Starts all waiting requests that can start now, and returns them. Clients with fewer connections come first.
@@ -323,8 +330,11 @@ impl HostLimiter {
         let Some(suspected_limit) = request.suspected_limit(load, self.lanes.len(), now) else {
             return false;
         };
-        let has_waited_long = now >= request.arrived_at + WAIT_FOR_OTHERS_MAX;
+        let (arrived_at, is_retry) = (request.arrived_at, request.retry.is_some());
+        let has_waited_long = now >= arrived_at + WAIT_FOR_OTHERS_MAX;
         let lanes_max = suspected_limit.min(self.learned_limit(now).unwrap_or(usize::MAX));
+        let is_limit_test = !is_retry && self.lanes.len() >= lanes_max && now >= self.limit_test_time(arrived_at);
+        let lanes_max = if is_limit_test { self.lanes.len() + 1 } else { lanes_max };
         let lane = match self.place(&profile, lanes_max, has_waited_long, load, now) {
             Some(Placement::ExistingPipeline(lane)) => lane,
             Some(Placement::NewLane(transport)) => {
@@ -340,7 +350,15 @@ impl HostLimiter {
             lane.request_count += 1;
             lane.has_signature |= profile.is_signature;
         });
-        self.requests.entry(id).and_modify(|request| request.lane = Some(lane));
+        // A request that joins a pipeline adds no lane, so its response says nothing about the limit.
+        let is_limit_test = is_limit_test && self.lanes.len() == lanes_max;
+        if is_limit_test {
+            self.limit_test_avoided_until = Some(now + LIMIT_TEST_INTERVAL);
+        }
+        self.requests.entry(id).and_modify(|request| {
+            request.lane = Some(lane);
+            request.is_limit_test = is_limit_test;
+        });
         load.clients.entry(profile.client).or_default().running += 1;
         true
     }

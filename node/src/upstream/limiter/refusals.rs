@@ -4,6 +4,9 @@
 //! refusal without any other lane is real. Until then, the suspected limit applies only to the request's own client, so
 //! that requests for forbidden files cannot slow down other clients. The limit applies to everybody once two retries
 //! have succeeded, because a single success may only show that the host had a brief fault.
+//!
+//! A short outage or a forbidden file can still look like a limit, and a long download would then block other requests.
+//! So when the queue stands still, one request is sent above the limit as a test.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -24,6 +27,12 @@ const REFUSALS_MAX: u32 = 6;
 
 /// The time within which a second successful retry confirms a limit.
 const CONFIRMATION_PERIOD: Duration = Duration::from_secs(60);
+
+/// A request tests a limit after it has waited this long without any lane ending. pacman gives up after 10 seconds.
+const WAIT_BEFORE_LIMIT_TEST: Duration = Duration::from_secs(5);
+
+/// The time between tests of a limit, unless a test succeeds.
+pub(super) const LIMIT_TEST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A response or a failure that a limit on concurrent downloads can cause.
 #[derive(Debug, Clone, Copy)]
@@ -97,11 +106,23 @@ impl HostLimiter {
         self.learned_limit(now).is_some() || self.requests.values().any(|request| request.retry.is_some())
     }
 
+    /// Returns the time from which a request that arrived at `arrived_at` can test a limit, unless a lane ends first.
+    pub(super) fn limit_test_time(&self, arrived_at: Instant) -> Instant {
+        let blocked_since = arrived_at.max(self.last_lane_ended_at.unwrap_or(arrived_at));
+        (blocked_since + WAIT_BEFORE_LIMIT_TEST).max(self.limit_test_avoided_until.unwrap_or(arrived_at))
+    }
+
     /// Records that the host has responded to a running request without refusing it.
     pub(in crate::upstream) fn accept(&mut self, id: RequestId, now: Instant) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         request.is_accepted = true;
         self.success_count += 1;
+        if request.is_limit_test {
+            let accepted_count = self.requests.values().filter(|other| other.is_accepted).count();
+            self.learned = self.learned.filter(|limit| accepted_count <= limit.lanes);
+            self.limit_test_avoided_until = None;
+            return;
+        }
         let Some(retry) = request.retry.take().filter(|retry| !retry.is_last_attempt) else { return };
         // The refusals of a burst arrive one by one, and only the last shows how many lanes the host has accepted.
         // A request that has been refused again is left out, because its refusal may be real.
@@ -147,6 +168,10 @@ impl HostLimiter {
             self.requests.entry(id).and_modify(|request| request.retry = None);
             self.end_retries_if_host_refuses_everything();
             return false;
+        }
+        if self.requests.get(&id).is_some_and(|request| request.is_limit_test) {
+            self.requeue(id, true, now);
+            return true;
         }
         let lane = self.lane_of(id).and_then(|(lane, _)| self.lanes.get(&lane));
         let estimated_limit = lane.map_or(0, |lane| lane.competitor_count).max(1);

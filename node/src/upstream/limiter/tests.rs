@@ -399,3 +399,43 @@ fn single_transient_refusal_teaches_no_limit() {
     simulation.run();
     assert_eq!((simulation.refusals, simulation.failures(), simulation.learned_limit()), (1, 0, None));
 }
+
+/// Returns a simulation in which the node has learned a limit of one lane, and a long download occupies that lane.
+fn blocked_simulation(later_mirror_limit: usize) -> Simulation {
+    let mut simulation = Simulation::new(1);
+    simulation.add_client(10, [plain_file(0); 30]);
+    simulation.run();
+    assert_eq!(simulation.learned_limit(), Some(1));
+    simulation.mirror_limit = later_mirror_limit;
+    simulation.add_client(1, [plain_file(60_000)]);
+    simulation
+}
+
+#[test]
+fn limit_that_the_mirror_does_not_have_is_dropped_when_it_blocks_a_request() {
+    let mut simulation = blocked_simulation(usize::MAX);
+    let other = simulation.add_client(1, [plain_file(0); 3]);
+    simulation.run_for(Duration::from_secs(7));
+    assert_eq!((simulation.clients[other].end_times.len(), simulation.learned_limit()), (3, None));
+}
+
+#[test]
+fn real_limit_is_tested_rarely_and_fails_no_request() {
+    let mut simulation = blocked_simulation(1);
+    let earlier_refusals = simulation.refusals;
+    simulation.add_client(5, [plain_file(0); 5]);
+    simulation.run();
+    assert_eq!(simulation.refusals - earlier_refusals, 2);
+    assert_eq!((simulation.failures(), simulation.learned_limit()), (0, Some(1)));
+}
+
+#[test]
+fn forbidden_file_beside_long_downloads_does_not_block_other_files_of_its_client() {
+    let mut simulation = Simulation::unlimited();
+    let client = simulation.add_client(3, [plain_file(60_000), plain_file(60_000), forbidden_file()]);
+    simulation.run_for(Duration::from_secs(1));
+    simulation.clients[client].window += 1;
+    simulation.clients[client].files.push_back(plain_file(0));
+    simulation.run_for(Duration::from_secs(7));
+    assert_eq!((simulation.clients[client].end_times.len(), simulation.failures()), (1, 0));
+}
