@@ -116,6 +116,23 @@ fn prefetcher_downloads_the_package_index_when_clients_request_only_the_release_
 }
 
 #[test]
+fn package_that_cannot_be_served_does_not_become_popular() {
+    let origin = Origin::start();
+    publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);
+    let node = Node::start(&[origin.address()], "");
+    let invented = origin.url(&pool_path("invented", 1));
+    assert_eq!(node.get(&invented).status, 404);
+    assert_eq!(
+        node.get_with_headers(&origin.url(&pool_path("other", 1)), &["Cache-Control: only-if-cached"]).status,
+        504
+    );
+    get(&node, &origin, "vlc", 1);
+    let popular = || node.status()["popular"].as_array().cloned().unwrap_or_default();
+    node.wait_for(|| popular().iter().any(|entry| entry["name"] == "vlc:amd64"));
+    assert_eq!(popular().len(), 1, "{:?}", popular());
+}
+
+#[test]
 fn package_popularity_survives_a_restart() {
     let origin = Origin::start();
     publish_repository(&origin, 1, &[package("vlc", 1, "", 1000)]);

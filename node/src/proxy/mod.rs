@@ -257,14 +257,30 @@ impl Proxy {
         expected: ExpectedContent,
         epoch: u64,
     ) -> Result<ProxyResponse, Fault> {
+        let (site, key) = (&self.components().site, expected.cache_lookup_key(&request.key));
+        let is_package = expected.class == ContentClass::Package;
+        // The object is counted first, because its count decides whether a peer's copy is cached here too.
+        site.count_client_request(&ObjectRequestCounter::new(&key, None));
+        let response = self.respond_from_cache_or_fetch(request, expected, epoch).await?;
+        // Only a package that exists is counted, so that invented names cannot displace real ones in the prefetch plan.
+        let exists = response.status.is_success() || response.status == StatusCode::NOT_MODIFIED;
+        if is_package
+            && exists
+            && let Some(name) = package_name_with_arch(&request.key)
+        {
+            site.count_served_package(&Arc::<str>::from(name), &key);
+        }
+        Ok(response)
+    }
+
+    /// Builds the response for [`Self::serve_from_cache_or_fetch`], without counting the request.
+    async fn respond_from_cache_or_fetch(
+        &self,
+        request: &ClientRequest,
+        expected: ExpectedContent,
+        epoch: u64,
+    ) -> Result<ProxyResponse, Fault> {
         let directives = RequestDirectives::from_headers(&request.headers);
-        let name = (expected.class == ContentClass::Package)
-            .then(|| package_name_with_arch(&request.key))
-            .flatten()
-            .map(Arc::from);
-        self.components()
-            .site
-            .count_client_request(&ObjectRequestCounter::new(&expected.cache_lookup_key(&request.key), name));
         if let Some(response) = self.serve_signature(request, &expected, directives).await {
             return Ok(response);
         }

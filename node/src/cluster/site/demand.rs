@@ -88,6 +88,12 @@ impl Site {
         }
     }
 
+    /// Adds one request to the popularity of the package `name`, whose file has the cache key `key`. Use this for a
+    /// request whose [`ObjectRequestCounter`] has no name.
+    pub fn count_served_package(&self, name: &Arc<str>, key: &KeyHash) {
+        self.0.count_package_requests(name, to_protocol_key(key), 1);
+    }
+
     /// Returns the most requested packages in the site, in descending order.
     pub fn popular_packages(&self, count: usize) -> Vec<PackagePopularity> {
         let latest_package_keys = self.0.lock_latest_package_objects();
@@ -156,16 +162,20 @@ impl Site {
         for (key, (times, name)) in sums {
             self.0.feed_state_machine(Input::RequestedOften { key, times });
             if let Some(name) = name {
-                let amount = times.saturating_mul(COUNTER_UNITS_PER_REQUEST);
-                self.0.feed_state_machine(Input::RequestedName { name: name.to_string(), amount });
-                self.0.record_last_requested_package_key(&name, key);
-                self.0.recent_package_requests.lock().insert(key.short_hash());
+                self.0.count_package_requests(&name, key, times);
             }
         }
     }
 }
 
 impl SiteInner {
+    fn count_package_requests(&self, name: &Arc<str>, key: Key, times: u32) {
+        let amount = times.saturating_mul(COUNTER_UNITS_PER_REQUEST);
+        self.feed_state_machine(Input::RequestedName { name: name.to_string(), amount });
+        self.record_last_requested_package_key(name, key);
+        self.recent_package_requests.lock().insert(key.short_hash());
+    }
+
     pub(super) fn record_last_requested_package_key(&self, name: &Arc<str>, key: Key) {
         let mut latest_package_keys = self.lock_latest_package_objects();
         if latest_package_keys.insert(name.clone(), key).is_none()
