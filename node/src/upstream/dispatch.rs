@@ -64,6 +64,12 @@ impl UpstreamClient {
                             self.send_with_profile(request, plain).await
                         };
                         tokio::select! {
+                            biased;
+                            () = connection.wait_until_found_over_limit() => {
+                                ticket.refresh_http2_state(&connection);
+                                ticket.requeue(true);
+                                None
+                            }
                             result = &mut stream => result,
                             Ok(exchange) = hedge => {
                                 ticket.avoid_http2(&"a stream got no response");

@@ -3,6 +3,7 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -39,6 +40,9 @@ const STREAM_SILENCE_ON_BUSY_CONNECTION_MAX: Duration = Duration::from_secs(15);
 /// A connection counts as busy if it has received data within this time.
 const BUSY_CONNECTION_SILENCE_MAX: Duration = Duration::from_secs(1);
 
+/// The time after which the server has normally announced how many concurrent streams it allows.
+const STREAM_LIMIT_ARRIVAL_TIME: Duration = Duration::from_millis(500);
+
 /// A handle to an HTTP/2 connection. The connection closes when all handles and response bodies have been dropped.
 #[derive(Clone)]
 pub(super) struct Http2Connection {
@@ -46,6 +50,17 @@ pub(super) struct Http2Connection {
     hop: NextHop,
     gate: Arc<Mutex<ReadGate>>,
     received: ReceivedBytesCounter,
+    /// The number of streams that are waiting for their response headers.
+    unanswered: Arc<AtomicUsize>,
+}
+
+/// Counts one stream as unanswered until it is dropped.
+struct UnansweredStream(Arc<AtomicUsize>);
+
+impl Drop for UnansweredStream {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Http2Connection {
@@ -62,7 +77,7 @@ impl Http2Connection {
             .await?;
         // The driver's result is not needed, because each stream reports an error of the connection.
         tasks::spawn("drive an HTTP/2 connection", driver);
-        Ok(Self { sender, hop, gate, received })
+        Ok(Self { sender, hop, gate, received, unanswered: Arc::default() })
     }
 
     /// Returns the number of concurrent streams to use. The server's limit is known once the server has responded.
@@ -94,6 +109,19 @@ impl Http2Connection {
             false => BodySource::Ended,
         });
         Ok(Exchange { response, hop: self.hop.clone(), tickets: Vec::new() })
+    }
+
+    /// Returns only if a stream that starts now turns out to exceed the server's limit. The first streams start before
+    /// the server has announced that limit, and would then wait behind the others.
+    pub(super) async fn wait_until_found_over_limit(&self) {
+        let position = self.unanswered.fetch_add(1, Ordering::Relaxed);
+        let _counted = UnansweredStream(self.unanswered.clone());
+        loop {
+            sleep(STREAM_LIMIT_ARRIVAL_TIME).await;
+            if position >= self.streams_max() {
+                return;
+            }
+        }
     }
 
     /// Waits until a stream that receives nothing from now on counts as stalled. That takes `silence`, or longer while
