@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use refusals::{LIMIT_TEST_INTERVAL, LearnedLimit, RetryState};
+use refusals::{LIKELY_LIMIT_WAIT_MAX, LIMIT_TEST_INTERVAL, LearnedLimit, RetryState};
 pub(super) use refusals::{RETRY_PAUSE, Refusal};
 
 /// The size of the largest file that counts as small, in bytes. Only small files are pipelined, so that no file waits
@@ -144,6 +144,8 @@ struct ClientLoad {
     requests: usize,
     running: usize,
     connections: usize,
+    /// Whether one of those connections was opened for metadata.
+    has_metadata_connection: bool,
     /// The number of lanes that the host is assumed to accept, while it has refused requests of this client.
     suspected_limit: Option<usize>,
     /// Whether a refused request is pausing before its retry. One lane is kept free for that request.
@@ -170,7 +172,9 @@ impl HostLoad {
             self.connections += 1;
             self.large_downloads += usize::from(opener.is_large);
             self.is_negotiating |= transport == Transport::Negotiation;
-            self.clients.entry(opener.client).or_default().connections += 1;
+            let client = self.clients.entry(opener.client).or_default();
+            client.connections += 1;
+            client.has_metadata_connection |= opener.is_metadata;
         }
     }
 
@@ -291,7 +295,10 @@ impl HostLimiter {
     /// Returns the next time at which a waiting request may be able to start although nothing else has happened.
     pub(super) fn next_timer(&self, id: RequestId, now: Instant) -> Option<Instant> {
         let request = self.requests.get(&id)?;
-        let retry_timers = request.retry.iter().flat_map(|retry| [retry.paused_until, retry.waits_until]);
+        let retry_timers = request
+            .retry
+            .iter()
+            .flat_map(|retry| [retry.paused_until, retry.waits_until, retry.waits_until + LIKELY_LIMIT_WAIT_MAX]);
         let other_timers = [request.arrived_at + WAIT_FOR_OTHERS_MAX, self.limit_test_time(request.arrived_at)];
         retry_timers.chain(other_timers).filter(|timer| *timer > now).min()
     }
@@ -325,9 +332,10 @@ impl HostLimiter {
     }
 
     fn try_start(&mut self, id: RequestId, load: &mut HostLoad, now: Instant) -> bool {
+        let is_limit_known = self.has_evidence_of_limit(now);
         let Some(request) = self.requests.get_mut(&id) else { return false };
         let profile = request.profile;
-        let Some(suspected_limit) = request.suspected_limit(load, self.lanes.len(), now) else {
+        let Some(suspected_limit) = request.suspected_limit(load, self.lanes.len(), is_limit_known, now) else {
             return false;
         };
         let (arrived_at, is_retry) = (request.arrived_at, request.retry.is_some());
@@ -408,10 +416,15 @@ impl HostLimiter {
     fn may_connect(&self, profile: &RequestProfile, lanes_max: usize, has_waited_long: bool, load: &HostLoad) -> bool {
         // An HTTP/2 connection that takes no new streams stays open until its last stream ends.
         let shared = usize::from(matches!(self.http2, Http2State::Open(_)) || self.lanes.len() > load.connections);
-        let own = load.of_client(profile).connections;
+        let ClientLoad { connections: own, has_metadata_connection, .. } = load.of_client(profile);
         let host_max = self.connections_max.max(load.clients.len());
         if own == 0 {
             return load.connections + shared < host_max || has_waited_long;
+        }
+        // No package manager requests metadata while it downloads packages, so this is another machine behind the same
+        // address. Long downloads must not keep that machine from updating.
+        if profile.is_metadata && has_waited_long && !has_metadata_connection {
+            return true;
         }
         let usable = host_max.min(lanes_max);
         let needs_reserve =

@@ -22,6 +22,10 @@ pub(in crate::upstream) const RETRY_PAUSE: Duration = Duration::from_millis(200)
 /// reach the client before the client times out, even while long downloads are running.
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// How much longer a refused package waits if a limit is likely. The time starts again whenever one of its client's
+/// downloads ends.
+pub(super) const LIKELY_LIMIT_WAIT_MAX: Duration = Duration::from_secs(20);
+
 /// A request fails after this many refusals, unless the host is known to be at its limit.
 const REFUSALS_MAX: u32 = 6;
 
@@ -67,21 +71,30 @@ pub(super) struct LearnedLimit {
 
 impl RequestState {
     /// Returns the number of lanes that the refusals of this request's client allow, or `None` if the request itself
-    /// must pause. `lane_count` is the number of lanes in use.
-    pub(super) fn suspected_limit(&mut self, load: &HostLoad, lane_count: usize, now: Instant) -> Option<usize> {
+    /// must pause. `lane_count` is the number of lanes in use, and `is_limit_known` says whether a retry has succeeded
+    /// at this host.
+    pub(super) fn suspected_limit(
+        &mut self,
+        load: &HostLoad,
+        lane_count: usize,
+        is_limit_known: bool,
+        now: Instant,
+    ) -> Option<usize> {
         let client = load.of_client(&self.profile);
         let limit = client.suspected_limit.map_or(usize::MAX, |limit| limit - usize::from(client.has_paused_retry));
         let Some(retry) = &mut self.retry else { return Some(limit) };
         // A limit is likely if several requests have been refused. A client with several packages in progress may also
-        // be causing more lanes than it would without a node. In both cases, the request waits for other downloads,
-        // however long they take. Metadata does not wait, because many servers respond with 403 for optional metadata
+        // be causing more lanes than it would without a node. In both cases, the request waits longer for other
+        // downloads. Metadata does not wait, because many servers respond with 403 for optional metadata
         // that does not exist.
         let is_package = !self.profile.is_metadata;
         let has_several_packages = is_package && client.requests > 2;
         let keeps_waiting = now < retry.waits_until
             || is_package && load.retries > 2
             || has_several_packages && (client.running > 0 || retry.refusal_count == 1);
-        if !retry.is_last_attempt && lane_count >= limit.max(1) && !keeps_waiting {
+        if !is_limit_known && now >= retry.waits_until + LIKELY_LIMIT_WAIT_MAX {
+            retry.end(usize::MAX);
+        } else if !retry.is_last_attempt && lane_count >= limit.max(1) && !keeps_waiting {
             retry.end(if has_several_packages { retry.estimated_limit } else { usize::MAX });
         }
         (now >= retry.paused_until).then_some(if retry.is_last_attempt { retry.lanes_max } else { limit })
@@ -99,6 +112,11 @@ impl HostLimiter {
     /// Returns the number of lanes that the host is known to accept, if it has a limit.
     pub(in crate::upstream) fn learned_limit(&self, now: Instant) -> Option<usize> {
         self.learned.filter(|limit| limit.is_confirmed && now < limit.expires_at).map(|limit| limit.lanes)
+    }
+
+    /// Returns whether a retry has recently succeeded after a refusal, even if that has not confirmed a limit yet.
+    pub(super) fn has_evidence_of_limit(&self, now: Instant) -> bool {
+        self.learned.is_some_and(|limit| now < limit.expires_at)
     }
 
     /// Returns whether the host has a known limit, or has refused a request that is being retried.

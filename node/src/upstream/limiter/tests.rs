@@ -439,3 +439,23 @@ fn forbidden_file_beside_long_downloads_does_not_block_other_files_of_its_client
     simulation.run_for(Duration::from_secs(7));
     assert_eq!((simulation.clients[client].end_times.len(), simulation.failures()), (1, 0));
 }
+
+#[test]
+fn forbidden_file_beside_long_downloads_fails_before_its_client_times_out() {
+    let mut simulation = Simulation::unlimited();
+    simulation.add_client(3, [plain_file(600_000), plain_file(600_000), forbidden_file()]);
+    simulation.run_for(Duration::from_secs(28));
+    assert_eq!(simulation.failures(), 1);
+}
+
+#[test]
+fn long_downloads_of_unknown_size_do_not_block_metadata_from_the_same_address() {
+    let mut simulation = Simulation::unlimited();
+    let client = simulation.add_client(CONNECTIONS_MAX, [plain_file(60_000); CONNECTIONS_MAX]);
+    simulation.run_for(Duration::from_secs(1));
+    simulation.clients[client].window += 1;
+    let metadata = File { profile: RequestProfile { is_metadata: true, ..RequestProfile::default() }, ..plain_file(0) };
+    simulation.clients[client].files.push_back(metadata);
+    simulation.run_for(Duration::from_secs(5));
+    assert_eq!(simulation.clients[client].end_times.len(), 1);
+}
