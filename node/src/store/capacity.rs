@@ -327,7 +327,7 @@ impl Store {
         mut select: impl FnMut(u64) -> Result<Vec<Arc<CacheEntry>>, Fault>,
     ) -> Result<u64, Fault> {
         let (mut batch, mut entry_files) = (Vec::new(), Vec::new());
-        let (mut freed, mut evicted) = (0, 0);
+        let (mut freed, mut evicted, mut evicted_bytes) = (0, 0, 0);
         while freed < needed && batch.len() < KEYS_PER_EVICTION_STEP_MAX {
             let victims = match select(needed - freed) {
                 Ok(victims) => victims,
@@ -339,6 +339,7 @@ impl Store {
             }
             freed += victims.iter().map(|entry| entry.disk_usage()).sum::<u64>();
             evicted += victims.len() as u64;
+            evicted_bytes += victims.iter().map(|entry| entry.size).sum::<u64>();
             for entry in victims {
                 let keys = [Some(entry.key), self.digest_key_to_evict_with(&entry)];
                 let _entry_guard = self.lock_entry_changes();
@@ -361,7 +362,7 @@ impl Store {
             committed => committed.inspect_err(|_| self.0.index.clear_pending_changes(&batch))?,
         }
         self.0.evictions.fetch_add(evicted, Ordering::Relaxed);
-        self.0.evicted_bytes.fetch_add(freed, Ordering::Relaxed);
+        self.0.evicted_bytes.fetch_add(evicted_bytes, Ordering::Relaxed);
         Ok(freed)
     }
 
