@@ -261,7 +261,8 @@ fn whole_pipeline_succeeds_when_the_mirror_accepts_few_connections() {
         origin.limit_connections(connections);
         publish_packages(&origin, 0..40, &Misbehaviour::NoResponse);
         let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..40));
-        node.wait_for(|| origin.refused_connection_count() >= INITIAL_READ_AHEAD_WINDOW - connections);
+        // The first refusal holds back the requests that have not been sent yet, so it may be the only one.
+        node.wait_for(|| origin.refused_connection_count() > 0);
         origin.release_stalled_responses();
         assert_package_responses(&mut connection, 0..40);
         assert_eq!(origin_request_count(&origin, 0..40), 40);

@@ -46,6 +46,8 @@ impl PackageFixture {
     fn check_client_package_life_cycle(&self, tool: &str, remove: &str) {
         let machine = &self.machine;
         self.use_origin_without_proxy();
+        // The test names pixi as a tool that is not installed.
+        machine.shell("rm -f /usr/local/bin/pixi /opt/*/bin/pixi");
         let before = list_setup_leftovers(machine);
         let (site, key) = (self.first.address(), self.first_node_site_info()["key"].as_str().unwrap().to_owned());
         let family = tool.trim_end_matches("-get");
