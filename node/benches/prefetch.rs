@@ -1,11 +1,11 @@
-//! Measures the prefetch plan with Debian's real package indexes: how well the plan predicts a desktop's upgrade, and how
-//! much CPU time and memory the planning takes.
+//! Measures the prefetch plan with Debian's real package indexes: how well the plan predicts a desktop's upgrade, and
+//! how much CPU time and memory the planning takes.
 //!
 //!     cargo bench -p imirror --bench prefetch
 //!
 //! The benchmark needs a Debian machine on which `apt-get update` has fetched the main and security suites. The desktop
-//! is installed from the main suite, and is then upgraded from the security suite. apt computes both steps in a temporary
-//! directory. Nothing is downloaded or installed.
+//! is installed from the main suite, and is then upgraded from the security suite. apt computes both steps in a
+//! temporary directory. Nothing is downloaded or installed.
 
 mod measure;
 
@@ -134,8 +134,8 @@ fn output_of(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Copies the largest of this machine's package indexes with this label into the flat repository `dir/name`, and returns
-/// its text.
+/// Copies the largest of this machine's package indexes with this label into the flat repository `dir/name`, and
+/// returns its text.
 fn copy_index(dir: &Path, name: &str, label: &str) -> Result<String> {
     let query = ["indextargets", "--format", "$(FILENAME)", "Identifier: Packages", &format!("Label: {label}")];
     let files = output_of(Command::new("apt-get").args(query))?;

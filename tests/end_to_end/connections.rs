@@ -95,8 +95,8 @@ impl Mirror {
         self.nginx.requests().into_iter().filter(|request| request.path.contains("/pool/")).collect()
     }
 
-    /// Counts the refused requests. A reused connection that nginx closes without a response does not count, because the
-    /// node cannot tell that from the end of an idle connection.
+    /// Counts the refused requests. A reused connection that nginx closes without a response does not count, because
+    /// the node cannot tell that from the end of an idle connection.
     fn refusal_count(&self) -> usize {
         let requests = self.package_requests();
         let was_reused = |connection: u64| requests.iter().filter(|other| other.connection == connection).count() > 1;

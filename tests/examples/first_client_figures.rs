@@ -3,8 +3,8 @@
 //!
 //!     cargo run -p imirror-tests --example first_client_figures
 //!
-//! This program needs root, nginx and apt-cacher-ng. Set `IMIRROR_BIN` to measure a release binary. This is a benchmark, not a
-//! test.
+//! This program needs root, nginx and apt-cacher-ng. Set `IMIRROR_BIN` to measure a release binary. This is a
+//! benchmark, not a test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
 use std::collections::HashSet;

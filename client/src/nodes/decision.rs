@@ -139,8 +139,9 @@ impl<'a> NodeSearchSnapshot<'a> {
     }
 
     /// Returns the nodes that have responded through an address that was configured or was once in a signed list, and
-    /// that have not responded at the address that they list. Either the node has moved behind a forwarded port, such as
-    /// into a container, or another machine has taken the address and relays the request. The client cannot tell which.
+    /// that have not responded at the address that they list. Either the node has moved behind a forwarded port, such
+    /// as into a container, or another machine has taken the address and relays the request. The client cannot tell
+    /// which.
     fn nodes_at_former_addresses(&self) -> impl Iterator<Item = UsableNode<'a>> {
         self.node_lists_of_own_site().filter_map(|(probe, list)| {
             let mut remembered = self.state.nodes.iter().chain(&self.state.former_nodes).chain(&self.history.last_node);

@@ -20,8 +20,8 @@ const MULTICAST_GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xf
 /// The maximum size of an mDNS message (RFC 6762, section 17).
 const PACKET_BYTES_MAX: usize = 9000;
 const QUERY_SOCKETS_MAX: usize = 32;
-/// The delay before a query is repeated. A node multicasts a record at most once per second (RFC 6762, section 6), so it
-/// ignores a query from the mDNS port if it has just responded to another machine.
+/// The delay before a query is repeated. A node multicasts a record at most once per second (RFC 6762, section 6), so
+/// it ignores a query from the mDNS port if it has just responded to another machine.
 pub(super) const QUERY_REPEAT_DELAY: Duration = Duration::from_millis(1050);
 const ADDRESSES_PER_RESPONSE_MAX: usize = 2;
 
@@ -61,8 +61,8 @@ fn bind_random_port(interface: &Interface) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Opens a socket that shares the mDNS port with any responder on this machine, such as Avahi. The socket is bound to the
-/// multicast address, so that it cannot take unicast packets away from that responder.
+/// Opens a socket that shares the mDNS port with any responder on this machine, such as Avahi. The socket is bound to
+/// the multicast address, so that it cannot take unicast packets away from that responder.
 fn bind_mdns_port(interface: &Interface) -> io::Result<Socket> {
     let group = multicast_group(interface);
     let socket = Socket::new(Domain::for_address(group), Type::DGRAM.nonblocking(), None)?;

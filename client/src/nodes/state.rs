@@ -40,8 +40,8 @@ pub(super) struct DiscoveryState {
     /// only have been down or unreachable for a while.
     pub(super) former_nodes: Vec<SocketAddr>,
     /// The configured node addresses (`node =` in the settings file `site`) that a node has at some time reported as
-    /// its own address. If such an address is no longer in the signed node list, another machine may have taken it over,
-    /// so the client uses the address only as a last resort.
+    /// its own address. If such an address is no longer in the signed node list, another machine may have taken it
+    /// over, so the client uses the address only as a last resort.
     pub(super) listed_seeds: BTreeSet<String>,
     /// The networks that this machine has been on, most recent first.
     networks: Vec<NetworkSearchHistory>,

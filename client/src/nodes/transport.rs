@@ -24,8 +24,8 @@ pub(super) trait Transport {
     /// connection is established, and in [`NetworkEvent::Finished`] when the request has ended or the connection has
     /// failed.
     fn connect(&mut self, address: SocketAddr, target: Option<&str>);
-    /// Sends an mDNS query for nodes, and repeats it once if the caller is still waiting after about a second. Results in
-    /// any number of [`NetworkEvent::Announced`].
+    /// Sends an mDNS query for nodes, and repeats it once if the caller is still waiting after about a second. Results
+    /// in any number of [`NetworkEvent::Announced`].
     fn multicast(&mut self);
     /// Waits for the next network event, at most until `deadline`. Returns the current time, and all events up to that
     /// time.

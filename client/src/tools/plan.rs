@@ -28,8 +28,8 @@ pub(super) struct ThirdPartyFileEdit {
 /// A request that tests the local proxy after the setup.
 #[derive(Debug)]
 pub(super) struct TestRequest {
-    /// The content that the request tests, such as "images of docker.io". The setup's output lists this text as cached if a
-    /// node serves the request.
+    /// The content that the request tests, such as "images of docker.io". The setup's output lists this text as cached
+    /// if a node serves the request.
     pub(super) name: String,
     /// The path to request from the local proxy, with its leading slash.
     pub(super) path: String,

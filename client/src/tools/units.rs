@@ -230,8 +230,9 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> R
         CONFIG_REFRESH_TIMER,
     ];
     enabled.retain(|unit| !machine.glob(&format!("{UNIT_DIRECTORY}/*.wants/{unit}")).is_empty());
-    // The proxy's unit deletes the link if the binary is broken. The service that created the link is then still active,
-    // so starting it would do nothing. `stop` fails if systemd has not loaded the unit, which `start` then reports.
+    // The proxy's unit deletes the link if the binary is broken. The service that created the link is then still
+    // active, so starting it would do nothing. `stop` fails if systemd has not loaded the unit, which `start` then
+    // reports.
     if enabled.contains(&SETTINGS_SYMLINK_SERVICE) && !machine.exists(PROXY_DEPENDENT_SETTINGS_LINK) {
         let _ = systemctl(machine, "stop", &[SETTINGS_SYMLINK_SERVICE]);
     }

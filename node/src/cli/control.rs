@@ -84,8 +84,8 @@ pub(super) fn request_with_timeout(
     parse_json_response(&response)
 }
 
-/// Sends a PUT request whose body `write_body` writes to the node's control socket, and returns the JSON response. There
-/// is no timeout.
+/// Sends a PUT request whose body `write_body` writes to the node's control socket, and returns the JSON response.
+/// There is no timeout.
 pub(super) fn upload(
     socket: &Path,
     path: &str,

@@ -141,8 +141,8 @@ impl<W: io::Write> io::Write for RedactingWriter<W> {
     }
 }
 
-/// Formats an event's fields for a terminal. They are escaped one by one, because the line also has escape sequences for
-/// colours.
+/// Formats an event's fields for a terminal. They are escaped one by one, because the line also has escape sequences
+/// for colours.
 fn escaped_fields() -> impl for<'a> FormatFields<'a> + 'static {
     let write_field = debug_fn(|writer, field, value| {
         let text = escape_control_characters(&format!("{value:?}"));

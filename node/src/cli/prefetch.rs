@@ -40,8 +40,8 @@ pub(super) enum PrefetchCommand {
     /// Import packages from a directory.
     ///
     /// Use this to fill the cache from installation media, a client's package cache or the cache of another proxy. The
-    /// deb, RPM and pacman packages under the directory are copied, and each is served once a repository's metadata lists
-    /// its digest. Nothing is evicted to make space.
+    /// deb, RPM and pacman packages under the directory are copied, and each is served once a repository's metadata
+    /// lists its digest. Nothing is evicted to make space.
     #[command(after_help = "Example:\n  imirror prefetch import /var/cache/apt/archives")]
     Import {
         /// The directory that contains the packages.

@@ -85,8 +85,8 @@ pub fn open_quic_endpoint(
     Ok(endpoint)
 }
 
-/// Makes `endpoint` authenticate as `identity` in all later handshakes. Existing clones of `endpoint` keep dialling with
-/// the former identity.
+/// Makes `endpoint` authenticate as `identity` in all later handshakes. Existing clones of `endpoint` keep dialling
+/// with the former identity.
 ///
 /// # Errors
 ///

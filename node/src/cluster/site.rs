@@ -105,7 +105,8 @@ struct SiteInner {
     packet_filter: Arc<PacketFilter>,
     has_no_peers: AtomicBool,
     changes: watch::Sender<u64>,
-    /// Whether this node must replace its private key, according to the latest encounter with a node that has the same key.
+    /// Whether this node must replace its private key, according to the latest encounter with a node that has the same
+    /// key.
     needs_new_key: watch::Sender<bool>,
     callbacks: OnceLock<Arc<dyn SiteCallbacks>>,
 }

@@ -12,8 +12,8 @@ use crate::cluster::identity::Identity;
 use crate::os::tasks;
 use crate::telemetry::status::{TwinEncounter, TwinOutcome};
 
-/// The minimum interval between two changes of identity. A faulty peer can make a node appear to have a twin, and must not
-/// be able to keep the node from working.
+/// The minimum interval between two changes of identity. A faulty peer can make a node appear to have a twin, and must
+/// not be able to keep the node from working.
 const IDENTITY_CHANGE_INTERVAL_MIN: Duration = Duration::from_secs(600);
 
 /// Handles each encounter that `twins` reports, for as long as the node runs.

@@ -268,8 +268,8 @@ pub trait MetadataFormat: Debug + Sync {
     /// a repository's top-level metadata.
     fn release_name(&self, dirs: &[&str]) -> Option<String>;
 
-    /// Given the name of a package file in a local directory, such as a package manager's cache, returns the file's name
-    /// in the repository. Returns `None` if package indexes list no digest for such a file.
+    /// Given the name of a package file in a local directory, such as a package manager's cache, returns the file's
+    /// name in the repository. Returns `None` if package indexes list no digest for such a file.
     fn importable_file_name(&self, local_name: &str) -> Option<String>;
 }
 

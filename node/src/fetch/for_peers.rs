@@ -48,7 +48,8 @@ impl Fetcher {
         Ok(if is_current && url.key_hash() == *key { content } else { ContentForPeer::Nothing })
     }
 
-    /// Given the cache key of a package's URL, returns the key of its digest if this node is fetching it under that key.
+    /// Given the cache key of a package's URL, returns the key of its digest if this node is fetching it under that
+    /// key.
     fn digest_key_for_url_key(&self, url_key: &KeyHash) -> Option<KeyHash> {
         // Search the pending fetches first. A download is registered before its fetch ends, so this order cannot miss
         // both.

@@ -29,9 +29,9 @@ pub(super) const WAIT_BEFORE_SERVING_STALE: Duration = Duration::from_secs(5);
 pub(crate) const FOREIGN_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Fetcher {
-    /// Joins the pending fetch or the running download of the same content, or else runs `work`, which performs `fetch`.
-    /// Also returns whether the outcome came from another request. If an older version is cached and the fetch takes
-    /// more than five seconds, the outcome is [`FetchOutcome::Stale`].
+    /// Joins the pending fetch or the running download of the same content, or else runs `work`, which performs
+    /// `fetch`. Also returns whether the outcome came from another request. If an older version is cached and the fetch
+    /// takes more than five seconds, the outcome is [`FetchOutcome::Stale`].
     pub(crate) async fn share_fetch(
         &self,
         fetch: &FetchRequest,
@@ -123,8 +123,8 @@ impl Fetcher {
         self.may_join_download(&download, &fetch.url, &fetch.expected).then_some(download)
     }
 
-    /// Waits briefly until `download`, whose unverified bytes `fetch` must not receive, is cached. Otherwise fetches the
-    /// content separately.
+    /// Waits briefly until `download`, whose unverified bytes `fetch` must not receive, is cached. Otherwise fetches
+    /// the content separately.
     async fn await_verified_or_fetch_separately(
         &self,
         fetch: &FetchRequest,

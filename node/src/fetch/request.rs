@@ -25,7 +25,8 @@ pub(crate) struct FetchRequest {
     pub(crate) sources: Vec<Url>,
     pub(crate) expected: ExpectedContent,
     pub(crate) cached: Option<Arc<CacheEntry>>,
-    /// The inputs of `plan`, apart from `expected`. They change only through this type's methods, which update the plan.
+    /// The inputs of `plan`, apart from `expected`. They change only through this type's methods, which update the
+    /// plan.
     pub(crate) conditions: FetchConditions,
     pub(crate) plan: FetchPlan,
     /// Whether `Last-Modified` alone is enough to revalidate the cached version. False if the client's request is

@@ -200,9 +200,9 @@ async fn record_digests_of_rewritten_page(proxy: &Proxy, url: &Url, page: Vec<By
     Ok(())
 }
 
-/// Returns a linked file with its digest, if the file is on the page's own server or the administrator has configured the
-/// index. The digest decides what every client gets for that URL, and any client can request a page that links to other
-/// servers with invented digests.
+/// Returns a linked file with its digest, if the file is on the page's own server or the administrator has configured
+/// the index. The digest decides what every client gets for that URL, and any client can request a page that links to
+/// other servers with invented digests.
 fn trusted_digest(page: &Url, is_configured: bool, file: Url, digest: Option<Digest>) -> Option<(Url, Digest)> {
     (is_configured || is_same_origin(page, &file)).then_some(file).zip(digest)
 }

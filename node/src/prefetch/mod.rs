@@ -394,8 +394,8 @@ impl Prefetcher {
         }
     }
 
-    /// Returns how often the clients of all nodes have requested each package. A manually requested round does not reuse
-    /// the peers' earlier responses.
+    /// Returns how often the clients of all nodes have requested each package. A manually requested round does not
+    /// reuse the peers' earlier responses.
     async fn site_request_counts(&self, is_urgent: bool) -> RequestCounts {
         let (site, now) = (&self.0.site, self.0.clock.now());
         let age = if is_urgent { Duration::ZERO } else { PEER_REQUEST_COUNTS_AGE_MAX.min(self.0.config.interval / 2) };

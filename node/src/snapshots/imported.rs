@@ -1,9 +1,9 @@
 //! Connects a request with a package that `imirror prefetch import` has cached.
 //!
 //! An imported package is found by its SHA-256 digest, which the node takes from the repository's package index. That
-//! needs help in two cases. A client whose own copy of the index is current never requests the index, so the node has to
-//! fetch it. And some repositories list digests of another algorithm, which the node has to compute. The file name of an
-//! imported package shows when this work is worthwhile. The name alone never causes a package to be served.
+//! needs help in two cases. A client whose own copy of the index is current never requests the index, so the node has
+//! to fetch it. And some repositories list digests of another algorithm, which the node has to compute. The file name
+//! of an imported package shows when this work is worthwhile. The name alone never causes a package to be served.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -94,8 +94,8 @@ impl SiteStatistics {
         self.update_roster();
     }
 
-    /// Records an encounter with a node that had this node's private key. Both nodes have the statistics from before the
-    /// cloning, so a node that has taken a new identity leaves them to the other node.
+    /// Records an encounter with a node that had this node's private key. Both nodes have the statistics from before
+    /// the cloning, so a node that has taken a new identity leaves them to the other node.
     pub(crate) fn record_twin_encounter(&self, encounter: TwinEncounter) {
         if encounter.outcome == TwinOutcome::TookNewIdentity {
             let (site_id, own_id) = (self.site.site_id().to_string(), self.site.own_node_id().to_string());

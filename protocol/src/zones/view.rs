@@ -15,8 +15,8 @@ use crate::time::Instant;
 /// This node shares revalidation results with other zones only if their round-trip time is at most this long. Querying
 /// a more distant zone would delay every metadata request.
 const SHARED_REVALIDATION_RTT_MAX: Duration = Duration::from_millis(25);
-/// A zone can be the site's hub only if its round-trip time is at most this long. A more distant zone is probably behind
-/// a VPN, so this zone's internet traffic does not pass through it.
+/// A zone can be the site's hub only if its round-trip time is at most this long. A more distant zone is probably
+/// behind a VPN, so this zone's internet traffic does not pass through it.
 const HUB_RTT_MAX: Duration = Duration::from_millis(25);
 /// Round-trip times between zones are compared in steps of this many microseconds. Smaller differences are noise.
 const ROUND_TRIP_STEP_MICROS: u32 = 500;
@@ -140,8 +140,8 @@ impl ZoneTopology {
     /// A hub needs no measured rate, because it would never measure one if only its annexes had clients. The annexes
     /// would then read from each other, and each file would cross an annex's link once inwards and once outwards.
     ///
-    /// Parent zones cannot form a loop: a hub is chosen only if it has no parent, and any other parent has a higher rate
-    /// than its child.
+    /// Parent zones cannot form a loop: a hub is chosen only if it has no parent, and any other parent has a higher
+    /// rate than its child.
     fn choose_parent_zone(&self) -> Option<String> {
         let (own_reach, own_rate) = (self.own_reach(), self.own.upstream_rate);
         let is_suitable = |zone: &Zone| {

@@ -194,7 +194,8 @@ impl Settings {
     }
 }
 
-/// Returns the trimmed lines of a file, or nothing if it is unreadable. A comment starts with `#` at the start of a word.
+/// Returns the trimmed lines of a file, or nothing if it is unreadable. A comment starts with `#` at the start of a
+/// word.
 fn lines_without_comments(path: &Path) -> Vec<String> {
     let bytes = fs::read(path).unwrap_or_default();
     let without_comment =

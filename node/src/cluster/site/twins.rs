@@ -20,8 +20,8 @@ impl Site {
     ///
     /// Fails if the identity's TLS configuration is not suitable for QUIC.
     pub fn adopt_identity(&self, identity: &Identity) -> anyhow::Result<()> {
-        // Change the certificate before the ID. A connection is dropped if the ID has changed since its handshake began,
-        // so no connection with the former certificate survives.
+        // Change the certificate before the ID. A connection is dropped if the ID has changed since its handshake
+        // began, so no connection with the former certificate survives.
         if let Some(endpoint) = self.0.endpoint.lock().as_mut() {
             endpoint::set_identity(endpoint, identity)?;
         }

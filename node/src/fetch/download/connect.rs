@@ -105,8 +105,8 @@ pub(super) struct ReportedHashes {
 }
 
 impl Download {
-    /// Requests `gap` from a peer in this zone, or else from the current mirror, for which the download lease is requested
-    /// first. If that mirror is unreachable, peers in other zones are tried, however slow the link is.
+    /// Requests `gap` from a peer in this zone, or else from the current mirror, for which the download lease is
+    /// requested first. If that mirror is unreachable, peers in other zones are tried, however slow the link is.
     pub(super) async fn open_gap(&self, gap: &Range<u64>) -> Result<OpenResponse, Fault> {
         if self.destination.is_replica() && !self.has_readers() {
             return Err(Fault::internal("copying a file from another node failed, because that node stopped sending"));

@@ -37,8 +37,8 @@ pub(super) struct UncachedStream {
     has_one_supplier: bool,
     /// Bytes that have been received but not yet read.
     buffer: Bytes,
-    /// The chunk after `buffer`. If the length is unknown, any chunk may be the last, so each is withheld until the next
-    /// one arrives or the digest has been verified.
+    /// The chunk after `buffer`. If the length is unknown, any chunk may be the last, so each is withheld until the
+    /// next one arrives or the digest has been verified.
     withheld: Bytes,
     /// Offset of the first byte of `buffer`.
     position: u64,
@@ -122,8 +122,8 @@ impl UncachedStream {
         offset == self.position || offset > self.position && self.position > 0
     }
 
-    /// Returns the next bytes of `range`, whose start [`Self::can_continue_at`] must accept, or `None` at the end of the
-    /// content.
+    /// Returns the next bytes of `range`, whose start [`Self::can_continue_at`] must accept, or `None` at the end of
+    /// the content.
     ///
     /// # Errors
     /// No source can deliver the rest of this version, or the content does not match its digest.

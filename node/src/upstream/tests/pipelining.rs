@@ -1,5 +1,5 @@
-//! Tests of pipelined requests, against servers that handle them correctly and incorrectly. The client may open only one
-//! connection, so all concurrent requests join one pipeline.
+//! Tests of pipelined requests, against servers that handle them correctly and incorrectly. The client may open only
+//! one connection, so all concurrent requests join one pipeline.
 
 use futures_util::future::join_all;
 use imirror_common::digest::Algorithm;
