@@ -74,13 +74,18 @@ fn excluded_host_or_repository_never_reaches_the_node() {
 #[test]
 fn apt_prints_its_own_error_for_a_server_that_is_gone() {
     let (mut lab, gone) = (HooksFixture::new("dash"), reserve_loopback_port());
-    lab.node = Node::start(&[&gone.to_string()], "");
-    let output = lab.client.sh(&format!(
-        "echo {} >/usr/local/lib/imirror/nodes; echo 'deb http://{gone} stable main' >/etc/apt/sources.list
-         apt-get -o Acquire::Retries=0 update 2>&1",
-        lab.node.address()
-    ));
-    assert!(output.contains(&format!("Could not connect to {gone}")) && !output.contains("Gateway"), "{output}");
+    let mut assert_own_error = |node| {
+        lab.node = node;
+        let output = lab.client.sh(&format!(
+            "echo {} >/usr/local/lib/imirror/nodes; echo 'deb http://{gone} stable main' >/etc/apt/sources.list
+             apt-get -o Acquire::Retries=0 update 2>&1",
+            lab.node.address()
+        ));
+        assert!(output.contains(&format!("Could not connect to {gone}")) && !output.contains("Gateway"), "{output}");
+    };
+    assert_own_error(Node::start(&[&gone.to_string()], ""));
+    // This node refuses the server, because its loopback address is not permitted.
+    assert_own_error(Node::start(&[], ""));
 }
 
 #[test]

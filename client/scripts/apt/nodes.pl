@@ -93,6 +93,14 @@ sub is_stale_on_node {
   return probe_succeeded(start_probe($probe, $FRESHNESS_TIMEOUT));
 }
 
+# Returns whether the node itself refuses this URL, for example because the server has a loopback address.
+sub is_refused_by_node {
+  my ($node_url) = @_;
+  my $path = substr $node_url, length "http://$node";
+  my $probe = sub { response_matches($node, $path, qr{\AHTTP/1[.]\d 403.*^Proxy-Status: imirror;}ims) };
+  return probe_succeeded(start_probe($probe));
+}
+
 # Returns whether the node can serve any of the pending requests without upstream.
 sub has_cached_pending_file {
   my @paths = map { substr $_, length "http://$node" } keys %pending;

@@ -103,7 +103,7 @@ sub handle_node_message {
   delete $pending{$node_url};
   return hold_stale_response($request, with_uri($message, $uri))
     if !$why && is_mutable_metadata($request) && is_stale_on_node($node_url);
-  my $hides_error = $why && is_hidden_error($node_url, $message);
+  my $hides_error = $why && is_hidden_error($uri, $node_url, $message);
   if (!$why || !can_reach_upstream($uri) && !$hides_error) {
     debug("$uri: from $node") if !$why;
     return queue_message($apt, with_uri($message, $uri));
@@ -124,10 +124,13 @@ sub handle_node_message {
 }
 
 # Returns whether apt must never see this failure of the node, even if upstream is unreachable. Older nodes reject all
-# requests by digest. After a gateway error or a network error, only apt's own error names the server and the cause.
+# requests by digest. After a gateway error, a network error or a refusal by the node, only apt's own error names the
+# server and the cause. A server's own 403 is not hidden, because some servers use that status for a missing file.
 sub is_hidden_error {
-  my ($node_url, $message) = @_;
-  return is_by_digest($node_url) || $message =~ /\A400/ && field($message, 'FailReason') !~ /\AHttpError(?!50[24])/;
+  my ($uri, $node_url, $message) = @_;
+  my $reason = field($message, 'FailReason');
+  return 1 if is_by_digest($node_url) || $message =~ /\A400/ && $reason !~ /\AHttpError(?!50[24])/;
+  return $reason eq 'HttpError403' && !can_reach_upstream($uri) && is_refused_by_node($node_url);
 }
 
 # Forwards a message from the upstream transport to apt. If a request failed on the node and upstream is unreachable
