@@ -36,7 +36,7 @@ impl UpstreamClient {
     ) -> Result<(T, Ticket), Fault> {
         let queue = &self.0.parent_queue;
         let (ticket, deadline) = (queue.enqueue(RequestProfile::default()), Instant::now() + timeout);
-        let (mut denials, mut has_closed_idle_connections) = (0, false);
+        let (mut denials, mut has_closed_idle_connections, mut was_at_limit) = (0, false, false);
         loop {
             if queue.has_waiting_requests() {
                 self.close_idle_connections(Duration::ZERO);
@@ -56,14 +56,20 @@ impl UpstreamClient {
             };
             // Idle connections count towards the proxy's limit too, so first retry without them.
             let has_made_room = self.close_idle_connections(Duration::ZERO) && !has_closed_idle_connections;
-            if denials == RETRIES_AFTER_ACCESS_DENIED_MAX || !has_made_room && ticket.would_refusal_be_final() {
+            let is_alone = !has_made_room && ticket.would_refusal_be_final();
+            if denials == RETRIES_AFTER_ACCESS_DENIED_MAX || is_alone && !was_at_limit {
                 return Ok((result?, ticket));
             }
             drop(result);
             if has_made_room {
                 has_closed_idle_connections = true;
                 sleep(RETRY_PAUSE).await;
+            } else if is_alone {
+                // The proxy may still be counting probes and connections that have just been closed.
+                denials += 1;
+                sleep(2 * RETRY_PAUSE).await;
             } else if is_closed && queue.is_restricted() || self.does_parent_refuse_probe(parent, host).await {
+                was_at_limit = true;
                 ticket.refuse(Refusal::AtLimit { deadline });
             } else {
                 denials += 1;
