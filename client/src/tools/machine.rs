@@ -196,6 +196,8 @@ impl<'a> Machine<'a> {
             _ if is_reserved_for_imirror(path) => false,
             Ok(None) => false,
             Ok(Some(FileOrSymlink::Link(target))) => !target.contains("imirror"),
+            // A power cut can empty the files that an earlier version has written.
+            Ok(Some(FileOrSymlink::File { text, .. })) if text.is_empty() && path.contains("imirror") => false,
             Ok(Some(FileOrSymlink::File { text, .. })) => !is_unedited_imirror_text(&text),
             Err(_) => true,
         }
