@@ -60,7 +60,7 @@ pub(crate) struct SiteStatistics {
 
 /// Statistics that a peer has sent, in a query or in a response.
 enum PeerReport {
-    Status(NodeId, StatusReportResponse),
+    Status(NodeId, Box<StatusReportResponse>),
     TrafficTotals(TotalsByNode),
     RosterAndStatistics(Box<RosterAndStatisticsMessage>),
 }
@@ -161,7 +161,7 @@ impl SiteStatistics {
                 self.recorder.merge_peer_totals(&response.counted, now);
                 // Peers that run older imirror versions leave `counted` empty, and report only their own totals.
                 merge_totals_of(node, response.report.history);
-                self.reports.insert(node, response);
+                self.reports.insert(node, *response);
             }
             PeerReport::RosterAndStatistics(message) => {
                 self.records.roster.lock().merge(message.roster, self.clock.now());
@@ -195,7 +195,7 @@ mod tests {
         statistics.respond_to_traffic_totals(TotalsByNode::from([(peer.to_string(), totals)]));
         let mut status = StatusReportResponse::default();
         status.report.history = totals;
-        statistics.merge_peer_report(PeerReport::Status(peer, status));
+        statistics.merge_peer_report(PeerReport::Status(peer, Box::new(status)));
         assert_eq!(site_hits(&statistics), 7);
         assert!(statistics.reports.report_of(peer).is_some());
 

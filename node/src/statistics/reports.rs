@@ -70,7 +70,9 @@ impl SiteStatistics {
             self.exchange_roster_and_statistics(usize::MAX, PEER_STATUS_REPORT_TIMEOUT, false)
         );
         *last_refresh = Some(Instant::now());
-        reports.into_iter().for_each(|(node, response)| self.merge_peer_report(PeerReport::Status(node, response)));
+        reports
+            .into_iter()
+            .for_each(|(node, response)| self.merge_peer_report(PeerReport::Status(node, Box::new(response))));
         self.reports.lock_reports().retain(|_, (at, _)| at.elapsed() < PEER_STATUS_REPORT_TTL);
         // Save the traffic totals before they are displayed. Otherwise, the totals after a crash could be lower than
         // totals that a user has already seen.
