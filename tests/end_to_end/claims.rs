@@ -192,3 +192,20 @@ fn mirror_that_has_sent_wrong_bytes_is_not_used_for_clients_of_other_mirrors() {
     assert_eq!(node.get(&mirror.url(&path)).status, 503);
     assert!(requests > 0 && other.requests(&path).len() == requests);
 }
+
+#[test]
+fn peers_download_from_another_server_is_copied_but_not_served_before_it_is_verified() {
+    let (mirror, other, body) = (Origin::start(), Origin::start(), pseudo_random_bytes(1, 500_000));
+    let (site, path) = (start_site_for_origins(2, &[mirror.address(), other.address()]), claiming_path("d", &body));
+    other.put(&path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(300_000)));
+    mirror.put(&path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::NoResponse));
+    thread::scope(|scope| {
+        scope.spawn(|| site[0].get(&other.url(&path)));
+        site[0].wait_for(|| site[0].status()["flights"][0]["bytes"] == 300_000);
+        let client = scope.spawn(|| site[1].get(&mirror.url(&path)));
+        site[1].wait_for(|| site[1].status()["flights"][0]["bytes"].as_u64().is_some_and(|bytes| bytes > 0));
+        assert_eq!(site[1].status()["flights"][0]["readers"], 0);
+        [&other, &mirror].iter().for_each(|origin| origin.release_stalled_responses());
+        assert!(client.join().unwrap().body == body);
+    });
+}

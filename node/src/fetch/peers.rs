@@ -235,6 +235,7 @@ impl Fetcher {
         let mut search = sources.search(&self.components().site, PeerScope::Anywhere, fetch.possible_cache_keys());
         while let Some(candidate) = search.next_peer().await {
             let started = self.download_from_candidate_peer(fetch, &sources, &candidate).await;
+            let started = started.filter(|download| self.may_join_download(download, &fetch.url, &fetch.expected));
             // Another request may have started the download in the meantime.
             if let Some(download) = started.or_else(|| self.find_download_to_join(fetch)) {
                 return Some(download);
@@ -250,7 +251,13 @@ impl Fetcher {
         let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
         while let Some(candidate) = search.next_peer().await {
             let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
-            if let Some(offer) = offer.filter(|offer| self.is_peer_copy_usable(fetch, &candidate.key, offer)) {
+            let is_length_reliable = |offer: &PeerObjectInfo| {
+                offer.object.is_some()
+                    || self.may_stream_unverified(&offer.metadata.url, offer.total, &fetch.url, &fetch.expected)
+            };
+            if let Some(offer) = offer
+                .filter(|offer| self.is_peer_copy_usable(fetch, &candidate.key, offer) && is_length_reliable(offer))
+            {
                 return Some((candidate.peer, offer));
             }
         }
@@ -355,8 +362,8 @@ impl Fetcher {
             (Some(_), Some(digest)) => cross_server::may_share_verified_file(digest, peer_url, &fetch.url),
             (Some(_), None) => true,
             // A request under `/by-digest/` shares an unfinished download only with requests for the same URL.
-            (None, _) if *peer_key != fetch.key && *peer_key != fetch.url.key_hash() => false,
-            (None, _) => self.may_stream_unverified(peer_url, offer.total, &fetch.url, &fetch.expected),
+            // Whether a client may read the unverified bytes of any other download is decided when the client joins.
+            (None, _) => *peer_key == fetch.key || *peer_key == fetch.url.key_hash(),
         };
         (peer_copy_certainly_matches(fetch, peer_key, offer) || peer_copy_may_match(fetch, offer))
             && may_share

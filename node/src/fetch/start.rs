@@ -94,20 +94,23 @@ impl Fetcher {
         usage: PeerCopyUse,
     ) -> DownloadParameters {
         let (store, now) = (&self.components().store, self.components().clock.now());
+        let is_from_other_server = offer.object.is_none() && !is_same_origin(&offer.metadata.url, &fetch.url);
+        let must_verify_first = usage == PeerCopyUse::VerifyFirst
+            || is_from_other_server
+                && !self.may_stream_unverified(&offer.metadata.url, offer.total, &fetch.url, &fetch.expected);
         let destination = Destination::for_peer_copy(PeerCopyFacts {
             class: fetch.expected.class,
             is_replica: usage == PeerCopyUse::Replicate,
             is_worth_a_copy: candidate.is_worth_a_copy,
             // Gossip may not have reported the peer's copy yet. Only a replica can come from a node that is leaving.
             is_held_by_peer: usage != PeerCopyUse::Replicate || store.is_held_by_peer(&fetch.key),
-            needs_file: usage == PeerCopyUse::VerifyFirst || sources.has_lease(),
+            needs_file: must_verify_first || sources.has_lease(),
         });
         // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
         // nodes that join this download.
         let age = (!offer.is_arriving_from_upstream()).then_some(offer.confirmed_age);
         let head = cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &fetch.url).into_owned();
-        let url_at_peer =
-            Some(offer.metadata.url).filter(|url| offer.object.is_none() && !is_same_origin(url, &fetch.url));
+        let url_at_peer = is_from_other_server.then_some(offer.metadata.url);
         let mut metadata = object_metadata(fetch, head, offer.total);
         metadata.digest = metadata.digest.or(offer.metadata.digest);
         metadata.confirmed_at = age.map(|age| now.earlier_by(age));

@@ -228,7 +228,10 @@ impl PeerTransferService {
         let total = reader.download.total_len();
         let age = metadata.confirmed_at.map_or(Duration::ZERO, |confirmed_at| self.0.clock.now().since(confirmed_at));
         let confirmed_age = OptionalTrailingField(duration_to_millis(age));
-        let response = encode_object_metadata(&metadata.url, &metadata.head, metadata.class, metadata.digest.as_ref())
+        // A peer that has requested a digest must learn whose server the unverified bytes come from.
+        let is_requested_by_url = KeyHash(request.key.0) == metadata.url.key_hash();
+        let url = if is_requested_by_url { &metadata.url } else { reader.download.originally_requested_url() };
+        let response = encode_object_metadata(url, &metadata.head, metadata.class, metadata.digest.as_ref())
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total, confirmed_age }));
         let is_size_allowed = total.is_none_or(|total| total <= OBJECT_BYTES_MAX);
         let frame = response.filter(|_| is_size_allowed).and_then(|response| response.encode().ok());

@@ -205,7 +205,7 @@ impl Download {
     }
 
     /// Returns the URL for which the unverified bytes were first requested, on this node or on a peer.
-    pub(super) fn originally_requested_url(&self) -> &Url {
+    pub(crate) fn originally_requested_url(&self) -> &Url {
         self.options.url_at_peer.as_ref().unwrap_or(&self.object_metadata().url)
     }
 
