@@ -328,8 +328,8 @@ connect_ports = [443, 8443]             # default
 [upstream]
 proxy = "http://(secret)@squid:3128"    # flag --set
 allow = []                              # default
-rate_limit = "0"                        # default
 connections_per_host = 8                # default
+rate_limit = "0"                        # default
 
 [freshness]
 metadata = "revalidate"                 # default
