@@ -19,10 +19,8 @@ use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
 use crate::rules::hops::NodeHeaderIdentity;
-use crate::rules::version::{
-    FileVersion, VersionOrder, conditional_headers, has_validators, not_modified_confirms_cached_response,
-};
-use crate::rules::{RequestResponseTimes, packages, resume};
+use crate::rules::version::{FileVersion, VersionOrder, conditional_headers, not_modified_confirms_cached_response};
+use crate::rules::{RequestResponseTimes, cross_server, packages, resume};
 use crate::store::{CacheEntry, PartialObject, Store};
 use crate::upstream::{Request, UpstreamResponse};
 
@@ -65,7 +63,7 @@ impl Fetcher {
             if let Some(entry) = &fetch.cached
                 && fetch.expected.class == ContentClass::Package
                 && !fetch.expected.may_change()
-                && !has_validators(&entry.head.headers)
+                && cross_server::server_sends_no_validators(&entry.head.headers)
                 && let Some((_, length)) = self.send_head_to_first_mirror(fetch).await
                 && length == entry.size
             {

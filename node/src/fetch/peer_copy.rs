@@ -15,7 +15,7 @@ use crate::rules::packages::{self, FreshnessState, RequestDirectives};
 use crate::rules::version::{
     VersionOrder, conditional_headers, has_reliable_etag, has_validators, not_modified_confirms_cached_response,
 };
-use crate::rules::{CacheDecision, FileVersion, RequestResponseTimes};
+use crate::rules::{CacheDecision, FileVersion, RequestResponseTimes, cross_server};
 
 /// The result of revalidating a peer's copy with upstream.
 pub(super) enum PeerCopyRevalidation {
@@ -82,7 +82,11 @@ impl Fetcher {
                     copy.compare(their_version, fetch.is_from_only_server(&source, &response.url)) == VersionOrder::Same
                 }
                 // Without validators, a package with the same name and length counts as unchanged.
-                false => !fetch.expected.may_change() && their_version.total == copy.total,
+                false => {
+                    cross_server::server_sends_no_validators(copy.headers)
+                        && !fetch.expected.may_change()
+                        && their_version.total == copy.total
+                }
             };
             match response.status {
                 StatusCode::NOT_MODIFIED if not_modified_confirms_cached_response(copy.headers, &response.headers) => {

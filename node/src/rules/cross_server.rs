@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use http::HeaderMap;
 
 use super::CachedResponseHead;
+use super::version::has_validators;
 use crate::content::{Digest, Url, is_same_origin};
 use crate::family::{DigestOrigin, ExpectedContent, classify_url};
 
@@ -22,6 +23,12 @@ pub fn head_for_url<'a>(
         true => Cow::Borrowed(head),
         false => Cow::Owned(CachedResponseHead { status: head.status, headers: HeaderMap::new() }),
     }
+}
+
+/// Returns whether the cached `headers` show that the file's server sends no validators, so that only the length can
+/// confirm a package. A file from another server has no headers at all, which says nothing about this server.
+pub fn server_sends_no_validators(headers: &HeaderMap) -> bool {
+    !headers.is_empty() && !has_validators(headers)
 }
 
 /// Returns whether a file that was obtained for `obtained_for` and matches `digest` can be served under `requested`. A
@@ -92,6 +99,14 @@ mod tests {
                 "{requested}: {download:?}"
             );
         }
+    }
+
+    #[test]
+    fn file_from_another_server_is_not_confirmed_by_its_length() {
+        let headers = crate::rules::header_map(&[("date", "Mon, 02 Jan 2023 03:04:05 GMT")]);
+        let (head, own) = (CachedResponseHead { status: http::StatusCode::OK, headers }, url("http://a.example.org/p"));
+        assert!(server_sends_no_validators(&head_for_url(&head, &own, &own).headers));
+        assert!(!server_sends_no_validators(&head_for_url(&head, &url("http://b.example.org/p"), &own).headers));
     }
 
     #[test]
