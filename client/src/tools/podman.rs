@@ -18,7 +18,7 @@ use super::{PROXY_ADDRESS, Tool};
 
 const REGISTRIES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
 
-/// The directories with the container settings of the machine and of root.
+/// The directories that hold the machine-wide container settings and root's own.
 const CONFIG_DIRECTORIES: [&str; 4] =
     ["/etc/containers", "/usr/share/containers", "/etc/crio", "/root/.config/containers"];
 

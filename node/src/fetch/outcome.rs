@@ -44,7 +44,7 @@ impl SourceOutcome {
 pub(crate) enum FetchOutcome {
     /// The content is being downloaded.
     Downloading(Arc<Download>),
-    /// The stored version is current.
+    /// Upstream or a peer has confirmed that the cached version is current.
     Revalidated,
     /// The cache has changed since the caller's lookup, so the caller should look again.
     AlreadyStored,

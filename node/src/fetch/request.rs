@@ -34,7 +34,7 @@ pub(crate) struct FetchRequest {
     pub(crate) trusts_dates: bool,
     /// The prefetch options, or `None` if this fetch is not a prefetch.
     pub(crate) prefetch: Option<PrefetchOptions>,
-    /// The party whose share of the upstream connections the fetch uses.
+    /// The client, or the node itself, against whose connection limit the fetch's upstream requests count.
     pub(crate) requester: Requester,
     /// The client's headers to forward upstream. For repository content, these are a package manager's `User-Agent`,
     /// and `CDN-Loop` for loop detection. For other content, they are all headers that may affect the response.

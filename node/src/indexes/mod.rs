@@ -18,7 +18,7 @@ use imirror_common::index_page::{
     rewrite_links,
 };
 
-use crate::content::{Digest, Url};
+use crate::content::{Digest, Url, is_same_origin};
 use crate::family::{ContentClass, ExpectedContent, VersionSelector};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{BufferedResponse, Download, FetchOutcome, FetchRequest, copy_into_cache, read_small_response};
@@ -31,7 +31,7 @@ use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
 use crate::store::{CacheEntry, NewObjectMetadata};
 use crate::telemetry::Outcome;
-use crate::upstream::{Request, UpstreamResponse, is_same_origin};
+use crate::upstream::{Request, UpstreamResponse};
 
 /// The `Accept` values that are sent upstream for installers that support JSON and for those that support only HTML.
 const ACCEPT_HEADER_PREFERRING_JSON: &str =

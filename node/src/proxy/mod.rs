@@ -78,7 +78,7 @@ pub struct ClientRequest {
 }
 
 impl ClientRequest {
-    /// Returns the party for which upstream requests are sent on behalf of this request.
+    /// Returns the client against whose connection limit this request's upstream requests count.
     pub(crate) fn requester(&self) -> Requester {
         self.client.map_or_else(Requester::default, |client| Requester::for_client(client.address()))
     }

@@ -19,7 +19,7 @@ const PACKAGE_MANAGERS: [(&str, &str); 6] = [
 pub(super) enum SystemEvidence {
     /// The distribution and its release, such as `Fedora Linux 42` or `Ubuntu noble`.
     Release(String),
-    /// Only the package manager.
+    /// The name of the client's package manager, if the distribution is not known.
     PackageManager(&'static str),
 }
 

@@ -49,13 +49,13 @@ pub use exchange::RequestBody;
 pub use headers::package_manager_user_agent;
 pub use health::host_and_port;
 pub use imirror_common::headers::strip_hop_by_hop;
-pub use redirect::{is_same_origin, resolve_reference};
+pub use redirect::resolve_reference;
 pub use registries::registry_key;
 pub use requester::Requester;
 pub use stream::UpstreamStream;
 
 use crate::config;
-use crate::content::Url;
+use crate::content::{Url, is_same_origin};
 use crate::family::ExpectedChecksum;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;

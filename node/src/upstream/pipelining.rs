@@ -70,7 +70,7 @@ pub(super) enum PipelineFailure {
     NoConnection(Fault),
     /// The server sent this error status, which may belong to another request.
     ErrorStatus(Box<Response<()>>),
-    /// The connection ended before this request's response, for a reason that says nothing about pipelining.
+    /// The connection ended before this request's response. The node keeps pipelining requests to this server.
     Interrupted,
     /// The server cannot be trusted with pipelines, or pipelining is useless for its responses.
     Mishandled(&'static str),

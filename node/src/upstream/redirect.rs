@@ -1,8 +1,8 @@
 //! Reads the body of a redirect response. The rules for following redirects are in `imirror_common`, because `imirror
 //! client` uses them too.
 
+pub use imirror_common::redirect::resolve_reference;
 pub(super) use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, parse_location, safe_redirect_target};
-pub use imirror_common::redirect::{is_same_origin, resolve_reference};
 
 use super::UpstreamResponse;
 

@@ -1,11 +1,11 @@
-//! Identifies the party for which the node sends an upstream request, and tells that party whether its request is still
+//! Identifies the client for which the node sends an upstream request, and reports whether that request is still
 //! waiting for a connection.
 
 use std::net::IpAddr;
 
 use tokio::sync::watch;
 
-/// The party for which upstream requests are sent: a client, or by default the node itself. Clones share their state,
+/// The client for which upstream requests are sent, or by default the node itself. Clones share their state,
 /// so one value can follow all requests for one file.
 #[derive(Debug, Clone, Default)]
 pub struct Requester {

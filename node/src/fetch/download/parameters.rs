@@ -32,7 +32,7 @@ pub struct DownloadOptions {
     /// The headers of the original request, without ranges and conditions. Requests for missing ranges reuse these
     /// headers.
     pub headers: HeaderMap,
-    /// The party for which missing ranges are requested.
+    /// The client, or the node itself, against whose connection limit requests for missing ranges count.
     pub requester: Requester,
     /// The URL for which the peer is downloading the content, if that URL names another server than this download's.
     pub url_at_peer: Option<Url>,

@@ -74,9 +74,9 @@ pub(super) struct DependencyClosure<'s> {
     sources: &'s PackageSources<'s>,
     /// The closure of the same packages in the earlier metadata, if this closure is for the current metadata.
     earlier: Option<&'s DependencyClosure<'s>>,
-    /// The repository and path of each package in the closure.
+    /// The repository and path of each package that has been reached by following dependencies.
     files: HashSet<(usize, &'s str)>,
-    /// The release and name of each package in the closure.
+    /// The release and name of each of those packages.
     names: HashSet<(usize, &'s str)>,
     /// The newest version of each package among the suites of one publisher.
     newest_versions: HashMap<PublishedName<'s>, &'s str>,
