@@ -285,7 +285,6 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
     let mut documents = files_under("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
     // This page is generated from the help texts.
     documents.remove(Path::new("docs/reference/commands.md"));
-    documents.extend(files_under("deploy", |path| path.file_name().is_some_and(|name| name == "README.md")));
     for name in ["README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "client/README.md", "simulations/README.md"] {
         documents.insert(name.into(), read_source(name));
     }

@@ -1,4 +1,4 @@
-//! Tests the container instructions in `deploy/README.md`: build, run, join a site, replace and remove. Podman runs on
+//! Tests the container instructions in `docs/install.md`: build, run, join a site, replace and remove. Podman runs on
 //! a temporary machine, and its storage is deleted with that machine.
 //!
 //! Nothing is downloaded. The base images are built from this machine's packages. A release build would need ten

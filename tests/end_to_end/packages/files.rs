@@ -99,7 +99,7 @@ fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
 
 #[test]
 fn every_deploy_readme_section_with_commands_has_a_test() {
-    // This test checks only the headings of `deploy/README.md`. The test that runs the commands of a section also
+    // This test checks only the headings of `docs/install.md`. The test that runs the commands of a section also
     // checks how many there are.
     let headings: Vec<String> = documented_commands_by_heading()
         .into_iter()

@@ -1,5 +1,5 @@
 //! Tests the deb and rpm packages on temporary machines with systemd and the distribution's tools. The commands in
-//! `deploy/README.md` are used to install, start, upgrade, join, remove and purge.
+//! `docs/install.md` are used to install, start, upgrade, join, remove and purge.
 
 mod client;
 mod container;
@@ -67,9 +67,9 @@ pub(super) fn source_tree_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(name)
 }
 
-/// Returns the commands in `deploy/README.md`, grouped by heading.
+/// Returns the commands in `docs/install.md`, grouped by heading.
 fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
-    let text = std::fs::read_to_string(source_tree_path("deploy/README.md")).unwrap();
+    let text = std::fs::read_to_string(source_tree_path("docs/install.md")).unwrap();
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for line in text.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
@@ -81,7 +81,7 @@ fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
     found
 }
 
-/// Returns the commands under `heading` in `deploy/README.md`. Panics unless there are exactly `N`.
+/// Returns the commands under `heading` in `docs/install.md`. Panics unless there are exactly `N`.
 pub(super) fn documented_commands<const N: usize>(heading: &str) -> [String; N] {
     let found = documented_commands_by_heading().into_iter().find(|(name, _)| name == heading).expect(heading).1;
     found.try_into().unwrap_or_else(|found| panic!("{heading}: expected {N} commands, found {found:?}"))
