@@ -296,6 +296,37 @@ fn fenced_blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
     text.split(&format!("```{kind}\n")).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 
+/// Returns the targets of the Markdown links and images in `text`.
+fn link_targets(text: &str) -> impl Iterator<Item = &str> {
+    text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap())
+}
+
+/// mdBook omits a page that `SUMMARY.md` does not list, and copies nothing from outside `docs/`. It does not report the
+/// links that break as a result.
+#[test]
+fn book_contains_every_page_and_every_link_target() {
+    let book = workspace_root().join("docs").canonicalize().unwrap();
+    let summary = read_source("docs/SUMMARY.md");
+    let mut pages = files_under("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
+    pages.remove(Path::new("docs/SUMMARY.md"));
+    let mut findings = Findings::default();
+    for (path, text) in pages {
+        let is_listed = link_targets(&summary).any(|page| path == Path::new("docs").join(page));
+        findings.report_unless(is_listed, || format!("docs/SUMMARY.md does not list {}", path.display()));
+        let directory = workspace_root().join(path.parent().unwrap());
+        for link in link_targets(&text).filter(|link| !link.contains("://")) {
+            let file = link.split('#').next().unwrap();
+            // The book has no HTML pages under the names of these two files.
+            let has_no_page = file.ends_with("README.md") || file.ends_with("SUMMARY.md");
+            let is_in_book = directory.join(file).canonicalize().is_ok_and(|target| target.starts_with(&book));
+            findings.report_unless(is_in_book && !has_no_page, || {
+                format!("{}: the link to {link} would be broken in the book", path.display())
+            });
+        }
+    }
+    findings.assert_empty();
+}
+
 #[test]
 fn documented_commands_and_examples_are_valid() {
     let mut findings = Findings::default();
@@ -305,7 +336,9 @@ fn documented_commands_and_examples_are_valid() {
         let path = path.display();
         let lines = text.lines().filter_map(|line| line.strip_prefix("    "));
         let lines = lines.chain(fenced_blocks(&text, "sh").into_iter().flat_map(str::lines));
-        for command in lines.chain(backticked_words(&text)).filter_map(|text| text.trim().strip_prefix("imirror ")) {
+        let prompted = text.lines().filter_map(|line| line.trim_start().strip_prefix("$ "));
+        let lines = lines.chain(prompted).chain(backticked_words(&text));
+        for command in lines.filter_map(|line| line.trim().trim_start_matches("sudo ").strip_prefix("imirror ")) {
             commands += 1;
             let subcommand = command.split_whitespace().next().unwrap();
             let help = Command::new(imirror_binary()).args([subcommand, "--help"]).output().unwrap();
@@ -333,7 +366,7 @@ fn documented_commands_and_examples_are_valid() {
             });
         }
         let document_dir = workspace_root().join(path.to_string()).parent().unwrap().to_owned();
-        for link in text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap()) {
+        for link in link_targets(&text) {
             let (file, section) = link.split_once('#').unwrap_or((link, ""));
             findings.report_unless(link.contains("://") || document_dir.join(file).exists(), || {
                 format!("{path}: it links to {link}")
