@@ -23,10 +23,11 @@ use super::republished::SigningKey;
 /// Defines the shell function `system DIRECTORY PACKAGE…`, which builds a root file system from this machine's
 /// essential packages, the named packages and their dependencies. Afterwards, `base` lists those packages.
 pub(super) const ROOT_FILESYSTEM_BUILD_SCRIPT: &str = r#"
-# Prints the given packages of this machine and all their dependencies.
+# Prints the given packages of this machine and all their dependencies. apt-cache also follows usrmerge, which is not
+# installed, to a Perl library whose own dependency `perl:any` it omits. That library is therefore left out.
 closure() {
   apt-cache depends --recurse --installed --no-recommends --no-suggests --no-conflicts --no-breaks --no-replaces --no-enhances "$@" |
-    sed -n 's/^\([a-z0-9][^ :]*\).*/\1/p' | sort -u > named
+    sed -n 's/^\([a-z0-9][^ :]*\).*/\1/p' | grep -vx libfile-find-rule-perl | sort -u > named
   xargs dpkg-query -W -f '${db:Status-Abbrev}${Package}\n' < named 2> /dev/null | sed -n 's/^ii //p'
 }
 
