@@ -1,0 +1,112 @@
+# shellcheck shell=bash disable=SC2016,SC2154 # Scripts are expanded on the machines. tests/machines sets $run and $security.
+# The assertions of tests/machines.
+
+expect() { # DESCRIPTION ACTUAL EXPECTED
+  [[ $2 = "$3" ]] || fail "$1: expected \`$3\`, found \`$2\`"
+}
+
+# Prints the denials of AppArmor, SELinux and seccomp since the boot. Without auditd, they are in the kernel's log.
+denials() { # MACHINE
+  on "$1" 'dmesg' | { grep -E 'apparmor="DENIED"|avc: +denied|type=(1326|1401) ' || true; }
+}
+
+check_no_denials() { # MACHINE
+  local found
+  found=$(denials "$1")
+  expect "denials on $1" "$found" ''
+}
+
+# Provokes a denial, which proves that the security module is enforcing and that `denials` would report its objections.
+check_denials_are_noticed() {
+  check_no_denials x86
+  case $security in
+    apparmor) on x86 'echo "profile nothing {}" | apparmor_parser --add; ! aa-exec --profile nothing true' ;;
+    selinux) on x86 '[ "$(getenforce)" = Enforcing ]; ! runcon -t passwd_t true' ;;
+  esac
+  [[ -n $(denials x86) ]] || fail "a forbidden command caused no denial, so $security is not working"
+  on x86 'dmesg --clear'
+}
+
+# Runs a script that downloads a file of the mirror and prints its path, and compares the bytes.
+download() { # MACHINE MIRROR_PATH SCRIPT
+  local checksum
+  checksum=$(on "$1" "cd \"\$(mktemp -d)\"; chmod 777 .; file=\$($3); sha256sum <\"\$file\"; rm -r \"\$PWD\"")
+  expect "the checksum of $2 on $1" "$checksum" "$(sha256sum <"mirror/$2")"
+}
+
+# Checks that a download costs the mirror nothing, at the latest when it is repeated.
+check_cached() { # MACHINE MIRROR_PATH COMMAND...
+  local attempt before
+  for attempt in first second; do
+    before=$(bytes_from_mirror "$2")
+    "${@:3}" "$1" "$2"
+    (($(bytes_from_mirror "$2") > before)) || return 0
+  done
+  fail "the $attempt download of $2 on $1 bypassed the cache"
+}
+
+download_with_apt() { # MACHINE MIRROR_PATH
+  local file=${2##*/}
+  download "$1" "$2" "apt-get -q download ${file%%_*} >&2 && echo $file"
+}
+
+download_with_dnf() { # MACHINE MIRROR_PATH
+  download "$1" "$2" "dnf -y --refresh --repo test install --downloadonly --destdir . small >&2 && echo ${2##*/}"
+}
+
+# Pulls into an empty repository from the remote that the setup has changed. OSTree verifies the checksums itself.
+download_with_ostree() { # MACHINE
+  on "$1" 'cd "$(mktemp -d)"; ostree --repo=. init; cat /etc/ostree/remotes.d/test.conf >>config
+    ostree --repo=. pull test test; ostree --repo=. fsck --quiet; rm -r "$PWD"'
+}
+
+check_apt_is_cached() { # MACHINE PACKAGE
+  on "$1" 'apt-get -q --error-on=any update'
+  check_cached "$1" "debian/pool/$2_1_all.deb" download_with_apt
+}
+
+# Checks that apt, dnf and, through the local proxy, OSTree get their files from the node.
+check_downloads() {
+  check_apt_is_cached x86 small
+  check_cached x86 rpm/noarch/small-1-1.noarch.rpm download_with_dnf
+  check_cached x86 "$(cd mirror && echo ostree/objects/*/*.filez)" download_with_ostree
+}
+
+# Prints a number that grows whenever the mirror sends one of the files that `check_downloads` requests.
+bytes_of_checked_downloads() {
+  awk '$1 ~ /(\/small[^\/]*|\.filez)$/ && $3 == 200 { sum += $2 } END { print sum + 0 }' mirror.log
+}
+
+# Runs a command, and checks that the node still has every file afterwards.
+check_cache_survives() { # COMMAND...
+  local before
+  before=$(bytes_of_checked_downloads)
+  "$@"
+  check_downloads
+  expect "the bytes from the mirror after $1" "$(bytes_of_checked_downloads)" "$before"
+}
+
+# Checks the labels of imirror's files, and that its services have left systemd's own domain. Fedora's policy gives
+# that domain no network access, although Debian's policy does.
+check_selinux_labels() {
+  [[ $security = selinux ]] || return 0
+  local wrong
+  wrong=$(on x86 'find /etc /usr/{bin,sbin,lib,libexec,local} /var/{lib,cache} -path "*imirror*" -print0 | xargs -0 restorecon -nvi')
+  expect 'files with a wrong label' "$wrong" ''
+  on x86 'for unit in imirror imirror-proxy; do
+      domain=$(ps -o label= -p "$(systemctl show -P MainPID $unit)"); echo "$unit: $domain"; [[ $domain != *:init_t:* ]]
+    done'
+}
+
+check_nothing_is_left() {
+  local found
+  # The definitions of the release's repository and their cached metadata belong to the administrator.
+  found=$(on x86 'find /etc /usr /var /run -xdev \( -path /var/lib/apt -o -path /var/cache/apt -o -path /var/cache/dnf \) -prune -o \
+      -name "*imirror*" ! -name imirror.sources ! -name imirror.asc ! -name imirror.repo -print
+    grep -l imirror /etc/{passwd,group,ostree/remotes.d/*} || true
+    systemctl list-units --no-legend --state=active,failed "imirror*"')
+  expect 'leftovers' "$found" ''
+  on x86 'apt-get -q --error-on=any update'
+  download_with_apt x86 debian/pool/small_1_all.deb
+  download_with_ostree x86
+}
