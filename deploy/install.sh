@@ -2,8 +2,8 @@
 # Installs or upgrades imirror as a systemd service. Arguments such as `--join TOKEN` are passed to `imirror install`. A
 # failed installation leaves nothing behind. Nothing runs until the whole script has been downloaded.
 
-# The base URL of the binaries, and the SHA-256 of the binary for each architecture (as printed by `uname -m`). The node
-# or release script that publishes this file fills in both values.
+# The base URL of the binaries, and the SHA-256 of the binary for each build target. The node or release script that
+# publishes this file fills in both values.
 FROM='@FROM@'
 PROGRAMS='@PROGRAMS@'
 
@@ -16,25 +16,49 @@ get() { # URL FILE
   if command -v curl >/dev/null; then curl -fsSo "$2" "$1"; else wget -qO "$2" "$1"; fi
 }
 
-checksum() { # MACHINE
+checksum() { # TARGET
   echo "$PROGRAMS" | sed -n "s/ $1\$//p"
 }
 
-matches_checksum() { # MACHINE FILE
+matches_checksum() { # TARGET FILE
   echo "$(checksum "$1")  $2" | sha256sum -c >/dev/null 2>&1
 }
 
+# Downloads a binary, compressed if the server has it in that form. Nodes of earlier versions do not.
+get_binary() { # TARGET FILE
+  { get "$FROM/imirror-$1.gz" "$2.gz" && gzip -dc <"$2.gz" >"$2"; } 2>/dev/null || get "$FROM/imirror-$1" "$2" || return
+  rm -f "$2.gz"
+}
+
+# Prints the targets whose binary can run on this system, best first. `uname -m` names only the kernel, and a 64-bit kernel
+# can run a 32-bit system. A static musl binary needs only the right kernel.
+binary_targets() {
+  kernel=$(uname -m)
+  case $kernel in i?86) kernel=i686 ;; arm*) kernel=arm ;; esac
+  case $kernel:$(getconf LONG_BIT 2>/dev/null) in
+    x86_64:32) user_space=i686 ;;
+    aarch64:32) user_space=arm ;;
+    *) user_space=$kernel ;;
+  esac
+  if grep -qs musl /usr/bin/ldd; then
+    echo "${user_space}_musl ${kernel}_musl $user_space"
+  else
+    echo "$user_space ${user_space}_musl ${kernel}_musl"
+  fi
+}
+
 main() {
-  machine=$(uname -m)
+  targets=$(binary_targets)
+  for machine in $targets; do [ -z "$(checksum "$machine")" ] || break; done
   [ -n "$(checksum "$machine")" ] ||
-    fail "this machine is $machine, and $FROM has binaries for $(echo "$PROGRAMS" | sed 's/.* //' | tr '\n' ' ')only"
+    fail "this machine is ${targets%% *}, and $FROM has binaries for $(echo "$PROGRAMS" | sed 's/.* //' | tr '\n' ' ')only"
   [ "$(id -u)" = 0 ] || command -v sudo >/dev/null || fail "the installation requires root, and sudo is not available. Run this command as root."
   # If the binaries come from a node, bypass any proxy, because the node is on the local network.
   case $FROM in */-/program) unset http_proxy all_proxy ALL_PROXY ;; esac
   directory=$(mktemp -d) && cd "$directory" || exit
   trap 'rm -r "$directory"' EXIT
   trap 'exit 1' HUP INT TERM
-  get "$FROM/imirror-$machine" imirror || fail "cannot fetch $FROM/imirror-$machine"
+  get_binary "$machine" imirror || fail "cannot fetch $FROM/imirror-$machine"
   matches_checksum "$machine" imirror ||
     fail "$FROM/imirror-$machine does not match the checksum in this script. Download the script again."
   chmod u+x imirror
@@ -45,8 +69,8 @@ main() {
   # Also download the binaries for other architectures, which the new node serves to its clients. A failure is not
   # fatal, because the node itself does not need them.
   for other in $(echo "$PROGRAMS" | sed -e 's/.* //' -e "/^$machine\$/d"); do
-    get "$FROM/imirror-$other" "imirror-$other" && matches_checksum "$other" "imirror-$other" && continue
-    rm -f "imirror-$other"
+    get_binary "$other" "imirror-$other" && matches_checksum "$other" "imirror-$other" && continue
+    rm -f "imirror-$other" "imirror-$other.gz"
     echo "imirror: warning: cannot fetch $FROM/imirror-$other, so $other clients will not get a binary from this node" >&2
   done
   set -- ./imirror install --other-binaries . --from "$FROM" "$@"

@@ -11,7 +11,8 @@ Version: %{imirror_version}
 Release: 1
 Summary: Client for the imirror LAN cache
 License: MIT OR Apache-2.0
-URL: https://example.org/imirror
+Group: System Environment/Daemons
+%{?imirror_homepage:URL: %{imirror_homepage}}
 Requires: (curl or wget)
 Requires: coreutils, findutils, grep, sed
 # imirror-setup cannot install this dnf5 plugin itself, because it runs inside the rpm transaction.
@@ -41,3 +42,7 @@ cp -a %{imirror_tree}/. %{buildroot}
 /usr/libexec/imirror-client
 /usr/sbin/imirror-setup
 /usr/share/man/man8/imirror-setup.8.gz
+
+%changelog
+* %{imirror_date} %{packager} - %{version}-%{release}
+- Version %{version}.

@@ -11,7 +11,8 @@ Version: %{imirror_version}
 Release: 1
 Summary: LAN cache for Linux packages
 License: MIT OR Apache-2.0
-URL: https://example.org/imirror
+Group: System Environment/Daemons
+%{?imirror_homepage:URL: %{imirror_homepage}}
 # Either tool can create the service user. Which one is available depends on the distribution.
 Requires: (systemd or shadow-utils or shadow)
 Recommends: ca-certificates
@@ -83,3 +84,7 @@ fi
 /usr/share/fish/vendor_completions.d/imirror.fish
 %doc /usr/share/man/man1/*
 /usr/share/zsh/site-functions/_imirror
+
+%changelog
+* %{imirror_date} %{packager} - %{version}-%{release}
+- Version %{version}.

@@ -12,9 +12,8 @@ use imirror_tests::sha256_hex;
 use imirror_tests::terminal::Terminal;
 
 use super::clients::run_command;
-use super::packages::{
-    PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, documented_commands, source_tree_path,
-};
+use super::packages::release::{EXAMPLE_URL, Publisher};
+use super::packages::{PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, documented_commands};
 
 /// Returns the install command that the first node prints.
 fn install_command(fixture: &PackageFixture) -> String {
@@ -100,6 +99,9 @@ fn install_command_reports_an_incompatible_machine() {
     let (machine, line) = (&fixture.machine, install_command(&fixture));
     std::fs::write(machine.shared_dir().join("line"), &line).unwrap();
     assert_refused(machine, "setarch i686 sh line", "this machine is i686");
+    // A 32-bit system cannot run a 64-bit binary, even with a 64-bit kernel.
+    machine.shell("mkdir 32-bit; printf '#!/bin/sh\\necho 32\\n' > 32-bit/getconf; chmod +x 32-bit/getconf");
+    assert_refused(machine, "PATH=/mnt/32-bit:$PATH sh line", "this machine is i686");
     assert_refused(machine, &line.replace("/install", "/other"), "cannot fetch");
     let script = machine.shell(&format!("curl -fsS http://{}/-/program/install", fixture.first.address()));
     std::fs::write(machine.shared_dir().join("script"), &script).unwrap();
@@ -198,59 +200,40 @@ fn installed_service_keeps_the_cache_and_site_of_a_manually_started_node() {
 
 /// Builds a release with `deploy/release`, publishes its files on the origin, and returns their base URL.
 fn build_and_publish_release(fixture: &PackageFixture) -> String {
-    let dir = tempfile::tempdir().unwrap();
-    let (stripped, dist, url) = (dir.path().join("program"), dir.path().join("dist"), fixture.origin.url("/dist"));
-    run_command(Command::new("strip").arg("-o").arg(&stripped).arg(imirror_binary()));
-    // A small program whose ELF header names 64-bit ARM stands in for the second architecture.
-    let (other, mut content) = (dir.path().join("other"), std::fs::read("/bin/true").unwrap());
-    content[18] = 0xb7;
-    std::fs::write(&other, content).unwrap();
-    let [release] = documented_commands::<1>("Publish a release");
-    let release = release.replace("https://example.org/imirror", &url);
-    run_command(
-        Command::new("sh")
-            .args(["-ec", &format!("{release} \"$@\""), "sh", "--fast", "--program"])
-            .arg(&stripped)
-            .arg("--program")
-            .arg(&other)
-            .arg("--out")
-            .arg(&dist)
-            .current_dir(source_tree_path("")),
-    );
-    run_command(Command::new("sha256sum").args(["--check", "--strict", "SHA256SUMS"]).current_dir(&dist));
+    let publisher = Publisher::new(fixture.origin.url("/dist"));
+    let output = publisher.publish(&fixture.origin, &["--program", publisher.arm_stand_in().to_str().unwrap()]);
+    assert!(output.lines().any(|line| line.starts_with("imirror-x86_64 ") && line.contains("MB")), "{output}");
     // The amd64 node package must also contain the ARM binary, and must have no file in common with the client package.
     let listings =
         "for deb in imirror_*_amd64.deb imirror-client_*_amd64.deb; do dpkg-deb --fsys-tarfile $deb | tar -t; done";
-    let files = run_command(Command::new("sh").args(["-ec", listings]).current_dir(&dist));
+    let files = run_command(Command::new("sh").args(["-ec", listings]).current_dir(publisher.dist()));
     let files: Vec<&str> = files.lines().filter(|path| !path.ends_with('/')).collect();
     assert!(files.contains(&"./usr/lib/imirror/imirror-aarch64") && files.contains(&"./usr/sbin/imirror-setup"));
     assert_eq!(BTreeSet::from_iter(&files).len(), files.len(), "{files:?}");
-    fixture.origin.serve_directory(dir.path());
-    url
+    publisher.url
 }
 
 /// Tests freshly installed systems. One system is built from this machine's packages. The variable `SYSTEMS` can name
 /// the root directories of further systems, which need systemd, curl and busybox.
 #[test]
-fn readme_install_command_turns_a_fresh_system_into_a_node() {
+fn install_script_of_a_release_turns_a_fresh_system_into_a_node() {
     let dir = tempfile::tempdir().unwrap();
     let build_script = format!("{ROOT_FILESYSTEM_BUILD_SCRIPT}\nsystem fresh apt busybox curl systemd");
     run_command(Command::new("sh").args(["-ec", &build_script]).current_dir(&dir));
     let systems = std::env::var_os("SYSTEMS").unwrap_or_default();
     let others = std::env::split_paths(&systems).filter(|root| root.is_dir());
-    let readme = std::fs::read_to_string(source_tree_path("README.md")).unwrap();
-    let line = readme.lines().find(|line| line.contains("https://HOST/install")).expect("the install command").trim();
+    let [line, _, _] = documented_commands("Without a repository");
     for root in others.chain([dir.path().join("fresh")]) {
         let fixture = PackageFixture::with_root_filesystem(&root, debian_family());
         let (machine, url) = (&fixture.machine, build_and_publish_release(&fixture));
-        // The machine has no sudo, and the command already runs as root.
-        let line = line.replace("https://HOST", &url).replace("sudo ", "");
+        let line = line.replace(EXAMPLE_URL, &url);
         let assert_installs_node = |line: &str| {
             let output = machine.shell(line);
             assert!(output.contains("is installed and running as a service"), "{}: {output}", root.display());
             assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
         };
         assert_installs_node(&line);
+        assert_eq!(fixture.origin.body_bytes_sent("/imirror-x86_64"), 0, "the compressed binary is enough");
         fixture.download_test_package();
         let serves_other =
             "sum=$(curl -fsS http://localhost:3142/-/program/imirror-aarch64 | sha256sum | cut -d ' ' -f 1)

@@ -133,6 +133,11 @@ impl SigningKey {
         gpg
     }
 
+    /// Returns the GnuPG home directory that contains the secret key.
+    pub(super) fn home(&self) -> &Path {
+        self.0.path()
+    }
+
     pub(super) fn public_key_path(&self) -> PathBuf {
         self.0.path().join("public.gpg")
     }

@@ -4,6 +4,7 @@
 mod client;
 mod container;
 mod files;
+pub(super) mod release;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -68,9 +69,10 @@ pub(super) fn source_tree_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(name)
 }
 
-/// Returns the commands in `docs/install.md`, grouped by heading.
+/// Returns the commands in `docs/install.md` and `docs/publish.md`, grouped by heading.
 fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
-    let text = std::fs::read_to_string(source_tree_path("docs/install.md")).unwrap();
+    let pages = ["docs/install.md", "docs/publish.md"];
+    let text = pages.map(|page| std::fs::read_to_string(source_tree_path(page)).unwrap()).concat();
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for line in text.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
@@ -82,7 +84,7 @@ fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
     found
 }
 
-/// Returns the commands under `heading` in `docs/install.md`. Panics unless there are exactly `N`.
+/// Returns the commands under `heading` in the guides to installing and publishing. Panics unless there are exactly `N`.
 pub(super) fn documented_commands<const N: usize>(heading: &str) -> [String; N] {
     let found = documented_commands_by_heading().into_iter().find(|(name, _)| name == heading).expect(heading).1;
     found.try_into().unwrap_or_else(|found| panic!("{heading}: expected {N} commands, found {found:?}"))
@@ -133,7 +135,8 @@ pub(super) struct DistributionFamily {
 }
 
 pub(super) fn debian_family() -> DistributionFamily {
-    let [install, remove, purge] = documented_commands("Debian, Ubuntu");
+    let [_, install, _] = documented_commands("Without a repository");
+    let [remove, purge, _, _, _] = documented_commands("Remove a node");
     DistributionFamily {
         kind: "deb",
         prepare: |machine| {
@@ -157,7 +160,9 @@ pub(super) fn debian_family() -> DistributionFamily {
 }
 
 fn fedora_family() -> DistributionFamily {
-    let [install, start, remove, dirs, user] = documented_commands("Fedora, openSUSE and derivatives");
+    let [_, _, install] = documented_commands("Without a repository");
+    let [_, _, start] = documented_commands("Fedora, openSUSE and derivatives");
+    let [_, _, remove, dirs, user] = documented_commands("Remove a node");
     DistributionFamily {
         kind: "rpm",
         // One dummy package represents this machine's packages and provides the libraries that the binary needs.

@@ -1,0 +1,32 @@
+# shellcheck shell=bash
+# The definitions that the release scripts share.
+
+# Matches `NAME <ADDRESS>`, without the characters that are special in a control file or an RPM spec.
+# shellcheck disable=SC2034 # The including scripts use it.
+MAINTAINER_PATTERN='^[^[:cntrl:]<>%\]+ <[^[:space:]<>%\@]+@[^[:space:]<>%\@]+>$'
+
+fail() { # MESSAGE [EXIT_CODE]
+  echo "deploy/${0##*/}: $1" >&2
+  exit "${2:-1}"
+}
+
+# Prints the newest glibc version from which a binary needs a symbol. Prints nothing if the binary does not use glibc.
+required_glibc() { # FILE
+  readelf --version-info --wide "$1" | sed -n 's/.*Name: GLIBC_\([0-9][0-9.]*\).*/\1/p' | sort -V | tail -n 1
+}
+
+# Prints the kernel's name for the architecture in a binary's ELF header (`e_machine`).
+architecture_of() { # FILE
+  case $(od -An -j18 -N2 -tx1 "$1") in
+    ' 3e 00') echo x86_64 ;;
+    ' b7 00') echo aarch64 ;;
+    *) fail "$1 is built for an unsupported architecture" ;;
+  esac
+}
+
+# Prints the name under which clients request a binary, such as `aarch64` or `x86_64_musl`.
+target_of() { # FILE
+  local architecture
+  architecture=$(architecture_of "$1") || exit
+  if [[ -n $(required_glibc "$1") ]]; then echo "$architecture"; else echo "${architecture}_musl"; fi
+}

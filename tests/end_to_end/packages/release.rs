@@ -1,0 +1,179 @@
+//! Tests `deploy/release` with a throw-away key: its checks, its packages, and its repositories with apt, dnf and zypper.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use imirror_tests::node::imirror_binary;
+use imirror_tests::origin::{Origin, Page};
+use tempfile::TempDir;
+
+use super::{
+    DistributionFamily, PackageFixture, SigningKey, debian_family, documented_commands, fedora_family, run_command,
+    source_tree_path,
+};
+
+/// The URL of the release in the manual's commands.
+pub(crate) const EXAMPLE_URL: &str = "https://example.org/imirror";
+
+const MAINTAINER: &str = "Test & Trial <test@example.org>";
+
+/// Builds releases of the binary under test in one directory, as a publisher does.
+pub(crate) struct Publisher {
+    dir: TempDir,
+    key: SigningKey,
+    pub(crate) url: String,
+}
+
+impl Publisher {
+    pub(crate) fn new(url: String) -> Self {
+        let dir = TempDir::new().unwrap();
+        std::fs::create_dir(dir.path().join("manual")).unwrap();
+        std::fs::write(dir.path().join("manual/index.html"), "manual").unwrap();
+        Self { dir, key: SigningKey::new(), url }
+    }
+
+    pub(crate) fn dist(&self) -> PathBuf {
+        self.dir.path().join("dist")
+    }
+
+    /// Writes a small program whose ELF header names 64-bit ARM, which stands in for the second architecture.
+    pub(crate) fn arm_stand_in(&self) -> PathBuf {
+        let (path, mut content) = (self.dir.path().join("arm"), std::fs::read("/bin/true").unwrap());
+        content[18] = 0xb7;
+        std::fs::write(&path, content).unwrap();
+        path
+    }
+
+    /// Returns the manual's release command, with the options that avoid compiling anything.
+    fn release_command(&self) -> Command {
+        let [line] = documented_commands("Build and publish");
+        let line = line.replace(EXAMPLE_URL, &self.url).replace("KEY", "test@example.org");
+        let mut command = Command::new("sh");
+        command.args(["-ec", &format!("{} \"$@\"", line.replace("NAME <ADDRESS>", MAINTAINER)), "sh", "--fast"]);
+        command.arg("--program").arg(imirror_binary()).arg("--manual").arg(self.dir.path().join("manual"));
+        command.arg("--out").arg(self.dist()).env("GNUPGHOME", self.key.home()).current_dir(source_tree_path(""));
+        command
+    }
+
+    /// Builds a release, serves it under `/dist` on `origin`, and returns the output of `deploy/release`.
+    pub(crate) fn publish(&self, origin: &Origin, options: &[&str]) -> String {
+        let output = run_command(self.release_command().args(["--glibc", "2.34"]).args(options));
+        origin.serve_directory(self.dir.path());
+        output
+    }
+
+    /// Returns the commands under a heading of the manual, for this publisher's URL.
+    fn documented_commands<const N: usize>(&self, heading: &str) -> [String; N] {
+        documented_commands(heading).map(|line| line.replace(EXAMPLE_URL, &self.url))
+    }
+}
+
+/// Installs a release with the commands under `heading`, and then upgrades to the next release with `upgrade`. Before
+/// that, the upgrade must fail while the next release's top-level metadata, the file `signed`, is forged.
+fn check_install_and_upgrade(
+    family: DistributionFamily,
+    heading: &str,
+    upgrade: &str,
+    signed: &str,
+) -> (PackageFixture, Publisher) {
+    let fixture = PackageFixture::new(family);
+    let (machine, publisher) = (&fixture.machine, Publisher::new(fixture.origin.url("/dist")));
+    publisher.publish(&fixture.origin, &["--version", "1.0.0"]);
+    // Without a terminal, dnf imports a key only with `assumeyes`.
+    machine.shell("rm -f /etc/apt/sources.list; mkdir -p /etc/yum.repos.d; echo assumeyes=1 >> /etc/dnf/dnf.conf");
+    publisher.documented_commands::<3>(heading).iter().for_each(|line| drop(machine.shell(line)));
+    assert_eq!(machine.shell(fixture.family.version), "1.0.0-1");
+    let identity = fixture.status()["node"]["id"].clone();
+
+    publisher.publish(&fixture.origin, &["--version", "1.0.1"]);
+    let genuine = std::fs::read_to_string(publisher.dist().join(signed)).unwrap();
+    let forged = genuine.replace("Label: imirror", "Label: forgery").replace("<revision>", "<revision>1");
+    fixture.origin.put(&format!("/dist/{signed}"), Page::new(forged.into_bytes()).without_validators());
+    let output = machine.shell(&format!("exec 2>&1; ({upgrade}) || true"));
+    assert!(output.contains("signature"), "{output}");
+    assert_eq!(machine.shell(fixture.family.version), "1.0.0-1");
+
+    fixture.origin.put(&format!("/dist/{signed}"), Page::new(genuine.into_bytes()).without_validators());
+    machine.shell(upgrade);
+    assert_eq!(machine.shell(fixture.family.version), "1.0.1-1");
+    assert_eq!(fixture.status()["node"]["id"], identity);
+    (fixture, publisher)
+}
+
+#[test]
+fn apt_installs_and_upgrades_from_the_signed_repository() {
+    let upgrade = "apt-get update && apt-get install imirror";
+    let (fixture, publisher) =
+        check_install_and_upgrade(debian_family(), "Debian, Ubuntu", upgrade, "dists/stable/InRelease");
+    let fields = fixture.machine.shell("dpkg-query -W -f '${Maintainer} ${Homepage}' imirror");
+    assert_eq!(fields, format!("{MAINTAINER} {}/manual/", publisher.url));
+    // The earlier release stays available for a rollback.
+    assert!(fixture.machine.shell("apt-cache madison imirror").contains("1.0.0-1"));
+
+    let repeated = publisher.release_command().args(["--glibc", "2.34", "--version", "1.0.1"]).output().unwrap();
+    let message = String::from_utf8_lossy(&repeated.stderr);
+    assert!(!repeated.status.success() && message.contains("already contains version 1.0.1"), "{message}");
+    let verify =
+        "sha256sum --check --strict SHA256SUMS; gpg --verify SHA256SUMS.asc SHA256SUMS; test -f manual/index.html";
+    run_command(
+        Command::new("sh").args(["-ec", verify]).env("GNUPGHOME", publisher.key.home()).current_dir(publisher.dist()),
+    );
+}
+
+#[test]
+fn dnf_and_zypper_use_the_signed_repository() {
+    let heading = "Fedora, openSUSE and derivatives";
+    let (fixture, publisher) =
+        check_install_and_upgrade(fedora_family(), heading, "dnf --refresh upgrade imirror", "repodata/repomd.xml");
+    let [add, _, _] = publisher.documented_commands(heading);
+    let add = add.split_once("# or: ").unwrap().1;
+    let output = fixture.machine.shell(&format!(
+        "{add}; zypper --non-interactive --gpg-auto-import-keys refresh; zypper --non-interactive search --details imirror"
+    ));
+    assert!(output.contains("imirror-client") && output.contains("1.0.1-1"), "{output}");
+}
+
+#[test]
+fn release_is_refused_without_key_or_maintainer_or_with_a_newer_glibc() {
+    let publisher = Publisher::new(EXAMPLE_URL.into());
+    for (options, code, expected) in [
+        (&["--key", ""][..], 2, "specify the signing key with --key"),
+        (&["--key", "unknown@example.org"], 2, "must match exactly one key"),
+        (&["--maintainer", ""], 2, "specify the maintainer"),
+        (&["--maintainer", "%(true) <test@example.org>"], 2, "specify the maintainer"),
+        (&[], 1, "needs glibc 2.34, but the release must run with glibc 2.17"),
+    ] {
+        let output = publisher.release_command().args(options).output().unwrap();
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && message.contains(expected), "{options:?}: {message}");
+    }
+    assert!(!publisher.dist().exists());
+}
+
+/// Builds packages that contain `program` in place of the imirror binary.
+fn package_stand_in(program: &Path, out: &Path, options: &[&str]) -> String {
+    let mut command = Command::new(source_tree_path("deploy/packages"));
+    command.arg("--binary").arg(imirror_binary()).arg("--program").arg(program).arg("--out").arg(out);
+    run_command(command.args(options))
+}
+
+/// The packages contain small stand-ins for the binaries, which keeps this test quick. `deploy/release` runs the same
+/// check on the real packages.
+#[test]
+fn packages_pass_lintian_and_rpmlint() {
+    let publisher = Publisher::new(EXAMPLE_URL.into());
+    let (dist, arm) = (publisher.dist(), publisher.arm_stand_in());
+    let options = ["--maintainer", MAINTAINER, "--homepage", EXAMPLE_URL, "--other", arm.to_str().unwrap()];
+    let packages = package_stand_in(Path::new("/bin/true"), &dist, &options);
+    let mut sign = Command::new(source_tree_path("deploy/repositories"));
+    run_command(sign.arg(&dist).args([EXAMPLE_URL, "test@example.org"]).env("GNUPGHOME", publisher.key.home()));
+    run_command(Command::new(source_tree_path("deploy/lint-packages")).args(packages.lines()));
+}
+
+#[test]
+fn package_of_a_static_binary_does_not_depend_on_libc() {
+    let out = TempDir::new().unwrap();
+    // Debian's ldconfig is a static binary.
+    let package = package_stand_in(Path::new("/sbin/ldconfig"), out.path(), &["--fast", "--only", "imirror", "deb"]);
+    assert_eq!(run_command(Command::new("dpkg-deb").args(["--field", package.trim(), "Depends"])), "adduser\n");
+}
