@@ -56,6 +56,11 @@ impl UpstreamClient {
                     Turn::Connection => self.send_on_connection(request, &ticket, false).await,
                     Turn::Negotiation => self.send_on_connection(request, &ticket, true).await,
                     Turn::Pipeline(pipeline) => self.send_in_pipeline(request, &ticket, &pipeline).await,
+                    Turn::Stream(connection) if connection.is_clogged() => {
+                        ticket.avoid_http2(&"slow readers hold the connection's window");
+                        ticket.requeue(false);
+                        None
+                    }
                     Turn::Stream(connection) => {
                         let mut stream = pin!(send_on_stream(request, &ticket, &connection, &mut http2_failures));
                         let hedge = async {

@@ -1,5 +1,6 @@
 //! An HTTP/2 connection, which all requests to one host share.
 
+use std::collections::HashMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::SendRequest;
-use h2::{Reason, RecvStream};
+use h2::{FlowControl, Reason, RecvStream, StreamId};
 use http::header::HOST;
 use http::{Method, StatusCode, Uri};
 use parking_lot::Mutex;
@@ -30,6 +31,10 @@ const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
 /// The flow-control window of the connection, in bytes. A few streams that nobody reads must not block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
+
+/// A connection takes no more streams once this many received bytes are waiting for slow readers. The rest of its window
+/// remains for the streams that are already running.
+const UNREAD_BYTES_MAX: usize = CONNECTION_WINDOW_BYTES as usize / 2;
 
 /// The number of bytes that are read from the socket while no stream is waiting for data.
 const UNREQUESTED_BYTES_MAX: usize = 256 * 1024;
@@ -52,6 +57,8 @@ pub(super) struct Http2Connection {
     received: ReceivedBytesCounter,
     /// The number of streams that are waiting for their response headers.
     unanswered: Arc<AtomicUsize>,
+    /// The flow-control state of each response body that has not been dropped.
+    bodies: Arc<Mutex<HashMap<StreamId, FlowControl>>>,
 }
 
 /// Counts one stream as unanswered until it is dropped.
@@ -77,7 +84,7 @@ impl Http2Connection {
             .await?;
         // The driver's result is not needed, because each stream reports an error of the connection.
         tasks::spawn("drive an HTTP/2 connection", driver);
-        Ok(Self { sender, hop, gate, received, unanswered: Arc::default() })
+        Ok(Self { sender, hop, gate, received, unanswered: Arc::default(), bodies: Arc::default() })
     }
 
     /// Returns the number of concurrent streams to use. The server's limit is known once the server has responded.
@@ -89,6 +96,12 @@ impl Http2Connection {
     pub(super) fn accepts_streams(&self) -> bool {
         let is_ready = self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
         matches!(is_ready, Poll::Ready(Ok(()))) && self.streams_max() > 0
+    }
+
+    /// Returns whether bodies that are read slowly or not at all hold so much of the connection's window that a further
+    /// stream could be starved. A body that is not cached is read at its client's speed, so this can last indefinitely.
+    pub(super) fn is_clogged(&self) -> bool {
+        self.bodies.lock().values().map(FlowControl::used_capacity).sum::<usize>() >= UNREAD_BYTES_MAX
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
@@ -105,7 +118,7 @@ impl Http2Connection {
         let response = self.sender.clone().send_request(request, true)?.0.await?;
         let has_body = !is_head && !matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
         let response = response.map(|stream| match has_body {
-            true => BodySource::Http2(Http2Body { stream, connection: self.clone(), waiting: None }),
+            true => BodySource::Http2(Http2Body::new(stream, self.clone())),
             false => BodySource::Ended,
         });
         Ok(Exchange { response, hop: self.hop.clone(), tickets: Vec::new() })
@@ -157,6 +170,11 @@ pub(super) struct Http2Body {
 }
 
 impl Http2Body {
+    fn new(mut stream: RecvStream, connection: Http2Connection) -> Self {
+        connection.bodies.lock().insert(stream.stream_id(), stream.flow_control().clone());
+        Self { stream, connection, waiting: None }
+    }
+
     pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         let Poll::Ready(data) = self.stream.poll_data(cx) else {
             self.waiting.get_or_insert_with(|| WaitingStream::new(&self.connection.gate));
@@ -168,6 +186,12 @@ impl Http2Body {
             let _ = self.stream.flow_control().release_capacity(data.len());
         }
         Poll::Ready(data)
+    }
+}
+
+impl Drop for Http2Body {
+    fn drop(&mut self) {
+        self.connection.bodies.lock().remove(&self.stream.stream_id());
     }
 }
 

@@ -140,6 +140,21 @@ async fn unread_stream_does_not_block_other_streams() {
 }
 
 #[tokio::test]
+async fn unread_streams_that_would_fill_the_window_move_later_requests_to_http1() {
+    let server = DualServer::start(Http2Behaviour::Correct).await;
+    let mut unread = Vec::new();
+    while !server.is_http2_avoided().await {
+        assert!(unread.len() * LARGE_BODY_BYTES < 48 << 20, "the window of 64 MiB is almost full");
+        unread.push(server.client.fetch(server.request("/large")).await.unwrap());
+        // This download lets the rest of the unread body arrive.
+        server.get("/large").await.unwrap();
+    }
+    assert_eq!(server.get("/small").await.unwrap(), "/small");
+    assert_eq!(server.connection_counts().0, 1);
+    assert_eq!(read_body(unread.swap_remove(0)).await.unwrap().len(), LARGE_BODY_BYTES);
+}
+
+#[tokio::test]
 async fn forwarded_requests_ranges_and_very_large_files_use_http1() {
     let server = DualServer::start(Http2Behaviour::Correct).await;
     read_body(server.client.send(server.request("/page")).await.unwrap()).await.unwrap();
