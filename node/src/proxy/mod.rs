@@ -17,6 +17,7 @@ mod generated;
 mod operator;
 mod pass;
 pub mod privacy;
+mod queue_redirect;
 pub mod range;
 pub mod read_ahead;
 mod response;
@@ -134,6 +135,16 @@ impl Proxy {
 
     /// Handles a request. Errors are converted into error responses.
     pub async fn handle(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {
+        let Some(location) = queue_redirect::location_for_dnf(&request) else {
+            return self.respond(request, body).await;
+        };
+        let proxy = self.clone();
+        let handling = Box::pin(async move { proxy.respond(request, body).await });
+        queue_redirect::redirect_while_queued(location, || self.components().upstreams.has_queued_requests(), handling)
+            .await
+    }
+
+    async fn respond(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {
         let (url, has_credentials) = (request.url.clone(), privacy::has_credentials(&request.headers));
         let is_ostree_client = request.headers.get(USER_AGENT).is_some_and(|agent| is_libostree(agent.as_bytes()));
         let handling = async {

@@ -228,6 +228,11 @@ impl UpstreamClient {
         queues.iter().filter_map(limit).collect()
     }
 
+    /// Returns whether any request is waiting for a connection to an upstream server or to the parent proxy.
+    pub fn has_queued_requests(&self) -> bool {
+        self.0.queues.all().iter().chain([&self.0.parent_queue]).any(|queue| queue.has_waiting_requests())
+    }
+
     /// Returns whether a request of this client is waiting for a connection that only the end of one of the client's
     /// response bodies can free. A caller that leaves such bodies unread must then drop them.
     pub fn is_client_waiting_for_own_bodies(&self, client: IpAddr) -> bool {
