@@ -56,7 +56,7 @@ pub(crate) use mirrors::{default_request_headers, read_small_response};
 pub(crate) use mismatches::{ChecksumMismatches, FileMismatch};
 pub(crate) use outcome::{BufferedResponse, FetchOutcome, MetadataSource, NewTopLevelMetadata, SourceOutcome};
 pub(crate) use pending::SharedFetchKey;
-pub(crate) use prefetch::copy_into_cache;
+pub(crate) use prefetch::{copy_into_cache, write_and_commit};
 pub(crate) use request::{CachingPolicy, FetchRequest};
 pub(crate) use rfc9111::{Rfc9111FetchState, Rfc9111Outcome};
 pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_mark_revalidated};

@@ -1,18 +1,15 @@
-//! Prefetches files at a throttled rate, and imports local files into the cache.
+//! Prefetches files at a throttled rate, and caches content that the node already has.
 
-use std::io::Read;
 use std::sync::Arc;
-
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use super::{FetchOutcome, Fetcher, PrefetchThrottle};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::repository::ExpectedChecksum;
-use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
-
-/// Size of the read buffer for an import, in bytes.
-const IMPORT_CHUNK_BYTES: usize = 256 * 1024;
+use crate::store::{CacheEntry, NewObjectMetadata, PartialObject, Store, run_blocking};
 
 impl Fetcher {
     /// Returns whether this node, or a peer that this node would download from, has the content that a repository lists
@@ -68,48 +65,38 @@ impl Fetcher {
             | FetchOutcome::Replaced(_) => Ok(None),
         }
     }
-
-    /// Copies `file` into the cache as [`copy_into_cache`] does, but on the calling thread, which it blocks.
-    pub(crate) fn copy_into_cache_blocking(
-        &self,
-        metadata: NewObjectMetadata,
-        file: impl Read,
-    ) -> Result<Arc<CacheEntry>, Fault> {
-        copy_blocking(&self.components().store, metadata, file)
-    }
 }
 
-/// Copies `file` into the cache, under the cache key and with the headers given in `metadata`.
+/// Caches `content` under the cache key and with the headers given in `metadata`.
 ///
 /// # Errors
-/// Fails if the content does not match the plan's length or digest, or cannot be read or cached.
+/// Fails if the content does not match the length or digest in `metadata`, or cannot be cached.
 pub(crate) async fn copy_into_cache(
     store: &Store,
     metadata: NewObjectMetadata,
-    file: impl Read + Send + 'static,
+    content: Bytes,
 ) -> Result<Arc<CacheEntry>, Fault> {
     let store = store.clone();
-    run_blocking("import", move || copy_blocking(&store, metadata, file)).await
+    run_blocking("cache a response", move || write_and_commit(&store.begin_download(metadata)?, [content])).await
 }
 
-fn copy_blocking(store: &Store, metadata: NewObjectMetadata, mut file: impl Read) -> Result<Arc<CacheEntry>, Fault> {
-    let partial = store.begin_download(metadata)?;
-    let stored = (|| {
-        let mut buffer = vec![0; IMPORT_CHUNK_BYTES];
+/// Writes the whole content of a new object, and commits the object to the cache. This function blocks.
+///
+/// # Errors
+/// The same as for [`copy_into_cache`]. The object is then discarded.
+pub(crate) fn write_and_commit(
+    partial: &Arc<PartialObject>,
+    chunks: impl IntoIterator<Item = Bytes>,
+) -> Result<Arc<CacheEntry>, Fault> {
+    let write = || {
         let mut at = 0;
-        loop {
-            let read = file
-                .read(&mut buffer)
-                .map_err(|error| Fault::from_disk_error("cannot read the file to import", &error))?;
-            if read == 0 || at >= partial.metadata().total.unwrap_or(u64::MAX) {
-                break;
-            }
-            partial.write_at(at, &buffer[..read])?;
-            at += read as u64;
+        for chunk in chunks {
+            partial.write_at(at, &chunk)?;
+            partial.hash_written_buffers(at, std::slice::from_ref(&chunk))?;
+            at += chunk.len() as u64;
         }
-        partial.hash_received_blocks()?;
         partial.finish_and_verify_hashes(at)?;
         partial.commit_to_cache()
-    })();
-    stored.inspect_err(|_| partial.discard())
+    };
+    write().inspect_err(|_| partial.discard())
 }

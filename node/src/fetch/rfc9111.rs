@@ -288,7 +288,7 @@ impl Fetcher {
                 self.components().downloads.stop_caching_download(&url_key);
                 // The variant list is stored in the headers of an empty object.
                 let metadata = NewObjectMetadata::new(fetch.url.clone(), url_key, ContentClass::Other, head, Some(0));
-                copy_into_cache(&self.components().store, metadata, std::io::empty()).await?;
+                copy_into_cache(&self.components().store, metadata, bytes::Bytes::new()).await?;
             }
         }
         for key in evicted_keys {

@@ -301,5 +301,5 @@ async fn cache_page(proxy: &Proxy, fetch: &FetchRequest, page: &BufferedResponse
     let head = packages::status_and_headers_to_cache(&page.headers, proxy.components().clock.now());
     let metadata =
         NewObjectMetadata::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, Some(page.body.len() as u64));
-    copy_into_cache(&proxy.components().store, metadata, std::io::Cursor::new(page.body.clone())).await.ok()
+    copy_into_cache(&proxy.components().store, metadata, page.body.clone()).await.ok()
 }

@@ -3,12 +3,15 @@
 //! An import needs no repository metadata. Each package is cached under its SHA-256 digest, so it is served only when a
 //! repository's metadata lists that digest. An import never evicts anything.
 
+mod package;
 mod stream;
 
-use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread;
 
 use bytes::{Buf, Bytes};
 use http_body_util::BodyExt;
@@ -16,19 +19,12 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
+use package::{ImportOutcome, Package, PackageImporter};
 pub use stream::PackageDirectory;
 use stream::{BUFFER_BYTES, Record};
 
-use crate::content::{Algorithm, Digest};
-use crate::family::ContentClass;
-use crate::fault::Cause;
 use crate::fetch::Fetcher;
 use crate::os::tasks;
-use crate::repository::RepositoryView;
-use crate::repository::catalogue::PackageCatalogue;
-use crate::rules::packages;
-use crate::snapshots::imported_package_url;
-use crate::store::NewObjectMetadata;
 use crate::telemetry::status::ImportProgress;
 
 /// Maximum number of rejected files that are reported by name.
@@ -37,21 +33,18 @@ const REPORTED_REJECTED_FILES_MAX: usize = 20;
 /// Maximum length of a record in the import stream, in bytes. It is enough for the longest path, even if escaped.
 const RECORD_BYTES_MAX: u64 = 64 * 1024;
 
-/// An import leaves this percentage of the cache size free. Otherwise, the metadata that clients request next would
-/// evict packages at once.
-const CACHE_PERCENT_LEFT_FREE: u64 = 2;
+/// The number of threads that write packages to the cache. Most of the time for a small package is spent in the file
+/// system, which can work on several files at once.
+const WORKER_COUNT: usize = 4;
+
+/// Maximum number of packages that wait for one worker, and of chunks that wait for each package. Together with
+/// [`WORKER_COUNT`] and [`BUFFER_BYTES`], they limit the packages in memory to 40 MiB.
+const QUEUED_PACKAGES_MAX: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 8;
 
 /// A shared handle to the progress of the most recent import.
 #[derive(Clone, Default)]
 pub struct ImportHandle(Arc<Mutex<Option<ImportProgress>>>);
-
-/// What happened to one package.
-enum ImportOutcome {
-    Imported(u64),
-    AlreadyCached,
-    NoSpace,
-    Rejected { path: String, reason: String },
-}
 
 impl ImportHandle {
     /// Starts to import the packages under `dir`, which the node reads itself, unless an import is already running.
@@ -123,7 +116,21 @@ impl ImportHandle {
     /// Imports all packages of a stream. This function blocks.
     fn import_stream(&self, fetcher: &Fetcher, stream: impl Read) -> io::Result<()> {
         let views = fetcher.components().options.generations.repository_views();
-        let listed = ListedPackages::of_views(&views);
+        let importer = &PackageImporter::new(fetcher, &views);
+        thread::scope(|scope| {
+            let start_worker = |_| {
+                let (queue, packages) = sync_channel(QUEUED_PACKAGES_MAX);
+                let work = move || packages.into_iter().for_each(|package| self.count(importer.import(package)));
+                thread::Builder::new().name("import".into()).spawn_scoped(scope, work).map(|_| queue)
+            };
+            let workers: Vec<_> = (0..WORKER_COUNT).map(start_worker).collect::<io::Result<_>>()?;
+            self.distribute_packages(stream, &workers)
+        })
+    }
+
+    /// Reads a stream to its end, and passes each package to one of the workers. This function blocks.
+    fn distribute_packages(&self, stream: impl Read, workers: &[SyncSender<Package>]) -> io::Result<()> {
+        let hasher = RandomState::new();
         let (mut stream, mut line) = (io::BufReader::with_capacity(BUFFER_BYTES, stream), Vec::new());
         loop {
             line.clear();
@@ -137,10 +144,12 @@ impl ImportHandle {
                     *self.0.lock() = Some(ImportProgress { files: other_files, unknown: other_files, ..counts });
                 }
                 Record::Package { path, size, digest } => {
-                    let mut content = (&mut stream).take(size);
-                    let outcome = import_package(fetcher, &listed, &path, digest, &mut content);
-                    self.count(outcome.unwrap_or_else(|reason| ImportOutcome::Rejected { path, reason }));
-                    io::copy(&mut content, &mut io::sink())?;
+                    let (chunks, content) = sync_channel(QUEUED_CHUNKS_MAX);
+                    let package = Package { path, size, digest, content };
+                    // Packages with the same name have the same cache key, so one worker must write them in turn.
+                    let worker = &workers[hasher.hash_one(package.file_name()) as usize % workers.len()];
+                    worker.send(package).map_err(|_| io::Error::other("a worker failed; please report this bug"))?;
+                    send_chunks((&mut stream).take(size), &chunks)?;
                 }
                 Record::Unreadable { path, reason } => self.count(ImportOutcome::Rejected { path, reason }),
                 Record::End => return Ok(()),
@@ -168,65 +177,17 @@ impl ImportHandle {
     }
 }
 
-/// Caches one package under its digest, and under its file name for [`imported_package_url`]. The error is the reason
-/// why the package was rejected. This function blocks.
-fn import_package(
-    fetcher: &Fetcher,
-    listed: &ListedPackages<'_>,
-    path: &str,
-    digest: Digest,
-    content: &mut io::Take<impl BufRead>,
-) -> Result<ImportOutcome, String> {
-    let (store, runtime, size) = (&fetcher.components().store, Handle::current(), content.limit());
-    let file_name = path.rsplit('/').next().unwrap_or(path);
-    let (url, key) = imported_package_url(file_name).zip(digest.content_cache_key()).ok_or("not a package")?;
-    if runtime.block_on(store.lookup(key)).is_ok_and(|entry| entry.is_some()) {
-        return Ok(ImportOutcome::AlreadyCached);
-    }
-    if listed.contradicts(file_name, size, &digest) {
-        return Err("the file does not match the checksum in its repository's metadata".into());
-    }
-    if !store.has_free_space_for(size.saturating_add(store.usage().limit_bytes / 100 * CACHE_PERCENT_LEFT_FREE)) {
-        return Ok(ImportOutcome::NoSpace);
-    }
-    let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), fetcher.components().clock.now());
-    // A download of the same content would use the digest as its key, so the import uses the key of the file name.
-    let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, Some(size));
-    let entry = fetcher.copy_into_cache_blocking(NewObjectMetadata { digest: Some(digest), ..metadata }, content);
-    let entry = entry.map_err(|fault| match fault.cause {
-        Cause::WrongDigest { .. } => "the file changed while it was being imported".to_owned(),
-        _ => fault.to_string(),
-    })?;
-    runtime.block_on(store.add_key_for_object(&entry, key, url)).ok_or("the file could not be added to the cache")?;
-    Ok(ImportOutcome::Imported(size))
-}
-
-/// The packages that the known repositories list, by file name and size.
-struct ListedPackages<'v>(HashMap<(&'v str, u64), Vec<(&'v PackageCatalogue, usize)>>);
-
-impl<'v> ListedPackages<'v> {
-    fn of_views(views: &'v [RepositoryView]) -> Self {
-        let mut listed: HashMap<_, Vec<_>> = HashMap::new();
-        for catalogue in views.iter().flat_map(|view| &view.catalogues) {
-            for (position, package) in (0..catalogue.len()).filter_map(|at| Some((at, catalogue.package_summary(at)?)))
-            {
-                let file_name = package.path.rsplit('/').next().unwrap_or(package.path);
-                listed.entry((file_name, package.size)).or_default().push((&**catalogue, position));
-            }
+/// Reads `content` to its end, and sends it in chunks for as long as the receiver wants them.
+fn send_chunks(mut content: io::Take<impl Read>, chunks: &SyncSender<Bytes>) -> io::Result<()> {
+    while content.limit() > 0 {
+        let length = content.limit().min(BUFFER_BYTES as u64);
+        let mut chunk = Vec::with_capacity(length as usize);
+        if (&mut content).take(length).read_to_end(&mut chunk)? == 0 {
+            break;
         }
-        Self(listed)
+        let _ = chunks.send(chunk.into());
     }
-
-    /// Returns whether a file appears to be damaged: repositories list its name and size, but only with other digests.
-    /// The name alone proves nothing, because distributions build different files under the same name.
-    fn contradicts(&self, file_name: &str, size: u64, digest: &Digest) -> bool {
-        let is_other = |listed: Digest| listed.algorithm() == Algorithm::Sha256 && listed != *digest;
-        self.0.get(&(file_name, size)).is_some_and(|packages| {
-            packages
-                .iter()
-                .all(|(catalogue, at)| catalogue.package_at_index(*at).and_then(|it| it.digest).is_some_and(is_other))
-        })
-    }
+    Ok(())
 }
 
 /// Reads a request body on a thread that may block.

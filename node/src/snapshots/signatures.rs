@@ -4,7 +4,6 @@
 //! A detached signature is cached under a key derived from the content that it signs, so each client gets the signature
 //! that matches its own version of the metadata.
 
-use std::io::Cursor;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -118,7 +117,7 @@ impl RepositorySnapshots {
             head,
             length,
         );
-        let entry = copy_into_cache(&self.components().store, metadata, Cursor::new(response.body.clone())).await?;
+        let entry = copy_into_cache(&self.components().store, metadata, response.body.clone()).await?;
         self.components().store.add_key_for_object(&entry, signature_url.key_hash(), signature_url).await;
         Ok(Some(response.body.to_vec()))
     }

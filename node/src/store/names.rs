@@ -27,7 +27,8 @@ impl Store {
             .unwrap_or_default()
     }
 
-    fn add_key_for_object_blocking(
+    /// Like [`Self::add_key_for_object`], but blocks the calling thread.
+    pub(crate) fn add_key_for_object_blocking(
         &self,
         entry: &Arc<CacheEntry>,
         key: KeyHash,

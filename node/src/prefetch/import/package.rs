@@ -1,0 +1,126 @@
+//! Decides whether one package of an import is cached, and writes it to the cache.
+
+use std::collections::HashMap;
+use std::sync::mpsc::Receiver;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use crate::content::{Algorithm, Digest};
+use crate::family::ContentClass;
+use crate::fault::Cause;
+use crate::fetch::{Fetcher, write_and_commit};
+use crate::repository::RepositoryView;
+use crate::repository::catalogue::PackageCatalogue;
+use crate::rules::packages;
+use crate::snapshots::imported_package_url;
+use crate::store::NewObjectMetadata;
+
+/// An import leaves this percentage of the cache size free. Otherwise, the metadata that clients request next would
+/// evict packages at once.
+const CACHE_PERCENT_LEFT_FREE: u64 = 2;
+
+/// A package whose content is still arriving.
+pub(super) struct Package {
+    pub(super) path: String,
+    pub(super) size: u64,
+    pub(super) digest: Digest,
+    pub(super) content: Receiver<Bytes>,
+}
+
+impl Package {
+    pub(super) fn file_name(&self) -> &str {
+        self.path.rsplit('/').next().unwrap_or(&self.path)
+    }
+}
+
+/// What happened to one package.
+pub(super) enum ImportOutcome {
+    Imported(u64),
+    AlreadyCached,
+    NoSpace,
+    Rejected { path: String, reason: String },
+}
+
+/// The state that the workers of one import share.
+pub(super) struct PackageImporter<'a> {
+    fetcher: &'a Fetcher,
+    listed: ListedPackages<'a>,
+    runtime: Handle,
+    /// Held from the check for free space until the space is reserved, so that two workers cannot count on the same
+    /// space and then evict something.
+    reservation_lock: Mutex<()>,
+}
+
+impl<'a> PackageImporter<'a> {
+    /// Creates an importer that checks packages against the repositories in `views`. Must be called in the runtime.
+    pub(super) fn new(fetcher: &'a Fetcher, views: &'a [RepositoryView]) -> Self {
+        let listed = ListedPackages::of_views(views);
+        Self { fetcher, listed, runtime: Handle::current(), reservation_lock: Mutex::default() }
+    }
+
+    /// Caches a package under its digest, and under its file name for [`imported_package_url`]. This function blocks.
+    pub(super) fn import(&self, package: Package) -> ImportOutcome {
+        let _runtime_guard = self.runtime.enter();
+        self.import_or_reject(&package).unwrap_or_else(|reason| ImportOutcome::Rejected { path: package.path, reason })
+    }
+
+    fn import_or_reject(&self, package: &Package) -> Result<ImportOutcome, String> {
+        let (components, Package { size, digest, .. }) = (self.fetcher.components(), package);
+        let (store, file_name) = (&components.store, package.file_name());
+        let (url, key) = imported_package_url(file_name).zip(digest.content_cache_key()).ok_or("not a package")?;
+        if self.runtime.block_on(store.lookup(key)).is_ok_and(|entry| entry.is_some()) {
+            return Ok(ImportOutcome::AlreadyCached);
+        }
+        if self.listed.contradicts(file_name, *size, digest) {
+            return Err("the file does not match the checksum in its repository's metadata".into());
+        }
+        let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), components.clock.now());
+        // A download of the same content would use the digest as its key, so the import uses the key of the file name.
+        let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, Some(*size));
+        let partial = {
+            let _guard = self.reservation_lock.lock();
+            let margin = store.usage().limit_bytes / 100 * CACHE_PERCENT_LEFT_FREE;
+            if !store.has_free_space_for(size.saturating_add(margin)) {
+                return Ok(ImportOutcome::NoSpace);
+            }
+            store.begin_download(NewObjectMetadata { digest: Some(digest.clone()), ..metadata })
+        };
+        let entry = partial.and_then(|partial| write_and_commit(&partial, &package.content));
+        let entry = entry.map_err(|fault| match fault.cause {
+            Cause::WrongDigest { .. } => "the file changed while it was being imported".to_owned(),
+            _ => fault.to_string(),
+        })?;
+        let linked = store.add_key_for_object_blocking(&entry, key, url).map_err(|fault| fault.to_string())?;
+        linked.map(|_| ImportOutcome::Imported(*size)).ok_or_else(|| "the file could not be added to the cache".into())
+    }
+}
+
+/// The packages that the known repositories list, by file name and size.
+struct ListedPackages<'v>(HashMap<(&'v str, u64), Vec<(&'v PackageCatalogue, usize)>>);
+
+impl<'v> ListedPackages<'v> {
+    fn of_views(views: &'v [RepositoryView]) -> Self {
+        let mut listed: HashMap<_, Vec<_>> = HashMap::new();
+        for catalogue in views.iter().flat_map(|view| &view.catalogues) {
+            for (position, package) in (0..catalogue.len()).filter_map(|at| Some((at, catalogue.package_summary(at)?)))
+            {
+                let file_name = package.path.rsplit('/').next().unwrap_or(package.path);
+                listed.entry((file_name, package.size)).or_default().push((&**catalogue, position));
+            }
+        }
+        Self(listed)
+    }
+
+    /// Returns whether a file appears to be damaged: repositories list its name and size, but only with other digests.
+    /// The name alone proves nothing, because distributions build different files under the same name.
+    fn contradicts(&self, file_name: &str, size: u64, digest: &Digest) -> bool {
+        let is_other = |listed: Digest| listed.algorithm() == Algorithm::Sha256 && listed != *digest;
+        self.0.get(&(file_name, size)).is_some_and(|packages| {
+            packages
+                .iter()
+                .all(|(catalogue, at)| catalogue.package_at_index(*at).and_then(|it| it.digest).is_some_and(is_other))
+        })
+    }
+}
