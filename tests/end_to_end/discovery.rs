@@ -196,6 +196,17 @@ fn exclusive_use_of_the_mdns_port_is_detected() {
 }
 
 #[test]
+fn doctor_finds_that_multicast_works_without_a_default_route() {
+    let (ipv4, ipv6) = (Lan::new(1), Lan::ipv6_only(1));
+    ipv4.shell("ip -n h1 route del default; ip -n h1 -6 address flush dev eth0", &[]);
+    ipv6.shell("ip -n h1 -6 route del default", &[]);
+    for lan in [ipv4, ipv6] {
+        let output = doctor_output(&Node::on_host(lan.host(0), "lab1", ""));
+        assert!(output.contains("ok    multicast       works on eth0"), "{output}");
+    }
+}
+
+#[test]
 fn doctor_probe_reaches_a_node_and_is_not_logged_as_a_rejected_peer() {
     let lan = Lan::new(2);
     let mut node = Node::on_host(lan.host(0), "lab1", "[site]\nmdns = false\n");

@@ -1,35 +1,61 @@
 //! Checks multicast and the firewall, which determine whether other nodes and clients can reach this machine.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+use if_addrs::Interface;
 
 use super::{Finding, ok_finding, warning_finding};
 use crate::cluster::discovery;
 use crate::config::Config;
 
-/// The group and port of multicast DNS (RFC 6762, section 3).
-const MDNS_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
+/// The groups and the port of multicast DNS (RFC 6762, section 3).
+const MDNS_GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+const MDNS_GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
+const MDNS_PORT: u16 = 5353;
 
-/// Checks that multicast discovery can work. As a test, sends one mDNS query without questions, to which no host
+/// Checks that multicast discovery can work. As a test, sends mDNS queries without questions, to which no host
 /// responds.
 pub(super) fn check_multicast(config: &Config) -> Finding {
     if !config.site.mdns {
         return multicast_finding(None, config.site.seeds.len());
     }
-    let probe_result = match discovery::lan_interface_names().as_slice() {
-        [] => Err("no interface is connected to a network".to_owned()),
+    let probe_result = match discovery::lan_interfaces() {
+        interfaces if interfaces.is_empty() => Err("no interface is connected to a network".to_owned()),
         interfaces => discovery::check_mdns_port_available()
-            .map_err(|error| format!("another program has exclusive use of UDP port {}: {error}", MDNS_ADDRESS.1))
-            .and_then(|()| send_empty_mdns_query().map_err(|error| format!("cannot send a multicast packet: {error}")))
-            .map(|()| interfaces.join(", ")),
+            .map_err(|error| format!("another program has exclusive use of UDP port {MDNS_PORT}: {error}"))
+            .and_then(|()| probe_interfaces(&interfaces)),
     };
     multicast_finding(Some(probe_result), config.site.seeds.len())
 }
 
-fn send_empty_mdns_query() -> std::io::Result<()> {
+/// Returns the names of the interfaces on which a multicast packet can be sent, or the error if there are none.
+fn probe_interfaces(interfaces: &[Interface]) -> Result<String, String> {
+    let (mut names, mut failure) = (BTreeSet::new(), String::new());
+    for interface in interfaces {
+        match send_empty_mdns_query(interface) {
+            Ok(()) => names.extend([interface.name.as_str()]),
+            Err(error) => failure = format!("cannot send a multicast packet on {}: {error}", interface.name),
+        }
+    }
+    if names.is_empty() { Err(failure) } else { Ok(Vec::from_iter(names).join(", ")) }
+}
+
+/// Sends the query on `interface`, as the node does. If no interface is named, the kernel requires a default route.
+fn send_empty_mdns_query(interface: &Interface) -> io::Result<()> {
+    let (source, group): (SocketAddr, SocketAddr) = match interface.ip() {
+        // Linux sends an IPv4 multicast packet on the interface that has its source address.
+        IpAddr::V4(address) => ((address, 0).into(), (MDNS_GROUP_V4, MDNS_PORT).into()),
+        IpAddr::V6(_) => {
+            let group = SocketAddrV6::new(MDNS_GROUP_V6, MDNS_PORT, 0, interface.index.unwrap_or(0));
+            ((Ipv6Addr::UNSPECIFIED, 0).into(), group.into())
+        }
+    };
     // Twelve zero bytes form a DNS header with no questions (RFC 1035, section 4.1.1).
-    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(&[0; 12], MDNS_ADDRESS).map(|_| ())
+    UdpSocket::bind(source)?.send_to(&[0; 12], group).map(|_| ())
 }
 
 /// Builds the finding for multicast discovery. `probe_result` holds the interfaces that support multicast or the reason

@@ -73,17 +73,11 @@ pub(super) fn may_be_lan_interface(name: &str) -> bool {
     !is_tunnel && !is_virtual && !name.strip_prefix("br-").is_some_and(is_docker_hash)
 }
 
-/// Returns the distinct names of the active interfaces on which other nodes may be reachable.
-pub(super) fn lan_interface_names() -> Vec<String> {
-    let all = if_addrs::get_if_addrs().unwrap_or_default();
-    let mut names: Vec<String> = all
-        .into_iter()
-        .filter(|i| may_be_lan_interface(&i.name) && i.is_oper_up() && !i.is_loopback())
-        .map(|i| i.name)
-        .collect();
-    names.sort_unstable();
-    names.dedup();
-    names
+/// Returns the active interfaces on which other nodes may be reachable, with one entry for each address.
+pub fn lan_interfaces() -> Vec<Interface> {
+    let mut all = if_addrs::get_if_addrs().unwrap_or_default();
+    all.retain(|i| may_be_lan_interface(&i.name) && i.is_oper_up() && !i.is_loopback());
+    all
 }
 
 /// Returns the addresses to advertise for a node that listens on `listen`, best first. If `listen` is a wildcard,

@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 
 use crate::os::tasks;
 
-pub use interfaces::{addresses_to_advertise, interface_speed, is_on_link};
+pub use interfaces::{addresses_to_advertise, interface_speed, is_on_link, lan_interfaces};
 use remembered::MemberAddresses;
 
 /// The capacity of the queue of discovered addresses. When the queue is full, the discovery tasks wait, so no address
@@ -184,11 +184,6 @@ pub fn find_announced_apt_proxy(timeout: Duration, is_usable: impl FnMut(SocketA
 /// Fails if the port is bound exclusively or UDP is not available.
 pub fn check_mdns_port_available() -> std::io::Result<()> {
     mdns::check_port_can_be_bound()
-}
-
-/// Returns the names of the interfaces on which this node looks for other nodes.
-pub fn lan_interface_names() -> Vec<String> {
-    interfaces::lan_interface_names()
 }
 
 async fn poll_own_addresses(listen: SocketAddr, address_sender: watch::Sender<Vec<SocketAddr>>) {
