@@ -7,8 +7,9 @@ use crate::time::Instant;
 /// The assumed speed of an interface that reports none, such as a virtual or wireless one, in Mbit/s.
 const ASSUMED_INTERFACE_MBITS: u32 = 1000;
 /// The node's link counts as saturated if unsent data is queued for at least this many clients at once. The bottleneck
-/// is then more likely the node's link than the clients' links.
-const WAITING_CLIENTS_FOR_SATURATION_MIN: usize = 3;
+/// is then more likely the node's link than the clients' links. A higher number would often not be reached: two clients
+/// fill the link's queue, and later clients avoid the node because its round-trip time has grown.
+const WAITING_CLIENTS_FOR_SATURATION_MIN: usize = 2;
 
 /// The speed of this node's network interface, and the highest rates at which the node has sent data to clients.
 #[derive(Clone, Debug, Default)]
@@ -52,7 +53,7 @@ mod tests {
             capacity.estimated_serving_mbits(now)
         };
         assert_eq!(weight_after(2_500_000, 1), 1000, "one slow client says nothing about the node");
-        assert_eq!(weight_after(2_400_000, 4), 20);
+        assert_eq!(weight_after(2_400_000, 2), 20);
         assert_eq!(weight_after(25_000_000, 0), 200);
         assert_eq!(weight_after(117_000_000, 9), 1000);
     }
