@@ -241,3 +241,14 @@ fn interrupted_upstream_response_delivers_its_headers_and_first_bytes() {
     let response = node.get(&origin.url("/page.html"));
     assert_eq!((response.status, response.complete, &*response.body), (200, false, &b"a beginning"[..]));
 }
+
+#[test]
+fn compressed_binary_is_smaller_and_unpacks_to_the_running_binary() {
+    let node = Node::start(&[], "");
+    let script = r#"curl -fsS --noproxy '*' -o binary.gz "http://$1/-/program/imirror-$(uname -m).gz"
+        gzip -dc binary.gz | cmp - "$2"
+        [ "$(wc -c <binary.gz)" -lt $(($(wc -c <"$2") / 2)) ]"#;
+    let mut shell = std::process::Command::new("sh");
+    shell.args(["-ec", script, "sh", &node.address()]).arg(imirror_tests::node::imirror_binary());
+    crate::clients::run_command(shell.current_dir(node.dir()));
+}

@@ -2,7 +2,7 @@
 # === The imirror binary, which updates the node list automatically and runs the local proxy. The package manager hooks
 # also work without the binary.
 #
-# A node inserts IMIRROR_BINARIES after the first line of this script. That variable has one `SHA256 MACHINE` line for
+# A node inserts IMIRROR_BINARIES after the first line of this script. That variable has one `SHA256 TARGET` line for
 # each binary that the node serves, so verifying the script verifies the binary too.
 
 # The binary is not under `lib`, because SELinux denies network access to a service whose binary is labelled as a
@@ -61,13 +61,16 @@ copy_binary() {
 # Downloads the imirror binary from the first node that has it, unless the installed binary is identical.
 # Reads $may_download. Sets $binary or $no_binary.
 download_binary() { # "NODE…"
-  machine=$(uname -m)
-  expected=$(say "${IMIRROR_BINARIES:-}" | sed -n "s/ $machine\$//p")
+  targets=$(binary_targets "$root")
+  for target in $targets; do
+    expected=$(say "${IMIRROR_BINARIES:-}" | sed -n "s/ $target\$//p")
+    [ -z "$expected" ] || break
+  done
   if [ -z "$may_download" ]; then
     no_binary='--no-binary was given'
   elif [ -z "$expected" ]; then
-    no_binary="the node has no binary for $machine. \
-Copy imirror-$machine from the release to /usr/lib/imirror/ on the node"
+    no_binary="the node has no binary for ${targets%% *}. \
+Copy imirror-${targets%% *} from the release to /usr/lib/imirror/ on the node"
   elif ! command -v sha256sum >/dev/null; then
     no_binary='sha256sum is needed to verify the download, and is not installed'
   elif [ -x "$root$BINARY" ] && [ "$(sha256 "$root$BINARY")" = "$expected" ]; then
@@ -76,18 +79,52 @@ Copy imirror-$machine from the release to /usr/lib/imirror/ on the node"
     is_update_expected=yes no_binary='no node responds, or neither curl nor wget is installed'
     for source in $1; do
       is_node "$source" || continue
-      url=http://$source/-/program/imirror-$machine
-      if ! get 600 "$url" | head -c $MAX_BINARY_BYTES 2>/dev/null >"$download"; then
-        no_binary="cannot write to ${download%/*}; check the free disk space"
-      elif [ "$(sha256 "$download")" != "$expected" ]; then
-        no_binary="$url is incomplete or does not match the checksum in this script. Download the script again"
-      else
+      url=http://$source/-/program/imirror-$target
+      if { is_compression_useful "$source" && save_binary "$url.gz" gzip -dc; } || save_binary "$url" cat; then
         try_binary "$download"
         break
       fi
     done
   fi
 }
+
+# Prints the targets whose binary can run on the system under ROOT, best first. `uname -m` names only the kernel, and a
+# 64-bit kernel can run a 32-bit system. The musl binaries of a release are static, so they need only the right kernel.
+binary_targets() { # ROOT
+  kernel=$(uname -m)
+  case $kernel in i?86) kernel=i686 ;; arm*) kernel=arm ;; esac
+  case $kernel:$(getconf LONG_BIT 2>/dev/null) in
+    x86_64:32) user_space=i686 ;;
+    aarch64:32) user_space=arm ;;
+    *) user_space=$kernel ;;
+  esac
+  if grep -qs musl "$1/usr/bin/ldd"; then
+    echo "${user_space}_musl ${kernel}_musl $user_space"
+  else
+    echo "$user_space ${user_space}_musl ${kernel}_musl"
+  fi
+}
+
+# Tests whether the binary should be downloaded compressed from NODE. From this machine, that would only cost time.
+is_compression_useful() { # NODE
+  case $1 in localhost:* | 127.* | '[::1]:'*) return 1 ;; esac
+  command -v gzip >/dev/null
+}
+
+# Downloads URL through the command FILTER into $download, and verifies the result.
+# Reads $expected. Sets $no_binary on failure.
+save_binary() { # URL FILTER…
+  binary_url=$1
+  shift
+  if ! get 600 "$binary_url" | "$@" | head -c $MAX_BINARY_BYTES >"$download"; then
+    no_binary="cannot write to ${download%/*}; check the free disk space"
+  elif [ "$(sha256 "$download")" != "$expected" ]; then
+    no_binary="$binary_url is incomplete or does not match the checksum in this script. Download the script again"
+  else
+    return 0
+  fi
+  return 1
+} 2>/dev/null
 
 # Prints the SHA-256 of FILE.
 sha256() { # FILE
@@ -135,7 +172,7 @@ try_binary() { # FILE
     *GLIBC_*) no_binary='the binary needs a newer C library than this system has. Releases need only glibc 2.17' ;;
     126:*ermission*) no_binary="${1%/*} does not allow programs to run; it may be mounted noexec" ;;
     127:*) no_binary='this system has another architecture or another C library than the node, such as musl' ;;
-    *) no_binary="it is damaged or was built for another architecture than $(uname -m)" ;;
+    *) no_binary='it is damaged or was built for another architecture' ;;
   esac
 } 2>/dev/null
 

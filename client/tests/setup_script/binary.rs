@@ -150,9 +150,48 @@ fn setup_with_unusable_binary_uses_a_fixed_node_list_and_explains_why() {
     let node = FakeNodeServingBinary::start_with_valid_binary();
     assert_setup_without_binary(
         &node,
-        &node.script.replace("machine=$(uname -m)", "machine=riscv64"),
+        &node.script.replace("kernel=$(uname -m)", "kernel=riscv64"),
         "no binary for riscv64",
     );
+}
+
+#[test]
+fn binary_is_chosen_by_the_user_space_instead_of_the_kernel() {
+    let node = FakeNodeServingBinary::start_with_valid_binary();
+    let release = "x86_64 aarch64 x86_64_musl aarch64_musl";
+    for (kernel, bits, c_library, offered, chosen) in [
+        ("aarch64", 64, "glibc", release, "aarch64"),
+        ("aarch64", 32, "glibc", "aarch64 arm aarch64_musl", "arm"),
+        ("aarch64", 32, "glibc", release, "aarch64_musl"),
+        ("armv7l", 32, "glibc", "aarch64 arm", "arm"),
+        ("x86_64", 32, "glibc", "x86_64 i686", "i686"),
+        ("x86_64", 64, "musl", release, "x86_64_musl"),
+    ] {
+        let machine = apt_machine();
+        machine.install_fake_program("uname", &format!("#!/bin/sh\necho {kernel}\n"));
+        machine.install_fake_program("getconf", &format!("#!/bin/sh\necho {bits}\n"));
+        machine.write("usr/bin/ldd", c_library.as_bytes());
+        // Only the expected choice has the checksum of the binary that the node serves.
+        let checksum = |target| Sha256::digest(if target == chosen { FAKE_BINARY } else { "other" });
+        let lines: String = offered.split(' ').map(|target| format!("{:x} {target}\n", checksum(target))).collect();
+        let script = node.script.replace("\n{ main", &format!("\nIMIRROR_BINARIES='{lines}'\n{{ main"));
+        let path = format!("PATH={}:/usr/bin:/bin", machine.path("bin").display());
+        let (code, output) = machine.run_script(&script, &["env", &path, "sh"], "");
+        assert!(code == 0 && output.contains("Added: binary"), "{kernel} {bits} {c_library}: {output}");
+    }
+}
+
+#[test]
+fn compressed_binary_is_preferred_and_the_plain_binary_is_the_fallback() {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(FAKE_BINARY.as_bytes()).unwrap();
+    for (served, downloads) in [(encoder.finish().unwrap(), 1), (FAKE_BINARY.into(), 2)] {
+        let (node, machine) = (FakeNodeServingBinary::start(FAKE_BINARY.as_bytes(), &served), apt_machine());
+        // Make the script treat the node as another machine.
+        let (code, output) = machine.run_script(&node.script.replace("localhost:* | 127.* | ", ""), &["sh"], "");
+        assert!(code == 0 && machine.read(INSTALLED_BINARY_PATH) == FAKE_BINARY, "{output}");
+        assert_eq!(node.downloads.load(Ordering::SeqCst), downloads);
+    }
 }
 
 #[test]

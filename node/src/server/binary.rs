@@ -1,8 +1,10 @@
-//! Serves the running imirror binary, the binaries for other CPU architectures, and the install script to clients and
-//! new nodes. The running version is served even if an upgrade has replaced the file on disk. Published releases use
-//! the same install script.
+//! Serves the running imirror binary, the binaries for other targets, and the install script to clients and new nodes.
+//! The running version is served even if an upgrade has replaced the file on disk. Published releases use the same
+//! install script.
 
+mod compressed;
 mod other_machines;
+mod target;
 
 use std::fs::File;
 use std::io;
@@ -19,13 +21,18 @@ use super::response::text_response;
 use crate::fault::Fault;
 use crate::os::mapping::FileMapping;
 use crate::os::tasks;
+use compressed::CompressedBinaries;
 use other_machines::BinaryDirectory;
 pub use other_machines::binary_paths_by_architecture;
+use target::{own_target, targets_served_as};
 
 const INSTALL_SCRIPT_NAME: &str = "install";
 
-/// The prefix of a binary's file name. The rest is the architecture, as printed by `uname -m`.
+/// The prefix of a binary's file name. The rest is the binary's [`target`].
 const BINARY_NAME_PREFIX: &str = "imirror-";
+
+/// The suffix of the file name under which a binary is served compressed.
+const COMPRESSED_SUFFIX: &str = ".gz";
 
 /// The directory in which the packages and `imirror install` put the binaries for other architectures.
 pub const OTHER_ARCHITECTURES_DIR: &str = "/usr/lib/imirror";
@@ -33,12 +40,14 @@ pub const OTHER_ARCHITECTURES_DIR: &str = "/usr/lib/imirror";
 static OTHER_ARCHITECTURE_BINARIES: LazyLock<BinaryDirectory> =
     LazyLock::new(|| BinaryDirectory::new(OTHER_ARCHITECTURES_DIR.into()));
 
+static COMPRESSED_BINARIES: LazyLock<CompressedBinaries> = LazyLock::new(CompressedBinaries::default);
+
 /// The details that another machine needs to download and verify a binary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BinaryInfo {
     /// The URL path at which the node serves the binary.
     pub path: String,
-    /// The CPU architecture, as printed by `uname -m`.
+    /// The target for which the binary was built: its CPU architecture, followed by `_musl` if it uses musl.
     pub machine: String,
     /// The SHA-256 of the binary in hexadecimal.
     pub sha256: String,
@@ -48,17 +57,20 @@ pub struct BinaryInfo {
 }
 
 impl BinaryInfo {
-    /// Describes the binary for one architecture.
+    /// Describes the binary for one target.
     pub fn new(machine: &str, sha256: &str) -> Self {
         let path = format!("{}{BINARY_NAME_PREFIX}{machine}", Endpoint::Binaries.path());
         Self { path, machine: machine.into(), sha256: sha256.into(), others: Vec::new() }
     }
 
-    /// Returns one line for each binary, with its SHA-256 and its CPU architecture. The setup and install scripts
-    /// verify their download against these lines. The last line has no newline.
+    /// Returns one line for each binary, with its SHA-256 and its target. The setup and install scripts verify their
+    /// download against these lines. The last line has no newline.
     pub fn checksum_lines(&self) -> String {
-        let all = std::iter::once(self).chain(&self.others);
-        all.map(|binary| format!("{} {}", binary.sha256, binary.machine)).collect::<Vec<_>>().join("\n")
+        self.all().map(|binary| format!("{} {}", binary.sha256, binary.machine)).collect::<Vec<_>>().join("\n")
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.others)
     }
 }
 
@@ -88,23 +100,30 @@ pub(super) async fn serve_binary_or_install_script(file_name: &str, node: &str) 
 }
 
 async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
-    let architecture = file_name.strip_prefix(BINARY_NAME_PREFIX).unwrap_or_default().to_owned();
-    let content = match architecture == cpu_architecture() {
-        true => Some(read_running_binary().map_err(|error| unreadable_binary_fault(&error))?),
-        false => read_on_blocking_thread(move || OTHER_ARCHITECTURE_BINARIES.read_binary(&architecture)).await?,
+    let name = file_name.strip_prefix(BINARY_NAME_PREFIX).unwrap_or_default();
+    let (name, is_compressed) = name.strip_suffix(COMPRESSED_SUFFIX).map_or((name, false), |name| (name, true));
+    let binaries = describe_served_binaries().await?;
+    let find = |target: String| binaries.all().find(|binary| binary.machine == target);
+    let Some(binary) = targets_served_as(name).into_iter().find_map(find) else {
+        let paths: Vec<&str> = binaries.all().map(|binary| &*binary.path).collect();
+        let message = format!(
+            "This node serves only these binaries: {}. To add another architecture, copy its binary from the release \
+             to {OTHER_ARCHITECTURES_DIR}/ on the node.\n",
+            paths.join(", ")
+        );
+        return Ok(text_response(StatusCode::NOT_FOUND, "text/plain", message));
     };
-    if let Some(content) = content {
-        return Ok(text_response(StatusCode::OK, "application/octet-stream", content));
+    let target = binary.machine.clone();
+    let read = move || match target == own_target() {
+        true => read_running_binary(),
+        false => OTHER_ARCHITECTURE_BINARIES.read_binary(&target)?.ok_or(io::ErrorKind::NotFound.into()),
+    };
+    if is_compressed {
+        let content = COMPRESSED_BINARIES.get(binary.sha256.clone(), read).await;
+        let content = content.map_err(|error| unreadable_binary_fault(&error))?;
+        return Ok(text_response(StatusCode::OK, "application/gzip", content));
     }
-    let running_binary = describe_served_binaries().await?;
-    let paths: Vec<&str> =
-        std::iter::once(&running_binary).chain(&running_binary.others).map(|binary| &*binary.path).collect();
-    let message = format!(
-        "This node serves only these binaries: {}. To add another architecture, copy its binary from the release to \
-         {OTHER_ARCHITECTURES_DIR}/ on the node.\n",
-        paths.join(", ")
-    );
-    Ok(text_response(StatusCode::NOT_FOUND, "text/plain", message))
+    Ok(text_response(StatusCode::OK, "application/octet-stream", read_on_blocking_thread(read).await?))
 }
 
 /// Returns the URL paths and checksums of the running binary and of the binaries for other architectures. Each file is
@@ -112,7 +131,7 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
 pub(super) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
     static RUNNING_BINARY_SHA256: OnceCell<String> = OnceCell::const_new();
     let hash = || read_on_blocking_thread(|| read_running_binary().map(|content| sha256_hex(&content)));
-    let mut running_binary = BinaryInfo::new(&cpu_architecture(), RUNNING_BINARY_SHA256.get_or_try_init(hash).await?);
+    let mut running_binary = BinaryInfo::new(&own_target(), RUNNING_BINARY_SHA256.get_or_try_init(hash).await?);
     let others = read_on_blocking_thread(|| Ok(OTHER_ARCHITECTURE_BINARIES.describe_binaries())).await?;
     running_binary.others = others.into_iter().filter(|other| other.machine != running_binary.machine).collect();
     Ok(running_binary)
@@ -145,10 +164,6 @@ fn unreadable_binary_fault(error: &io::Error) -> Fault {
     Fault::from_disk_error("the imirror binary", error)
 }
 
-fn cpu_architecture() -> String {
-    rustix::system::uname().machine().to_string_lossy().into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,6 +190,6 @@ mod tests {
     async fn request_for_unavailable_architecture_gets_404_that_lists_the_available_binaries() {
         let other = serve_binary_or_install_script("imirror-vax", "").await;
         assert_eq!(other.status(), StatusCode::NOT_FOUND);
-        assert!(String::from_utf8_lossy(other.body()).contains(&cpu_architecture()));
+        assert!(String::from_utf8_lossy(other.body()).contains(&own_target()));
     }
 }
