@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use imirror_common::ciphers::PreferredCipher;
 use imirror_protocol::NodeId;
 use imirror_protocol::token::{SiteId, Token};
 use rcgen::{
@@ -96,17 +97,22 @@ impl Identity {
 
     fn new(token: &Token, key: &KeyPair) -> anyhow::Result<Self> {
         let leaf = node_certificate_params()?.signed_by(key, &SiteCertificateAuthority::from_token(token)?.issuer)?;
-        Self::with_certificate(token, key, leaf.der())
+        Self::with_certificate(token, key, leaf.der(), PreferredCipher::detect())
     }
 
-    fn with_certificate(token: &Token, key: &KeyPair, leaf: &CertificateDer<'static>) -> anyhow::Result<Self> {
+    fn with_certificate(
+        token: &Token,
+        key: &KeyPair,
+        leaf: &CertificateDer<'static>,
+        cipher: PreferredCipher,
+    ) -> anyhow::Result<Self> {
         let chain = vec![leaf.clone()];
         let secret = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
 
         let mut roots = RootCertStore::empty();
         roots.add(SiteCertificateAuthority::from_token(token)?.certificate)?;
         let roots = Arc::new(roots);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(cipher.crypto_provider());
         let mut client = ClientConfig::builder_with_details(provider.clone(), Arc::new(FixedTimeProvider))
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(roots.clone())
@@ -121,6 +127,8 @@ impl Identity {
             .with_single_cert(chain, secret())?;
         server.alpn_protocols = vec![ALPN.to_vec()];
         server.send_tls13_tickets = 0;
+        // A server normally follows the client's preference. Use ChaCha20 if either node lacks AES instructions.
+        server.ignore_client_order = cipher == PreferredCipher::ChaCha20;
 
         let node = NodeId::of_public_key(&key.subject_public_key_info());
         Ok(Self { node, site: token.site_id(), client: Arc::new(client), server: Arc::new(server) })
@@ -251,7 +259,7 @@ mod tests {
                 params.not_after = rcgen::date_time_ymd(2020, 1, 1);
             }
             let leaf = params.signed_by(&key, &SiteCertificateAuthority::from_token(issuer).unwrap().issuer).unwrap();
-            Self::with_certificate(site, &key, leaf.der()).unwrap()
+            Self::with_certificate(site, &key, leaf.der(), PreferredCipher::Aes).unwrap()
         }
     }
 
@@ -263,11 +271,11 @@ mod tests {
         Identity::new(token, &KeyPair::generate_for(&PKCS_ED25519).unwrap()).unwrap()
     }
 
-    /// Runs a TLS handshake in memory. Returns the peer IDs seen by the client and by the server.
-    fn run_tls_handshake(
+    /// Runs a TLS handshake in memory.
+    fn connect(
         client: Arc<ClientConfig>,
         server: Arc<ServerConfig>,
-    ) -> Result<(NodeId, NodeId), rustls::Error> {
+    ) -> Result<(ClientConnection, ServerConnection), rustls::Error> {
         let mut client = ClientConnection::new(client, TLS_SERVER_NAME.try_into().unwrap())?;
         let mut server = ServerConnection::new(server)?;
         for _ in 0..4 {
@@ -291,6 +299,15 @@ mod tests {
             }
         }
         assert!(!client.is_handshaking() && !server.is_handshaking());
+        Ok((client, server))
+    }
+
+    /// Runs a TLS handshake in memory. Returns the peer IDs seen by the client and by the server.
+    fn run_tls_handshake(
+        client: Arc<ClientConfig>,
+        server: Arc<ServerConfig>,
+    ) -> Result<(NodeId, NodeId), rustls::Error> {
+        let (client, server) = connect(client, server)?;
         let node_id_of =
             |certificates: Option<&[CertificateDer<'_>]>| node_id_from_certificate(&certificates.unwrap()[0]).unwrap();
         Ok((node_id_of(client.peer_certificates()), node_id_of(server.peer_certificates())))
@@ -310,6 +327,20 @@ mod tests {
         assert_ne!(a.node, b.node);
         assert_eq!(run_tls_handshake(a.client.clone(), b.server.clone()), Ok((b.node, a.node)));
         assert_eq!(run_tls_handshake(a.client, a.server), Ok((a.node, a.node)));
+    }
+
+    #[test]
+    fn nodes_use_chacha20_if_either_lacks_aes_instructions() {
+        use PreferredCipher::{Aes, ChaCha20};
+        let (token, key) = (example_site_token(1), KeyPair::generate_for(&PKCS_ED25519).unwrap());
+        let authority = SiteCertificateAuthority::from_token(&token).unwrap();
+        let leaf = node_certificate_params().unwrap().signed_by(&key, &authority.issuer).unwrap();
+        let identity = |cipher| Identity::with_certificate(&token, &key, leaf.der(), cipher).unwrap();
+        for (client, server, name) in [(Aes, Aes, "AES"), (ChaCha20, Aes, "CHACHA20"), (Aes, ChaCha20, "CHACHA20")] {
+            let (connection, _) = connect(identity(client).client, identity(server).server).unwrap();
+            let suite = format!("{:?}", connection.negotiated_cipher_suite());
+            assert!(suite.contains(name), "{client:?} to {server:?}: {suite}");
+        }
     }
 
     #[test]
@@ -347,7 +378,7 @@ mod tests {
             let mut params = node_certificate_params().unwrap();
             change(&mut params);
             let leaf = params.signed_by(&key, &SiteCertificateAuthority::from_token(&token).unwrap().issuer).unwrap();
-            let modified = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
+            let modified = Identity::with_certificate(&token, &key, leaf.der(), PreferredCipher::Aes).unwrap();
             run_tls_handshake(modified.client, valid.server.clone())
         };
         assert!(handshake_with(&|_| {}).is_ok());
@@ -370,7 +401,7 @@ mod tests {
             params.not_before = rcgen::date_time_ymd(first_year, 1, 1);
             params.not_after = rcgen::date_time_ymd(2120, 1, 1);
             let leaf = params.signed_by(&key, &SiteCertificateAuthority::from_token(&token).unwrap().issuer).unwrap();
-            let other = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
+            let other = Identity::with_certificate(&token, &key, leaf.der(), PreferredCipher::Aes).unwrap();
             let own = example_identity(&token);
             assert_eq!(run_tls_handshake(own.client, other.server), Ok((other.node, own.node)));
             assert_eq!(run_tls_handshake(other.client, own.server), Ok((own.node, other.node)));

@@ -12,9 +12,11 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
+use crate::ciphers::PreferredCipher;
+
 /// Builds a TLS client configuration that trusts `trusted`. Returns `None` if none of the certificates is usable.
 pub fn tls_client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<ClientConfig>>, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(PreferredCipher::detect().crypto_provider());
     let Some(verifier) = CertificateVerifier::from_trusted_certificates(trusted, provider.clone()) else {
         return Ok(None);
     };

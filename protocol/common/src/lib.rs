@@ -3,6 +3,7 @@
 
 pub mod by_digest;
 pub mod certificates;
+pub mod ciphers;
 pub mod digest;
 pub mod hashing;
 pub mod headers;
