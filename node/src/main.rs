@@ -6,5 +6,6 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    imirror_common::build::set_commit(imirror_commit::source_commit!());
     imirror::cli::main()
 }

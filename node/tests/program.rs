@@ -4,8 +4,10 @@
 use std::process::Command;
 
 #[test]
-fn version_flag_prints_the_package_version() {
+fn version_flag_prints_the_package_version_and_the_commit() {
+    let commit: Option<&str> = imirror_commit::source_commit!();
+    let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
     let output = Command::new(env!("CARGO_BIN_EXE_imirror")).arg("--version").output();
     let output = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-    assert_eq!(output.ok().as_deref(), Some(concat!("imirror ", env!("CARGO_PKG_VERSION"), "\n")));
+    assert_eq!(output.ok(), Some(format!("imirror {}{commit}\n", env!("CARGO_PKG_VERSION"))));
 }

@@ -97,7 +97,10 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
     download(clones[1]);
     replacement.wait_for(|| has_served(&replacement, clones[1]));
     let entry = client_statistics(&replacement, clones[1]);
-    assert!(entry["follows_site"] == true && entry["client_version"] == env!("CARGO_PKG_VERSION"), "{entry}");
+    assert!(
+        entry["follows_site"] == true && entry["client_version"] == imirror_tests::node::built_version(),
+        "{entry}"
+    );
 
     drop(replacement);
     download(clones[2]);

@@ -44,7 +44,7 @@ fn stopped_node_stays_listed_across_restarts_until_it_is_removed() {
     assert_eq!(down_nodes(&nodes[0]), json!([["lab3", "stopped"]]));
     let table = output_of(&nodes[0], &["nodes"]);
     let line = table.lines().find(|line| line.starts_with("lab3")).expect("the stopped node is listed");
-    assert!(line.contains(" stopped ") && line.contains(env!("CARGO_PKG_VERSION")), "{table}");
+    assert!(line.contains(" stopped ") && line.contains(&imirror_tests::node::built_version()), "{table}");
     assert!(output_of(&nodes[0], &["status"]).contains("2 of 3 nodes up"));
     assert!(fetch_page_text(&nodes[0], "/-/metrics").contains("imirror_site_nodes_down 1"));
 

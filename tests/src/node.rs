@@ -283,6 +283,12 @@ pub fn imirror_binary() -> PathBuf {
     })
 }
 
+/// Returns the version that nodes and clients must report, with the commit that `imirror --version` prints.
+pub fn built_version() -> String {
+    let output = String::from_utf8(Command::new(imirror_binary()).arg("--version").output().unwrap().stdout).unwrap();
+    output.trim().trim_start_matches("imirror ").trim_end_matches(')').replace(" (", "+")
+}
+
 /// The ports that tests reserve. They are below the range from which the kernel assigns ports, so no unrelated socket
 /// takes the UDP port of the same number, which a node also needs.
 const RESERVABLE_PORTS: Range<u16> = 20_000..32_000;

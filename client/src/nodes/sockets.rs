@@ -56,7 +56,7 @@ enum PendingSocketIo {
 impl SocketTransport {
     #[expect(clippy::disallowed_methods, reason = "the tests replace the whole transport, including its clock")]
     pub(super) fn new() -> Self {
-        let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", env!("CARGO_PKG_VERSION"));
+        let user_agent = format!("{CLIENT_USER_AGENT_PREFIX}{}", imirror_common::build::version_with_commit());
         Self {
             started: Instant::now(),
             user_agent,

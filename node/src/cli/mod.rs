@@ -50,7 +50,8 @@ pub fn main() -> ExitCode {
     if let Some(arguments) = imirror_client::cli::client_arguments(std::env::args_os()) {
         return imirror_client::cli::main(arguments);
     }
-    let matches = Arguments::command().try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
+    let command = Arguments::command().version(&*imirror_common::build::version_flag_text().leak());
+    let matches = command.try_get_matches().unwrap_or_else(|error| exit_with_usage(error));
     let is_json = has_json_flag(&matches);
     match Arguments::from_arg_matches(&matches).map_or_else(|error| exit_with_usage(error), dispatch) {
         Ok(code) => code,

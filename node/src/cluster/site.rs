@@ -133,7 +133,7 @@ impl Site {
         let config = Config {
             name: settings.name.clone(),
             zone: settings.zone,
-            software_version: env!("CARGO_PKG_VERSION").into(),
+            software_version: imirror_common::build::version_with_commit(),
             client_port: settings.listen.port(),
             addresses: addresses_to_advertise(settings.listen),
             copies_max: settings.copies_max,

@@ -73,7 +73,7 @@ impl NodeQueries for Components {
             node: NodeIdentity {
                 name: self.config.name.clone(),
                 id: self.site.own_node_id().to_string(),
-                version: env!("CARGO_PKG_VERSION").into(),
+                version: imirror_common::build::version_with_commit(),
                 started: self.started,
                 address: address.clone(),
             },

@@ -1,6 +1,7 @@
 //! Code that imirror's cache nodes and its client program share: URLs, digests, the signed node list, and the
 //! recognition of secrets in URLs. This crate does no I/O.
 
+pub mod build;
 pub mod by_digest;
 pub mod certificates;
 pub mod ciphers;

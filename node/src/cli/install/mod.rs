@@ -310,7 +310,7 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
          Set up a client:  {}\n\
          Web UI:           http://{address}/-/\n\
          Uninstall:        imirror uninstall\n{}",
-        env!("CARGO_PKG_VERSION"),
+        imirror_common::build::version_with_commit(),
         setup::setup_command(&address),
         problems.concat(),
     )

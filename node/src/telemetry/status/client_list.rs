@@ -163,9 +163,11 @@ impl ClientStatistics {
     }
 }
 
-/// Returns the leading numbers of a version, such as 1, 10 and 0 for `1.10.0-rc1`.
+/// Returns the leading numbers of a version, such as 1, 10 and 0 for `1.10.0-rc1`. The commit after a `+` is ignored,
+/// because it does not show which of two builds is newer.
 fn version_numbers(version: &str) -> Vec<u64> {
-    version.split(['.', '-', '+', '~']).map_while(|part| part.parse().ok()).collect()
+    let release = version.split_once('+').map_or(version, |(release, _commit)| release);
+    release.split(['.', '-', '~']).map_while(|part| part.parse().ok()).collect()
 }
 
 #[cfg(test)]
@@ -186,10 +188,10 @@ mod tests {
             ..ClientStatistics::default()
         };
         let mut status = Status::example();
-        status.node.version = "0.10.0".into();
+        status.node.version = "0.10.0+98765432".into();
         status.clients = vec![
-            client(1, "Lab-B", "Ubuntu noble", "0.10.0", 0),
-            client(10, "lab-c", "Ubuntu jammy", "0.9.1", 6),
+            client(1, "Lab-B", "Ubuntu noble", "0.10.0+12345678", 0),
+            client(10, "lab-c", "Ubuntu jammy", "0.9.1+99999999", 6),
             client(11, "Desk", "Fedora Linux 42", "", 7),
         ];
         let all = ClientQuery::default;
