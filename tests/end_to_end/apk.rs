@@ -10,6 +10,7 @@ use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::requirements::require_programs;
 
 pub(super) const INDEX_PATH: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
 
@@ -77,6 +78,7 @@ pub(super) fn package_path(version: &str) -> String {
 
 /// Packs a directory into a `.tar.gz` archive.
 fn pack_tar_gz(dir: &Path) -> Vec<u8> {
+    require_programs(&["bsdtar"]);
     let output = Command::new("bsdtar").args(["-cz", "--format", "ustar", "-f", "-", "-C"]).arg(dir).arg(".").output();
     let output = output.expect("bsdtar is installed");
     assert!(output.status.success());

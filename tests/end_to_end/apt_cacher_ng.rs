@@ -9,6 +9,7 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::Origin;
+use imirror_tests::requirements::require_download;
 use imirror_tests::tls::CertificateAuthority;
 
 use super::clients::{apt_command, find_files, run_command};
@@ -45,9 +46,9 @@ fn run_clients(host: &Host, dir: &Path) {
 
 /// Starts a machine on which apt-cacher-ng runs as a service with its packaged settings and two remapping rules.
 fn start_server(lan: &Lan, authority: &CertificateAuthority) -> Machine {
+    require_download("target/apt-cacher-ng");
     let machine = Machine::start(lan.host(0), "server");
     let unpacked = source_tree_path("target/apt-cacher-ng");
-    assert!(unpacked.is_dir(), "run tests/install-dependencies");
     run_command(Command::new("cp").arg("-r").arg(unpacked).arg(machine.shared_dir().join("packages")));
     std::fs::copy(imirror_binary(), machine.shared_dir().join("imirror")).unwrap();
     std::fs::write(machine.shared_dir().join("ca.pem"), authority.pem()).unwrap();

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::Origin;
+use imirror_tests::requirements::without_capabilities;
 use imirror_tests::sha256_hex;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use tempfile::TempDir;
@@ -181,9 +182,8 @@ fn client_config_without_write_permission_changes_nothing() {
     }
     let read_only = std::os::unix::fs::PermissionsExt::from_mode(0o555);
     std::fs::set_permissions(&local, read_only).unwrap();
-    // Dropping all capabilities makes root subject to file permissions.
-    let mut apply = Command::new("setpriv");
-    apply.args(["--bounding-set=-all", "--inh-caps=-all"]).arg(imirror_binary());
+    let mut apply = Command::new("env");
+    apply.args(without_capabilities()).arg(imirror_binary());
     let output =
         apply.args(["client-config", "apt", "--apply", "--node", "lab1", "--root"]).arg(root.path()).output().unwrap();
     let message = String::from_utf8(output.stderr).unwrap();

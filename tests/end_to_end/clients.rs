@@ -6,11 +6,13 @@ use std::process::Command;
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
+use imirror_tests::requirements::require_programs_of;
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 pub(super) fn run_command(command: &mut Command) -> String {
+    require_programs_of(command);
     let output = command.env_remove("http_proxy").env("LC_ALL", "C").output().unwrap();
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{command:?}\n{text}");

@@ -8,6 +8,7 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::requirements::{require_programs, require_root};
 
 use super::site::{configure_site_node, live_node_count};
 
@@ -356,6 +357,8 @@ fn inode_exhaustion_evicts_objects() {
 /// FUSE disk pools and directories on a NAS may not support `mmap`.
 #[test]
 fn cache_is_readable_on_a_file_system_without_mmap() {
+    require_root();
+    require_programs(&["bindfs"]);
     let origin = Origin::start();
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "").with_env_var("IMIRROR_MEMORY_SIZE", "1MiB");
     let (disk, cache) = (node.dir().join("disk"), node.dir().join("cache"));

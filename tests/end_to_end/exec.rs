@@ -8,6 +8,7 @@ use std::process::{Command, Output, Stdio};
 
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::requirements::require_user_namespaces;
 use imirror_tests::sha256_hex;
 use tempfile::TempDir;
 
@@ -38,8 +39,9 @@ impl User {
         let home = self.home.path();
         // Hide the pip settings of the machine that runs the test.
         let hide = "[ ! -e /etc/pip.conf ] || mount --bind /dev/null /etc/pip.conf; exec imirror-exec \"$@\"";
+        require_user_namespaces();
         let mut command = Command::new("unshare");
-        command.args(["--mount", "sh", "-ec", hide, "sh"]);
+        command.args(["--map-root-user", "--mount", "sh", "-ec", hide, "sh"]);
         command.args(options).args(["sh", "-c", script]).current_dir(home).env_clear();
         command.env("PATH", format!("{}/bin:/usr/bin:/bin", home.display())).env("HOME", home);
         command.env("TMPDIR", home.join("tmp")).env("SSL_CERT_FILE", home.join("ca.pem"));

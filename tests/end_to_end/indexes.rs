@@ -8,6 +8,7 @@ use imirror_tests::http::Response;
 use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::node::{Node, flip_byte, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::requirements::{command_succeeds, require};
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
@@ -34,6 +35,7 @@ pub(super) fn build_wheel(name: &str) -> (Vec<u8>, String) {
     let dir = TempDir::new().unwrap();
     let (data, target) = (dir.path().join("data"), dir.path().join("wheel"));
     std::fs::write(&data, pseudo_random_bytes(1, 400_000)).unwrap();
+    require(command_succeeds(&["python3", "-m", "pip", "--version"]), "Python with pip");
     let output =
         Command::new("python3").args(["-c", WHEEL_BUILD_SCRIPT, name]).args([&data, &target]).output().unwrap();
     assert!(output.status.success(), "{output:?}");

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::requirements::require_programs;
 use imirror_tests::sha256_hex;
 
 fn deploy_file(name: &str) -> PathBuf {
@@ -15,6 +16,7 @@ fn deploy_file(name: &str) -> PathBuf {
 
 /// Returns the errors that `promtool` reports, or an empty string if there are none.
 fn promtool_errors(arguments: &[&str], input: &[u8]) -> String {
+    require_programs(&["promtool"]);
     let mut tool = Command::new("promtool")
         .args(arguments)
         .stdin(Stdio::piped())

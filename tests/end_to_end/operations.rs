@@ -10,6 +10,7 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::requirements::without_capabilities;
 
 use super::site::start_site;
 
@@ -189,8 +190,7 @@ fn startup_failure_reports_cause_and_remedy() {
     std::fs::write(node.dir().join("state"), "").unwrap();
     expect(&node, &["imirror.toml:3", "/state/token", "Not a directory"], 2);
 
-    // Dropping all capabilities makes root subject to file permissions.
-    let node = new_node().wrapped_in(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
+    let node = new_node().wrapped_in(without_capabilities());
     let cache = node.dir().join("cache");
     std::fs::create_dir(&cache).unwrap();
     std::fs::set_permissions(&cache, std::fs::Permissions::from_mode(0o500)).unwrap();

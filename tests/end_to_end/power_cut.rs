@@ -1,20 +1,18 @@
 //! Tests what a power cut leaves on the disk. A copy of the image of a mounted file system has only the data that has
 //! reached the disk.
 
-use std::path::Path;
 
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::requirements::require_loop_devices;
 
 use crate::site::send_get_without_reading;
 
 #[test]
 fn download_resumes_after_a_power_cut() {
-    if !rustix::process::getuid().is_root() || !Path::new("/dev/loop-control").exists() {
-        return eprintln!("not tried: it takes root and a loop device");
-    }
+    require_loop_devices();
     let (origin, path, body) = (Origin::start(), "/pool/a_1_all.deb", pseudo_random_bytes(1, 12 << 20));
     origin.put(path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(10 << 20)));
     // A download gets a journal only once it has run for a second, so the rate is limited.

@@ -339,10 +339,8 @@ fn prefetcher_waits_for_its_time_window_and_yields_to_clients() {
     let origin = Origin::start();
     let size = 3_000_000;
     publish_repository(&origin, 1, &[package("vlc", 1, "", size)]);
-    // The prefetch window starts in two hours, in the node's local time.
-    let begin = run_command(Command::new("date").args(["-d", "+2 hours", "+%H:%M"]));
-    let end = run_command(Command::new("date").args(["-d", "+3 hours", "+%H:%M"]));
-    let window = format!("{}-{}", begin.trim(), end.trim());
+    // It is about noon in the time zone of every test node.
+    let window = "15:00-16:00";
     let settings = PREFETCHER_CONFIG.replace("rate_limit = \"0\"", "rate_limit = \"1KiB/s\"");
     let node = Node::start(&[origin.address()], &format!("{settings}window = \"{window}\"\nprepopulate = [\"vlc\"]\n"));
     fetch_metadata(&node, &origin);

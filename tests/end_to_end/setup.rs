@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::requirements::{require_debian_with_all_programs, require_download};
 use imirror_tests::sha256_hex;
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
@@ -29,12 +30,11 @@ impl ClientDistribution {
     pub(super) const BOTH: [Self; 2] = [Self::Stable, Self::Today];
 
     pub(super) fn root(self) -> PathBuf {
-        let root = match self {
-            Self::Stable => "/".into(),
-            Self::Today => Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("todays-system"),
-        };
-        assert!(root.is_dir(), "tests/run makes {}", root.display());
-        root
+        if self == Self::Stable {
+            return "/".into();
+        }
+        require_download("target/todays-system");
+        Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("todays-system")
     }
 }
 
@@ -51,6 +51,7 @@ impl Machine {
     }
 
     pub(super) fn with_distribution(system: ClientDistribution, files: &[(&str, String)]) -> Self {
+        require_debian_with_all_programs();
         let machine = Self { namespace: Namespace::new(), dir: TempDir::new().unwrap() };
         let mount = format!(
             "mount -t tmpfs tmpfs \"$1\"; cd \"$1\"; mkdir upper work all

@@ -4,6 +4,7 @@
 use std::process::Command;
 
 use imirror_tests::node::{Node, imirror_binary};
+use imirror_tests::requirements::{require_debian_with_all_programs, require_download};
 use imirror_tests::sha256_hex;
 
 use crate::clients::run_command;
@@ -37,6 +38,8 @@ fn machine_with_apt() -> Machine {
 
 #[test]
 fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node() {
+    require_debian_with_all_programs();
+    require_download("target/recipe-parsers");
     let mut node = Node::start(&[], "");
     let recipes = [
         (CLOUD_INIT_CHECK_SCRIPT, "deploy/cloud-init/user-data.yaml"),

@@ -5,12 +5,10 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::terminal::Terminal;
 
-use crate::web_ui::start_node_at_local_noon;
-
 #[test]
 fn top_updates_live_and_restores_the_terminal() {
     let origin = Origin::start();
-    let mut node = start_node_at_local_noon(&origin, "");
+    let mut node = Node::start(&[origin.address()], "");
     let mut top = Terminal::start(&node.command(&["top"]), 80, 24);
     top.wait_for("live");
     assert!(top.is_raw());

@@ -49,24 +49,11 @@ fn unix_seconds() -> u64 {
     std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs()
 }
 
-/// Starts a node in a time zone in which it is about noon, so that its statistics for today cannot be reset by midnight
-/// during a test.
-pub(crate) fn start_node_at_local_noon(origin: &Origin, more: &str) -> Node {
-    let utc_hour = unix_seconds() / 3600 % 24;
-    // A POSIX time zone consists of a name and the number of hours by which the zone is behind UTC.
-    let time_zone = format!("NOON{}", i64::try_from(utc_hour).unwrap() - 12);
-    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], more).with_env_var("TZ", time_zone);
-    node.run();
-    node
-}
-
 /// Starts a node that has cached content, a stalled download and an error.
 fn start_busy_node() -> (Origin, Node, Connection) {
     let origin = Origin::start();
-    let node = start_node_at_local_noon(
-        &origin,
-        &format!("[repos.fedora]\nupstreams = [\"{}\"]\n", origin.url("/pub/fedora")),
-    );
+    let node =
+        Node::start(&[origin.address()], &format!("[repos.fedora]\nupstreams = [\"{}\"]\n", origin.url("/pub/fedora")));
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(pseudo_random_bytes(1, 3_000_000)));
     for _ in 0..4 {
         assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);

@@ -13,6 +13,7 @@ pub mod nginx;
 pub mod node;
 pub mod origin;
 pub mod registry;
+pub mod requirements;
 pub mod squid;
 pub mod terminal;
 pub mod tls;

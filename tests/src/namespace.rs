@@ -5,6 +5,8 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use crate::requirements::{require_root, require_user_namespaces};
+
 /// A mount namespace, held by a process that exits when its standard input closes.
 pub struct Namespace {
     holder: Child,
@@ -15,7 +17,10 @@ impl Namespace {
     pub fn new() -> Self {
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--propagation", "private"]);
-        if !rustix::process::getuid().is_root() {
+        if rustix::process::getuid().is_root() {
+            require_root();
+        } else {
+            require_user_namespaces();
             unshare.arg("--map-root-user");
         }
         let mut holder = unshare.arg("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

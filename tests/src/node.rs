@@ -7,7 +7,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::net::{AddressFamily, SocketType, sockopt};
 use tempfile::TempDir;
@@ -15,6 +16,7 @@ use tempfile::TempDir;
 use crate::http::{Connection, Response, request_on_connection};
 use crate::namespace::Namespace;
 use crate::netns::Host;
+use crate::requirements::require_user_namespaces;
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// A node process. Dropping it kills the process and removes its directories.
@@ -127,6 +129,7 @@ impl Node {
         for name in ["http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR"] {
             command.env_remove(name);
         }
+        command.env("TZ", time_zone_at_noon());
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
     }
@@ -138,6 +141,7 @@ impl Node {
     }
 
     pub fn doctor_with_arguments(&self, options: &[&str]) -> Output {
+        require_user_namespaces();
         self.command_with_wrapper(&["unshare", "--map-root-user", "--net"], &[&["doctor"], options].concat())
             .output()
             .unwrap()
@@ -265,6 +269,17 @@ impl Drop for Node {
             eprintln!("--- the node's log ---\n{}", self.log());
         }
     }
+}
+
+/// Returns a time zone in which it was between 12:00 and 13:00 when this process first called the function. Every node
+/// runs in this zone, so that no test depends on the time of day or sees the daily statistics being reset at midnight.
+fn time_zone_at_noon() -> &'static str {
+    static ZONE: LazyLock<String> = LazyLock::new(|| {
+        let utc_hour = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() / 3600 % 24;
+        // A POSIX time zone consists of a name and the number of hours by which the zone is behind UTC.
+        format!("NOON{}", i64::try_from(utc_hour).unwrap() - 12)
+    });
+    &ZONE
 }
 
 /// Returns the CPU time of a process with 10 ms resolution (`utime` plus `stime` in `/proc/PID/stat`, see proc(5)).

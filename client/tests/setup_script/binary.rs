@@ -80,7 +80,7 @@ pub(super) fn apt_machine() -> Machine {
 
 #[test]
 fn binary_is_downloaded_once_repaired_and_removed_in_every_shell() {
-    for shell in SHELLS {
+    for shell in shells() {
         let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
         let run = |flags| machine.run_script(&node.script, shell, flags);
         let before = machine.snapshot_files();

@@ -13,7 +13,7 @@ fn earlier_setup_is_reverted_byte_for_byte() {
     machine.run_script(EARLIER_SETUP_SCRIPT, &["sh"], &format!("--node {node}"));
     let edited = machine.snapshot_files();
     assert_ne!(edited, before);
-    for shell in SHELLS {
+    for shell in shells() {
         assert_eq!(machine.run_setup_in_shell(shell, "--undo").0, 0);
         assert_eq!(machine.snapshot_files(), before, "{shell:?}");
         machine.restore_snapshot(&edited);

@@ -1,6 +1,10 @@
 //! Tests the setup script by running it with `--root` on temporary directories, against a fake node.
 #![cfg(test)]
 
+// This replaces `#[test]`, so that a test is left out if this machine cannot run it.
+#[macro_use]
+extern crate imirror_requirements;
+
 mod automation;
 mod binary;
 mod choices;
@@ -18,9 +22,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use imirror_client::scripts::setup_script as script;
+use imirror_requirements::{has_program, report_left_out};
 
-/// The shells that distributions install as `sh`.
-const SHELLS: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"]];
+/// Returns the shells that distributions install as `sh`. A shell that this machine lacks is reported as left out.
+fn shells() -> Vec<&'static [&'static str]> {
+    let all: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"]];
+    let (installed, missing): (Vec<_>, Vec<_>) = all.into_iter().partition(|shell| has_program(shell[0]));
+    missing.iter().for_each(|shell| report_left_out(&format!("the program {} for some of its cases", shell[0])));
+    installed
+}
 
 /// Starts a fake node that returns the same mirrors for every mirror list, and returns the node's address.
 fn start_fake_node() -> String {
@@ -189,7 +199,7 @@ fn files_not_owned_by_imirror(machine: &Machine) -> BTreeMap<PathBuf, (u32, Vec<
 fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
     let node = start_fake_node();
     let mut expected = None;
-    for shell in SHELLS {
+    for shell in shells() {
         let machine = machine_with_unusual_configs();
         let (before, third_party_files) = (machine.snapshot_files(), files_not_owned_by_imirror(&machine));
         let setup_flags = format!("--node {node}");

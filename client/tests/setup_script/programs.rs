@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use imirror_client::scripts::{INSTALLABLE_SCRIPTS, setup_script};
+use imirror_requirements::require_programs;
 
-use crate::{SHELLS, start_fake_node};
+use crate::{shells, start_fake_node};
 
 const CLIENT_DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 const COMMON_SHELL_PREFIX_NAMES: [&str; 2] = ["environment.sh", "client.sh"];
@@ -21,6 +22,7 @@ fn installable_script_text(name: &str) -> &'static str {
 
 /// Runs the script `text` with `interpreter`, and returns its standard output followed by its standard error.
 fn run_with_interpreter(interpreter: &[&str], text: &str, input: Stdio) -> String {
+    require_programs(&interpreter[..1]);
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, text).unwrap();
     let mut command = Command::new(interpreter[0]);
@@ -62,7 +64,7 @@ fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
         }"#;
     let open_fixture =
         || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
-    for shell in SHELLS {
+    for shell in shells() {
         assert_eq!(
             run_with_interpreter(shell, &[installable_script_text("client.sh"), shell_code].concat(), open_fixture()),
             "",
@@ -80,7 +82,7 @@ fn shell_and_perl_exclude_whole_hosts_and_path_components() {
                 http://b.example.org/debian/x http://b.example.org/debian-security/x";
     let (here, shared) = (directory.path().display(), installable_script_text("client.sh"));
     let code = format!("{shared}HERE={here}; for url in {urls}; do is_cacheable $url yes; printf $?; done");
-    for shell in SHELLS {
+    for shell in shells() {
         assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "11010", "{shell:?}");
     }
     let code = format!(
@@ -128,7 +130,7 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
         "{}HERE={settings_directory}; find_node '{DOWNLOAD_URL}'; echo \"$node\"",
         installable_script_text("client.sh")
     );
-    for shell in SHELLS {
+    for shell in shells() {
         assert_eq!(run_with_interpreter(shell, &shell_code, Stdio::null()).trim_end(), expected, "{shell:?}: {case}");
     }
     let perl_code = format!(
@@ -161,7 +163,7 @@ fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() 
     fs::write(directory.path().join("site"), "").unwrap();
     assert_chosen_node(directory.path(), "chosen.example.org:3142", "the site is pinned");
     let expected_call = "client choose --server https://example.org:8443\n";
-    assert_eq!(fs::read_to_string(&calls).unwrap(), expected_call.repeat(SHELLS.len() + 1));
+    assert_eq!(fs::read_to_string(&calls).unwrap(), expected_call.repeat(shells().len() + 1));
     for (code, expected) in [
         ("echo '[2001:db8::1]:3142'", "[2001:db8::1]:3142"),
         ("exit 3", ""),
@@ -215,6 +217,7 @@ fn shell_functions_document_their_variables() {
 /// installs the linters.
 #[test]
 fn installed_programs_pass_their_linters() {
+    require_programs(&["shellcheck", "perlcritic", "ruff", "mypy"]);
     let directory = tempfile::tempdir().unwrap();
     let prefix = COMMON_SHELL_PREFIX_NAMES.map(installable_script_text).concat();
     let programs = INSTALLABLE_SCRIPTS.iter().copied().filter(|(name, _)| !COMMON_SHELL_PREFIX_NAMES.contains(name));
@@ -268,7 +271,7 @@ fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
     for (probe_status, expected) in [(0, "0"), (3, "1"), (5, "1"), (2, "0")] {
         fs::write(&binary, format!("#!/bin/sh\n[ $2 = choose ] || exit {probe_status}\necho {node}\n")).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
-        for shell in SHELLS {
+        for shell in shells() {
             assert_eq!(run_with_interpreter(shell, &code, Stdio::null()).trim_end(), expected, "{shell:?}");
         }
     }
