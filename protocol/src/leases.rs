@@ -104,7 +104,7 @@ struct LeasedDownload {
 impl LeaseContext<'_> {
     /// Returns the deadline for a response from `peer`: `timeout` from now, or later if the link to `peer` is slow.
     pub(crate) fn response_deadline_for(&self, peer: NodeId, timeout: Duration) -> Instant {
-        self.now + timeout.max(self.response_times.for_peer(peer))
+        self.now + timeout.max(self.response_times.for_lease_from(peer))
     }
 
     /// Returns the node that grants download leases for `key` (the coordinator) and its backup (the deputy). Nodes that

@@ -18,13 +18,18 @@ const RECORDED_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 
 /// The time to allow for a response from each peer that is slower to reach than a peer on a LAN.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ResponseTimeouts(BTreeMap<NodeId, Duration>);
+pub(crate) struct ResponseTimeouts {
+    slow_peers: BTreeMap<NodeId, Duration>,
+    /// See [`crate::Cluster::set_lease_timeout_min`].
+    pub(crate) lease_timeout_min: Duration,
+}
 
 impl ResponseTimeouts {
     /// Returns an empty table, which stands for a site in which every peer responds within the usual timeouts.
     #[cfg(test)]
     pub(crate) fn without_slow_peers() -> &'static Self {
-        static NO_SLOW_PEERS: ResponseTimeouts = ResponseTimeouts(BTreeMap::new());
+        static NO_SLOW_PEERS: ResponseTimeouts =
+            ResponseTimeouts { slow_peers: BTreeMap::new(), lease_timeout_min: Duration::ZERO };
         &NO_SLOW_PEERS
     }
 
@@ -32,22 +37,27 @@ impl ResponseTimeouts {
     pub(crate) fn record_round_trip(&mut self, peer: NodeId, round_trip: Duration, is_in_other_zone: bool) {
         let minimum = if is_in_other_zone { OTHER_ZONE_TIMEOUT_MIN } else { Duration::ZERO };
         match round_trip.saturating_mul(ROUND_TRIPS_PER_TIMEOUT).clamp(minimum, RESPONSE_TIMEOUT_MAX) {
-            time if time > RECORDED_TIMEOUT_MIN => self.0.insert(peer, time),
-            _ => self.0.remove(&peer),
+            time if time > RECORDED_TIMEOUT_MIN => self.slow_peers.insert(peer, time),
+            _ => self.slow_peers.remove(&peer),
         };
     }
 
     pub(crate) fn remove_peer(&mut self, peer: NodeId) {
-        self.0.remove(&peer);
+        self.slow_peers.remove(&peer);
     }
 
     /// Returns the time that a response from `peer` may take, or zero if the usual timeouts are sufficient.
     pub(crate) fn for_peer(&self, peer: NodeId) -> Duration {
-        self.0.get(&peer).copied().unwrap_or_default()
+        self.slow_peers.get(&peer).copied().unwrap_or_default()
+    }
+
+    /// Returns the time that `peer` may take to respond to a request for a download or revalidation lease.
+    pub(crate) fn for_lease_from(&self, peer: NodeId) -> Duration {
+        self.for_peer(peer).max(self.lease_timeout_min)
     }
 
     /// Returns the response time of the slowest peer.
     pub(crate) fn longest(&self) -> Duration {
-        self.0.values().copied().max().unwrap_or_default()
+        self.slow_peers.values().copied().max().unwrap_or_default()
     }
 }

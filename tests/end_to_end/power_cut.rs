@@ -1,7 +1,6 @@
 //! Tests what a power cut leaves on the disk. A copy of the image of a mounted file system has only the data that has
 //! reached the disk.
 
-
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};

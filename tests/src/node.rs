@@ -19,6 +19,11 @@ use crate::netns::Host;
 use crate::requirements::require_user_namespaces;
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
+/// How long test nodes wait for a peer to grant a lease. After the normal 50 to 200 ms, a node goes upstream itself, so
+/// a test that counts upstream requests would fail on a busy machine. The simulations test the normal timeouts, and
+/// the benchmarks keep them, because they are release builds.
+const LEASE_TIMEOUT_MS: &str = if cfg!(debug_assertions) { "2000" } else { "0" };
+
 /// A node process. Dropping it kills the process and removes its directories.
 pub struct Node {
     dir: TempDir,
@@ -129,7 +134,7 @@ impl Node {
         for name in ["http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR"] {
             command.env_remove(name);
         }
-        command.env("TZ", time_zone_at_noon());
+        command.env("TZ", time_zone_at_noon()).env("IMIRROR_TEST_LEASE_TIMEOUT_MS", LEASE_TIMEOUT_MS);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
     }

@@ -141,7 +141,8 @@ impl Site {
         };
         let [seed, _] = split_into_u64s(entropy::random_bytes());
         let incarnation = Incarnation(clock.now().0);
-        let cluster = Cluster::new(config, identity.node, incarnation, seed, Instant::default());
+        let mut cluster = Cluster::new(config, identity.node, incarnation, seed, Instant::default());
+        cluster.set_lease_timeout_min(*leases::LEASE_TIMEOUT_MIN);
         let (listen, client_port) = (settings.listen, Some(settings.listen.port()));
         let announcement =
             MdnsAnnouncement { name: settings.name, node: identity.node, site: identity.site, listen, client_port };

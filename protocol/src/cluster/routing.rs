@@ -123,7 +123,9 @@ impl Cluster {
                 self.send(coordinator, Message::UrlLeaseRequest(scope, key, alias));
                 UrlLeaseState::Pending {
                     coordinator,
-                    until: self.now + URL_LEASE_RESPONSE_TIMEOUT.max(self.response_timeout_for(coordinator)),
+                    until: self.now
+                        + URL_LEASE_RESPONSE_TIMEOUT
+                            .max(self.membership.response_timeouts().for_lease_from(coordinator)),
                 }
             }
             // The node that grants download leases for this URL runs an earlier imirror version, which would not

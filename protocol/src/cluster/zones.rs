@@ -108,6 +108,12 @@ impl Cluster {
         self.membership.response_timeouts().longest()
     }
 
+    /// Allows every peer at least `timeout` to respond to a lease request. This is for tests with real processes, in
+    /// which a busy machine would otherwise cause a second download.
+    pub fn set_lease_timeout_min(&mut self, timeout: Duration) {
+        self.membership.response_timeouts_mut().lease_timeout_min = timeout;
+    }
+
     /// Returns a node of another zone that can download `key` if upstream is unreachable from this node.
     pub fn node_for_upstream_fallback(&self, key: Key) -> Option<NodeId> {
         self.zones.node_for_upstream_fallback(key)

@@ -169,3 +169,12 @@ fn requester_reads_from_a_peer_with_the_object_even_if_granted_the_lease() {
     leases.request_lease(&without_coordinators, KEY, None, Some(node(7)), &mut out);
     assert_eq!((out.pop(), out.pop()), (expected, None));
 }
+
+#[test]
+fn minimum_lease_timeout_extends_the_deadline_for_a_response() {
+    let mut response_times = ResponseTimeouts::default();
+    response_times.lease_timeout_min = Duration::from_secs(2);
+    let context = LeaseContext { now: instant_at(0), own: node(1), coordinators: &[], response_times: &response_times };
+    assert_eq!(context.response_deadline_for(node(2), LEASE_REQUEST_TIMEOUT), instant_at(2000));
+    assert_eq!(response_times.for_peer(node(2)), Duration::ZERO, "failure detection is not delayed");
+}

@@ -1,6 +1,7 @@
 //! Ensures that only one node at a time downloads or revalidates an object upstream. That node holds a temporary
 //! permission, called a lease, and the other nodes use its result.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use imirror_protocol::{DownloadRoute, Input, Instant, Key, LeaseRequestDetails, NodeId, ObjectVersion};
@@ -17,6 +18,13 @@ const LEASE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for requesting the permission to download an object (a download lease) on a node that has just started and
 /// may still be connecting to its peers.
 const STARTUP_LEASE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_600);
+
+/// The shortest time that a peer is given to respond to a lease request. It is zero unless the end-to-end tests set it.
+/// They count downloads, and on a busy machine a node can be without a CPU for longer than the normal timeouts.
+pub(super) static LEASE_TIMEOUT_MIN: LazyLock<Duration> = LazyLock::new(|| {
+    let millis = std::env::var("IMIRROR_TEST_LEASE_TIMEOUT_MS").ok().and_then(|text| text.parse::<u16>().ok());
+    Duration::from_millis(millis.unwrap_or(0).into())
+});
 
 /// The result of requesting a download lease, the permission to be the only node that downloads an object from
 /// upstream.
@@ -70,7 +78,7 @@ impl Site {
         // Extend the timeout by four responses from the slowest peer. The request goes to the node that grants download
         // leases for this key and, if that node is silent, to its backup. This can happen twice: once within this
         // node's zone, and once for the whole site.
-        let timeout = timeout + 4 * self.0.lock_state().cluster.longest_response_timeout();
+        let timeout = timeout + 4 * self.0.lock_state().cluster.longest_response_timeout().max(*LEASE_TIMEOUT_MIN);
         let response = tokio::time::timeout(timeout, receiver).await;
         let lease = || DownloadLease { site: self.clone(), key, stored: false, reported_at: self.0.now() };
         match response {
