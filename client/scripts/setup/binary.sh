@@ -219,9 +219,10 @@ stage_binary_file() { # FILE
 }
 
 # Gives the binary the SELinux label of its path. Until then, it has the label of the directory where it was created.
+# restorecon runs in its own domain, so SELinux would log a denial if it inherited the descriptor of the setup lock.
 label_binary() {
   [ -n "$root" ] || ! command -v restorecon || restorecon -R "${BINARY_FILE%/*}"
-} >/dev/null 2>&1
+} >/dev/null 2>&1 9>&-
 
 # If no imirror binary runs on this machine, warns which features are unavailable and explains how to get a binary.
 # Reads $binary, $no_binary and $may_download.
