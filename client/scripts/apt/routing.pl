@@ -25,7 +25,7 @@ sub route_request {
   return (undef, 'its URL contains a user name, a query string or a token, which are never sent to a node')
     if is_private($uri);
   return (undef, 'it is excluded with imirror-setup --exclude')
-    if grep { "$server$path/" =~ m{\A\Q$_\E[/:]} } @exclusions;
+    if grep { "$server$path/" =~ m{\A\Q$_\E[/:]}i } @exclusions;
   return (undef, $STALE) if matching_prefixes($uri, @stale_directories);
   return (undef, 'its server does not respond to the node') if $has_timed_out{$uri};
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);

@@ -112,7 +112,9 @@ is_ours() { # PATH
   esac
   [ ! -h "$root$1" ] || case $(readlink "$root$1") in *imirror*) return 0 ;; esac
   # A power cut can leave a file empty, without its marker.
-  case $1 in *imirror* | /usr/local/*bin/* | /usr/sbin/*) [ ! -f "$root$1" ] || [ -s "$root$1" ] || return 0 ;; esac
+  case $1 in
+    *imirror* | /usr/local/*bin/* | /usr/sbin/* | *.toml) [ ! -f "$root$1" ] || [ -s "$root$1" ] || return 0 ;;
+  esac
   [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1" || return
   grep -q "^# $OURS.* sha256=" "$root$1" || return 0
   [ "$(sed -n '1s/.* sha256=//p' "$root$1")  -" = "$(sed 1d "$root$1" | sha256sum)" ]

@@ -23,14 +23,22 @@ is_cacheable() { # URL IS_SIGNED [list]
 }
 
 # Succeeds if the administrator has excluded the repository at URL by its name, its host or a prefix of its URL.
+# Upper and lower case are equivalent.
 # Reads $HERE, and $repository_name if the package manager names its repositories.
 is_excluded() { # URL
   [ -f "$HERE/exclusions" ] || return
+  to_lower_case "${repository_name:-/}$newline${1#*://}/" && set -- "$lower_case"
   while read -r exclusion; do
-    [ "$exclusion" != "${repository_name:-/}" ] || return 0
-    case ${1#*://}/ in "$exclusion"[/:?\&]*) return 0 ;; esac
+    to_lower_case "$exclusion"
+    case $1 in "$lower_case$newline"* | *"$newline$lower_case"[/:?\&]*) return 0 ;; esac
   done <"$HERE/exclusions"
   return 1
+}
+
+# Sets $lower_case to TEXT in lower case.
+to_lower_case() { # TEXT
+  lower_case=$1
+  case $1 in *[A-Z]*) lower_case=$(printf %s "$1" | tr '[:upper:]' '[:lower:]') ;; esac
 }
 
 # Sets $server to SCHEME://HOST[:PORT], without any user name or password.

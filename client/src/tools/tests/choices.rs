@@ -64,6 +64,7 @@ fn excluded_registry_and_remote_bypass_the_cache() {
     for (exclusion, cached) in [
         ("one", &["two"][..]),
         ("one.example.org", &["two"]),
+        ("One.Example.org", &["two"]),
         ("one.example.org/repo", &["two"]),
         ("one.example.org/re", &["one", "two"]),
     ] {
