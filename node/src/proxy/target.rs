@@ -70,7 +70,11 @@ pub fn parse_target(
         };
     }
     let Some(rest) = path.strip_prefix('/') else { return Err(Fault::bad_request("the request target is malformed")) };
-    let (first, tail) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
+    // apt-cacher-ng accepts `//HOST/PATH`, which results from joining its URL and a path that both have a slash.
+    let (first, tail) = Some(split_first_segment(rest.trim_start_matches('/')))
+        .filter(|(name, _)| name.contains('.') || *name == "HTTPS" || is_repo(name))
+        .filter(|_| !headers.contains_key(VIA))
+        .unwrap_or_else(|| split_first_segment(rest));
     if let Some(target) = parse_mirror_list_path(path).filter(|_| first.is_empty() || first == "-") {
         return target;
     }
@@ -112,6 +116,10 @@ pub fn parse_target(
     }
 }
 
+fn split_first_segment(path: &str) -> (&str, &str) {
+    path.find(['/', '?']).map_or((path, ""), |at| path.split_at(at))
+}
+
 /// Parses `/HOST/PATH` for an unqualified host name, which the DNS search domain completes.
 pub fn url_for_unqualified_host(path: &str) -> Option<Url> {
     let (host, rest) = path.strip_prefix('/')?.split_once('/')?;
@@ -142,7 +150,7 @@ fn parse_absolute_form(uri: &Uri) -> Result<ParsedTarget, Fault> {
     };
     let tail = uri.path_and_query().map_or("", |p| p.as_str());
     // Accept `http://HTTPS///host/path`, with which a client requests `https://host/path` over plain HTTP.
-    if authority.as_str() == "HTTPS" && tail.starts_with("//") {
+    if authority.as_str().eq_ignore_ascii_case("HTTPS") && tail.starts_with("//") {
         return parse_https_prefixed_path(tail);
     }
     let https = match scheme {
@@ -248,6 +256,7 @@ mod tests {
         for own in ["lab1:3142", "192.0.2.1:3142"] {
             assert_eq!(by_proxy(own, "/pool/a.deb"), Some(ParsedTarget::AboveRepo("/pool/a.deb".into())), "{own}");
         }
+        assert_eq!(by_proxy("example.org", "//a.b/c.deb"), resource("http://example.org//a.b/c.deb"));
         // A path that starts with a host or repository name takes precedence over `Host`.
         assert_eq!(by_proxy("example.org", "/example.net/a.deb"), resource("http://example.net/a.deb"));
         assert!(matches!(by_proxy("example.org", "/fedora/a"), Some(ParsedTarget::Repo { .. })));
@@ -273,6 +282,10 @@ mod tests {
             ("GET", "http://example.org", "example.org", resource("http://example.org/")),
             ("GET", "https://example.org/a", "x", resource("https://example.org/a")),
             ("GET", "/example.org/a", "lab1:3142", resource("http://example.org/a")),
+            ("GET", "//example.org/a", "lab1:3142", resource("http://example.org/a")),
+            ("GET", "//HTTPS///example.org/a", "lab1:3142", resource("https://example.org/a")),
+            ("GET", "http://https///example.org/a", "https", resource("https://example.org/a")),
+            ("GET", "//fedora/a", "lab1", Ok(ParsedTarget::Repo { name: "fedora".into(), rest: "/a".into() })),
             ("GET", "/127.0.0.1:18080/debian/x", "lab1:3142", resource("http://127.0.0.1:18080/debian/x")),
             ("GET", "/HTTPS///example.org/a?b", "lab1:3142", resource("https://example.org/a?b")),
             ("GET", "/HTTPS///example.org%3A81/a%3Ab", "lab1:3142", resource("https://example.org:81/a%3Ab")),
