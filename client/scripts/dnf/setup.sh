@@ -115,7 +115,12 @@ dnf5_install_actions() {
 # Reads $work. Sets $why if it fails.
 dnf_try() { # PROGRAM
   dnf_error=''
-  IMIRROR_CHECK=yes timeout 60 "$1" -q repolist >"$work/dnf" 2>&1 </dev/null || dnf_error=$(sed -n '$p' "$work/dnf")
+  IMIRROR_CHECK=yes timeout 60 "$1" -q repolist >"$work/dnf" 2>&1 </dev/null
+  case $? in
+    0) ;;
+    124) dnf_error='it did not finish within 60 seconds. Run the setup again when the machine is less busy' ;;
+    *) dnf_error=$(sed -n '$p' "$work/dnf") ;;
+  esac
   grep -q '^imirror: done' "$work/dnf" || {
     why="$1 did not run the imirror plugin${dnf_error:+: $dnf_error}"
     return 1

@@ -134,7 +134,7 @@ set_up() {
     commit
     label_binary
     [ "$(print_exclusions)" = "$old_exclusions" ] || stop_local_proxy
-    ! command -v tools_apply >/dev/null || tools_apply
+    tools_apply
     for name in $chosen; do test_family "$name"; done
     [ -n "$is_any_working" ] || nothing_set_up
     learn_nodes

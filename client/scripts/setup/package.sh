@@ -36,14 +36,20 @@ read_package_settings() {
       site | node) option=--$key ;;
       family) if [ -z "$given_families" ]; then option=--family; else continue; fi ;;
       exclude) if [ -z "$given_exclusions" ]; then option=--exclude; else continue; fi ;;
-      site_key) option=--site-key ;;
+      site_key)
+        # The message omits the value, which could be the secret token.
+        case ${#values}:$values in
+          0: | 47:imk_*) option=--site-key ;;
+          *) fail "$position: not a site key; \`imirror site show\` prints the key" $EXIT_USAGE ;;
+        esac
+        ;;
       *) fail "$position: unknown key \`$key\`; expected site, site_key, node, family or exclude" $EXIT_USAGE ;;
     esac
     for value in $values; do set_option "$option" "$value" "$position: $key ="; done
     [ -z "$fixed_nodes" ] || [ -z "$site_nodes$site_key" ] ||
       fail "$position: \`node\` sets a fixed list of nodes, so it cannot be combined with a site or its key" $EXIT_USAGE
   done <<END
-$(say "$settings" | tr '\r",' '   ')
+$(say "$settings" | tr "\\r\"'," '    ')
 END
   site_key=${given_key:-$site_key}
 }

@@ -64,6 +64,7 @@ fn error_in_the_configuration_file_names_its_line() {
     for (text, expected) in [
         ("# A comment\n\nsight = lab1\n", "line 3: unknown key `sight`"),
         ("site = lab1\nfamily = default podmen\n", "line 2: family = podmen: expected one of"),
+        ("site = 'lab1'\r\nsite_key = im1secret\r\n", "line 2: not a site key; `imirror site show` prints"),
         ("site = lab1\n\n\nnode = lab2\n", "line 4: `node` sets a fixed list"),
     ] {
         let machine = Machine::with_files(&[("etc/imirror-client.conf", text.as_bytes())]);
