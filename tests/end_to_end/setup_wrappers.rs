@@ -427,6 +427,32 @@ fn wrapper_leaves_pacman_input_and_output_unchanged() {
 }
 
 #[test]
+fn repeated_pacman_run_starts_the_binary_twice_and_reads_its_settings_only_after_a_change() {
+    let lab = WrapperFixture::new(signed_pacman_repository);
+    let (client, _) = pacman_client(&lab, PACMAN_SETTINGS);
+    client.sh(r#"for program in /usr/bin/pacman-conf "$(readlink -f /usr/local/lib/imirror/imirror)"; do
+          mv $program $program.real
+          printf '#!/bin/sh\necho %s $2 >>/calls\nexec %s.real "$@"\n' ${program##*/} $program >$program
+          chmod +x $program
+        done"#);
+    let calls_after = |change: &str| client.sh(&format!("{change}; : >/calls; pacman -Sy >/dev/null; cat /calls"));
+    let binary_calls = "imirror choose\nimirror probe\n";
+    let all_calls = format!("pacman-conf\n{binary_calls}");
+    for (change, expected) in [
+        (
+            "mkdir -p /etc/pacman.d; echo >/etc/pacman.d/a; echo 'Include = /etc/pacman.d/a' >>/etc/pacman.conf",
+            &*all_calls,
+        ),
+        ("true", binary_calls),
+        ("echo >>/etc/pacman.d/a", &all_calls),
+        ("echo >/srv/b; echo 'Include = /srv/b' >>/etc/pacman.d/a", &all_calls),
+        ("true", &all_calls),
+    ] {
+        assert_eq!(calls_after(change), expected, "{change}");
+    }
+}
+
+#[test]
 fn private_urls_are_never_sent_to_a_node() {
     let lab = WrapperFixture::new(signed_pacman_repository);
     let examples = include_str!("../fixtures/private_urls.txt");

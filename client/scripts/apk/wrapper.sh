@@ -261,7 +261,7 @@ run_with_node() { # ARGUMENT…
   { printf %s "$repositories" >"$list"; } 2>/dev/null || { rm -f "$list" && return 1; }
   link_indexes
   printf %s "$stale_warnings" >&2
-  run_and_wait exec_with_node --repositories-file "$list" "$@"
+  run_and_wait exec_with_server "$node" --repositories-file "$list" "$@"
   restore_indexes
   rm -f "$list"
 }

@@ -72,12 +72,29 @@ print_settings() {
   fi
 } 2>/dev/null
 
+# Reads pacman's effective configuration. `pacman-conf` takes as long to start as pacman, so its output for the default
+# configuration is saved, provided that all included files are directly in /etc/pacman.d. The process's personality
+# decides the value of `Architecture = auto`.
+# Reads $IMIRROR_CHECK and the variables of `print_settings`. Sets $original_settings.
+read_settings() {
+  set -- /etc/pacman.conf
+  for included in /etc/pacman.d/*; do [ ! -f "$included" ] || set -- "$@" "$included"; done
+  if [ -z "$config$root$arch${IMIRROR_CHECK:-}" ] && read -r personality </proc/$$/personality &&
+    load_saved_text "pacman-settings-$personality" "${program%/*}/pacman-conf" "$@"; then
+    original_settings=$saved_text
+    return
+  fi
+  original_settings=$(print_settings) || return
+  [ -z "$fingerprint" ] || grep -h '^[[:space:]]*Include' "$@" | grep -qv '= */etc/pacman\.d/[^./][^/]*$' ||
+    save_text "$original_settings"
+} 2>/dev/null
+
 # Generates a pacman.conf with the node as the first server, and fails if no repository uses the node. A `#+` comment
 # marks a cached repository, and a `#-` comment gives the reason why a repository is not cached.
-# Reads the variables of `print_settings`. Sets $settings, $node.
+# Reads the variables of `read_settings`. Sets $settings, $node.
 generate_settings() {
   settings='' root_directory='' section=options level='' default_level='' is_first_server='' omitted='' key=''
-  original_settings=$(print_settings) || return
+  read_settings || return
   for_each_line "$original_settings" add_setting
   case $settings in *"$newline#+ "*) ;; *) return 1 ;; esac
 }
@@ -113,21 +130,17 @@ add_setting() {
 
 # Inserts the node before a repository's first server, or adds a `#-` comment with the reason why the repository
 # bypasses the cache.
-# Reads $section, $level, $default_level. Sets $settings, $is_first_server, $repository_name, $node.
+# Reads $section, $level, $default_level, $flags. Sets $settings, $is_first_server, $repository_name, $node.
 add_node_server() { # URL
   is_first_server='' is_signed='' repository_name=$section
   ! requires_signatures "${level:-$default_level}" || is_signed=yes
-  if map_to_node "$1" "$is_signed" && accept_database; then
+  case $flags in '' | *y*) database=$section.db ;; *) database='' ;; esac
+  if map_to_node "$1" "$is_signed" "$database" &&
+    { [ -z "$database" ] || accept_server_metadata "$at/$database" print_database_urls; }; then
     settings="$settings#+ $section $at/$section.db${newline}Server = $at$newline"
   else
     settings="$settings#- $section: $why$newline"
   fi
-}
-
-# Succeeds unless pacman may download the current repository's database, and should not get it from the node.
-# Reads $flags, $at, $section. Sets $why if it fails.
-accept_database() {
-  case $flags in '' | *y*) accept_server_metadata "$at/$section.db" print_database_urls ;; esac
 }
 
 # Prints the URL of the current repository's database on each of its servers.
@@ -158,7 +171,7 @@ exec_with_settings() { # ARGUMENT…
     previous=$word
   done
   if can_run_in_parallel "$@" && write_parallel_settings; then run_in_parallel "$@"; fi
-  exec_with_node --config /dev/fd/9 "$@" 9<<END
+  exec_with_server "$node" --config /dev/fd/9 "$@" 9<<END
 $settings
 END
 }
@@ -167,7 +180,9 @@ END
 # all servers, so the wrapper raises it only for a run in which the node is the only server. If a download fails in that
 # run, nothing has been installed yet, and pacman runs again with its mirrors and the original limit.
 
-PARALLEL_DOWNLOADS=16
+PARALLEL_DOWNLOADS=32
+# A limit of at least this value is left alone, which lets an administrator rule out the second run.
+SUFFICIENT_DOWNLOADS=16
 
 # Succeeds if pacman may download packages and could be run a second time. A second run cannot read targets or replies
 # from a pipe again. `--debug` is excluded too: the wrapper detects a failed download by the node's address on standard
@@ -181,36 +196,62 @@ can_run_in_parallel() { # ARGUMENT…
 
 # Writes $work/pacman.conf, which has the node as the only server and a higher `ParallelDownloads`. Fails if parallel
 # downloads are off or already high enough, or if any download would bypass the node.
-# Reads $settings, $node. Sets $work.
+# Reads $settings, $node. Sets $work and the variables of `start_relay`.
 write_parallel_settings() {
-  parallel_settings='' is_cached='' limit=1
-  for_each_line "$settings" add_parallel_setting && [ "$limit" -gt 1 ] && [ "$limit" -lt $PARALLEL_DOWNLOADS ] &&
-    make_run_directory pacman && mkfifo "$work/stderr" && printf %s "$parallel_settings" >"$work/pacman.conf"
+  is_cached='' limit=1 has_timeout=yes
+  for_each_line "$settings" check_parallel_setting && [ "$limit" -gt 1 ] && [ "$limit" -lt $SUFFICIENT_DOWNLOADS ] &&
+    make_run_directory pacman && mkfifo "$work/stderr" "$work/relay" || return
+  start_relay
+  for_each_line "$settings" print_parallel_setting >"$work/pacman.conf"
 } 2>/dev/null
 
-# Appends one line to the configuration that uses only the node. Fails if the line makes downloads bypass the node.
-# Reads $line, $node. Sets $parallel_settings, $limit, $is_cached.
-add_parallel_setting() {
+# Fails if a line of the configuration makes downloads bypass the node.
+# Reads $line, $node. Sets $limit, $is_cached, $has_timeout.
+check_parallel_setting() {
   case $line in
     \[*\]) is_cached='' ;;
     '#+ '*) is_cached=yes ;;
-    'ParallelDownloads = '*) limit=${line#*= } line="ParallelDownloads = $PARALLEL_DOWNLOADS" ;;
-    "Server = http://$node/"* | 'Server = file:'*) ;;
-    'Server = '*) if [ -n "$is_cached" ]; then return 0; else return 1; fi ;;
+    'ParallelDownloads = '*) limit=${line#*= } ;;
+    DisableDownloadTimeout) has_timeout='' ;;
+    'Server = file:'*) ;;
+    'Server = '*) [ -n "$is_cached" ] ;;
     'CacheServer = '* | 'XferCommand = '*) return 1 ;;
   esac
-  parallel_settings=$parallel_settings$line$newline
+}
+
+# Starts `imirror client relay`, if the binary works. The node queues some of the parallel downloads, and pacman's
+# timeout would fail them. The relay replaces that timeout with one that expires only if no download receives anything.
+# Reads $HERE, $work, $node, $has_timeout, $is_binary_working. Sets $address, to which pacman connects, and $relay_pid.
+start_relay() {
+  address=$node relay_pid=''
+  [ -n "$has_timeout" ] && { [ -n "$is_binary_working" ] || timeout 5 "$HERE/imirror" --version >/dev/null; } || return
+  "$HERE/imirror" client relay "$node" >"$work/relay" &
+  read -r address <"$work/relay"
+  case $address in 127.0.0.1:*) relay_pid=$! ;; *) address=$node ;; esac
+} </dev/null
+
+# Prints one line of the configuration that uses only the node.
+# Reads $line, $node, $address, $relay_pid.
+print_parallel_setting() {
+  case $line in
+    '[options]') line=$line${relay_pid:+${newline}DisableDownloadTimeout} ;;
+    'ParallelDownloads = '*) line="ParallelDownloads = $PARALLEL_DOWNLOADS" ;;
+    "Server = http://$node/"*) line="Server = http://$address/${line#*//*/}" ;;
+    'Server = file:'*) ;;
+    'Server = '*) return 0 ;;
+  esac
+  printf '%s\n' "$line"
 }
 
 # Runs pacman with the node as its only server, and exits with pacman's status unless a download has failed. A failed
-# download is detected by the node's address in pacman's error output, which works in every locale.
-# Reads $work, $node, $program, $config, $noconfirm. Sets $status.
+# download is detected by the server's address in pacman's error output, which works in every locale.
+# Reads $work, $node, $address, $relay_pid, $program, $config, $noconfirm. Sets $status.
 run_in_parallel() { # ARGUMENT…
   (trap '' HUP TERM && exec tee "$work/errors") <"$work/stderr" >&2 &
-  run_and_wait exec_with_node --config "$work/pacman.conf" "$@" 2>"$work/stderr"
-  wait
+  run_and_wait exec_with_server "$address" --config "$work/pacman.conf" "$@" 2>"$work/stderr"
+  { [ -z "$relay_pid" ] || kill "$relay_pid"; wait; } 2>/dev/null
   has_failed=''
-  [ "$status" = 0 ] || [ -n "$is_interrupted" ] || ! grep -qF -e "$node" "$work/errors" || has_failed=yes
+  [ "$status" = 0 ] || [ -n "$is_interrupted" ] || ! grep -qF -e "$address" "$work/errors" || has_failed=yes
   rm -rf "$work"
   [ -n "$has_failed" ] || exit "$status"
   echo "imirror: A download from $node failed. Running pacman again with its own mirrors." >&2

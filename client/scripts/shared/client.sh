@@ -144,18 +144,29 @@ find_node() { # [URL]
   find_listed_node
 } 2>/dev/null
 
+freshness_probe=''
 # Requests PATH from the node with the imirror binary, which starts faster than curl. Returns 0 if the node responds
 # with 200, 3 if it does not respond within two seconds, and 5 after any other response. Any other status means that the
-# binary cannot send the request, for example because it is an earlier version.
-# Reads $HERE, $node, $user_agent, $is_binary_working.
-probe_node() { # PATH
-  [ -n "${is_binary_working:-}" ] && "$HERE/imirror" client probe ${user_agent:+--user-agent "$user_agent"} "$node" "$1"
+# binary cannot send the request, for example because it is an earlier version. If the metadata at NODE_URL will be
+# checked next, the same process also queries its freshness.
+# Reads $HERE, $node, $user_agent, $is_binary_working. Sets $freshness_probe for `has_stale_metadata`.
+probe_node() { # PATH [NODE_URL]
+  [ -n "${is_binary_working:-}" ] || return
+  "$HERE/imirror" client probe ${user_agent:+--user-agent "$user_agent"} "$node" "$1" \
+    ${2:+"/-/freshness${2#"http://$node"}"}
+  set -- $? "${2:-}"
+  case $1 in
+    0) freshness_probe="current $2" ;;
+    6) freshness_probe="unconfirmed $2" ;;
+    *) return "$1" ;;
+  esac
 } </dev/null >/dev/null 2>&1
 
-# Succeeds if the node confirms within two seconds that it can reach the upstream server.
+# Succeeds if the node confirms within two seconds that it can reach the upstream server. NODE_URL is as for
+# `probe_node`.
 # Reads the variables of `probe_node`.
-node_reaches() { # SCHEME://HOST[:PORT]
-  probe_node "$PROBE?$1/"
+node_reaches() { # SCHEME://HOST[:PORT] [NODE_URL]
+  probe_node "$PROBE?$1/" "${2:-}"
   case $? in 0) ;; 3 | 5) return 1 ;; *) get 2 "http://$node$PROBE?$1/" >/dev/null ;; esac
 }
 

@@ -19,10 +19,14 @@ of its metadata from $node is used. Updates may be missing.$newline"
 }
 
 # Succeeds if the node reports that its copy of the metadata is stale. A node of an earlier version responds with 404.
-# Reads the variables of `probe_node`. Sets the variables of `request`.
+# Reads $freshness_probe and the variables of `probe_node`. Sets the variables of `request`.
 has_stale_metadata() { # NODE_URL [PROXY]
   freshness_path=/-/freshness${1#"http://$node"}
-  [ -n "${2:-}" ] || ! probe_node "$freshness_path" || return
+  case $freshness_probe in
+    "current $1") return 1 ;;
+    "unconfirmed $1") ;;
+    *) [ -n "${2:-}" ] || ! probe_node "$freshness_path" || return ;;
+  esac
   request 10 "http://$node$freshness_path" ${2+"$2"}
   [ "$code" = 502 ]
 }

@@ -39,15 +39,38 @@ is_rereadable() { # FILE
 # Creates a private directory for this run. The wrapper cannot clean up after `exec`, so the directory is named after
 # the process ID, and a later run removes it.
 # Reads $RUN. Sets $work.
-make_run_directory() { # NAME
-  work=$RUN/$1.$$
-  set -- "$RUN/$1".*
+make_run_directory() { # NAME [SUBDIRECTORY…]
+  work=$RUN/$1.$$ run_name=$1 run_directories=$work
+  shift
+  for subdirectory; do run_directories="$run_directories $work/$subdirectory"; done
+  set -- "$RUN/$run_name".*
   for old in "$@"; do
     shift
     if [ -e "$old" ] && { [ "$old" = "$work" ] || [ ! -e "/proc/${old##*.}" ]; }; then set -- "$@" "$old"; fi
   done
-  # shellcheck disable=SC2174 # Only the last directory is private.
-  { [ $# = 0 ] || rm -rf "$@"; } && mkdir -p -m 700 "$work"
+  # shellcheck disable=SC2174,SC2086 # Only the directories of this run are private.
+  { [ $# = 0 ] || rm -rf "$@"; } && mkdir -p -m 700 $run_directories
+} 2>/dev/null
+
+# Succeeds if text has been saved under NAME, and none of the FILEs on which that text depends has changed since. The
+# fingerprint holds their inode change times. Wrappers save the output of programs that are slow to start.
+# Reads $RUN. Sets $fingerprint, $saved_text.
+load_saved_text() { # NAME FILE…
+  saved_path=$RUN/$1
+  shift
+  fingerprint=$(exec stat -L -c '%n %i %s %z' "$@")
+  [ -n "$fingerprint" ] && [ -r "$saved_path" ] && saved_text=$(exec cat "$saved_path") || return
+  case $saved_text in "$fingerprint$newline$newline"*) saved_text=${saved_text#*"$newline$newline"} ;; *) false ;; esac
+} 2>/dev/null
+
+fingerprint=''
+# Atomically saves TEXT for the next run, if `load_saved_text` has looked for it. Only root can read the file, because
+# URLs may contain passwords. Always succeeds.
+# Reads $RUN, $saved_path, $fingerprint.
+save_text() { # TEXT
+  [ -n "$fingerprint" ] && { [ -d "$RUN" ] || mkdir "$RUN"; } || return 0
+  (umask 077 && printf '%s\n\n%s\n' "$fingerprint" "$1" >"$saved_path.$$") && mv -f "$saved_path.$$" "$saved_path" ||
+    rm -f "$saved_path.$$" || :
 } 2>/dev/null
 
 # Runs COMMAND in this process group and forwards signals to it. Used instead of `exec` when the wrapper has work to do
@@ -70,15 +93,15 @@ run_and_wait() { # COMMAND…
 
 checked_servers=' '
 # Succeeds if the node can reach the upstream server of URL. Also succeeds if neither the node nor this machine can
-# reach that server, because the node may have the files cached.
+# reach that server, because the node may have the files cached. NODE_URL is as for `probe_node`.
 # Reads $node. Sets $server, and $checked_servers, which caches the results.
-node_can_serve() { # URL
+node_can_serve() { # URL [NODE_URL]
   server_of "$1"
   case $checked_servers in
     *" +$server "*) return 0 ;;
     *" -$server "*) return 1 ;;
   esac
-  if node_reaches "$server" || ! is_reachable "$server/"; then
+  if node_reaches "$server" "${2:-}" || ! is_reachable "$server/"; then
     checked_servers="$checked_servers +$server "
   else
     checked_servers="$checked_servers -$server "
@@ -87,13 +110,13 @@ node_can_serve() { # URL
 }
 
 # Succeeds if a repository can be fetched through a node. The node is chosen when the first cacheable repository is
-# found.
+# found. METADATA is the path in the repository that the caller will pass to `accept_server_metadata`.
 # Reads $IMIRROR_CHECK. Sets $node, $at, and $why if it fails.
-map_to_node() { # URL IS_SIGNED
+map_to_node() { # URL IS_SIGNED [METADATA]
   is_cacheable "$1" "$2" && require_node "$1" || return
   if ! at_node "$1"; then
     why='unsupported URL scheme or format'
-  elif ! node_can_serve "$1"; then
+  elif ! node_can_serve "$1" "${3:+$at/$3}"; then
     why="$node cannot reach the upstream server"
     [ -z "${IMIRROR_CHECK:-}" ] || request 10 "$at/"
   else
@@ -116,11 +139,12 @@ accept_server_metadata() { # NODE_URL FUNCTION
   return 1
 }
 
-# Runs the package manager with the node added to `no_proxy`, because a proxy may be unable to reach the node. Both
+# Runs the package manager with the server added to `no_proxy`, because a proxy may be unable to reach a node. Both
 # spellings are set, since programs differ in which they prefer.
-# Reads $program, $node, $no_proxy, $NO_PROXY.
-exec_with_node() { # ARGUMENT…
-  host=${node%:*}
+# Reads $program, $no_proxy, $NO_PROXY.
+exec_with_server() { # HOST:PORT ARGUMENT…
+  host=${1%:*}
+  shift
   host=${host#[}
   host=${host%]}
   lower=${no_proxy-${NO_PROXY-}} upper=${NO_PROXY-${no_proxy-}}

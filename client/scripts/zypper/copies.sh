@@ -61,7 +61,9 @@ copy_settings() {
   # With --root, libzypp reads the repositories under that root, but most settings from the host. Older libzypp versions
   # need the directories of the copies to exist both on the host and under that root.
   # shellcheck disable=SC2174 # Only the directories of this run are private.
-  mkdir -p -m 700 "$root$work" "$work/repos.d" "$work/services.d" "$root$work/repos.d" "$root$work/services.d" || return
+  { [ -z "$root" ] && [ -d "$work/repos.d" ]; } ||
+    mkdir -p -m 700 "$root$work" "$work/repos.d" "$work/services.d" "$root$work/repos.d" "$root$work/services.d" ||
+    return
   [ -z "$root" ] || print_settings "$root" >"$root$work/zypp.conf" || return
   printf '%s\n[main]\nreposdir = %s\nservicesdir = %s\n' "$settings" "$work/repos.d" "$work/services.d" \
     >"$work/zypp.conf" || return

@@ -21,7 +21,7 @@ query_zypper() ( # ZYPP_CONF|'' COMMAND…
 list_repositories() {
   ! load_listing || return 0
   listing=$(query_zypper '' services --with-repos --uri) || return
-  case $listing in *'<service '*) ;; *) save_listing && return ;; esac
+  case $listing in *'<service '*) ;; *) save_text "$listing" && return ;; esac
   [ -z "$skips_refresh" ] || return 0
   pattern='^<service alias="\([^" ]*\)".* enabled="1" autorefresh="1".* type="ris".*'
   for service in $(printf '%s\n' "$listing" | sed -n "s/$pattern/\\1/p"); do
@@ -40,34 +40,17 @@ list_repositories() {
 # file that it depends on changes. The listing is not saved if there are repository services, because the command that
 # lists them is also needed to refresh them.
 
-SAVED_LISTING=$RUN/zypper-listing
-
-# Succeeds if the saved repository listing is still valid. The fingerprint holds the inode change times of all files
-# that the listing depends on. If options, variables or settings make libzypp read other files, the fingerprint stays
-# empty and no listing is loaded or saved.
-# Reads $program, $root, $release, $settings, $imirror_caller. Sets $fingerprint, $listing.
+# Succeeds if the saved repository listing is still valid. If options, variables or settings make libzypp read other
+# files than the usual ones, no listing is loaded or saved.
+# Reads $program, $root, $release, $settings, $imirror_caller. Sets $listing and the variables of `load_saved_text`.
 load_listing() {
-  fingerprint=''
   [ -z "$root$release${IMIRROR_CHECK:-}" ] || return
   case $imirror_caller in *' ZYPP'*) return 1 ;; esac
   case $settings in *configdir* | *reposdir* | *servicesdir* | *varsdir*) return 1 ;; esac
-  fingerprint=$(
-    exec stat -L -c '%n %i %s %z' "$program" /usr/lib*/libzypp.so.* /usr/lib/*-linux-*/libzypp.so.* \
-      /etc/products.d/* /usr/lib/zypp/plugins/services/* /etc/zypp/*.conf /etc/zypp/*.d/* \
-      /run/zypp/*.conf /run/zypp/*.d/* /usr/etc/zypp/*.conf /usr/etc/zypp/*.d/*
-  )
-  [ -n "$fingerprint" ] && listing=$(exec cat "$SAVED_LISTING") || return
-  case $listing in "$fingerprint$newline<"*) ;; *) return 1 ;; esac
-} 2>/dev/null
-
-# Saves zypper's repository listing atomically. Only root can read the file, because URLs may contain passwords. Always
-# succeeds.
-# Reads $fingerprint, $listing, $work.
-save_listing() {
-  [ -n "$fingerprint" ] || return 0
-  (umask 077 && printf '%s\n' "$fingerprint" "$listing" >"$work/listing") && mv -f "$work/listing" "$SAVED_LISTING"
-  return 0
-} 2>/dev/null
+  load_saved_text zypper-listing "$program" /usr/lib*/libzypp.so.* /usr/lib/*-linux-*/libzypp.so.* \
+    /etc/products.d/* /usr/lib/zypp/plugins/services/* /etc/zypp/*.conf /etc/zypp/*.d/* \
+    /run/zypp/*.conf /run/zypp/*.d/* /usr/etc/zypp/*.conf /usr/etc/zypp/*.d/* && listing=$saved_text
+}
 
 # --- Selecting the repositories that can be cached
 

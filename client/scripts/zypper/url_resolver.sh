@@ -48,7 +48,7 @@ node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
   index=${at%%\?*}
   index=${index%/}/repodata/repomd.xml${at#"${at%%\?*}"}
-  probe_node "${index#http://"$node"}"
+  probe_node "${index#http://"$node"}" "$index"
   case $? in
     0) return 0 ;;
     3) code='' why="$node does not respond" ;;

@@ -98,7 +98,7 @@ esac
 parse_arguments "$@"
 # Only root can create the run's directory.
 if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$HERE/site" ]; } && can_use_copies &&
-  make_run_directory zypper; then
+  make_run_directory zypper repos.d services.d; then
   unset_node_proxy
   if ! copy_settings; then
     remove_copies

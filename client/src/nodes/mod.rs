@@ -13,6 +13,7 @@ mod mdns;
 mod network;
 mod order;
 mod probes;
+mod relay;
 mod search;
 mod single_request;
 mod sockets;
@@ -28,6 +29,7 @@ use ring::rand::SystemRandom;
 
 pub use command::NodeCommand;
 pub use source::NodeSettingsSource;
+pub(crate) use transport::{HostPort, InvalidHostPort};
 
 use sockets::SocketTransport;
 use source::{NodeSettings, PinnedSite};

@@ -75,10 +75,10 @@ fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
 }
 
 #[test]
-fn shell_and_perl_exclude_whole_hosts_and_path_components() {
+fn shell_and_perl_exclude_whole_hosts_and_path_components_in_any_case() {
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("exclusions"), "a.example.org\nb.example.org/debian\n").unwrap();
-    let urls = "http://a.example.org/x http://a.example.org:81/x http://a.example.org.uk/x \
+    fs::write(directory.path().join("exclusions"), "a.example.org\nB.example.org/debian\n").unwrap();
+    let urls = "http://a.example.org/x http://A.Example.org:81/x http://a.example.org.uk/x \
                 http://b.example.org/debian/x http://b.example.org/debian-security/x";
     let (here, shared) = (directory.path().display(), installable_script_text("client.sh"));
     let code = format!("{shared}HERE={here}; for url in {urls}; do is_cacheable $url yes; printf $?; done");
@@ -268,7 +268,7 @@ fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
         directory.path().display()
     );
     // The fake node confirms every request, so a failure can only come from the binary.
-    for (probe_status, expected) in [(0, "0"), (3, "1"), (5, "1"), (2, "0")] {
+    for (probe_status, expected) in [(0, "0"), (6, "0"), (3, "1"), (5, "1"), (2, "0")] {
         fs::write(&binary, format!("#!/bin/sh\n[ $2 = choose ] || exit {probe_status}\necho {node}\n")).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
         for shell in shells() {

@@ -10,7 +10,7 @@ use imirror_common::node_list::{ListedNode, NodeList, NodeListRequest, SIGNED_LI
 use tempfile::TempDir;
 
 use super::simulation::signing_key_from_seed;
-use crate::nodes::single_request::request_status;
+use crate::nodes::single_request::request_once;
 use crate::nodes::sockets::SocketTransport;
 use crate::nodes::state::{DiscoveryState, StateDirectories};
 use crate::nodes::{DownloadRoute, NodeQuery, NodeSettingsSource, choose_node};
@@ -120,7 +120,10 @@ fn single_request_sends_the_given_user_agent_and_returns_the_status() {
             write!(stream, "HTTP/1.0 {status} Status\r\n\r\n").unwrap();
         }
     });
-    let status = || request_status(&mut SocketTransport::new().with_user_agent(Some("ZYpp 17".into())), &node, "/a?b");
+    let status = || {
+        request_once(&mut SocketTransport::new().with_user_agent(Some("ZYpp 17".into())), &node, "/a?b")
+            .map(|(_, status)| status)
+    };
     assert_eq!([status(), status()], [Some(200), Some(502)]);
     server.join().unwrap();
     assert_eq!(status(), None, "the node is down");
