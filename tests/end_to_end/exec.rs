@@ -89,6 +89,7 @@ fn command_runs_unchanged_without_a_node_of_the_site_or_with_a_socks_proxy() {
     let (address, script) = (user.node.address(), "echo ${HF_ENDPOINT-}${XDG_CONFIG_DIRS-}");
     let is_unchanged = |options: &[&str]| stdout_of(user.command(options, script).output().unwrap()) == "\n";
     assert!(!is_unchanged(&["--site", &address, "--site-key", &key_of(&user.node)]));
+    assert!(!is_unchanged(&["--site", &format!("http://{address}/")]));
     assert!(is_unchanged(&["--site", &address, "--site-key", &key_of(&other_site)]));
     assert!(is_unchanged(&["--site", &reserve_loopback_port().to_string()]));
     assert_eq!(user.run(&[("https_proxy", "socks5://proxy.example.org")], script), "\n");

@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Read};
 
 use anyhow::{Context, Result, ensure};
 
-use super::environment::{check_https_proxy_is_not_bypassed, check_login_proxy_variables, read_login_variables};
+use super::environment::{check_login_https_proxy, check_login_proxy_variables};
 use super::installations::{find_installations, installation_prefix, plan_installation_list, require_plain_host_name};
 use super::machine::{FileOrSymlink, Machine};
 use super::plan::ToolSetupPlan;
@@ -46,7 +46,7 @@ impl Tool for Conda {
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
-        check_https_proxy_is_not_bypassed(machine, &read_login_variables(machine), "the login environment")?;
+        check_login_https_proxy(machine)?;
         let installations = find_installations(machine, "conda");
         let mut directories: Vec<_> =
             installations.iter().flat_map(|conda| find_site_packages_directories(machine, conda)).collect();

@@ -1,7 +1,7 @@
 //! Reads the environment variables that all users get at login, and checks that their proxy settings are compatible
 //! with the local proxy.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 
 use super::formats::shell::{Variables, collect_script_assignments, parse_environment_file};
 use super::machine::Machine;
@@ -13,7 +13,7 @@ const SUSE_PROXY_SETTINGS: &str = "/etc/sysconfig/proxy";
 pub(super) const PROXY_VARIABLE_PATHS: [&str; 2] = [ETC_ENVIRONMENT_PATH, "/etc/profile.d"];
 
 /// Returns the environment variables that /etc/environment and the system's shell profiles set for a user who logs in.
-pub(super) fn read_login_variables(machine: &Machine) -> Variables {
+fn read_login_variables(machine: &Machine) -> Variables {
     let mut variables = read_environment_file(machine, ETC_ENVIRONMENT_PATH);
     let suse = read_environment_file(machine, SUSE_PROXY_SETTINGS);
     if suse.get("PROXY_ENABLED").is_some_and(|enabled| enabled == "yes") {
@@ -29,6 +29,14 @@ pub(super) fn read_login_variables(machine: &Machine) -> Variables {
     variables
 }
 
+/// Fails if the login environment sets a variable for which `is_conflicting` returns true.
+pub(super) fn check_login_does_not_set(machine: &Machine, is_conflicting: impl Fn(&str) -> bool) -> Result<()> {
+    match read_login_variables(machine).into_keys().find(|name| is_conflicting(name)) {
+        Some(name) => bail!("the login environment sets {name}, which conflicts with using the cache"),
+        None => Ok(()),
+    }
+}
+
 fn read_environment_file(machine: &Machine, path: &str) -> Variables {
     parse_environment_file(&machine.read_lossy(path).unwrap_or_default())
 }
@@ -38,6 +46,11 @@ fn read_environment_file(machine: &Machine, path: &str) -> Variables {
 fn lookup_lower_and_upper_case<'a>(variables: &'a Variables, names: &[&str]) -> Vec<&'a str> {
     let names = names.iter().flat_map(|name| [(*name).to_owned(), name.to_uppercase()]);
     names.filter_map(|name| variables.get(&name)).map(String::as_str).filter(|value| !value.is_empty()).collect()
+}
+
+/// Returns whether the local proxy can reach upstream through the proxy at this URL.
+pub(super) fn is_supported_proxy(url: &str) -> bool {
+    url.starts_with("http://") || !url.contains("://")
 }
 
 /// Fails if `variables` set a proxy for HTTPS that imirror's local proxy would not use. The local proxy reaches
@@ -52,7 +65,7 @@ pub(super) fn check_https_proxy_is_not_bypassed(machine: &Machine, variables: &V
     };
     let proxy = proxy_of(variables);
     ensure!(
-        proxy.is_none_or(|proxy| proxy.starts_with("http://") || !proxy.contains("://")),
+        proxy.is_none_or(is_supported_proxy),
         "{source} sets a SOCKS or HTTPS proxy, and the local proxy supports only http:// proxies"
     );
     ensure!(
@@ -62,9 +75,14 @@ pub(super) fn check_https_proxy_is_not_bypassed(machine: &Machine, variables: &V
     Ok(())
 }
 
+/// Applies [`check_https_proxy_is_not_bypassed`] to the login environment.
+pub(super) fn check_login_https_proxy(machine: &Machine) -> Result<()> {
+    check_https_proxy_is_not_bypassed(machine, &read_login_variables(machine), "the login environment")
+}
+
 /// Fails if the login environment's proxy settings conflict with the local proxy: either requests for 127.0.0.1 would
 /// go to an HTTP proxy, or the local proxy would bypass an HTTPS proxy. Programs written in Go never use a proxy for
-/// 127.0.0.1, so they need only [`check_https_proxy_is_not_bypassed`].
+/// 127.0.0.1, so they need only [`check_login_https_proxy`].
 pub(super) fn check_login_proxy_variables(machine: &Machine) -> Result<()> {
     let variables = read_login_variables(machine);
     let exceptions = lookup_lower_and_upper_case(&variables, &["no_proxy"]);
@@ -74,5 +92,5 @@ pub(super) fn check_login_proxy_variables(machine: &Machine) -> Result<()> {
         "the login environment sets a proxy, which would also receive the requests for 127.0.0.1. Add that address to \
          no_proxy"
     );
-    check_https_proxy_is_not_bypassed(machine, &variables, "the login environment")
+    check_login_https_proxy(machine)
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 
-use super::environment::{check_https_proxy_is_not_bypassed, read_login_variables};
+use super::environment::{check_login_does_not_set, check_login_https_proxy};
 use super::formats::shell::parse_environment_file;
 use super::installations::{find_installations, installation_prefix, plan_installation_list, require_plain_host_name};
 use super::machine::Machine;
@@ -28,14 +28,8 @@ impl Tool for Go {
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
-        let variables = read_login_variables(machine);
-        check_https_proxy_is_not_bypassed(machine, &variables, "the login environment")?;
-        for name in ["GOPROXY", "GOSUMDB"] {
-            ensure!(
-                !variables.contains_key(name),
-                "the login environment sets {name}, so Go is configured for other servers"
-            );
-        }
+        check_login_https_proxy(machine)?;
+        check_login_does_not_set(machine, |name| ["GOPROXY", "GOSUMDB"].contains(&name))?;
         let installations = find_installations(machine, "go");
         let defaults_of = |go: &String| {
             read_go_default_setting(machine, go, "GOPROXY").zip(read_go_default_setting(machine, go, "GOSUMDB"))

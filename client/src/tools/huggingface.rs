@@ -1,10 +1,10 @@
 //! Sets up the Hugging Face client. Its server URL, `HF_ENDPOINT`, must not have a path, so the local proxy listens on
 //! a separate port for this client.
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 
 use super::Tool;
-use super::environment::{check_login_proxy_variables, read_login_variables};
+use super::environment::{check_login_does_not_set, check_login_proxy_variables};
 use super::installations::find_installations;
 use super::machine::Machine;
 use super::plan::ToolSetupPlan;
@@ -38,7 +38,7 @@ impl Tool for HuggingFace {
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         check_login_proxy_variables(machine)?;
-        ensure!(!read_login_variables(machine).contains_key("HF_ENDPOINT"), "the login environment sets HF_ENDPOINT");
+        check_login_does_not_set(machine, |name| name == "HF_ENDPOINT")?;
         let profile = format!("export HF_ENDPOINT=\"${{HF_ENDPOINT:-http://{ENDPOINT_ADDRESS}}}\"\n");
         let mut plan = ToolSetupPlan::default();
         plan.add_proxy_dependent_file("huggingface.sh", &profile);

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
-use super::environment::{check_login_proxy_variables, read_login_variables};
+use super::environment::{check_login_does_not_set, check_login_proxy_variables};
 use super::formats::ini::{LineKind, parse_ini};
 use super::installations::require_plain_host_name;
 use super::machine::Machine;
@@ -45,13 +45,7 @@ impl Tool for Pip {
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         check_login_proxy_variables(machine)?;
-        for name in read_login_variables(machine).keys() {
-            let is_index_option = name.strip_prefix("PIP_").is_some_and(is_index_option);
-            ensure!(
-                !is_index_option,
-                "the login environment sets {name}, which conflicts with using the cache as pip's index"
-            );
-        }
+        check_login_does_not_set(machine, |name| name.strip_prefix("PIP_").is_some_and(is_index_option))?;
         let configs =
             PIP_CONF_SYMLINK_PATHS.iter().chain(&OTHER_PIP_CONF_GLOBS).flat_map(|pattern| machine.glob(pattern));
         for path in configs.filter(|path| machine.has_non_imirror_file(path)) {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::environment::{check_https_proxy_is_not_bypassed, read_login_variables};
+use super::environment::{check_https_proxy_is_not_bypassed, check_login_https_proxy};
 use super::formats::shell::split_assignment;
 use super::formats::toml::parse_toml;
 use super::formats::{array_elements, array_strings, object_entries, parse_json};
@@ -102,7 +102,7 @@ impl Tool for Podman {
 }
 
 fn check_upstream_proxy_settings(machine: &Machine) -> Result<()> {
-    check_https_proxy_is_not_bypassed(machine, &read_login_variables(machine), "the login environment")?;
+    check_login_https_proxy(machine)?;
     check_https_proxy_is_not_bypassed(
         machine,
         &ServiceFlagsAndEnvironment::read(machine, "crio.service", "crio")?.variables,

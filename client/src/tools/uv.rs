@@ -4,7 +4,7 @@
 
 use anyhow::{Result, ensure};
 
-use super::environment::{check_login_proxy_variables, read_login_variables};
+use super::environment::{check_login_does_not_set, check_login_proxy_variables};
 use super::machine::Machine;
 use super::pip::PypiHosts;
 use super::plan::{ToolSetupPlan, local_proxy_path_for_url};
@@ -48,8 +48,7 @@ impl Tool for Uv {
             !machine.has_non_imirror_file(ETC_UV_TOML_PATH),
             "{ETC_UV_TOML_PATH} has other settings, which the setup would overwrite"
         );
-        let has_index_proxy = read_login_variables(machine).contains_key("UV_PROXY_INDEX");
-        ensure!(!has_index_proxy, "the login environment sets UV_PROXY_INDEX, which the setup would override");
+        check_login_does_not_set(machine, |name| name == "UV_PROXY_INDEX")?;
         let pypi = PypiHosts::read(machine, &[])?;
         let mut plan = ToolSetupPlan::default();
         plan.add_imirror_file(ETC_UV_TOML_PATH, &settings_file(&pypi));

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 use super::INSTALL_DIRECTORY;
 use super::host::RealHost;
 use super::machine::Machine;
-use crate::nodes::{NodeQuery, NodeSettingsSource, choose_node};
+use crate::nodes::{HostPort, InvalidHostPort, NodeQuery, NodeSettingsSource, choose_node};
 use crate::proxy::TemporaryProxy;
 
 /// The file in which the machine's hooks remember the site's nodes and its current key.
@@ -47,14 +47,9 @@ pub(crate) struct ExecArguments {
     command: Vec<OsString>,
 }
 
-fn parse_node_address(text: &str) -> Result<String, &'static str> {
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c));
-    let authority = text.parse::<http::uri::Authority>().ok().filter(|_| is_plain);
-    let has_valid_port = |it: &http::uri::Authority| it.port_u16().is_some() || it.host() == text;
-    authority
-        .filter(has_valid_port)
-        .map(|_| text.to_owned())
-        .ok_or("expected an address such as cache.example.org:3142")
+/// Accepts the same addresses as the setup script, including the URL that a node prints.
+fn parse_node_address(text: &str) -> Result<String, InvalidHostPort> {
+    Ok(text.trim_start_matches("http://").trim_end_matches('/').parse::<HostPort>()?.to_string())
 }
 
 /// The environment variables of the command, by name.

@@ -7,9 +7,10 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Error, Result, bail, ensure};
+use anyhow::{Error, Result, bail, ensure};
 
 use super::{Environment, write_file};
+use crate::tools::environment::is_supported_proxy;
 use crate::tools::machine::Machine;
 use crate::tools::pip::{PypiHosts, check_config_sets_no_index, is_index_option};
 use crate::tools::uv;
@@ -68,7 +69,8 @@ impl CommandContext<'_> {
             ensure!(!name.strip_prefix("PIP_").is_some_and(is_index_option), "{name} is set");
         }
         let mut files: Vec<PathBuf> = vec!["/etc/pip.conf".into(), "/usr/share/pip/pip.conf".into()];
-        files.extend(config_directories(environment).iter().map(|directory| directory.join("pip/pip.conf")));
+        let directories = system_config_directories(environment).chain(user_config_directory(environment));
+        files.extend(directories.map(|directory| directory.join("pip/pip.conf")));
         files.extend(environment.get("HOME").map(|home| Path::new(home).join(".pip/pip.conf")));
         files.extend(python_prefixes(environment).iter().map(|prefix| Path::new(prefix).join("pip.conf")));
         files.extend(environment.get("PIP_CONFIG_FILE").map(PathBuf::from));
@@ -137,8 +139,10 @@ impl CommandContext<'_> {
 pub(super) fn exempt_local_proxy_from_http_proxy(environment: &mut Environment) -> Result<()> {
     let values = |names: [&str; 4]| names.map(|name| environment.get(name).map(OsStr::to_string_lossy));
     let https_proxy = values(["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"]).into_iter().flatten().next();
-    let is_supported = https_proxy.is_none_or(|proxy| proxy.starts_with("http://") || !proxy.contains("://"));
-    is_supported.then_some(()).context("the local proxy supports only http:// proxies")?;
+    ensure!(
+        https_proxy.is_none_or(|proxy| is_supported_proxy(&proxy)),
+        "the local proxy supports only http:// proxies"
+    );
     if values(["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"]).iter().all(Option::is_none) {
         return Ok(());
     }
@@ -168,8 +172,4 @@ fn system_config_directories(environment: &Environment) -> impl Iterator<Item = 
 fn user_config_directory(environment: &Environment) -> Option<PathBuf> {
     let default = || environment.get("HOME").map(|home| Path::new(home).join(".config"));
     environment.get("XDG_CONFIG_HOME").map(PathBuf::from).or_else(default)
-}
-
-fn config_directories(environment: &Environment) -> Vec<PathBuf> {
-    system_config_directories(environment).chain(user_config_directory(environment)).collect()
 }
