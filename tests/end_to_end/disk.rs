@@ -99,6 +99,7 @@ fn cache_respects_its_size_limit_and_leaves_reserved_disk_space_free() {
 /// The systemd unit hides `/proc/meminfo` from the service.
 #[test]
 fn tmpfs_cache_is_limited_to_half_of_ram_even_without_proc_meminfo() {
+    require_root();
     let node = Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_CACHE_SIZE", "900TiB");
     let namespace = Namespace::new();
     namespace.mount_tmpfs(&node.dir().join("cache"), "size=900t");

@@ -8,6 +8,7 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::Page;
+use imirror_tests::requirements::require_debian_with_all_programs;
 use imirror_tests::sha256_hex;
 use imirror_tests::terminal::Terminal;
 
@@ -217,6 +218,7 @@ fn build_and_publish_release(fixture: &PackageFixture) -> String {
 /// the root directories of further systems, which need systemd, curl and busybox.
 #[test]
 fn install_script_of_a_release_turns_a_fresh_system_into_a_node() {
+    require_debian_with_all_programs();
     let dir = tempfile::tempdir().unwrap();
     let build_script = format!("{ROOT_FILESYSTEM_BUILD_SCRIPT}\nsystem fresh apt busybox curl systemd");
     run_command(Command::new("sh").args(["-ec", &build_script]).current_dir(&dir));

@@ -155,7 +155,9 @@ fn node_sends_status_notifications_to_systemd() {
 
 #[test]
 fn control_socket_is_restricted_to_its_owner() {
-    for umask in ["000", "022", "277"] {
+    // Only root can use a directory that was created without write permission.
+    let strict_umask = if rustix::process::getuid().is_root() { "277" } else { "077" };
+    for umask in ["000", "022", strict_umask] {
         let mut node =
             Node::new(reserve_loopback_port(), &[], "").wrapped_in(&["sh", "-c", "umask $0; exec \"$@\"", umask]);
         node.run();

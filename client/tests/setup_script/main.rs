@@ -106,6 +106,8 @@ impl Machine {
             if mode & FILE_TYPE_MASK == 0o040_000 {
                 fs::create_dir_all(path).unwrap();
             } else {
+                // Only root can overwrite a read-only file.
+                let _ = fs::remove_file(path);
                 fs::write(path, text).unwrap();
                 fs::set_permissions(path, fs::Permissions::from_mode(mode & 0o7777)).unwrap();
             }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::machine::Machine;
+use imirror_tests::requirements::require_debian_with_all_programs;
 
 use super::{
     DistributionFamily, PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, build_package, debian_family, fedora_family,
@@ -93,6 +94,7 @@ impl PackageFixture {
 
 #[test]
 fn client_deb_sets_up_a_fresh_system_and_its_removal_reverts_the_setup() {
+    require_debian_with_all_programs();
     let dir = tempfile::tempdir().unwrap();
     run_command(
         Command::new("sh")

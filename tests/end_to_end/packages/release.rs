@@ -5,6 +5,7 @@ use std::process::Command;
 
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::{Origin, Page};
+use imirror_tests::requirements::require_programs;
 use tempfile::TempDir;
 
 use super::{
@@ -15,6 +16,8 @@ use super::{
 /// The URL of the release in the manual's commands.
 pub(crate) const EXAMPLE_URL: &str = "https://example.org/imirror";
 
+const RELEASE_PROGRAMS: [&str; 7] =
+    ["apt-ftparchive", "createrepo_c", "dpkg-deb", "lintian", "readelf", "rpmbuild", "rpmlint"];
 const MAINTAINER: &str = "Test & Trial <test@example.org>";
 
 /// Builds releases of the binary under test in one directory, as a publisher does.
@@ -26,6 +29,7 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(url: String) -> Self {
+        require_programs(&RELEASE_PROGRAMS);
         let dir = TempDir::new().unwrap();
         std::fs::create_dir(dir.path().join("manual")).unwrap();
         std::fs::write(dir.path().join("manual/index.html"), "manual").unwrap();
@@ -152,6 +156,7 @@ fn release_is_refused_without_key_or_maintainer_or_with_a_newer_glibc() {
 
 /// Builds packages that contain `program` in place of the imirror binary.
 fn package_stand_in(program: &Path, out: &Path, options: &[&str]) -> String {
+    require_programs(&RELEASE_PROGRAMS);
     let mut command = Command::new(source_tree_path("deploy/packages"));
     command.arg("--binary").arg(imirror_binary()).arg("--program").arg(program).arg("--out").arg(out);
     run_command(command.args(options))
