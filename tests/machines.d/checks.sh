@@ -5,9 +5,16 @@ expect() { # DESCRIPTION ACTUAL EXPECTED
   [[ $2 = "$3" ]] || fail "$1: expected \`$3\`, found \`$2\`"
 }
 
+# Debian's SELinux policy denies these accesses of systemd's own services at every boot, also without imirror.
+DENIALS_OF_THE_BASE_SYSTEM=(
+  'scontext=\S+:systemd_networkd_t:\S+ tcontext=\S+:(tmpfs|mount_runtime|cgroup)_t:\S+ tclass=dir '
+  'scontext=\S+:syslogd_t:\S+ tcontext=\S+:tmpfs_t:\S+ tclass=dir '
+  'scontext=\S+:systemd_tmpfiles_t:\S+ tcontext=\S+:user_home_dir_t:\S+ tclass=dir '
+)
+
 # Prints the denials of AppArmor, SELinux and seccomp since the boot. Without auditd, they are in the kernel's log.
 denials() { # MACHINE
-  on "$1" 'dmesg' | { grep -E 'apparmor="DENIED"|avc: +denied|type=(1326|1401) ' || true; }
+  on "$1" 'dmesg' | { grep -E 'apparmor="DENIED"|avc: +denied|type=(1326|1401) ' | grep -Ev "${DENIALS_OF_THE_BASE_SYSTEM[@]/#/--regexp=}" || true; }
 }
 
 check_no_denials() { # MACHINE
@@ -21,7 +28,7 @@ check_denials_are_noticed() {
   check_no_denials x86
   case $security in
     apparmor) on x86 'echo "profile nothing {}" | apparmor_parser --add; ! aa-exec --profile nothing true' ;;
-    selinux) on x86 '[ "$(getenforce)" = Enforcing ]; ! runcon -t passwd_t true' ;;
+    selinux) on x86 '[ "$(getenforce)" = Enforcing ]; ! runcon system_u:system_r:syslogd_t:s0 true' ;;
   esac
   [[ -n $(denials x86) ]] || fail "a forbidden command caused no denial, so $security is not working"
   on x86 'dmesg --clear'
@@ -54,10 +61,10 @@ download_with_dnf() { # MACHINE MIRROR_PATH
   download "$1" "$2" "dnf -y --refresh --repo test install --downloadonly --destdir . small >&2 && echo ${2##*/}"
 }
 
-# Pulls into an empty repository from the remote that the setup has changed. OSTree verifies the checksums itself.
+# Pulls into an empty repository from the remote that the setup has changed.
 download_with_ostree() { # MACHINE
-  on "$1" 'cd "$(mktemp -d)"; ostree --repo=. init; cat /etc/ostree/remotes.d/test.conf >>config
-    ostree --repo=. pull test test; ostree --repo=. fsck --quiet; rm -r "$PWD"'
+  download "$1" ../scratch/small/usr/share/test/small 'ostree --repo=. init --mode=archive; cat /etc/ostree/remotes.d/test.conf >>config
+    ostree --repo=. pull test test >&2 && ostree --repo=. cat test:test /share/test/small >small && echo small'
 }
 
 check_apt_is_cached() { # MACHINE PACKAGE
@@ -86,15 +93,15 @@ check_cache_survives() { # COMMAND...
   expect "the bytes from the mirror after $1" "$(bytes_of_checked_downloads)" "$before"
 }
 
-# Checks the labels of imirror's files, and that its services have left systemd's own domain. Fedora's policy gives
-# that domain no network access, although Debian's policy does.
+# Checks the labels of imirror's files. Fedora's policy lets a service use the network if its binary is labelled bin_t or
+# usr_t, but not if it is labelled lib_t. Debian's policy would allow all three, so only the label reveals that fault.
 check_selinux_labels() {
   [[ $security = selinux ]] || return 0
   local wrong
   wrong=$(on x86 'find /etc /usr/{bin,sbin,lib,libexec,local} /var/{lib,cache} -path "*imirror*" -print0 | xargs -0 restorecon -nvi')
   expect 'files with a wrong label' "$wrong" ''
   on x86 'for unit in imirror imirror-proxy; do
-      domain=$(ps -o label= -p "$(systemctl show -P MainPID $unit)"); echo "$unit: $domain"; [[ $domain != *:init_t:* ]]
+      ls -ZL "/proc/$(systemctl show -P MainPID $unit)/exe" | grep -E ":(bin|usr)_t:"
     done'
 }
 

@@ -46,8 +46,6 @@ configure_system() { # ROOT ADDRESS
   # The kernel would otherwise drop denials from its log when there are many.
   echo 'kernel.printk_ratelimit = 0' >"$1/usr/lib/sysctl.d/90-log-all-denials.conf"
   systemctl --quiet --root "$1" enable systemd-networkd
-  systemctl --quiet --root "$1" mask systemd-networkd-wait-online.service {apt-daily,apt-daily-upgrade,dpkg-db-backup,e2scrub_all,fstrim}.timer \
-    e2scrub_reap.service getty.target
   install -d -m 0700 "$1/root/.ssh"
   install -m 0600 "$cache/tools/ssh-key.pub" "$1/root/.ssh/authorized_keys"
 }

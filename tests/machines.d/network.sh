@@ -64,7 +64,8 @@ write_ostree_mirror() {
   ostree --repo=ostree summary --update
 }
 
-# Sets $release_host. While the file $run/slow exists, new responses are limited to 500 kB/s.
+# Sets $release_host. While the file $run/slow exists, the mirror sends the first half of the large package
+# quickly and the rest very slowly.
 start_web_server() {
   [[ $url =~ ^https?://([A-Za-z][A-Za-z0-9.-]*)(/.*)?$ ]] || fail "cannot stand in for $url. The URL must have a host name and no port."
   release_host=${BASH_REMATCH[1]}
@@ -80,9 +81,13 @@ http {
   access_log $run/mirror.log sizes;
   ssl_certificate $run/scratch/tls.crt;
   ssl_certificate_key $run/scratch/tls.key;
+  client_header_timeout ${TIMEOUT}s;
+  send_timeout ${TIMEOUT}s;
+  map \$http_range \$quick_bytes { '' $((LARGE_BYTES / 2)); bytes=0- $((LARGE_BYTES / 2)); default 0; }
   server {
     listen 80; listen 443 ssl; server_name mirror.test;
-    location / { root $run/mirror; if (-f $run/slow) { limit_rate 500k; } }
+    root $run/mirror;
+    location ~ /large_ { if (-f $run/slow) { limit_rate 10k; limit_rate_after \$quick_bytes; } }
   }
   server {
     listen 80; listen 443 ssl; server_name $release_host;

@@ -5,16 +5,23 @@
 # How long anything may take before the test gives up, in seconds. Emulation on a busy machine is very slow.
 TIMEOUT=900
 
+# These units have nothing to do with imirror. Under emulation, each of them adds seconds to every boot.
+MASKED_UNITS=(getty.target {apt-daily,apt-daily-upgrade,dpkg-db-backup,e2scrub_all,fstrim,systemd-tmpfiles-clean}.timer
+  {dev-{hugepages,mqueue},sys-kernel-{config,debug,tracing},sys-fs-fuse-connections}.mount
+  {e2scrub_reap,modprobe@{configfs,drm,efi_pstore,fuse},systemd-{binfmt,logind,network-generator,networkd-wait-online,pstore}}.service)
+KERNEL_OPTIONS="root=/dev/vda ro quiet mitigations=off init_on_alloc=0 cryptomgr.notests log_buf_len=4M systemd.ssh_auto=no \
+  ${MASKED_UNITS[*]/#/systemd.mask=}"
+
 connect() { # MACHINE SSH_ARGUMENT...
   ssh -F /dev/null -i "$cache/tools/ssh-key" -o IdentitiesOnly=yes -o BatchMode=yes -o LogLevel=error -o StrictHostKeyChecking=no \
-    -o UserKnownHostsFile=/dev/null -o ConnectTimeout=30 -o ServerAliveInterval=60 -o KexAlgorithms=curve25519-sha256 \
+    -o UserKnownHostsFile=/dev/null -o ConnectTimeout=30 -o ServerAliveInterval=120 -o KexAlgorithms=curve25519-sha256 \
     -o ControlMaster=auto -o "ControlPath=$1.ssh" -o ControlPersist=yes "root@${ADDRESSES[$1]}" "${@:2}"
 }
 
 # Runs a script as root on a machine, and fails if any of its commands fails.
 on() { # MACHINE SCRIPT
   echo "$1# $2" >&2
-  connect "$1" "timeout $TIMEOUT bash -euo pipefail -c ${2@Q}" </dev/null
+  connect "$1" "DEBIAN_FRONTEND=noninteractive timeout $TIMEOUT bash -euo pipefail -c ${2@Q}" </dev/null
 }
 
 wait_until() { # DESCRIPTION COMMAND...
@@ -47,11 +54,12 @@ power_on() { # MACHINE
     arm) qemu=(qemu-system-aarch64 -machine virt -cpu cortex-a76) options=console=ttyAMA0 ;;
   esac
   rm -f "$1.ssh"
-  # Software emulation works everywhere, including inside a virtual machine.
-  tool "${qemu[@]}" -accel tcg -m 1024 -L "$cache/tools/tree/usr/share/qemu" -L "$cache/tools/tree/usr/share/seabios" \
+  # Software emulation works everywhere, including inside a virtual machine. With -icount, a busy machine's clock advances
+  # one nanosecond per instruction, so no timeout in that machine depends on the speed or load of this one.
+  tool "${qemu[@]}" -accel tcg -icount shift=0 -m 1024 -L "$cache/tools/tree/usr/share/qemu" -L "$cache/tools/tree/usr/share/seabios" \
     -nodefaults -display none -no-reboot -daemonize -pidfile "$1.pid" \
     -chardev "file,id=console,path=$1.console,append=on" -serial chardev:console -kernel "$cache/$1/kernel" -initrd "$cache/$1/initrd" \
-    -append "root=/dev/vda ro quiet mitigations=off log_buf_len=4M systemd.hostname=$1 $options" \
+    -append "$KERNEL_OPTIONS systemd.hostname=$1 $options" \
     -drive "file=$1.qcow2,if=virtio" -device virtio-rng-pci \
     -netdev "tap,id=lan,ifname=$1,script=no,downscript=no" -device "virtio-net-pci,netdev=lan,romfile=,mac=52:54:00:00:00:${ADDRESSES[$1]##*.}"
   wait_until "$1 accepts logins" accepts_logins "$1"

@@ -83,8 +83,8 @@ stage_cut-download() {
   touch slow
   on x86 'apt-get -qy --reinstall install large &>/dev/null &
     until compgen -G "/var/cache/imirror/partial/*.journal"; do kill -0 $!; sleep 1; done
-    # The next journal update has begun to replace the first one when the file system next commits.
-    sleep 1; touch /var/tmp/commit; sync /var/tmp/commit'
+    # Syncing another file commits the name of the journal, as ext4 would within five seconds, but not its data.
+    touch /var/tmp/commit; sync /var/tmp/commit'
   cut_power x86
   rm slow
   check_cache_survives power_on x86
@@ -129,7 +129,7 @@ check_transfer() { # FROM TO
 }
 
 has_peer() { # MACHINE PEER
-  on "$1" "imirror nodes | grep -E '^\W*$2 .* up\b'"
+  on "$1" "imirror nodes | grep -E '^\W*$2 .* alive '"
 }
 
 stage_arm() {
