@@ -7,6 +7,7 @@ use std::process::Command;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
 use imirror_tests::requirements::require_programs_of;
+use imirror_tests::requirements::require_root;
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
@@ -207,6 +208,8 @@ pub(super) fn dnf_command(lines: &str, dir: &Path) -> Command {
     std::fs::create_dir_all(dir.join("repos")).unwrap();
     std::fs::write(dir.join("repos/a.repo"), format!("[a]\nname=a\ngpgcheck=0\n{lines}")).unwrap();
     std::fs::write(dir.join("dnf.conf"), "[main]\n").unwrap();
+    // dnf installs nothing without root, not even into another root directory.
+    require_root();
     let mut command = Command::new("dnf");
     command
         .arg("-y")
@@ -311,6 +314,7 @@ pub(super) fn create_pacman_repository(root: &Path) -> PathBuf {
 
 #[test]
 fn pacman_downloads_through_proxy_and_mirror_urls() {
+    require_root();
     let tree = TempDir::new().unwrap();
     let package = create_pacman_repository(tree.path());
     let origin = Origin::start();

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::node::imirror_binary;
+use imirror_tests::requirements::require_root;
 
 use super::{documented_commands_by_heading, run_command, source_tree_path};
 
@@ -55,6 +56,7 @@ fn systemd_unit_is_hardened() {
 
 #[test]
 fn sysusers_and_tmpfiles_entries_match_the_systemd_unit() {
+    require_root();
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(root.path().join("etc")).unwrap();
     let run_on = |tool: &mut Command, dir: &str| {
