@@ -210,8 +210,13 @@ fn read_config_files(machine: &Machine, path: &str, text: &str) -> Result<Config
     // Before containerd 2, which introduced version 3 of the format, an import replaces a plugin's whole table.
     let plugin = CRI_PLUGIN_NAMES[usize::from(version >= 3)];
     let is_merged = version >= 3 || files.iter().all(|(_, settings)| settings["plugins"][plugin].is_null());
-    let drop_in =
-        patterns.iter().find_map(|pattern| pattern.strip_suffix("/*.toml")).filter(|_| is_merged).map(|directory| {
+    // containerd 1.6 does not expand a relative pattern in the directory of config.toml.
+    let is_expanded = version >= 3 || array_strings(&files[0].1["imports"]).all(|import| import.starts_with('/'));
+    let drop_in = patterns
+        .iter()
+        .find_map(|pattern| pattern.strip_suffix("/*.toml"))
+        .filter(|_| is_merged && is_expanded)
+        .map(|directory| {
             let text = format!(
                 "version = {version}\n[plugins.\"{plugin}\".registry]\n  config_path = \"{REGISTRY_HOSTS_DIRECTORY}\"\n"
             );

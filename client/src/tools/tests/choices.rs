@@ -24,6 +24,7 @@ fn containerd_gets_a_drop_in_unless_that_would_replace_other_settings() {
     let imports = "imports = ['/etc/containerd/conf.d/*.toml']";
     for (config, uses_drop_in) in [
         (format!("version = 2\n{imports}\n"), true),
+        ("version = 2\nimports = ['conf.d/*.toml']\n".to_owned(), false),
         (format!("version = 3\n{imports}\n[plugins.'io.containerd.cri.v1.images']\nsnapshotter = 'zfs'\n"), true),
         (format!("version = 2\n{imports}\n[plugins.'io.containerd.grpc.v1.cri'.cni]\nbin_dir = '/cni'\n"), false),
     ] {
