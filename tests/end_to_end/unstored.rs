@@ -132,6 +132,21 @@ fn node_with_a_full_disk_serves_new_metadata_and_the_rebuilt_package() {
 }
 
 #[test]
+fn node_with_a_full_disk_serves_a_package_that_it_has_under_another_name() {
+    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
+    let (_peer, full) = site_with_small_disk(&origin);
+    publish_deb_repository(&origin, 1, &[("hello", &body), ("twin", &body)]);
+    fetch_metadata(&full, &origin);
+    assert_body(&full.get(&origin.url(&pool_path("hello"))), &body);
+    full.wait_for(|| {
+        full.get(&origin.url(&pool_path("hello"))).header("cache-status").is_some_and(|it| it.contains("hit"))
+    });
+    fill_disk(&full);
+    assert_body(&full.get(&origin.url(&pool_path("twin"))), &body);
+    assert!(origin.requests(&pool_path("twin")).is_empty());
+}
+
+#[test]
 fn node_with_a_full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
     let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 3_000_000));
     let (_peer, full) = site_with_small_disk(&origin);

@@ -80,8 +80,12 @@ impl SharedComponents {
             self.options.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref())
         };
         let is_found_by_digest = entry.key != url.key_hash() && expected.digest().is_some();
-        if is_found_by_digest && is_current() && self.may_add_url(&entry, expected).await {
-            let linked = self.store.add_key_for_object(&entry, url.key_hash(), url.clone()).await?;
+        // If the URL cannot be registered, for example on a full disk, the file can still be served.
+        if is_found_by_digest
+            && is_current()
+            && self.may_add_url(&entry, expected).await
+            && let Some(linked) = self.store.add_key_for_object(&entry, url.key_hash(), url.clone()).await
+        {
             self.options.generations.recognise_package_index(url, linked.digest.as_ref());
             return matches_digest(&linked, expected).then_some(linked);
         }
