@@ -13,12 +13,15 @@ use futures_util::StreamExt;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 /// For how many seconds the node may send nothing on any connection. It equals pacman's own timeout.
 const SILENT_SECONDS_MAX: u64 = 10;
 
-/// The maximum number of connections that are relayed at once. pacman opens 32.
+/// The maximum number of connections that are relayed at once. pacman opens 32. Any local user can open more, so further
+/// connections are closed instead of queued: pacman has no timeout of its own here, but falls back to its mirrors after
+/// an error.
 const CONNECTIONS_MAX: usize = 64;
 
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -33,18 +36,23 @@ pub(super) fn run(node: SocketAddr) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         writeln!(io::stdout(), "{}", listener.local_addr()?)?;
-        let received = AtomicU64::new(0);
-        let connect_and_relay = async |client: TcpStream| {
-            let node = timeout(Duration::from_secs(SILENT_SECONDS_MAX), TcpStream::connect(node)).await??;
-            client.set_nodelay(true).and(node.set_nodelay(true))?;
-            relay_connection(client, node, &received).await
-        };
-        // An error closes only its own connection, which the package manager reports.
-        futures_util::stream::poll_fn(|context| listener.poll_accept(context).map(Result::ok))
-            .for_each_concurrent(CONNECTIONS_MAX, |(client, _)| async { drop(connect_and_relay(client).await) })
-            .await;
+        relay_connections(listener, node).await;
         Ok(())
     })
+}
+
+async fn relay_connections(listener: TcpListener, node: SocketAddr) {
+    let (received, slots) = (AtomicU64::new(0), Semaphore::new(CONNECTIONS_MAX));
+    let connect_and_relay = async |client: TcpStream| {
+        let Ok(_slot) = slots.try_acquire() else { return Ok(()) };
+        let node = timeout(Duration::from_secs(SILENT_SECONDS_MAX), TcpStream::connect(node)).await??;
+        client.set_nodelay(true).and(node.set_nodelay(true))?;
+        relay_connection(client, node, &received).await
+    };
+    // An error closes only its own connection, which the package manager reports.
+    futures_util::stream::poll_fn(|context| listener.poll_accept(context).map(Result::ok))
+        .for_each_concurrent(CONNECTIONS_MAX + 1, |(client, _)| async { drop(connect_and_relay(client).await) })
+        .await;
 }
 
 /// Copies data in both directions until one side closes its connection or the node has been silent for too long.
@@ -109,6 +117,28 @@ mod tests {
         let received = AtomicU64::new(0);
         let (running, queued) = tokio::join!(download(&[5; 100], &received), download(&[502], &received));
         assert_eq!((running.0.len(), queued.0), (100, b"x".to_vec()));
+    }
+
+    #[tokio::test]
+    async fn connection_over_the_limit_is_closed_instead_of_queued() {
+        let (relay, node) =
+            (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let address = relay.local_addr().unwrap();
+        let connect_too_often = async {
+            let mut relayed = Vec::new();
+            for _ in 0..CONNECTIONS_MAX {
+                relayed.push((TcpStream::connect(address).await.unwrap(), node.accept().await.unwrap()));
+            }
+            let mut surplus = TcpStream::connect(address).await.unwrap();
+            tokio::select! {
+                byte = surplus.read_u8() => assert!(byte.is_err()),
+                _ = node.accept() => panic!("the connection was queued and then relayed"),
+            }
+        };
+        tokio::select! {
+            () = connect_too_often => {}
+            () = relay_connections(relay, node.local_addr().unwrap()) => panic!("the relay has stopped"),
+        }
     }
 
     #[tokio::test(start_paused = true)]
