@@ -138,10 +138,10 @@ impl Proxy {
         let Some(location) = queue_redirect::location_for_dnf(&request) else {
             return self.respond(request, body).await;
         };
-        let proxy = self.clone();
+        let (proxy, url, client) = (self.clone(), request.url.clone(), request.client.map(ClientConnection::address));
+        let is_queued = || self.components().upstreams.may_be_queued(&url, client);
         let handling = Box::pin(async move { proxy.respond(request, body).await });
-        queue_redirect::redirect_while_queued(location, || self.components().upstreams.has_queued_requests(), handling)
-            .await
+        queue_redirect::redirect_while_queued(location, is_queued, handling).await
     }
 
     async fn respond(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {

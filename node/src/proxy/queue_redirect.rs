@@ -31,16 +31,16 @@ pub(super) fn location_for_dnf(request: &ClientRequest) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("./{file_name}")).ok()
 }
 
-/// Returns the response from `handling`, or a redirect to `location` if that response takes long while downloads are
+/// Returns the response from `handling`, or a redirect to `location` if that response takes long while the download is
 /// queued. Without a queue, the delay is the mirror's own, and dnf should try its next mirror as usual.
 pub(super) async fn redirect_while_queued(
     location: HeaderValue,
-    are_downloads_queued: impl Fn() -> bool,
+    is_queued: impl Fn() -> bool,
     mut handling: BoxFuture<'static, ProxyResponse>,
 ) -> ProxyResponse {
     match timeout(REDIRECT_DELAY, &mut handling).await {
         Ok(response) => response,
-        Err(_) if are_downloads_queued() => {
+        Err(_) if is_queued() => {
             tasks::spawn("keep a place in the queue", async { drop(timeout(PLACE_KEPT_FOR, handling).await) });
             let mut redirect = ProxyResponse::text(StatusCode::FOUND, "", Outcome::Own);
             redirect.headers.extend([(LOCATION, location), (CACHE_CONTROL, HeaderValue::from_static("no-store"))]);

@@ -228,9 +228,17 @@ impl UpstreamClient {
         queues.iter().filter_map(limit).collect()
     }
 
-    /// Returns whether any request is waiting for a connection to an upstream server or to the parent proxy.
-    pub fn has_queued_requests(&self) -> bool {
-        self.0.queues.all().iter().chain([&self.0.parent_queue]).any(|queue| queue.has_waiting_requests())
+    /// Returns whether the download of `url` for `client` may be waiting for a connection. The download can have been
+    /// redirected to another server or be shared with another client, so a queue counts if it matches either of them.
+    pub fn may_be_queued(&self, url: &Url, client: Option<IpAddr>) -> bool {
+        let is_client_waiting = |client| self.0.queues.all().iter().any(|queue| queue.is_client_waiting(client));
+        self.0
+            .queues
+            .get(&origin_of(url))
+            .iter()
+            .chain([&self.0.parent_queue])
+            .any(|queue| queue.has_waiting_requests())
+            || client.is_some_and(is_client_waiting)
     }
 
     /// Returns whether a request of this client is waiting for a connection that only the end of one of the client's

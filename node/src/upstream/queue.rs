@@ -118,6 +118,10 @@ impl HostQueue {
         self.state.lock().limiter.has_waiting_requests()
     }
 
+    pub(super) fn is_client_waiting(&self, client: IpAddr) -> bool {
+        self.state.lock().limiter.is_client_waiting(client)
+    }
+
     pub(super) fn is_client_waiting_for_own_bodies(&self, client: IpAddr) -> bool {
         self.state.lock().limiter.is_client_waiting_for_own_bodies(client)
     }

@@ -280,11 +280,14 @@ impl HostLimiter {
         self.requests.values().any(|request| request.lane.is_none())
     }
 
+    pub(super) fn is_client_waiting(&self, client: IpAddr) -> bool {
+        self.requests.values().any(|request| request.profile.client == Some(client) && request.lane.is_none())
+    }
+
     /// Returns whether a client has a waiting request, and all its running requests already have their responses.
     pub(super) fn is_client_waiting_for_own_bodies(&self, client: IpAddr) -> bool {
-        let own = || self.requests.values().filter(|request| request.profile.client == Some(client));
-        own().any(|request| request.lane.is_none())
-            && own().all(|request| request.lane.is_none() || request.is_accepted)
+        let mut own = self.requests.values().filter(|request| request.profile.client == Some(client));
+        self.is_client_waiting(client) && own.all(|request| request.lane.is_none() || request.is_accepted)
     }
 
     /// Returns how long no lane has been in use, or `None` if there are requests.
