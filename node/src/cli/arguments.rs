@@ -85,9 +85,8 @@ pub(super) enum Command {
     Status(OutputFormat),
     /// List the nodes of the site.
     ///
-    /// A site is a cluster of nodes that share a token. The list shows the address, state, version, zone, weight, cache
-    /// size and load of each node, and the link speeds of each zone. A node that is down stays listed until it is
-    /// uninstalled or removed.
+    /// The list shows the address, state, version, zone, weight, cache size and load of each node, and the link speeds
+    /// of each zone. A node that is down stays listed until it is uninstalled or removed.
     #[command(after_help = "Examples:\n  imirror nodes\n  sudo imirror nodes remove lab3")]
     Nodes {
         #[command(subcommand)]

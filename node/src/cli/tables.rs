@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use super::screen::{format_bytes, format_percent};
+use super::screen::{format_bytes, format_percent, truncate};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
     CachedFile, ClientActivity, ClientError, ClientWithLastNode, ClientsCommandOutput, DownNode, FileListing,
@@ -62,12 +62,15 @@ pub(super) fn format_nodes(site: &SiteStatus) -> String {
     format!("site {}\n\n{table}{}", site.id, format_table_footnotes(&notes))
 }
 
+/// The width of the column of host names, in characters. One long name would otherwise widen every row.
+const HOST_NAME_COLUMN_MAX: usize = 40;
+
 /// Formats the site's clients, the refused clients, and the configuration that would allow the refused ones.
 pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> String {
     let row = |ClientWithLastNode { client, node }: &ClientWithLastNode| {
         [
             client.name.clone(),
-            client.host_name.clone().unwrap_or_default(),
+            truncate(client.host_name.as_deref().unwrap_or_default(), HOST_NAME_COLUMN_MAX),
             client.system.clone().unwrap_or_default(),
             client.describe_node_discovery().unwrap_or_default().into(),
             client.client_version.clone().unwrap_or_default(),
