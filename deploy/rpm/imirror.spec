@@ -52,6 +52,8 @@ if [ "$1" -eq 1 ] && [ -x /usr/bin/systemctl ]; then
 fi
 
 %preun
+# On a workstation, undo the setup of the package managers.
+[ "$1" -ne 0 ] || imirror install --apply-role --set role=server || :
 if [ "$1" -eq 0 ] && [ -x /usr/bin/systemctl ]; then
     # Remove this node from its site (cluster), or the other nodes would keep listing it as stopped. The command fails
     # if the node is not running, which is ignored.
@@ -76,6 +78,7 @@ fi
 /usr/lib/firewalld/services/imirror.xml
 /usr/lib/imirror
 /usr/lib/sysctl.d/10-imirror.conf
+/usr/lib/systemd/system/imirror-workstation.service
 /usr/lib/systemd/system/imirror.service
 /usr/lib/systemd/system/imirror.socket
 /usr/lib/sysusers.d/imirror.conf

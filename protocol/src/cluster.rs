@@ -43,10 +43,12 @@ mod input;
 mod members;
 mod peers;
 mod placements;
+mod presence;
 mod profile;
 mod query;
 mod routing;
 mod self_connection;
+mod workstations;
 mod zones;
 
 pub use input::{ConnectionId, Input};
@@ -55,12 +57,15 @@ pub use zones::NodeNetworkInfo;
 
 use peers::PeerConnections;
 use placements::ClientAssignments;
+use presence::PresenceChecks;
 use profile::AdvertisedProfile;
 use routing::LeaseRequest;
 use self_connection::SelfConnections;
 
 /// The interval at which the state machine runs its periodic tasks, such as expiring download leases.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+/// A workstation runs its periodic tasks less often, so that the CPU of an idle machine can sleep.
+const WORKSTATION_HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
 /// The state machine regularly checks whether it must connect to a peer or request a peer's list of cached objects.
 /// This is the minimum interval between two such checks.
 const PEER_SCAN_INTERVAL_MIN: Duration = Duration::from_millis(50);
@@ -91,6 +96,9 @@ pub struct Config {
     /// The configured name of the node's zone, which is a group of nodes with a fast network between them. If no name
     /// is set, the node measures the links to its peers to find out which of them are in its zone.
     pub zone: Option<String>,
+    /// Whether the node is a workstation, which serves only its own machine, takes no orders from its peers, and can be
+    /// switched off at any time. All other nodes are servers.
+    pub is_workstation: bool,
     /// The version of the node's software, for display.
     pub software_version: String,
     /// The TCP port on which the node serves clients, or zero if it is the port in `addresses`.
@@ -115,6 +123,7 @@ impl Default for Config {
         Self {
             name: String::new(),
             zone: None,
+            is_workstation: false,
             software_version: String::new(),
             client_port: 0,
             addresses: Vec::new(),
@@ -143,6 +152,7 @@ pub struct Cluster {
     /// When this node last checked whether any peer address must be dialled.
     dial_checked_at: Instant,
     membership: Membership,
+    presence: PresenceChecks,
     /// The nodes that can act as coordinators, which grant download leases, sorted by ID. These are this node and all
     /// live, connected members, except the nodes that are draining.
     coordinators: Vec<NodeId>,
@@ -225,8 +235,11 @@ impl Cluster {
         let incarnation = incarnation.min(Incarnation::MAX);
         let mut random = Random::seeded(seed);
         let identity = SwimIdentity { node: own, incarnation, address: config.addresses.first().copied() };
-        let membership = Membership::new(identity, Random::seeded(random.next()));
-        let mut dialler = Dialler::default();
+        let mut membership = Membership::new(identity, Random::seeded(random.next()));
+        membership.set_probing(now, !config.is_workstation);
+        let mut dialler = if config.is_workstation { Dialler::for_workstation() } else { Dialler::default() };
+        let mut replicas = InventoryReplicas::new(config.mirrors_bytes_max);
+        replicas.verifies_periodically = !config.is_workstation;
         config.seeds.iter().for_each(|seed| dialler.add_seed_address(now, *seed));
         let own_status = NodeStatusSummary {
             node: own,
@@ -254,6 +267,7 @@ impl Cluster {
             dial_check_at: now,
             dial_checked_at: Instant::default(),
             membership,
+            presence: PresenceChecks::default(),
             coordinators: alloc::vec![own],
             departed: BTreeMap::new(),
             profiles: BTreeMap::new(),
@@ -266,7 +280,7 @@ impl Cluster {
             status_due_at: None,
             status_sent_at: now,
             statuses,
-            replicas: InventoryReplicas::new(config.mirrors_bytes_max),
+            replicas,
             inventory_check_at: now,
             inventory_checked_at: Instant::default(),
             health: PeerHealth::new(own),
@@ -310,6 +324,7 @@ impl Cluster {
         if self.now.since(self.housekeeping_at) > SUSPEND_TIMER_LAG_MIN {
             self.delay_leases_until = self.now + DOWNLOAD_DELAY_AFTER_SUSPEND;
             self.has_member_list = false;
+            self.look_for_peers_again();
         }
         self.handle_input(input);
         self.run_due_timers();
@@ -329,8 +344,9 @@ impl Cluster {
             Some(self.dial_check_at),
             Some(self.inventory_check_at),
             self.status_due_at,
-            (!self.delayed_lease_requests.is_empty()).then_some(self.delay_leases_until),
+            (!self.delayed_lease_requests.is_empty()).then(|| self.delay_leases_until.max(self.presence.wait_until)),
             self.membership.deadline(),
+            self.presence.deadline(),
             self.statuses.deadline(),
             self.zones_due_at,
             self.site_leases.deadline(),
@@ -368,6 +384,8 @@ impl Cluster {
                 }
             }
             Input::Received { from, bytes } => self.handle_received_frames(from, &bytes),
+            Input::Unacknowledged(peer) => self.check_peer_if_quiet(peer),
+            Input::NetworkChanged => self.look_for_peers_again(),
             Input::Garbled(peer) => self.report_protocol_violation(peer, crate::output::PeerFault::Malformed),
             Input::Paths(paths) => paths.into_iter().for_each(|(peer, path)| self.record_round_trips(peer, path)),
             Input::Probed { peer, took } => self.record_link_speed_test(peer, took),
@@ -388,7 +406,10 @@ impl Cluster {
             Input::Requested(key) => self.replication.record_requests(now, key, 1),
             Input::RequestedOften { key, times } => self.replication.record_requests(now, key, times),
             Input::RequestedName { name, amount } => self.count_package_requests(&name, amount),
-            Input::RequestLease { key, broken, details } => self.delayed_lease_requests.push((key, broken, details)),
+            Input::RequestLease { key, broken, details } => {
+                self.check_peers_before_download();
+                self.delayed_lease_requests.push((key, broken, details));
+            }
             Input::Progress(key) => {
                 self.update_leases_in_both_scopes(|leases, _, _| leases.record_download_progress(now, key))
             }
@@ -405,13 +426,17 @@ impl Cluster {
                 });
             }
             Input::Purge { id, target, cause, response } => {
-                let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
-                let members = self.membership.live_members().keys().copied().collect();
+                let shares_purges = |peer: &NodeId| self.shares_purges_with(*peer);
+                let peers: Vec<NodeId> = self.peers.handshaken_peers().filter(shares_purges).collect();
+                let members = self.members().filter(shares_purges).collect();
                 self.purges.send_to_peers(now, (id, target, cause), response, (peers, members), &mut self.out);
             }
             Input::Purged { id, objects } => self.purges.report_purge_applied(id, objects, &mut self.out),
             Input::PurgeFailed { id } => self.purges.record_failed_purge(id),
-            Input::RequestStarted(peer) => self.health.request_started(now, peer),
+            Input::RequestStarted(peer) => {
+                self.check_quiet_peers();
+                self.health.request_started(now, peer);
+            }
             Input::RequestFinished { peer, outcome } => self.record_peer_request_outcome(peer, outcome),
             Input::Copied { key, done } => self.handle_own_copy_finished(key, done),
             Input::Drain(draining) => self.set_draining(draining),
@@ -427,6 +452,7 @@ impl Cluster {
         let now = self.now;
         let events = self.membership.run_due_timers(now);
         self.handle_membership_events(events);
+        self.run_presence_timers();
         if self.zones_due_at.is_some_and(|at| at <= now) {
             self.recompute_zones_if_changed();
         }
@@ -453,10 +479,11 @@ impl Cluster {
     }
 
     /// Sends the delayed download lease requests to the nodes that grant the leases. The requests stay queued while
-    /// this node is still waiting for its peers after a start or a suspension, unless the queue is full.
+    /// this node is still waiting for its peers after a start, a suspension or a ping, unless the queue is full.
     fn send_delayed_lease_requests(&mut self) {
         if self.delayed_lease_requests.is_empty()
-            || (self.is_awaiting_peer_state() && self.delayed_lease_requests.len() < DELAYED_LEASE_REQUESTS_MAX)
+            || ((self.is_awaiting_peer_state() || self.presence.is_awaiting_responses(self.now))
+                && self.delayed_lease_requests.len() < DELAYED_LEASE_REQUESTS_MAX)
         {
             return;
         }
@@ -486,10 +513,11 @@ impl Cluster {
         !self.has_member_list || self.membership.live_members().keys().any(lacks_peer_state)
     }
 
-    /// Runs the periodic tasks, such as dropping expired state and replicating popular objects. Called once per second.
+    /// Runs the periodic tasks, such as dropping expired state and replicating popular objects.
     fn run_housekeeping(&mut self) {
-        let now = self.now;
-        self.housekeeping_at = now + HOUSEKEEPING_INTERVAL;
+        let (now, is_workstation) = (self.now, self.config.is_workstation);
+        self.housekeeping_at =
+            now + if is_workstation { WORKSTATION_HOUSEKEEPING_INTERVAL } else { HOUSEKEEPING_INTERVAL };
         self.ticks += 1;
         self.dial_check_at = now;
         self.update_leases_in_both_scopes(|leases, _, _| leases.expire_leases(now));
@@ -498,8 +526,13 @@ impl Cluster {
         self.purges.expire_history(now);
         self.peers.expire_violation_records(now);
         self.run_membership_housekeeping();
+        self.run_presence_housekeeping();
         self.expire_self_connections();
-        self.resend_status_round_robin();
+        // A workstation sends no periodic messages.
+        if !is_workstation {
+            self.compare_member_lists_if_due();
+            self.resend_status_round_robin();
+        }
         self.replicate_popular_objects();
         self.retry_overdue_handovers();
     }

@@ -1,5 +1,8 @@
 //! Decides which addresses to dial and when. Discovered addresses and the addresses of members are retried until the
 //! peer is connected.
+//!
+//! An address that is *parked* is not dialled until it is discovered again or its peer is reported to be up. It is
+//! normal for a workstation to be off, so retrying its addresses would be wasted traffic.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -44,6 +47,14 @@ const DIAL_TIE_BREAK_DELAY: Duration = Duration::from_millis(400);
 /// after this time.
 const CONNECTED_ADDRESS_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
+/// An address is parked after this many failed dials, if its peer or this node is a workstation.
+const FAILED_DIALS_BEFORE_PARKING: u32 = 3;
+/// Most addresses that a workstation dials may belong to machines that are off. After this time, dials without a
+/// response therefore stop counting towards [`CONCURRENT_DIALS_MAX`].
+const WORKSTATION_DIAL_BATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// A workstation's replacement for [`PEER_ADDRESS_TTL`]. A laptop must find its site again after days elsewhere.
+const WORKSTATION_PEER_ADDRESS_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
+
 /// The known peer addresses, and when to dial each of them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dialler {
@@ -58,6 +69,9 @@ pub(crate) struct Dialler {
     /// The dials that are in progress, each with the time at which it counts as failed.
     in_progress: BTreeMap<SocketAddr, Instant>,
     own: BTreeSet<SocketAddr>,
+    is_workstation: bool,
+    /// When a workstation can start another batch of dials, however many are in progress.
+    next_batch_at: Instant,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,10 +85,15 @@ struct DialCandidate {
     seed: bool,
     failures: u32,
     next_dial_at: Instant,
+    is_parked: bool,
     last_reported_at: Instant,
 }
 
 impl Dialler {
+    pub(crate) fn for_workstation() -> Self {
+        Self { is_workstation: true, ..Self::default() }
+    }
+
     /// Adds a peer address from the configuration (a seed). Such an address never expires.
     pub(crate) fn add_seed_address(&mut self, now: Instant, address: SocketAddr) {
         self.set_dial_candidate(address, Some(DialCandidate { seed: true, ..DialCandidate::new(now, None) }));
@@ -94,7 +113,7 @@ impl Dialler {
         }
         let peer = peer.filter(|peer| *peer != own);
         if let Some(mut candidate) = self.candidates.get(&address).copied() {
-            candidate.last_reported_at = now;
+            (candidate.last_reported_at, candidate.is_parked) = (now, false);
             if !candidate.verified && peer.is_some() {
                 candidate.peer = peer;
             }
@@ -146,7 +165,7 @@ impl Dialler {
     /// Schedules a quick retry of all known addresses of a peer whose connection was lost.
     pub(crate) fn schedule_redial(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
         self.update_dial_state_of(peer, |candidate| {
-            candidate.next_dial_at = now + random.jitter(FIRST_REDIAL_DELAY / 4)
+            (candidate.next_dial_at, candidate.is_parked) = (now + random.jitter(FIRST_REDIAL_DELAY / 4), false)
         });
     }
 
@@ -173,9 +192,31 @@ impl Dialler {
     pub(crate) fn reset_backoff(&mut self, now: Instant, own: NodeId, peer: NodeId) {
         let next = now + initial_dial_delay(own, peer);
         self.update_dial_state_of(peer, |candidate| {
-            candidate.failures = 0;
+            (candidate.failures, candidate.is_parked) = (0, false);
             candidate.next_dial_at = candidate.next_dial_at.min(next);
         });
+    }
+
+    pub(crate) fn park_address_after_repeated_failures(&mut self, address: SocketAddr) {
+        if self.candidates.get(&address).is_some_and(|candidate| candidate.failures >= FAILED_DIALS_BEFORE_PARKING) {
+            self.park_address(address);
+        }
+    }
+
+    pub(crate) fn park_addresses_of(&mut self, peer: NodeId) {
+        self.addresses_of(peer).collect::<Vec<_>>().into_iter().for_each(|address| self.park_address(address));
+    }
+
+    fn park_address(&mut self, address: SocketAddr) {
+        let parked = self.candidates.get(&address).map(|it| DialCandidate { is_parked: !it.seed, ..*it });
+        self.set_dial_candidate(address, parked);
+    }
+
+    pub(crate) fn unpark_all_addresses(&mut self, now: Instant) {
+        let parked = self.candidates.iter().filter(|(_, candidate)| candidate.is_parked);
+        for (address, candidate) in parked.map(|(address, candidate)| (*address, *candidate)).collect::<Vec<_>>() {
+            self.set_dial_candidate(address, Some(DialCandidate { is_parked: false, next_dial_at: now, ..candidate }));
+        }
     }
 
     /// Prevents dials to `peer` before `until`.
@@ -194,10 +235,9 @@ impl Dialler {
     /// Drops the addresses that have not been reported for `PEER_ADDRESS_TTL`, except seeds and those of
     /// connected peers. Calling this occasionally is enough.
     pub(crate) fn expire_stale_addresses(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
+        let ttl = if self.is_workstation { WORKSTATION_PEER_ADDRESS_TTL } else { PEER_ADDRESS_TTL };
         let stale = |candidate: &DialCandidate| {
-            !candidate.seed
-                && !candidate.peer.is_some_and(&connected)
-                && now.since(candidate.last_reported_at) >= PEER_ADDRESS_TTL
+            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.last_reported_at) >= ttl
         };
         let stale = self.candidates.iter().filter(|(_, candidate)| stale(candidate)).map(|(address, _)| *address);
         stale.collect::<Vec<_>>().into_iter().for_each(|address| self.set_dial_candidate(address, None));
@@ -222,12 +262,21 @@ impl Dialler {
             self.due.set(address, self.candidates.contains_key(&address).then_some(now));
         }
         let mut dials = Vec::new();
-        while self.in_progress.len() < CONCURRENT_DIALS_MAX
+        let mut dials_max = CONCURRENT_DIALS_MAX;
+        if self.is_workstation && now >= self.next_batch_at {
+            self.next_batch_at = now + WORKSTATION_DIAL_BATCH_INTERVAL;
+            dials_max += self.in_progress.len();
+        }
+        while self.in_progress.len() < dials_max
             && let Some(address) = self.due.pop_due(now)
         {
             let peer = self.candidates.get(&address).and_then(|candidate| candidate.peer);
             if peer.is_some_and(&connected) {
-                self.due.set(address, Some(now + CONNECTED_ADDRESS_RECHECK_DELAY));
+                if self.is_workstation && self.candidates.get(&address).is_some_and(|candidate| !candidate.seed) {
+                    self.park_address(address);
+                } else {
+                    self.due.set(address, Some(now + CONNECTED_ADDRESS_RECHECK_DELAY));
+                }
             } else if let Some(dial_at) = peer.and_then(|peer| self.next_dial_time(now, peer)) {
                 self.due.set(address, Some(dial_at));
             } else {
@@ -254,7 +303,10 @@ impl Dialler {
 
     /// Returns when `start_due_dials` should be called again.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let due = self.due.next_due_time().filter(|_| self.in_progress.len() < CONCURRENT_DIALS_MAX);
+        let due = match self.due.next_due_time() {
+            due if self.in_progress.len() < CONCURRENT_DIALS_MAX => due,
+            due => due.filter(|_| self.is_workstation).map(|due| due.max(self.next_batch_at)),
+        };
         self.in_progress.values().copied().chain(due).min()
     }
 
@@ -292,13 +344,21 @@ impl Dialler {
         let unverified = candidate.filter(|candidate| !candidate.verified && !candidate.seed);
         self.unverified.set(address, unverified.map(|candidate| candidate.last_reported_at));
         let is_open = self.in_progress.contains_key(&address);
-        self.due.set(address, candidate.filter(|_| !is_open).map(|candidate| candidate.next_dial_at));
+        self.due.set(address, candidate.filter(|it| !is_open && !it.is_parked).map(|candidate| candidate.next_dial_at));
     }
 }
 
 impl DialCandidate {
     const fn new(now: Instant, peer: Option<NodeId>) -> Self {
-        Self { peer, verified: false, seed: false, failures: 0, next_dial_at: now, last_reported_at: now }
+        Self {
+            peer,
+            verified: false,
+            seed: false,
+            failures: 0,
+            next_dial_at: now,
+            is_parked: false,
+            last_reported_at: now,
+        }
     }
 }
 

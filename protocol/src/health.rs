@@ -71,6 +71,8 @@ pub struct SourcePeer {
 /// is the last choice as a download source. The score is a fixed-point number in which `COUNTER_UNITS_PER_REQUEST`
 /// stands for 1.
 const UNRELIABLE_PENALTY_THRESHOLD: u32 = 4 * COUNTER_UNITS_PER_REQUEST;
+/// A penalty score above this value results from at least two recent requests that stalled or broke.
+const REPEATED_FAILURE_PENALTY_THRESHOLD: u32 = 10 * COUNTER_UNITS_PER_REQUEST;
 /// How long a peer that sent corrupt data is excluded as a source.
 const CORRUPT_PEER_BAN_DURATION: Duration = Duration::from_secs(600);
 /// A peer whose time to first byte is below this value gets no latency penalty when download sources are ranked.
@@ -155,6 +157,19 @@ impl PeerHealth {
 
     pub(crate) fn is_banned(&self, now: Instant, peer: NodeId) -> bool {
         self.peers.get(&peer).is_some_and(|stats| stats.banned_until > now)
+    }
+
+    /// Returns whether `peer` has sent corrupt data, or has recently failed more than once.
+    pub(crate) fn keeps_failing(&self, now: Instant, peer: NodeId) -> bool {
+        let is_penalised = |stats: &PeerStats| stats.penalty.amount(now) > REPEATED_FAILURE_PENALTY_THRESHOLD;
+        self.is_banned(now, peer) || self.peers.get(&peer).is_some_and(is_penalised)
+    }
+
+    /// Returns whether `peer` has recently failed a request or has refused one as too busy.
+    pub(crate) fn is_unreliable_or_busy(&self, now: Instant, peer: NodeId) -> bool {
+        self.peers
+            .get(&peer)
+            .is_some_and(|it| it.penalty.amount(now) > UNRELIABLE_PENALTY_THRESHOLD || it.busy_until > now)
     }
 
     /// Returns the sort key of `peer` as a download source; smaller is better. Heavily penalised peers come last, and

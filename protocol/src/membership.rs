@@ -4,6 +4,8 @@
 //! member. The caller exchanges full member lists. A node that was suspended gives its peers time to respond before it
 //! declares any of them dead. The timers grow with the round trip to the member in question. A member is not declared
 //! dead while it responds to this node (see [`suspects`]).
+//!
+//! The caller can turn probing and gossip off. This node then only responds to the probes of others.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -12,7 +14,7 @@ use core::num::{NonZeroU8, NonZeroUsize};
 use core::time::Duration;
 
 use bytes::{Buf, BufMut, TryGetError};
-use foca::{Foca, NoCustomBroadcast, Notification, Timer};
+use foca::{Codec, Foca, NoCustomBroadcast, Notification, Runtime, Timer};
 
 use crate::identity::{Incarnation, NodeId};
 use crate::message::{MemberState, SWIM_PAYLOAD_BYTES_MAX};
@@ -41,6 +43,8 @@ const SUSPICION_TIMEOUT_MULTIPLIER: u32 = 4;
 const SUSPEND_TIMER_LAG_MIN: Duration = Duration::from_millis(700);
 /// The maximum number of SWIM timers that are fired in one call, which bounds the time that the call takes.
 const TIMERS_FIRED_PER_CALL_MAX: usize = 64;
+/// The maximum number of timers that are kept while probing is off. Each rejoin replaces the two that are valid.
+const PAUSED_TIMERS_MAX: usize = 8;
 
 /// Identifies a node in the SWIM membership protocol by its ID, its incarnation (run number) and its address.
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +92,8 @@ pub(crate) struct Membership {
     /// The live members, ordered by ID. This is a copy of the member list of the `foca` library.
     live: BTreeMap<NodeId, SwimIdentity>,
     live_checksum: u64,
+    /// While probing is off, the timers for probes and gossip that have become due. `None` while probing is on.
+    paused_timers: Option<Vec<Timer<SwimIdentity>>>,
 }
 
 /// The runtime for `foca`, the SWIM library. It queues the library's packets and notifications in order, and holds its
@@ -127,7 +133,44 @@ impl Membership {
             announcements: TimerQueue::default(),
             live: BTreeMap::new(),
             live_checksum: 0,
+            paused_timers: None,
         }
+    }
+
+    pub(crate) const fn is_probing(&self) -> bool {
+        self.paused_timers.is_none()
+    }
+
+    /// Turns probing and gossip on or off.
+    pub(crate) fn set_probing(&mut self, now: Instant, is_probing: bool) {
+        match is_probing {
+            true => self.paused_timers.take().into_iter().flatten().for_each(|it| self.runtime.set_timer(it, now)),
+            false => drop(self.paused_timers.get_or_insert_default()),
+        }
+    }
+
+    /// Pings `member` outside the cycle of SWIM probes. The `foca` library ignores the response.
+    pub(crate) fn ping(&mut self, member: SwimIdentity) -> Vec<MembershipEvent> {
+        let (src, message) = (*self.own_swim_identity(), foca::Message::Ping(0));
+        let mut packet = Vec::new();
+        if PacketCodec
+            .encode_header(&foca::Header { src, src_incarnation: 0, dst: member, message }, &mut packet)
+            .is_ok()
+        {
+            self.runtime.send_to(member, &packet);
+        }
+        self.take_events()
+    }
+
+    /// Removes a member without recording its death, so that it can return with the same incarnation.
+    pub(crate) fn forget_member(&mut self, now: Instant, node: NodeId) -> Vec<MembershipEvent> {
+        if let Some(identity) = self.live.get(&node).copied() {
+            self.runtime.now = now;
+            let _ = self.foca.apply_many(core::iter::once(foca::Member::down(identity)), false, &mut self.runtime);
+            self.runtime.timers.retain(|_, timer| *timer != Timer::RemoveDown(identity));
+            let _ = self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.runtime);
+        }
+        self.take_events()
     }
 
     pub(crate) fn own_swim_identity(&self) -> &SwimIdentity {
@@ -272,6 +315,9 @@ impl Membership {
         full_packet.extend_from_slice(&from.0);
         full_packet.extend_from_slice(&self.own_swim_identity().node.0);
         full_packet.extend_from_slice(packet);
+        if !self.is_probing() {
+            remove_gossip(&mut full_packet);
+        }
         for (identity, end) in suspects::members_reported_down(&full_packet) {
             if !is_credible(identity.node) && self.verify_failure_report(now, identity) {
                 suspects::overwrite_member_as_alive(&mut full_packet, end);
@@ -340,6 +386,12 @@ impl Membership {
     }
 
     fn fire_timer(&mut self, lateness: Duration, timer: Timer<SwimIdentity>) {
+        if let (Some(paused), Timer::ProbeRandomMember(_) | Timer::PeriodicGossip(_)) =
+            (&mut self.paused_timers, &timer)
+        {
+            paused.insert(0, timer);
+            return paused.truncate(PAUSED_TIMERS_MAX);
+        }
         if let Timer::ChangeSuspectToDown { member_id: SwimIdentity { node, .. }, .. } = timer {
             let Some(since) = self.runtime.suspects.silent_since(node) else { return };
             let since = if lateness > SUSPEND_TIMER_LAG_MIN { self.runtime.now } else { since };
@@ -438,6 +490,16 @@ fn swim_library_config() -> foca::Config {
     settings
 }
 
+/// Removes the reports about other members from a SWIM packet. A node that does not probe could not tell whether they are
+/// outdated, and would keep passing them on.
+fn remove_gossip(packet: &mut Vec<u8>) {
+    let mut gossip = &packet[..];
+    if PacketCodec.decode_header(&mut gossip).is_ok() {
+        let header_length = packet.len() - gossip.len();
+        packet.truncate(header_length);
+    }
+}
+
 fn checksum_contribution(identity: &SwimIdentity) -> u64 {
     let (low, high) = identity.node.to_u64_pair();
     scramble_bits(scramble_bits(low ^ scramble_bits(high)) ^ identity.incarnation.0)
@@ -469,7 +531,7 @@ impl foca::Identity for SwimIdentity {
     }
 }
 
-impl foca::Runtime<SwimIdentity> for SwimLibraryRuntime {
+impl Runtime<SwimIdentity> for SwimLibraryRuntime {
     fn notify(&mut self, notification: Notification<'_, SwimIdentity>) {
         let event = match notification {
             Notification::MemberUp(identity) => MembershipEvent::Up(*identity),
@@ -531,7 +593,7 @@ impl From<TryGetError> for BadPacket {
     }
 }
 
-impl foca::Codec<SwimIdentity> for PacketCodec {
+impl Codec<SwimIdentity> for PacketCodec {
     type Error = BadPacket;
 
     fn encode_header(&mut self, header: &foca::Header<SwimIdentity>, mut buf: impl BufMut) -> Result<(), BadPacket> {

@@ -45,6 +45,8 @@ pub struct Hello {
     /// The TCP port on which the sender serves clients, or zero if it is the port in `addresses`. Older senders omit
     /// this field.
     pub client_port: OptionalTrailingField<u16>,
+    /// Whether the sender is a workstation. See [`crate::Config::is_workstation`]. Older senders omit this field.
+    pub is_workstation: OptionalTrailingField<bool>,
 }
 
 /// A summary of a node's load, free space and cache contents, which is gossiped to the other nodes whenever it changes.

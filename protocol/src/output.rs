@@ -181,6 +181,8 @@ pub enum PeerFault {
     TooMany,
     /// This node has a new private key, and the connection was authenticated with the former key.
     FormerIdentity,
+    /// The peer did not respond to pings.
+    Unresponsive,
 }
 
 impl fmt::Display for PeerFault {
@@ -197,6 +199,7 @@ impl fmt::Display for PeerFault {
             Self::Spare => "another connection to this peer already exists",
             Self::SelfConnection => "the address belongs to this node itself",
             Self::FormerIdentity => "the node is reconnecting with a new identity",
+            Self::Unresponsive => "the peer did not respond to pings",
             Self::TooMany => "the limit on the number of connected peers has been reached",
         })
     }

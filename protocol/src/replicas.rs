@@ -44,6 +44,8 @@ pub(crate) struct InventoryReplicas {
     waiting: TimerQueue<NodeId>,
     /// For each peer, the unanswered request for its list of cached keys, and the deadline for the response.
     open_requests: BTreeMap<NodeId, (InventoryRequest, Instant)>,
+    /// Whether a copy that is up to date is verified at regular intervals, which causes traffic with every peer.
+    pub(crate) verifies_periodically: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -86,7 +88,13 @@ enum InventoryRequest {
 
 impl InventoryReplicas {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { replicas: BTreeMap::new(), bytes_max, waiting: TimerQueue::default(), open_requests: BTreeMap::new() }
+        Self {
+            replicas: BTreeMap::new(),
+            bytes_max,
+            waiting: TimerQueue::default(),
+            open_requests: BTreeMap::new(),
+            verifies_periodically: true,
+        }
     }
 
     /// Records the state of a live peer's inventory from its newest status summary: the ID (epoch) of its change log,
@@ -204,6 +212,8 @@ impl InventoryReplicas {
     /// Recomputes when this node must next ask `peer` for an update of its list of cached keys.
     fn reschedule_next_request(&mut self, peer: NodeId) {
         let replica = self.replicas.get(&peer).filter(|_| !self.open_requests.contains_key(&peer));
+        let replica =
+            replica.filter(|replica| self.verifies_periodically || replica.next_inventory_request().is_some());
         self.waiting.set(peer, replica.and_then(PeerInventoryCopy::next_request_at));
     }
 

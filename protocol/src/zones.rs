@@ -86,6 +86,7 @@ struct PeerZoneState {
     /// without zones.
     report: Option<ZoneReport>,
     is_far: bool,
+    is_workstation: bool,
     /// The highest recent transfer rate from this peer to this node's zone, which serves as the speed of the link
     /// between the two zones.
     rate: PeakTransferRate,
@@ -154,6 +155,21 @@ impl Zones {
     pub(crate) fn register_connected_peer(&mut self, now: Instant, node: NodeId, address: Option<IpAddr>) {
         let peer = self.peers.entry(node).or_default();
         (peer.connected_at, peer.subnet) = (now, address.map(Subnet::from));
+    }
+
+    pub(crate) fn record_role(&mut self, node: NodeId, is_workstation: bool) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.is_workstation = is_workstation;
+        }
+    }
+
+    /// Returns whether `node` is a workstation, or `None` if this node has not been connected to it recently.
+    pub(crate) fn is_workstation(&self, node: NodeId) -> Option<bool> {
+        self.peers.get(&node).map(|peer| peer.is_workstation)
+    }
+
+    pub(crate) fn has_workstations(&self) -> bool {
+        self.peers.values().any(|peer| peer.is_workstation)
     }
 
     /// Drops the zone name and rates that a disconnected peer has reported, because the peer may return with an imirror

@@ -59,6 +59,8 @@ pub struct DataPlane {
     pub shared_revalidations: u64,
     /// The bytes that each node has sent to clients and peers.
     pub served: BTreeMap<usize, u64>,
+    /// The bytes that each node has sent to peers.
+    pub sent_to_peers: BTreeMap<usize, u64>,
     /// The serving node and the duration of each client request, in order of completion.
     pub request_durations: Vec<(usize, Micros)>,
     /// The number of times that a client had to switch to another node.
@@ -498,7 +500,10 @@ impl World {
             download.present += bytes;
             download.progress_at = now;
             match source {
-                DownloadSource::Peer(peer) => *self.data.served.entry(peer).or_default() += bytes,
+                DownloadSource::Peer(peer) => {
+                    *self.data.served.entry(peer).or_default() += bytes;
+                    *self.data.sent_to_peers.entry(peer).or_default() += bytes;
+                }
                 _ => *self.data.upstream_bytes.entry(key).or_default() += bytes,
             }
             for bottleneck in bottlenecks {
@@ -542,7 +547,7 @@ impl World {
         // Extend the download's timeout if the peer is slow to reach, as the daemon does.
         let allowance = self.nodes[node].cluster.as_ref().map_or(Duration::ZERO, |cluster| match download.source {
             DownloadSource::Peer(peer) => 2 * cluster.response_timeout_for(self.nodes[peer].id),
-            _ => 4 * cluster.longest_response_timeout(),
+            _ => cluster.extra_lease_response_time(),
         });
         let (source, silent_for) =
             (download.source, now.saturating_sub(download.progress_at + allowance.as_micros() as Micros));

@@ -16,8 +16,10 @@ use crate::world::{MILLISECOND, Micros, SECOND, World, node_address};
 use crate::{NetworkModel, report::Series};
 
 mod copies;
+mod school;
 mod zones;
 pub use copies::{drain, node_loss_and_repair};
+pub use school::school_week;
 pub use zones::zones;
 
 /// The result of one run of a scenario.
@@ -58,6 +60,7 @@ pub const ALL_SCENARIOS: &[(&str, Scenario)] = &[
     ("drain", drain),
     ("loss and repair", node_loss_and_repair),
     ("zones", zones),
+    ("school week", school_week),
 ];
 
 const MB: u64 = 1 << 20;

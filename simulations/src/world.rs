@@ -29,6 +29,8 @@ pub const MILLISECOND: Micros = 1_000;
 const CONNECTION_IDLE_TIMEOUT: Micros = 10 * SECOND;
 /// Timeout for a connection attempt that gets no response.
 const DIAL_TIMEOUT: Micros = SECOND;
+/// The same timeout for a workstation. It is as long as the daemon's, because workstations dial many absent peers.
+const WORKSTATION_DIAL_TIMEOUT: Micros = 5 * SECOND;
 /// The size of the IP, UDP and QUIC headers of each message, in bytes.
 const PACKET_HEADER_BYTES: u64 = 48;
 /// The maximum number of outputs that a node's state machine may produce for one input. More outputs fail the
@@ -88,6 +90,10 @@ pub struct Node {
     known_peers: BTreeSet<usize>,
     /// The bytes that the node has sent in control messages, including packet headers.
     pub sent: u64,
+    /// The number of messages that the node has sent, plus the number of its connection attempts.
+    pub packets_sent: u64,
+    /// The number of times that a timer of the node has fired.
+    pub timer_wakeups: u64,
     /// The peers that the node reported as misbehaving, with the reasons.
     pub reported_faults: Vec<(NodeId, PeerFault)>,
     /// The number of times that the node reported that another node uses its ID.
@@ -175,6 +181,8 @@ impl World {
             config: Config { addresses: vec![node_address(number)], ..Config::default() },
             known_peers: BTreeSet::new(),
             sent: 0,
+            packets_sent: 0,
+            timer_wakeups: 0,
             reported_faults: Vec::new(),
             duplicates: 0,
             needs_new_key: false,
@@ -281,16 +289,40 @@ impl World {
         }
     }
 
+    /// Makes a workstation discover the running nodes, as its mDNS query does. Idle workstations do not listen for
+    /// announcements, so the other nodes discover nothing.
+    pub fn search_via_mdns(&mut self, number: usize) {
+        for other in self.running_nodes().into_iter().filter(|other| *other != number) {
+            if self.can_reach(number, other) {
+                let (address, peer) = (node_address(other), Some(self.nodes[other].id));
+                self.handle_input(number, Input::Discovered { address, peer });
+            }
+        }
+    }
+
     /// Stops a node without notifying its peers, like `kill -9`.
     pub fn crash_node(&mut self, number: usize) {
-        self.nodes[number].cluster = None;
-        self.nodes[number].connections.clear();
-        self.data.drop_downloads_of(number);
+        self.crash_nodes(&[number]);
+    }
+
+    /// Like [`Self::crash_node`], but faster for many nodes.
+    pub fn crash_nodes(&mut self, numbers: &[usize]) {
+        for &number in numbers {
+            self.nodes[number].cluster = None;
+            self.nodes[number].connections.clear();
+            self.data.drop_downloads_of(number);
+        }
         self.cut_or_restore_connections();
     }
 
     /// Shuts a node down cleanly, notifying its peers.
     pub fn shut_down_node(&mut self, number: usize) {
+        self.announce_shutdown(number);
+        self.crash_node(number);
+    }
+
+    /// Makes a node notify its peers and close its connections. The caller then stops the node.
+    pub(crate) fn announce_shutdown(&mut self, number: usize) {
         self.handle_input(number, Input::Leave);
         let open: Vec<u64> = self.nodes[number].connections.values().flatten().copied().collect();
         for connection in open {
@@ -298,7 +330,6 @@ impl World {
             // shutdown (`Goodbye`) arrive first.
             self.close_connection(number, connection, 50 * MILLISECOND);
         }
-        self.crash_node(number);
     }
 
     /// Suspends a node for `micros` microseconds. The node handles its queued events when it resumes.
@@ -436,6 +467,7 @@ impl World {
     }
 
     fn dial(&mut self, from: usize, address: SocketAddr) {
+        self.nodes[from].packets_sent += 1;
         let to = node_index_at_address(address);
         let latency = self.random_latency();
         match to.filter(|to| self.can_reach(from, *to) && !self.rng.random_bool_per_million(self.network.loss)) {
@@ -448,7 +480,8 @@ impl World {
 
     fn schedule_dial_failure(&mut self, at: usize, address: SocketAddr) {
         let incarnation = self.nodes[at].wall_clock;
-        self.schedule(self.now + DIAL_TIMEOUT, Event::DialFailed { at, address, incarnation });
+        let timeout = if self.nodes[at].config.is_workstation { WORKSTATION_DIAL_TIMEOUT } else { DIAL_TIMEOUT };
+        self.schedule(self.now + timeout, Event::DialFailed { at, address, incarnation });
     }
 
     fn send(&mut self, from: usize, to: NodeId, bytes: Vec<u8>, lane: MessageTransport) {
@@ -456,6 +489,7 @@ impl World {
         let Some(number) = node.connections.get(&to).and_then(|all| all.last()).copied() else { return };
         let size = bytes.len() as u64 + PACKET_HEADER_BYTES;
         node.sent += size;
+        node.packets_sent += 1;
         *self.sent_by_kind.entry(bytes.first().copied().unwrap_or_default()).or_default() += size;
         node.link_free_at = node.link_free_at.max(self.now) + size * SECOND / self.network.link_rate;
         let ready = node.link_free_at;
@@ -520,7 +554,12 @@ impl World {
             } else if !is_intact && connection.cut.is_none() {
                 connection.cut = Some(self.now);
                 let cut = self.now;
-                self.schedule(self.now + CONNECTION_IDLE_TIMEOUT, Event::TimedOut { connection: id, cut });
+                // A connection between two workstations has no idle timeout.
+                if [a, b].iter().any(|end| !self.nodes[*end].config.is_workstation) {
+                    self.schedule(self.now + CONNECTION_IDLE_TIMEOUT, Event::TimedOut { connection: id, cut });
+                } else if [a, b].iter().all(|end| !self.node_has_connection(*end, id)) {
+                    self.connections.remove(&id);
+                }
             }
         }
     }
@@ -549,6 +588,7 @@ impl World {
             Event::Wake(at) => {
                 if self.nodes[at].wake.is_some_and(|wake| wake <= self.now) {
                     self.nodes[at].wake = None;
+                    self.nodes[at].timer_wakeups += 1;
                     self.handle_input(at, Input::Tick);
                 }
             }

@@ -1,12 +1,13 @@
-//! A faulty site member for tests. It is built from the node's own components and changes one byte of the content that
-//! it sends.
+//! A faulty site member for tests. It is built from the node's own components, and sends wrong content or sends
+//! slowly.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, StatusCode};
@@ -15,7 +16,7 @@ use imirror::cluster::identity::Identity;
 use imirror::cluster::links::PeerStream;
 use imirror::cluster::site::{LoadAndCacheUsage, NodeSettings, PeerPurgeRequest, Site, SiteCallbacks};
 use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
-use imirror::content::{KeyHash, Url};
+use imirror::content::{Algorithm, Digest, KeyHash, Url};
 use imirror::family::ContentClass;
 use imirror::fetch::{self, Fetcher, SharedComponents};
 use imirror::os::clock::Clock;
@@ -26,14 +27,28 @@ use imirror::telemetry::Telemetry;
 use imirror::upstream::{ListenAddress, UpstreamClient};
 use imirror_protocol::NodeId;
 use imirror_protocol::token::Token;
+use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
+use tokio::time::Interval;
 
 /// A faulty peer that remains a member of the site until it is dropped.
 pub(super) struct CorruptPeer {
     _runtime: Runtime,
     _dir: TempDir,
+}
+
+/// The role of a [`CorruptPeer`], and what it does wrong apart from holding content that may be forged.
+#[derive(Clone, Copy, Default)]
+pub(super) struct PeerBehaviour {
+    /// The SHA-256 digest under which the content is advertised, truthfully or not. `None` advertises it by its URL.
+    pub(super) claimed_digest: Option<[u8; 32]>,
+    /// The offset of the response's byte that is changed.
+    pub(super) corrupt_offset: Option<usize>,
+    /// Whether the peer sends only a kilobyte every 100 ms.
+    pub(super) trickles: bool,
+    pub(super) is_workstation: bool,
 }
 
 impl CorruptPeer {
@@ -46,12 +61,30 @@ impl CorruptPeer {
         content: &[u8],
         corrupt_offset: usize,
     ) -> Self {
+        let behaviour = PeerBehaviour { corrupt_offset: Some(corrupt_offset), ..PeerBehaviour::default() };
+        Self::start_with_behaviour(token, listen, seed, url, content, behaviour)
+    }
+
+    pub(super) fn start_with_behaviour(
+        token: &str,
+        listen: SocketAddr,
+        seed: &str,
+        url: &str,
+        content: &[u8],
+        behaviour: PeerBehaviour,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         runtime.block_on(async {
             let identity = Identity::load(dir.path(), &Token::parse(token).unwrap()).unwrap();
             let clock = Clock::system();
-            let profile = NodeSettings { name: "liar".into(), zone: None, listen, copies_max: 1 };
+            let profile = NodeSettings {
+                name: "liar".into(),
+                zone: None,
+                listen,
+                copies_max: 1,
+                is_workstation: behaviour.is_workstation,
+            };
             let site = Site::open(&identity, profile, &clock);
             let cache = dir.path().join("cache");
             let size = CacheSize::Bytes(1 << 30);
@@ -59,8 +92,10 @@ impl CorruptPeer {
                 StoreOptions { dir: cache, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
             let store = Store::open(options).unwrap();
             let url = Url::parse(url).unwrap();
-            let key = url.key_hash();
-            store_object(&store, url, content);
+            let to_digest = |bytes: [u8; 32]| Digest::new(Algorithm::Sha256, &bytes).unwrap();
+            let real_digest: [u8; 32] = Sha256::digest(content).into();
+            let key = behaviour.claimed_digest.map_or(url.key_hash(), |it| to_digest(it).content_cache_key().unwrap());
+            store_object(&store, url, key, behaviour.claimed_digest.map(|_| to_digest(real_digest)), content);
             let upstream = config::Upstream {
                 proxy: None,
                 no_proxy: Vec::new(),
@@ -86,20 +121,19 @@ impl CorruptPeer {
             let discovery = DiscoveryOptions {
                 seeds: vec![seed.to_owned()],
                 remembered_file: dir.path().join("peers"),
-                mdns: false,
+                ..DiscoveryOptions::default()
             };
-            site.start(Arc::new(CorruptingHost { service, corrupt_offset }), discovery);
+            site.start(Arc::new(CorruptingHost { service, behaviour, real_digest }), discovery);
             site.set_key_cached(&key, true);
         });
         Self { _runtime: runtime, _dir: dir }
     }
 }
 
-fn store_object(store: &Store, url: Url, content: &[u8]) {
+fn store_object(store: &Store, url: Url, key: KeyHash, digest: Option<Digest>, content: &[u8]) {
     let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
-    let (key, total) = (url.key_hash(), Some(content.len() as u64));
-    let plan =
-        NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest: None, confirmed_at: None };
+    let total = Some(content.len() as u64);
+    let plan = NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest, confirmed_at: None };
     let partial = store.begin_download(plan).unwrap();
     partial.write_at(0, content).unwrap();
     partial.finish_and_verify_hashes(content.len() as u64).unwrap();
@@ -108,14 +142,17 @@ fn store_object(store: &Store, url: Url, content: &[u8]) {
 
 struct CorruptingHost {
     service: PeerTransferService,
-    corrupt_offset: usize,
+    behaviour: PeerBehaviour,
+    real_digest: [u8; 32],
 }
 
 impl SiteCallbacks for CorruptingHost {
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
-        let (service, bytes_until_corruption) = (self.service.clone(), Some(self.corrupt_offset));
+        let (service, bytes_until_corruption) = (self.service.clone(), self.behaviour.corrupt_offset);
+        let digests = self.behaviour.claimed_digest.map(|claimed| (self.real_digest, claimed));
+        let pace = self.behaviour.trickles.then(|| tokio::time::interval(Duration::from_millis(100)));
         Box::pin(async move {
-            let mut corrupting = CorruptingStream { stream, bytes_until_corruption };
+            let mut corrupting = CorruptingStream { stream, bytes_until_corruption, pace, digests };
             service.serve(peer, &mut corrupting).await;
             corrupting.stream.wait_until_sent().await;
         })
@@ -146,6 +183,9 @@ struct CorruptingStream {
     stream: PeerStream,
     /// The number of bytes to send before the corrupted one.
     bytes_until_corruption: Option<usize>,
+    pace: Option<Interval>,
+    /// The content's real digest, and the digest that replaces it in the response.
+    digests: Option<([u8; 32], [u8; 32])>,
 }
 
 impl AsyncRead for CorruptingStream {
@@ -157,6 +197,15 @@ impl AsyncRead for CorruptingStream {
 impl AsyncWrite for CorruptingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut bytes = bytes.to_vec();
+        if let Some((real, claimed)) = self.digests
+            && let Some(at) = bytes.windows(real.len()).position(|window| window == real)
+        {
+            bytes[at..at + claimed.len()].copy_from_slice(&claimed);
+        }
+        if let Some(pace) = &mut self.pace {
+            ready!(pace.poll_tick(cx));
+            bytes.truncate(1024);
+        }
         if let Some(byte) = self.bytes_until_corruption.and_then(|offset| bytes.get_mut(offset)) {
             *byte ^= 1;
         }

@@ -37,7 +37,8 @@ impl DiscoveryHarness {
             listen: "[::]:3142".parse().unwrap(),
             client_port: Some(3142),
         };
-        let options = DiscoveryOptions { mdns, seeds: vec![], remembered_file: dir.path().join("peers") };
+        let options =
+            DiscoveryOptions { mdns, remembered_file: dir.path().join("peers"), ..DiscoveryOptions::default() };
         host.run_in_network_namespace(|| {
             let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
             let (discovery, found) = runtime.block_on(async { Discovery::start(announcement, options) });

@@ -83,4 +83,5 @@ mod unstored;
 mod uplink;
 mod visitors;
 mod web_ui;
+mod workstations;
 mod zones;

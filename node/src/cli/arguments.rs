@@ -159,7 +159,9 @@ pub(super) enum Command {
     ///
     /// Installs this binary with the same files as the deb and RPM packages, and starts the service. An upgrade keeps
     /// the configuration, identity and cache. If the installation fails, its changes are reverted. Requires root.
-    #[command(after_help = "Examples:\n  sudo imirror install\n  sudo imirror install --join -")]
+    #[command(
+        after_help = "Examples:\n  sudo imirror install\n  sudo imirror install --join -\n  sudo imirror install --workstation"
+    )]
     Install(install::InstallArgs),
     /// Remove the service and its data.
     ///

@@ -96,11 +96,15 @@ pub(super) fn create_site(loaded: &LoadedConfig, force: bool) -> anyhow::Result<
 
 /// Returns the token of this machine's site, with the commands for joining it.
 pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
+    let is_workstation = loaded.config.is_workstation();
     match (loaded.token_problem, loaded.config.site.token) {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
         (None, Some(token)) => {
             let mut info = SiteInfo::from_token(&token)?;
-            if let Some((node, lines)) = install_and_setup_commands(&loaded.config.socket, &token) {
+            if is_workstation {
+                // A workstation serves neither the setup script nor its binary to other machines.
+                info.join = format!("imirror install --workstation --join {}", info.token);
+            } else if let Some((node, lines)) = install_and_setup_commands(&loaded.config.socket, &token) {
                 info.join = format!("{} --node {node}", info.join);
                 info.lines = lines;
             }
@@ -206,8 +210,8 @@ pub(super) fn save_token_if_changed(loaded: &LoadedConfig, token: &Token) -> any
 }
 
 /// Saves a peer's address, so that the node contacts that peer first when it next starts.
-pub(super) fn save_peer_address(loaded: &LoadedConfig, node: SocketAddr) -> anyhow::Result<()> {
-    let file = loaded.config.state_dir.join("peers");
+pub(super) fn save_peer_address(state_dir: &Path, node: SocketAddr) -> anyhow::Result<()> {
+    let file = state_dir.join("peers");
     let saved_peers = std::fs::read_to_string(&file).unwrap_or_default();
     identity::write_private_file(&file, format!("{node}\n{saved_peers}").as_bytes())
         .with_context(|| format!("cannot write {}", file.display()))
@@ -217,7 +221,7 @@ pub(super) fn save_peer_address(loaded: &LoadedConfig, node: SocketAddr) -> anyh
 pub(super) fn join_site(loaded: &LoadedConfig, text: &str, node: Option<SocketAddr>) -> anyhow::Result<String> {
     let token = read_token(text)?;
     let is_new = save_token_if_changed(loaded, &token)?;
-    node.map_or(Ok(()), |node| save_peer_address(loaded, node))?;
+    node.map_or(Ok(()), |node| save_peer_address(&loaded.config.state_dir, node))?;
     let running: Option<Status> = request_node_api(&loaded.config.socket, "GET", Endpoint::Status.path()).ok();
     let id = token.site_id().to_string();
     Ok(match running {

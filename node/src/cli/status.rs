@@ -39,7 +39,7 @@ pub(super) fn format_status(
         StatusScreen { text: format!("{header}  up {}\n\n", format_duration(now.since(node.started))), width };
     add_problems(&mut screen, status, health, is_service);
     let is_healthy = health.degraded.is_empty() && health.unreachable.is_empty();
-    if is_healthy && status.site.history.total.requests == 0 {
+    if is_healthy && status.site.history.total.requests == 0 && !status.site.is_own_node_workstation() {
         screen.add_row("next", "To set up a client, run this on it:");
         // Never truncate the setup command, because a partial command is useless.
         screen.text += &format!("    {}\n", setup::setup_command(&node.address));

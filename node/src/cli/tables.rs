@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::net::IpAddr;
 
 use super::screen::{format_bytes, format_percent, truncate};
 use crate::os::clock::Timestamp;
@@ -31,7 +32,7 @@ pub(super) fn format_nodes(site: &SiteStatus) -> String {
         [
             node.name.clone(),
             node.address.clone(),
-            node.state.clone(),
+            if node.details.is_workstation { format!("{} (workstation)", node.state) } else { node.state.clone() },
             node.details.version_label().into(),
             node.details.zone.clone(),
             node.details.weight.map(|weight| weight.to_string()).unwrap_or_default(),
@@ -89,7 +90,12 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> 
         false => format_table(headings, clients.clients.iter().map(row)),
     };
     screen.extend(clients.activity.as_ref().map(|activity| format_client_activity(activity, now)));
-    if clients.clients.iter().any(|it| it.client.follows_site == Some(false)) {
+    // A workstation's own machine is listed by name instead of by address, and is meant to have a fixed list.
+    if clients
+        .clients
+        .iter()
+        .any(|it| it.client.follows_site == Some(false) && it.client.name.parse::<IpAddr>().is_ok())
+    {
         screen += "\nA client with a fixed list does not find new nodes. Run the setup command on that client again, \
             so that it updates its list of nodes automatically.\n";
     }

@@ -308,6 +308,7 @@ fn configuration_output_shows_origins_and_hides_secrets() {
     insta::assert_snapshot!(screen::format_configuration(&loaded.settings, &loaded), @r##"
 # control socket: /nonexistent/run/imirror/control.sock
 name = "lab1"                           # default: the host name
+role = "server"                         # default
 listen = "[::]:3142"                    # default
 state_dir = "/nonexistent/var/lib/imirror" # default
 cache_dir = "/nonexistent/var/cache/imirror" # default

@@ -59,6 +59,16 @@ pub fn open_quic_endpoint(
     address: SocketAddr,
     packet_filter: &Arc<PacketFilter>,
 ) -> anyhow::Result<Endpoint> {
+    open_endpoint_for_role(identity, address, packet_filter, false)
+}
+
+/// Like [`open_quic_endpoint`], but the connections of a workstation stay silent while they are idle.
+pub(super) fn open_endpoint_for_role(
+    identity: &Identity,
+    address: SocketAddr,
+    packet_filter: &Arc<PacketFilter>,
+    is_workstation: bool,
+) -> anyhow::Result<Endpoint> {
     let (socket, buffer_size) = net::bind_udp(address, SOCKET_BUFFER_BYTES).with_context(|| {
         format!(
             "cannot use UDP at {address}. Check whether another program is using the port; nodes communicate \
@@ -81,7 +91,7 @@ pub fn open_quic_endpoint(
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
     let socket = Arc::new(FilteredSocket { socket, ids, packet_filter: packet_filter.clone() });
     let mut endpoint = Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))?;
-    set_identity(&mut endpoint, identity)?;
+    set_identity(&mut endpoint, identity, is_workstation)?;
     Ok(endpoint)
 }
 
@@ -91,8 +101,14 @@ pub fn open_quic_endpoint(
 /// # Errors
 ///
 /// Fails if the identity's TLS configuration is not suitable for QUIC.
-pub(super) fn set_identity(endpoint: &mut Endpoint, identity: &Identity) -> anyhow::Result<()> {
-    let transport = Arc::new(quic_transport_config());
+pub(super) fn set_identity(endpoint: &mut Endpoint, identity: &Identity, is_workstation: bool) -> anyhow::Result<()> {
+    let mut transport = quic_transport_config();
+    if is_workstation {
+        // Keep-alive packets between all pairs of workstations would grow with the square of their number. A server's
+        // idle timeout still applies to its connections, and the server keeps them alive.
+        transport.keep_alive_interval(None).max_idle_timeout(None);
+    }
+    let transport = Arc::new(transport);
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(identity.server.clone())?));
     server.transport_config(transport.clone());
     server.max_incoming(PENDING_HANDSHAKES_MAX).incoming_buffer_size(16 << 10).incoming_buffer_size_total(2 << 20);

@@ -42,8 +42,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for opening a request stream to a peer, and for the first byte of a stream that a peer has opened.
 const STREAM_START_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The interval at which a connection to a peer is checked for whether any task still uses it. An unused connection is
-/// closed after one to two intervals.
+/// The interval at which a discarded connection to a peer is checked for whether any task still uses it. An unused
+/// connection is closed after one to two intervals.
 const UNUSED_CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The maximum number of frames queued for one peer. The connection is closed if the queue overflows.
@@ -160,8 +160,7 @@ impl NewConnection {
         let (send, receive) = self.control;
         let io_task = async move {
             tokio::select! {
-                () = write_control_frames(send, queued_frames) => {}
-                () = wait_until_connection_unused(&users) => {}
+                () = write_control_frames(send, queued_frames, &users) => {}
                 () = read_control_frames(receive, &on_event) => {}
                 _ = receive_datagrams(&connection, &on_event) => {}
                 _ = accept_request_streams(&connection, &users, &on_event) => {}
@@ -244,7 +243,7 @@ impl PeerLink {
     }
 }
 
-async fn write_control_frames(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>>) {
+async fn write_control_frames(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>>, in_use: &LinkUseGuard) {
     while let Some(frame) = frames.recv().await {
         if stream.write_all(&frame).await.is_err() {
             return;
@@ -252,7 +251,7 @@ async fn write_control_frames(mut stream: SendStream, mut frames: mpsc::Receiver
     }
     // All senders of control frames have been dropped, but object requests may still be running on the connection. Keep
     // the control stream open, because ending that stream would close the connection.
-    std::future::pending().await
+    wait_until_connection_unused(in_use).await
 }
 
 async fn read_control_frames(mut stream: RecvStream, on_event: &impl Fn(LinkEvent)) {

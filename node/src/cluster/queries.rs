@@ -69,6 +69,16 @@ impl PeerQuery {
         })
     }
 
+    /// Returns the query to which a workstation responds instead of this one, or `None` if it declines.
+    pub(crate) fn restrict_for_untrusted_peer(self) -> Option<Self> {
+        match self {
+            Self::FileHistory(name, _) => Some(Self::FileHistory(name, Audience::Visitor)),
+            // A checksum query can make the node download metadata.
+            Self::Checksum(_) | Self::ClientActivity(_) => None,
+            other => Some(other),
+        }
+    }
+
     /// Parses a peer's query. Returns `None` if the query is malformed or comes from a later version.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         use serde_json::from_str as json;

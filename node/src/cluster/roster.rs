@@ -23,6 +23,9 @@ const ROSTER_ENTRIES_MAX: usize = 2048;
 /// addition to the `down` field.
 const LISTED_AS_GONE_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
+/// A workstation is dropped from the roster after it has been absent for this long.
+const ABSENT_WORKSTATION_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+
 /// The last known state of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RosterEntry {
@@ -45,6 +48,9 @@ pub(crate) struct NodeProfile {
     pub(crate) address: String,
     pub(crate) version: Option<String>,
     pub(crate) zone: String,
+    /// Whether the node is a workstation. It is normal for a workstation to be off, so it is never reported as down.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_workstation: bool,
 }
 
 /// A message with which a node tells a peer which nodes are down or have been removed from the list of known nodes.
@@ -122,20 +128,40 @@ impl Roster {
         self.drop_oldest_entries();
     }
 
+    /// Drops the workstations that have been absent for `ABSENT_WORKSTATION_TTL`, and returns their IDs.
+    pub(crate) fn drop_long_absent_workstations(&mut self, now: Timestamp) -> Vec<NodeId> {
+        let has_expired =
+            |it: &RosterEntry| it.profile.is_workstation && now.since(it.last_seen) > ABSENT_WORKSTATION_TTL;
+        let dropped: Vec<NodeId> = self.records.values().filter(|it| has_expired(it)).map(|it| it.node).collect();
+        self.records.retain(|_, it| !has_expired(it));
+        self.has_unsaved_change |= !dropped.is_empty();
+        dropped
+    }
+
     /// Returns the entries to send to peers: those of nodes that are down or have ever been removed from the list of
-    /// known nodes. Other nodes are omitted, because peers see running nodes directly.
+    /// known nodes. Other nodes are omitted, because peers see running nodes directly, and need not know of absent
+    /// workstations.
     pub(crate) fn build_update_for_peers(&self, now: Timestamp) -> RosterUpdate {
         let records = self.records.values().filter(|it| !self.members.contains(&it.node) || it.revision > 0);
+        let records = records.filter(|it| !it.profile.is_workstation);
         RosterUpdate { sent_at: now, records: records.cloned().collect() }
     }
 
     pub(crate) fn merge(&mut self, update: RosterUpdate, now: Timestamp) {
+        // A node of an earlier version reports absent workstations like servers. In a site with workstations, a node
+        // therefore lists only the servers that it has met.
+        let is_workstation = |node: &NodeId| self.records.get(node).is_some_and(|it| it.profile.is_workstation);
+        let accepts_unknown_nodes = !self.connected.iter().any(is_workstation);
         for mut record in update.records.into_iter().take(ROSTER_ENTRIES_MAX) {
             record.last_seen = now.earlier_by(update.sent_at.since(record.last_seen));
             let Some(known) = self.records.get(&record.node) else {
-                self.insert_entry(record);
+                if accepts_unknown_nodes {
+                    self.insert_entry(record);
+                }
                 continue;
             };
+            // A peer with an earlier version does not know that the node is a workstation.
+            record.profile.is_workstation |= known.profile.is_workstation;
             // If the received and the local `last_seen` times of a node are less than ten seconds apart, both describe
             // the same shutdown, which peers notice at slightly different times. The shutdown counts as clean if either
             // entry says so, because a peer may have missed the stopping node's announcement.
@@ -157,11 +183,11 @@ impl Roster {
         }
     }
 
-    /// Returns the nodes that are down, sorted by name. Their traffic fields are left empty, because this module has no
-    /// traffic statistics.
+    /// Returns the servers that are down, sorted by name. Their traffic fields are left empty, because this module has
+    /// no traffic statistics.
     pub(crate) fn down_nodes(&self, now: Timestamp) -> Vec<(NodeId, DownNode)> {
         let describe = |record: &RosterEntry| {
-            let NodeProfile { name, address, version, zone } = record.profile.clone();
+            let NodeProfile { name, address, version, zone, .. } = record.profile.clone();
             let down = DownNode {
                 name,
                 id: record.node.to_string(),
@@ -174,7 +200,7 @@ impl Roster {
             (record.node, down)
         };
         let down = self.records.values().filter(|it| !self.members.contains(&it.node) && !it.is_removed());
-        let mut down: Vec<_> = down.map(describe).collect();
+        let mut down: Vec<_> = down.filter(|it| !it.profile.is_workstation).map(describe).collect();
         down.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         down
     }
@@ -289,5 +315,15 @@ mod tests {
         observe_connected_nodes(&mut staying, &[(1, 1), (2, 2)], 2);
         observe_connected_nodes(&mut staying, &[(1, 1)], 3);
         assert!(describe_down_nodes(&staying, 3).is_empty());
+    }
+
+    #[test]
+    fn absent_workstation_is_not_down_and_is_dropped_after_thirty_days() {
+        let (mut roster, node, day) = (Roster::default(), NodeId([5; 16]), |day: u64| Timestamp(day * 86_400_000));
+        let profile = NodeProfile { name: "desk".into(), is_workstation: true, ..NodeProfile::default() };
+        roster.observe_members(vec![(node, Some(profile))], |_| false, day(1));
+        roster.observe_members(Vec::new(), |_| false, day(2));
+        assert!(roster.down_nodes(day(2)).is_empty() && roster.build_update_for_peers(day(2)).records.is_empty());
+        assert_eq!([30, 32].map(|now| roster.drop_long_absent_workstations(day(now))), [vec![], vec![node]]);
     }
 }

@@ -13,6 +13,7 @@ mod purge;
 mod reports;
 mod twins;
 mod warnings;
+mod workstation;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,6 +61,8 @@ pub struct NodeSettings {
     pub listen: SocketAddr,
     /// The maximum number of copies of an object that the site creates automatically. See [`Config::copies_max`].
     pub copies_max: usize,
+    /// See [`Config::is_workstation`].
+    pub is_workstation: bool,
 }
 
 /// Counters of cluster traffic since the node started.
@@ -78,6 +81,7 @@ pub struct Site(Arc<SiteInner>);
 struct SiteInner {
     /// The details that discovery announces when it starts. The node's ID can change later.
     announcement: MdnsAnnouncement,
+    is_workstation: bool,
     discovery: Mutex<Option<Discovery>>,
     /// The QUIC endpoint, or `None` if UDP is not available, in which case the node has no peers.
     endpoint: Mutex<Option<Endpoint>>,
@@ -105,6 +109,10 @@ struct SiteInner {
     packet_filter: Arc<PacketFilter>,
     has_no_peers: AtomicBool,
     changes: watch::Sender<u64>,
+    /// Notified when this workstation has resumed from a suspension or has joined another network.
+    network_changes: watch::Sender<()>,
+    /// Each running request to a peer holds a clone, so that the requests can be counted.
+    peer_request_token: Arc<()>,
     /// Whether this node must replace its private key, according to the latest encounter with a node that has the same
     /// key.
     needs_new_key: watch::Sender<bool>,
@@ -127,9 +135,10 @@ impl Site {
     /// Opens the QUIC endpoint. The node contacts no peers until [`Self::start`] is called. Requires a Tokio runtime.
     pub fn open(identity: &Identity, settings: NodeSettings, clock: &Clock) -> Self {
         let packet_filter = Arc::default();
-        let endpoint = endpoint::open_quic_endpoint(identity, settings.listen, &packet_filter)
-            .inspect_err(|error| tracing::error!("{error:#}; this node serves clients without peers"))
-            .ok();
+        let endpoint =
+            endpoint::open_endpoint_for_role(identity, settings.listen, &packet_filter, settings.is_workstation)
+                .inspect_err(|error| tracing::error!("{error:#}; this node serves clients without peers"))
+                .ok();
         let config = Config {
             name: settings.name.clone(),
             zone: settings.zone,
@@ -137,13 +146,14 @@ impl Site {
             client_port: settings.listen.port(),
             addresses: addresses_to_advertise(settings.listen),
             copies_max: settings.copies_max,
+            is_workstation: settings.is_workstation,
             ..Config::default()
         };
         let [seed, _] = split_into_u64s(entropy::random_bytes());
         let incarnation = Incarnation(clock.now().0);
         let mut cluster = Cluster::new(config, identity.node, incarnation, seed, Instant::default());
         cluster.set_lease_timeout_min(*leases::LEASE_TIMEOUT_MIN);
-        let (listen, client_port) = (settings.listen, Some(settings.listen.port()));
+        let (listen, client_port) = (settings.listen, (!settings.is_workstation).then_some(settings.listen.port()));
         let announcement =
             MdnsAnnouncement { name: settings.name, node: identity.node, site: identity.site, listen, client_port };
         Self::new(announcement, endpoint, packet_filter, cluster)
@@ -165,6 +175,7 @@ impl Site {
         cluster: Cluster,
     ) -> Self {
         let (jobs, job_receiver) = mpsc::unbounded_channel();
+        let is_workstation = cluster.is_workstation(announcement.node);
         let state = SiteState {
             next_deadline: cluster.poll_deadline(),
             cluster,
@@ -177,6 +188,7 @@ impl Site {
         };
         Self(Arc::new(SiteInner {
             announcement,
+            is_workstation,
             discovery: Mutex::default(),
             endpoint: Mutex::new(endpoint),
             started_at: tokio::time::Instant::now(),
@@ -195,6 +207,8 @@ impl Site {
             packet_filter,
             has_no_peers: AtomicBool::new(true),
             changes: watch::Sender::new(0),
+            network_changes: watch::Sender::new(()),
+            peer_request_token: Arc::default(),
             needs_new_key: watch::Sender::new(false),
             callbacks: OnceLock::new(),
         }))
@@ -208,7 +222,10 @@ impl Site {
         tasks::spawn("cluster state machine", self.clone().run_state_machine(jobs, callbacks.clone()));
         if let Some(endpoint) = self.0.endpoint() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), options);
-            tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(callbacks.clone()));
+            match self.is_workstation() {
+                true => tasks::spawn("watch the network", self.clone().watch_network(discovery.watch_own_addresses())),
+                false => tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(callbacks.clone())),
+            };
             tasks::spawn(
                 "report load and addresses",
                 self.clone().report_load_and_addresses(callbacks, discovery.watch_own_addresses(), candidates),
@@ -221,6 +238,11 @@ impl Site {
     /// Returns this node's ID. The ID changes if the node meets another node with the same private key.
     pub fn own_node_id(&self) -> NodeId {
         self.0.lock_state().cluster.own_node_id()
+    }
+
+    /// Returns whether this node is a workstation, which does not trust its peers. See [`Config::is_workstation`].
+    pub fn is_workstation(&self) -> bool {
+        self.0.is_workstation
     }
 
     /// Returns the ID of this node's site.
@@ -311,9 +333,10 @@ impl Site {
     }
 
     /// Records the start of an object request to `peer`. Call [`Self::record_peer_request_finished`] when the request
-    /// ends.
-    pub fn record_peer_request_started(&self, peer: NodeId) {
+    /// ends. The reference count of the result is one higher than the number of running requests to all peers.
+    pub fn record_peer_request_started(&self, peer: NodeId) -> Arc<()> {
         self.0.feed_state_machine(Input::RequestStarted(peer));
+        self.0.peer_request_token.clone()
     }
 
     pub fn record_peer_request_finished(&self, peer: NodeId, outcome: PeerRequestOutcome) {

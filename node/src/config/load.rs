@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +18,9 @@ const DEFAULT_CACHE_DISK_PERCENT_MAX: u64 = 80;
 
 /// The maximum size of a token file, in bytes. A token is much shorter, so a larger file must be the wrong one.
 const TOKEN_FILE_BYTES_MAX: u64 = 4096;
+
+/// The share of the file system, in percent, to which a workstation's default `cache_size` is limited.
+const WORKSTATION_CACHE_DISK_PERCENT_MAX: u64 = 20;
 
 const CONTROL_SOCKET_NAME: &str = "control.sock";
 
@@ -95,7 +99,14 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     for (flag, key, value) in &overrides.settings {
         raw.read_flag_or_variable(key, value, SettingOrigin::Flag(flag.clone()));
     }
-    limit_default_cache_size(&mut raw);
+    let is_workstation = raw.settings.get("role").is_some_and(|it| it.value == RawValue::Text("workstation".into()));
+    if is_workstation {
+        set_workstation_defaults(&mut raw);
+    }
+    limit_default_cache_size(
+        &mut raw,
+        if is_workstation { WORKSTATION_CACHE_DISK_PERCENT_MAX } else { DEFAULT_CACHE_DISK_PERCENT_MAX },
+    );
     let no_proxy = environment::apply_proxy_variables(&mut raw, process_env);
     let (token, token_problem) = match read_token(&mut raw) {
         Ok(token) => (token, None),
@@ -103,6 +114,10 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     };
     let config = Config::read(&mut raw, "").ok().filter(|_| raw.problems.is_empty());
     let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut raw.problems)))?;
+    if is_workstation && !config.clients.permits(Ipv4Addr::LOCALHOST.into()) {
+        // A workstation serves its own machine, whichever other clients are allowed.
+        config.clients.allow.push(super::ClientNetwork::Net(IpAddr::from(Ipv4Addr::LOCALHOST).into()));
+    }
     config.socket = control_socket_path(overrides, process_env, &raw, &dirs);
     // The public socket offers read-only queries to every local user, but most users cannot enter the service's state
     // directory. Under systemd, that socket is therefore always in the service's runtime directory.
@@ -135,8 +150,19 @@ fn set_machine_dependent_defaults(raw: &mut RawSettings, process_env: &ProcessEn
     }
 }
 
-/// Lowers the default `cache_size` if it would take up too much of a small file system.
-fn limit_default_cache_size(raw: &mut RawSettings) {
+/// Replaces the defaults that differ on a workstation.
+fn set_workstation_defaults(raw: &mut RawSettings) {
+    let is_default =
+        |raw: &RawSettings, key| raw.settings.get(key).is_none_or(|it| it.origin == SettingOrigin::Default);
+    for (key, value) in [("cache_size", "10GiB"), ("memory_size", "16MiB"), ("clients.allow", "127.0.0.0/8,::1")] {
+        if is_default(raw, key) {
+            raw.read_flag_or_variable(key, value, SettingOrigin::Default);
+        }
+    }
+}
+
+/// Lowers the default `cache_size` if it would take up more than `percent_max` of the file system.
+fn limit_default_cache_size(raw: &mut RawSettings, percent_max: u64) {
     let is_default = raw.settings.get("cache_size").is_some_and(|s| s.origin == SettingOrigin::Default);
     let text = |key: &str| raw.settings.get(key).map(|s| s.value.clone());
     let (Some(RawValue::Text(dir)), Some(RawValue::Text(default))) = (text("cache_dir"), text("cache_size")) else {
@@ -146,11 +172,9 @@ fn limit_default_cache_size(raw: &mut RawSettings) {
     let Some(space) = Path::new(&dir).ancestors().find_map(|directory| disk::disk_space(directory).ok()) else {
         return;
     };
-    let bytes_max = space.total / 100 * DEFAULT_CACHE_DISK_PERCENT_MAX;
+    let bytes_max = space.total / 100 * percent_max;
     if is_default && units::parse_size(&default).is_some_and(|bytes| bytes > bytes_max) {
-        let origin = SettingOrigin::Derived(format!(
-            "{default}, limited to {DEFAULT_CACHE_DISK_PERCENT_MAX} % of the file system"
-        ));
+        let origin = SettingOrigin::Derived(format!("{default}, limited to {percent_max} % of the file system"));
         raw.set("cache_size", RawValue::Text(units::format_size(bytes_max >> 20 << 20)), origin);
     }
 }

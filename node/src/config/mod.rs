@@ -35,6 +35,10 @@ section! {
         /// The name of this node in response headers, logs and the web UI (default: the host name).
         name: String = unset like "lab1",
             |key| key.parse_string(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
+        /// "server" serves the clients on the network. "workstation" serves this machine, and shares packages with
+        /// other nodes without trusting them. It lowers the defaults of cache_size to 10GiB or 20% of the file system,
+        /// of memory_size to 16MiB, and of the allowed clients to this machine.
+        role: Role = "server", |key| key.parse_string(units::parse_role, "\"server\" or \"workstation\"");
         /// The address to listen on for clients (TCP) and other nodes (UDP). If the systemd unit imirror.socket is
         /// enabled, clients connect to the address of that socket instead.
         listen: SocketAddr = "[::]:3142", ConfigKeyReader::parse_address;
@@ -301,6 +305,35 @@ impl Repo {
     }
 }
 
+/// The kind of machine that a node runs on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    Server,
+    /// Somebody's desktop or laptop. See [`imirror_protocol::Config::is_workstation`].
+    Workstation,
+}
+
+impl Config {
+    pub fn is_workstation(&self) -> bool {
+        self.role == Role::Workstation
+    }
+
+    /// Returns the TCP address for clients. It is `listen`, except on a workstation that allows no other machine.
+    pub fn client_listen_address(&self) -> SocketAddr {
+        let is_private = self.is_workstation() && self.clients.allow.iter().all(ClientNetwork::is_loopback);
+        if is_private && !self.listen.ip().is_loopback() { self.loopback_address() } else { self.listen }
+    }
+
+    /// Returns the address at which programs on this machine reach the node.
+    pub fn address_for_own_machine(&self) -> SocketAddr {
+        Some(self.client_listen_address()).filter(|it| !it.ip().is_unspecified()).unwrap_or(self.loopback_address())
+    }
+
+    fn loopback_address(&self) -> SocketAddr {
+        SocketAddr::from((std::net::Ipv4Addr::LOCALHOST, self.listen.port()))
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum CacheSize {
     Bytes(u64),
@@ -327,6 +360,10 @@ pub enum ClientNetwork {
 }
 
 impl ClientNetwork {
+    fn is_loopback(&self) -> bool {
+        matches!(self, Self::Net(net) if net.network().is_loopback() && net.broadcast().is_loopback())
+    }
+
     fn contains(&self, address: IpAddr) -> bool {
         // Do not treat an interface's network as a LAN if its prefix is very short. A VPN or WAN interface can have a
         // prefix that covers most of the internet.

@@ -156,6 +156,14 @@ pub fn parse_access_log_format(text: &str) -> Option<AccessLogFormat> {
     }
 }
 
+pub fn parse_role(text: &str) -> Option<super::Role> {
+    match text {
+        "server" => Some(super::Role::Server),
+        "workstation" => Some(super::Role::Workstation),
+        _ => None,
+    }
+}
+
 /// Parses a node name, which can have up to 63 of the characters that are allowed in a host name.
 pub fn parse_node_name(text: &str) -> Option<String> {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');

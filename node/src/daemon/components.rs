@@ -79,6 +79,7 @@ impl Components {
             zone: config.site.zone.clone(),
             listen,
             copies_max: copies_max.into(),
+            is_workstation: config.is_workstation(),
         };
         let site = Site::open(&identity, node_settings, &clock);
         let options = store::StoreOptions {
@@ -175,6 +176,11 @@ impl Components {
 
     /// Logs the node's address and how to set up a client. Returns false if the machine has no network yet.
     pub(super) fn log_startup_instructions(&self) -> bool {
+        if self.config.is_workstation() {
+            let (name, address) = (&self.config.name, self.config.address_for_own_machine());
+            tracing::info!("imirror {name} is running as a workstation. Web UI: http://{address}/-/");
+            return true;
+        }
         let own_address = self.own_address();
         let lines = service::startup_instructions(&self.config.name, self.config.listen, own_address);
         lines.iter().for_each(|line| tracing::info!("{line}"));
@@ -189,10 +195,14 @@ impl Components {
 
     pub(super) fn peer_discovery_options(&self) -> DiscoveryOptions {
         let config::Site { mdns, seeds, .. } = self.config.site.clone();
-        DiscoveryOptions { mdns, seeds, remembered_file: self.config.state_dir.join("peers") }
+        let (remembered_file, searches_on_demand) = (self.config.state_dir.join("peers"), self.config.is_workstation());
+        DiscoveryOptions { mdns, seeds, remembered_file, searches_on_demand }
     }
 
     pub(super) fn display_address(&self) -> String {
+        if self.config.is_workstation() {
+            return self.config.address_for_own_machine().to_string();
+        }
         service::display_address(self.own_address(), self.config.listen.port())
     }
 

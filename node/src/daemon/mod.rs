@@ -9,6 +9,7 @@ mod peers;
 mod sampling;
 mod service;
 mod twins;
+mod workstation;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -38,6 +39,9 @@ const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 pub fn run(config: Config) -> anyhow::Result<()> {
     let inherited =
         net::take_inherited_tcp_listener().context("the socket passed by systemd is not a listening TCP socket")?;
+    if config.is_workstation() {
+        workstation::lower_priority();
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("imirror").build()?;
     let result = runtime.block_on(serve(config, inherited));
     // Do not wait for open tunnels, or for reads that are stuck on a failing disk.
@@ -53,7 +57,12 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         config.icp.listen.map(|address| Ok::<_, anyhow::Error>((address, bind_icp_socket(address)?))).transpose()?;
     let front = config.central_proxy.listen.map(listen_for_central_proxy_clients).transpose()?;
     ensure_parent_proxy_is_not_this_node(&config)?;
-    let components = Components::assemble(config, listener.local_addr()?, file_limit).await?;
+    let mut listen = listener.local_addr()?;
+    if config.is_workstation() {
+        // A workstation's clients connect over loopback, but its peers must reach it over the network.
+        listen.set_ip(config.listen.ip());
+    }
+    let components = Components::assemble(config, listen, file_limit).await?;
     let socket = control::bind_control_socket(&components.config.socket)?;
     let (stop, stopping) = watch::channel(false);
     let client_service = Arc::new(ClientService {
@@ -86,10 +95,6 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
     }
-    tasks::spawn(
-        "close idle upstream connections",
-        components.proxy.components().upstreams.clone().run_idle_connection_cleanup(),
-    );
     let store = components.proxy.components().store.clone();
     let (site, generations, drain) =
         (components.site.clone(), components.generations.clone(), components.drain.clone());
@@ -106,6 +111,12 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     }
     tasks::spawn("twins", twins::resolve_duplicate_identities(components.clone(), components.site.watch_twins()));
     components.site.start(Arc::new(ClusterCallbacks::new(&components)), components.peer_discovery_options());
+    if components.config.is_workstation() {
+        workstation::start_background_tasks(&components);
+    } else {
+        let upstreams = components.proxy.components().upstreams.clone();
+        tasks::spawn("close idle upstream connections", upstreams.run_idle_connection_cleanup());
+    }
     tasks::spawn("sample statistics", sampling::sample_periodically(components.clone(), stopping));
     let prefetcher = tasks::spawn("prefetcher", components.prefetcher.clone().run());
     if !components.log_startup_instructions() {
@@ -138,10 +149,16 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
 /// socket stays open across a restart, so new connections wait in its backlog instead of being refused.
 fn bind_client_port(config: &mut Config, inherited: Option<std::net::TcpListener>) -> anyhow::Result<TcpListener> {
     if let Some(inherited) = inherited {
-        config.listen = inherited.local_addr()?;
+        let address = inherited.local_addr()?;
+        // A workstation's socket may be on loopback, where its peers could not reach it.
+        if config.is_workstation() {
+            config.listen.set_port(address.port())
+        } else {
+            config.listen = address
+        }
         return Ok(TcpListener::from_std(inherited)?);
     }
-    net::listen_tcp(config.listen).map_err(|error| {
+    net::listen_tcp(config.client_listen_address()).map_err(|error| {
         let reason = match error.kind() {
             ErrorKind::PermissionDenied => "only root can use ports below 1024.",
             ErrorKind::AddrNotAvailable => "this machine does not have that address.",

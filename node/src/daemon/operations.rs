@@ -38,7 +38,7 @@ impl NodeQueries for Components {
         let usage = self.proxy.components().store.usage();
         let shares = self.proxy.components().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.display_address();
-        let (clients, traffic) = (self.telemetry.client_statistics(), self.telemetry.traffic_since_start());
+        let (clients, traffic) = (self.statistics.own_clients(), self.telemetry.traffic_since_start());
         // Update this node's traffic history first, because the site-wide totals that are read below include this
         // node's traffic.
         let history = self.statistics.own_totals_including(&traffic);
@@ -101,6 +101,7 @@ impl NodeQueries for Components {
             client_notes: self.telemetry.client_notes(self.clock.now(), |server| self.has_upstream_worked(server)),
             upstream_limits: self.proxy.components().upstreams.learned_limits(None),
         };
+        status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
         status.merge_popular_packages_of_peers(POPULAR_PACKAGES_SHOWN_MAX);
         status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
         status.hidden()

@@ -104,6 +104,7 @@ impl Components {
             serde_json::to_string(&response).ok()
         }
         let Self { statistics, search, proxy, .. } = self;
+        let query = if self.config.is_workstation() { query.restrict_for_untrusted_peer()? } else { query };
         match query {
             PeerQuery::Status => json(statistics.respond_to_status_query(PeerStatusReport {
                 // The list in the status includes the highest figures that the peers have reported. If those were sent

@@ -13,10 +13,13 @@ use crate::server::backend::NodeQueries;
 /// The interval at which the traffic counters are sampled, which is also the update interval of the web UI.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The interval on a workstation that has no traffic and no visitor. The history needs a sample every ten seconds.
+const IDLE_WORKSTATION_SAMPLE_INTERVAL: Duration = Duration::from_secs(8);
+
 /// Updates the statistics, the web UI and the list of recent errors until the node stops.
 pub(super) async fn sample_periodically(components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
     let mut tick = tokio::time::interval(SAMPLE_INTERVAL);
-    let mut index_losses = 0;
+    let (mut index_losses, mut bytes_to_clients) = (0, 0);
     for sample_count in 1.. {
         tokio::select! {
             _ = tick.tick() => {}
@@ -26,6 +29,11 @@ pub(super) async fn sample_periodically(components: Arc<Components>, mut stoppin
         if components.events.connected_browser_count() > 0 {
             components.refresh_peer_status_reports().await;
             components.events.broadcast(|| api::live_update_json(&*components));
+        } else if components.config.is_workstation() {
+            let bytes = components.telemetry.traffic_since_start().bytes_to_clients;
+            if std::mem::replace(&mut bytes_to_clients, bytes) == bytes {
+                tick.reset_after(IDLE_WORKSTATION_SAMPLE_INTERVAL);
+            }
         }
         let losses = components.proxy.components().store.index_replacement_count();
         if std::mem::replace(&mut index_losses, losses) != losses {

@@ -104,6 +104,12 @@ impl Fetcher {
         fetch: &mut FetchRequest,
         sources: &Sources,
     ) -> PeerStageResult {
+        if !fetch.plan.trusts_peers {
+            return match fetch.cached_entry_to_revalidate() {
+                Some(_) => PeerStageResult::obtained_or_upstream(None),
+                None => self.fetch_from_peers(fetch, sources).await,
+            };
+        }
         if fetch.cached.is_none() {
             let download = match self.fetch_from_peers(fetch, sources).await {
                 PeerStageResult::Obtained(SourceOutcome::Final(FetchOutcome::Downloading(download)))
@@ -247,6 +253,9 @@ impl Fetcher {
     /// Returns the first peer that has the content, and the headers, size and age of its copy, without transferring the
     /// body.
     pub(crate) async fn fetch_headers_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, PeerObjectInfo)> {
+        if !fetch.plan.trusts_peers {
+            return None;
+        }
         let (site, sources) = (&self.components().site, self.sources_for(fetch));
         let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
         while let Some(candidate) = search.next_peer().await {
@@ -365,8 +374,12 @@ impl Fetcher {
             // Whether a client may read the unverified bytes of any other download is decided when the client joins.
             (None, _) => *peer_key == fetch.key || *peer_key == fetch.url.key_hash(),
         };
+        // An invented size would make this node evict files, or announce the wrong length to its client.
+        let has_listed_size =
+            offer.total.is_some_and(|total| fetch.expected.size().is_none_or(|listed| total == listed));
         (peer_copy_certainly_matches(fetch, peer_key, offer) || peer_copy_may_match(fetch, offer))
             && may_share
+            && (has_listed_size || fetch.plan.trusts_peers)
             && !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age)
     }
 }

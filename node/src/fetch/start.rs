@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use http::{HeaderMap, StatusCode};
+
 use super::download::{PeerCandidate, PeerCopyFacts, StartFailure, WrongContentCallback};
 use super::{
     Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource, EvictionScope,
@@ -104,13 +106,20 @@ impl Fetcher {
             is_worth_a_copy: candidate.is_worth_a_copy,
             // Gossip may not have reported the peer's copy yet. Only a replica can come from a node that is leaving.
             is_held_by_peer: usage != PeerCopyUse::Replicate || store.is_held_by_peer(&fetch.key),
-            needs_file: must_verify_first || sources.has_lease(),
+            may_have_invented_size: !fetch.plan.trusts_peers && fetch.expected.size().is_none(),
+            needs_file: must_verify_first || sources.has_lease() || !fetch.plan.trusts_peers,
         });
         // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
         // nodes that join this download.
         let age = (!offer.is_arriving_from_upstream()).then_some(offer.confirmed_age);
-        let head = cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &fetch.url).into_owned();
+        let head = match fetch.plan.trusts_peers {
+            true => cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &fetch.url).into_owned(),
+            // The digest covers only the body.
+            false => CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() },
+        };
         let url_at_peer = is_from_other_server.then_some(offer.metadata.url);
+        // A copy that was requested by URL can be another build of the package.
+        let blames_peer = !fetch.plan.trusts_peers && candidate.key == fetch.key;
         let mut metadata = object_metadata(fetch, head, offer.total);
         metadata.digest = metadata.digest.or(offer.metadata.digest);
         metadata.confirmed_at = age.map(|age| now.earlier_by(age));
@@ -121,7 +130,12 @@ impl Fetcher {
             destination,
             resumed: None,
             object: offer.object,
-            options: DownloadOptions { url_at_peer, ..self.download_options(fetch) },
+            options: DownloadOptions {
+                url_at_peer,
+                blames_peer,
+                holds_back: fetch.plan.holds_back_peer_copy,
+                ..self.download_options(fetch)
+            },
         }
     }
 
@@ -130,6 +144,9 @@ impl Fetcher {
             headers: fetch.request_headers(&self.components().hops),
             requester: fetch.requester.clone(),
             url_at_peer: None,
+            distrusts_peers: !fetch.plan.trusts_peers,
+            blames_peer: false,
+            holds_back: false,
             listed_size: fetch.expected.size(),
             detects_truncation: fetch.plan.detects_truncation,
             withhold_tail: fetch.plan.withholds_tail,

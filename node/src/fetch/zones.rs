@@ -109,7 +109,8 @@ impl Fetcher {
             headers: head.headers,
             ..self.components().new_fetch(resolved, expected, FetchPurpose::Node)
         };
-        (fetch.key == *key && fetch.plan.may_delegate && !fetch.has_credentials()).then_some(fetch)
+        (fetch.key == *key && fetch.plan.trusts_peers && fetch.plan.may_delegate && !fetch.has_credentials())
+            .then_some(fetch)
     }
 
     /// Like [`Self::fetch_from_mirrors`], but falls back to another zone if upstream is unreachable or does not
@@ -206,6 +207,9 @@ impl Fetcher {
             }
             DownloadRoute::RunningDownload { peer, .. } => {
                 format!("read from {}, which was already downloading the file", self.describe_peer(peer))
+            }
+            DownloadRoute::Parent(peer) if self.components().site.node_details(peer).is_near => {
+                format!("fetched through {}, because that node is a server", self.describe_peer(peer))
             }
             DownloadRoute::Parent(peer) => {
                 format!("fetched through {}, because that zone has better internet access", self.describe_peer(peer))

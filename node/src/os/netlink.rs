@@ -1,12 +1,14 @@
-//! Queries rtnetlink(7) for address flags that `getifaddrs` omits. `/proc` has the same information, but may be hidden
-//! from a sandboxed service.
+//! Queries rtnetlink(7) for address flags that `getifaddrs` omits, and for changes of the network. `/proc` has the same
+//! flags, but may be hidden from a sandboxed service.
 
 mod tcp;
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
+use rustix::net::netlink::SocketAddrNetlink;
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, bind, recv, send, socket_with};
+use tokio::net::UdpSocket;
 
 pub use tcp::{TcpSendStats, tcp_send_stats_on_port};
 
@@ -17,6 +19,32 @@ const NETLINK_DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 const NETLINK_HEADER_LEN: usize = 16;
 const ADDRESS_MESSAGE_LEN: usize = 8;
 const ATTRIBUTE_HEADER_LEN: usize = 4;
+
+/// A subscription to changes of this machine's network interfaces, addresses and IPv4 routes.
+#[derive(Debug)]
+pub struct NetworkEvents(UdpSocket);
+
+impl NetworkEvents {
+    /// Requires a Tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if netlink is not available.
+    pub fn subscribe() -> io::Result<Self> {
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
+        let groups = libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR | libc::RTMGRP_IPV4_ROUTE;
+        bind(&socket, &SocketAddrNetlink::new(0, groups.unsigned_abs()))?;
+        // Tokio has no type for netlink sockets, but receives from them as from any datagram socket.
+        UdpSocket::from_std(socket.into()).map(Self)
+    }
+
+    /// Waits until something has changed since the previous call.
+    pub async fn changed(&self) {
+        // The content of the events does not matter. An error means that some were lost in an overflow.
+        let _ = self.0.recv(&mut [0]).await;
+        while self.0.try_recv(&mut [0]).is_ok() {}
+    }
+}
 
 /// Returns this machine's temporary IPv6 addresses (RFC 8981), which change regularly and are meant only for outgoing
 /// connections. Returns an empty list if the query fails.

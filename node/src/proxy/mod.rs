@@ -199,6 +199,7 @@ impl Proxy {
         if !is_inherited && !RequestDirectives::from_headers(&request.headers).only_if_cached {
             snapshots.refresh_metadata_for_client(url, classification, request.client, &inherited).await;
             snapshots.prepare_imported_package(url, classification).await;
+            snapshots.prepare_sharing_with_untrusted_peers(url, classification).await;
         }
         let epoch = self.components().options.generations.checksum_change_count();
         let expected = match &inherited {

@@ -104,7 +104,9 @@ impl Proxy {
                 drop(reader);
             });
         }
-        let reader = Box::new(download.reader().with_fallback_urls(&request.sources));
+        let reader = download.reader().with_fallback_urls(&request.sources);
+        let is_partial = selected.status == StatusCode::PARTIAL_CONTENT;
+        let reader = Box::new(if is_partial { reader.for_byte_ranges(&request.sources) } else { reader });
         selected
             .into_response(outcome, Some(download.source_name()), |segments| ResponseContent::Partial(reader, segments))
     }

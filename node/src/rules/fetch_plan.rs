@@ -26,13 +26,20 @@ pub struct FetchConditions {
     pub is_top_level: bool,
     /// Whether the configuration names a keyring against which this file must be verified.
     pub has_keyring: bool,
+    /// Whether this node is a workstation, whose peers may lie.
+    pub distrusts_peers: bool,
 }
 
 /// What one fetch is allowed and required to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FetchPlan {
-    /// Whether other nodes may supply the content or its headers, or confirm that a cached version is current.
+    /// Whether other nodes may supply the content.
     pub may_use_peers: bool,
+    /// Whether other nodes may also supply the headers, confirm that a cached version is current, and have this node
+    /// fetch the content for them.
+    pub trusts_peers: bool,
+    /// Whether clients briefly wait for a peer's copy to be verified, so that they can use upstream if it is wrong.
+    pub holds_back_peer_copy: bool,
     /// Whether the node copies the content when another node offers it as a replica.
     pub may_accept_replica: bool,
     /// Whether a node in another zone may download the content on this node's behalf.
@@ -59,18 +66,28 @@ pub struct FetchPlan {
 
 impl FetchPlan {
     pub fn new(expected: &ExpectedContent, conditions: FetchConditions) -> Self {
-        let FetchConditions { purpose, force_revalidate, is_top_level, has_keyring } = conditions;
+        let FetchConditions { purpose, force_revalidate, is_top_level, has_keyring, distrusts_peers } = conditions;
         let (has_digest, is_package) = (expected.digest().is_some(), expected.class == ContentClass::Package);
         let is_shared_within_site = expected.class.is_repository_content();
+        // A peer cannot forge content that has a collision-resistant digest from upstream or from the client.
+        let is_verifiable = !is_top_level
+            && expected.digest().is_some_and(|digest| digest.content_cache_key().is_some())
+            && expected.digest_origin() != Some(DigestOrigin::Peer);
         // Metadata whose signature is verified must come from the same mirror as that signature. A replica of such
         // metadata is harmless, because every cached copy is verified before it is served.
-        let may_use_peers = is_shared_within_site && !has_keyring;
+        let may_use_peers = is_shared_within_site && !has_keyring && (is_verifiable || !distrusts_peers);
         // A node in another zone would not apply this node's rate limit for prefetching.
         let may_use_other_zones = may_use_peers && purpose != FetchPurpose::Prefetch;
         let is_same_for_all_nodes = !is_top_level && (has_digest || !(expected.may_change() || force_revalidate));
         Self {
             may_use_peers,
-            may_accept_replica: is_shared_within_site,
+            trusts_peers: !distrusts_peers,
+            // Packages and image layers are requested by their digest through the local proxy, which verifies them and
+            // falls back by itself. It would take a delay for a failure of the node.
+            holds_back_peer_copy: distrusts_peers
+                && has_digest
+                && (expected.digest_origin() == Some(DigestOrigin::Metadata) || !is_package),
+            may_accept_replica: is_shared_within_site && !distrusts_peers,
             may_delegate: may_use_other_zones && is_same_for_all_nodes,
             may_fall_back_to_other_zone: may_use_other_zones,
             // Resumed and forwarded responses reach the client before a signature could be verified.
@@ -101,6 +118,8 @@ mod tests {
     fn summary(plan: FetchPlan) -> String {
         let fields = [
             (plan.may_use_peers, "peers"),
+            (!plan.trusts_peers, "distrust"),
+            (plan.holds_back_peer_copy, "hold"),
             (plan.may_accept_replica, "replica"),
             (plan.may_delegate, "delegate"),
             (plan.may_fall_back_to_other_zone, "zones"),
@@ -129,6 +148,11 @@ mod tests {
         let reloading = FetchConditions { force_revalidate: true, ..client };
         let top_level = FetchConditions { is_top_level: true, ..client };
         let keyring = FetchConditions { has_keyring: true, ..top_level };
+        let workstation = FetchConditions { distrusts_peers: true, ..client };
+        let top_level_on_workstation = FetchConditions { is_top_level: true, ..workstation };
+        let from_peer = VersionSelector::Exact(checksum.clone(), DigestOrigin::Peer);
+        let sha1 = ExpectedChecksum { digest: Digest::new(Algorithm::Sha1, &[1; 20]).unwrap(), size: None };
+        let weak = VersionSelector::Exact(sha1, DigestOrigin::Metadata);
         for (class, selector, conditions, plan) in [
             (Package, listed(), client, "peers replica delegate zones resume pass truncation tail blame url ends"),
             (Package, listed(), reloading, "peers replica delegate zones resume pass truncation tail blame url ends"),
@@ -142,6 +166,28 @@ mod tests {
             (MutableMetadata, listed(), top_level, "peers replica zones resume pass truncation tail blame url"),
             (MutableMetadata, Current, keyring, "replica signature truncation tail url"),
             (Other, Immutable, client, "resume pass url"),
+            (
+                Package,
+                listed(),
+                workstation,
+                "peers distrust hold delegate zones resume pass truncation tail blame url ends",
+            ),
+            (Package, claimed(), workstation, "peers distrust delegate zones resume pass truncation tail url ends"),
+            (
+                ImmutableMetadata,
+                claimed(),
+                workstation,
+                "peers distrust hold delegate zones resume pass truncation tail url",
+            ),
+            (Package, from_peer, workstation, "distrust resume pass truncation tail url ends"),
+            (Package, weak, workstation, "distrust hold resume pass truncation tail blame url ends"),
+            (Package, Immutable, workstation, "distrust resume pass url ends"),
+            (
+                MutableMetadata,
+                listed(),
+                top_level_on_workstation,
+                "distrust hold resume pass truncation tail blame url",
+            ),
         ] {
             let expected = ExpectedContent { class, selector };
             assert_eq!(summary(FetchPlan::new(&expected, conditions)), plan, "{expected:?}, {conditions:?}");

@@ -26,4 +26,5 @@ pub(crate) mod response;
 mod routes;
 pub mod setup;
 mod upload;
+mod upload_limit;
 pub mod web_ui;

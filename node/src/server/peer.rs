@@ -20,8 +20,9 @@ use imirror_protocol::transfer::{
 use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX, OptionalTrailingField};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::upload_limit::{LIMITED_WRITE_BYTES_MAX, UploadLimit};
 use crate::cluster::description::encode_object_metadata;
 use crate::content::KeyHash;
 use crate::fetch::{ContentForPeer, DownloadReader, Fetcher};
@@ -82,6 +83,8 @@ struct PeerTransferServiceInner {
     clock: Clock,
     limits: TransferLimits,
     in_progress: Mutex<ActiveTransferCounts>,
+    /// Set on a workstation.
+    upload_limit: Option<UploadLimit>,
 }
 
 /// The number of transfers in progress, in total and per peer.
@@ -93,13 +96,24 @@ struct ActiveTransferCounts {
 
 impl PeerTransferService {
     pub fn new(fetcher: Fetcher, telemetry: Arc<Telemetry>, clock: Clock, limits: TransferLimits) -> Self {
-        Self(Arc::new(PeerTransferServiceInner { fetcher, telemetry, clock, limits, in_progress: Mutex::default() }))
+        let upload_limit = fetcher.components().site.is_workstation().then(UploadLimit::new);
+        Self(Arc::new(PeerTransferServiceInner {
+            fetcher,
+            telemetry,
+            clock,
+            limits,
+            in_progress: Mutex::default(),
+            upload_limit,
+        }))
     }
 
     /// Serves one request for a file from `peer`. Each stream between nodes begins with a tag that gives its purpose,
     /// and that tag must already have been read from `stream`. The future can be cancelled at any time.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> TransferOutcome {
-        let mut stream = PeerRequestStream { stream, service: self };
+        let site = &self.0.fetcher.components().site;
+        let interface_speed =
+            self.0.upload_limit.as_ref().and_then(|_| site.node_details(site.own_node_id()).interface_speed);
+        let mut stream = PeerRequestStream { stream, service: self, interface_speed };
         let outcome = self.handle_request(peer, &mut stream).await.unwrap_or(TransferOutcome::PeerLeft);
         if matches!(outcome, TransferOutcome::Sent | TransferOutcome::NotHere | TransferOutcome::Busy)
             && stream.finish().await.is_err()
@@ -294,6 +308,8 @@ impl Drop for TransferSlot<'_> {
 struct PeerRequestStream<'a, S> {
     stream: S,
     service: &'a PeerTransferService,
+    /// The speed of this node's network interface in Mbit/s, for the upload limit.
+    interface_speed: Option<u32>,
 }
 
 impl<S: AsyncRead + Unpin> PeerRequestStream<'_, S> {
@@ -327,7 +343,12 @@ impl<S: AsyncWrite + Unpin> PeerRequestStream<'_, S> {
     }
 
     async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        for chunk in bytes.chunks(PEER_WRITE_BYTES_MAX as usize) {
+        let limit = self.service.0.upload_limit.as_ref();
+        for chunk in bytes.chunks(limit.map_or(PEER_WRITE_BYTES_MAX as usize, |_| LIMITED_WRITE_BYTES_MAX)) {
+            let delay = limit.map(|limit| limit.delay_for(chunk.len(), self.interface_speed, Instant::now()));
+            if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {
+                tokio::time::sleep(delay).await;
+            }
             timeout(self.service.0.limits.stall, self.stream.write_all(chunk)).await??;
         }
         Ok(())

@@ -6,44 +6,17 @@
 //! of an imported package shows when this work is worthwhile. The name alone never causes a package to be served.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
-use quick_cache::sync::Cache;
-use tokio::sync::Mutex;
-use tokio::time::timeout;
 
 use super::RepositorySnapshots;
-use crate::content::{Algorithm, Digest, Url};
+use crate::content::{Algorithm, Url};
 use crate::family::{ContentClass, UrlClassification, classify_url};
-use crate::fetch::FetchOutcome;
-use crate::os::clock::Timestamp;
-use crate::os::tasks;
-use crate::repository::{ExpectedChecksum, ListedFile, package_request_url};
-use crate::rules::FetchPurpose;
+use crate::repository::{ExpectedChecksum, package_request_url};
 use crate::store::CacheEntry;
 
 /// The directory in the URLs of imported packages. RFC 2606 reserves the domain, so no repository can have these URLs.
 const IMPORTED_PACKAGES_BASE: &str = "http://imported.invalid/pool/";
-
-/// How long a request for an imported package waits for the package index. apt and dnf wait 30 seconds for a response.
-/// After the timeout, the package is downloaded, and the index continues to load for later requests.
-const INDEX_LOAD_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// How long a package index that could not be loaded is not tried again.
-const INDEX_RETRY_DELAY: Duration = Duration::from_secs(600);
-
-const REMEMBERED_INDEX_ATTEMPTS_MAX: usize = 1024;
-
-/// When the node last tried to load each package index for an imported package. The lock is held while indexes are
-/// loaded, so that pipelined requests do not all parse the same index.
-pub(super) struct IndexLoadAttempts(Mutex<Cache<Digest, Timestamp>>);
-
-impl Default for IndexLoadAttempts {
-    fn default() -> Self {
-        Self(Mutex::new(Cache::new(REMEMBERED_INDEX_ATTEMPTS_MAX)))
-    }
-}
 
 /// Returns the URL under which an imported file with this name is cached, in addition to its digest. Returns `None` if
 /// the file is not a package whose digest a repository would list.
@@ -69,48 +42,9 @@ impl RepositorySnapshots {
         if entry.is_none() && !components.site.is_available_from_peers(&key) {
             return;
         }
-        let generations = &components.options.generations;
-        if generations.expected_checksum(url, |_| None).await.is_none() {
-            let loading = tasks::run_to_completion("load indexes", self.clone().load_indexes_until_listed(url.clone()));
-            let _ = timeout(INDEX_LOAD_TIMEOUT, loading).await;
-        }
-        if let Some((entry, checksum)) = entry.zip(generations.current_checksum(url)) {
+        self.load_index_that_lists(url).await;
+        if let Some((entry, checksum)) = entry.zip(components.options.generations.current_checksum(url)) {
             self.link_if_other_digest_matches(&entry, url, &checksum).await;
-        }
-    }
-
-    /// Loads the package indexes that may list the package at `url`, until one of them does.
-    async fn load_indexes_until_listed(self, url: Url) {
-        let (attempts, components) = (self.state.index_load_attempts.0.lock().await, self.components());
-        let generations = &components.options.generations;
-        for index in generations.unparsed_indexes_for_package(&url) {
-            if generations.current_checksum(&url).is_some() {
-                return;
-            }
-            let now = components.clock.now();
-            if attempts.get(&index.checksum.digest).is_none_or(|at| now.since(at) >= INDEX_RETRY_DELAY) {
-                attempts.insert(index.checksum.digest.clone(), now);
-                self.load_index(&index).await;
-            }
-        }
-    }
-
-    /// Downloads and parses a package index. The download is not throttled, because a client is waiting.
-    async fn load_index(&self, index: &ListedFile) {
-        let components = self.components();
-        let (key, expected) = components.options.cache_url_and_expected_content(&index.url, Some(&index.checksum));
-        if components.find_cached_entry(&key, &expected).await.is_none() {
-            let request = components.new_fetch(
-                components.options.repos.resolve(&index.url),
-                expected.clone(),
-                FetchPurpose::Node,
-            );
-            if let FetchOutcome::Downloading(download) = self.fetcher.fetch(request).await.0 {
-                download.wait_until_stored().await;
-            }
-        }
-        if let Some(entry) = components.find_cached_entry(&key, &expected).await {
-            self.fetcher.parse_metadata_if_new(&key, &entry).await;
         }
     }
 

@@ -8,6 +8,7 @@
 mod checksums;
 mod client_roots;
 mod imported;
+mod index_loading;
 mod previous_node;
 mod signatures;
 mod switch;
@@ -61,7 +62,7 @@ struct RepositorySnapshotsInner {
     client_generations: ClientMetadataVersions,
     previous_nodes: PreviousNodeByClient,
     refreshes: MetadataRevalidationLimiter,
-    index_load_attempts: imported::IndexLoadAttempts,
+    index_load_attempts: index_loading::IndexLoadAttempts,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
@@ -79,7 +80,7 @@ impl RepositorySnapshots {
             client_generations: ClientMetadataVersions::new(),
             previous_nodes: PreviousNodeByClient::new(),
             refreshes: MetadataRevalidationLimiter::new(),
-            index_load_attempts: imported::IndexLoadAttempts::default(),
+            index_load_attempts: index_loading::IndexLoadAttempts::default(),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
         });

@@ -80,7 +80,7 @@ pub struct CachePeer {
 /// Fails with an explanation if no node is available, or if matching by host is requested and no host is known.
 pub fn generate_snippet(status: &Status, options: SnippetOptions) -> Result<Snippet, String> {
     // Keep nodes that are temporarily unreachable in the `cache_peer` list. Squid itself detects when a peer is down.
-    let serving = status.site.nodes.iter().filter(|node| node.state != "draining");
+    let serving = status.site.nodes.iter().filter(|node| node.state != "draining" && !node.details.is_workstation);
     let mut nodes: Vec<CachePeer> = serving.filter_map(cache_peer).collect();
     nodes.sort_by(|a, b| a.peer_name.cmp(&b.peer_name));
     let hosts = repository_hosts(status);

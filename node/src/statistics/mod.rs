@@ -12,6 +12,7 @@ mod usage;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use imirror_protocol::NodeId;
 use parking_lot::Mutex;
@@ -56,6 +57,8 @@ pub(crate) struct SiteStatistics {
     /// The latest encounter with a node that had this node's private key.
     twin: Mutex<Option<TwinEncounter>>,
     peer_clients: clients::PeerClientLists,
+    /// The bytes that this node had sent to clients when a periodic exchange of statistics was last due.
+    bytes_at_last_exchange: AtomicU64,
 }
 
 /// Statistics that a peer has sent, in a query or in a response.
@@ -80,9 +83,20 @@ impl SiteStatistics {
         let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
         let recorder = tasks::run_blocking("load the traffic history", open).await?;
         let (state_dir, records, reports) = (state_dir.to_owned(), Default::default(), Default::default());
-        let (twin, peer_clients) = Default::default();
-        let statistics =
-            Self { name, state_dir, site, telemetry, clock, recorder, records, reports, twin, peer_clients };
+        let (twin, peer_clients, bytes_at_last_exchange) = Default::default();
+        let statistics = Self {
+            name,
+            state_dir,
+            site,
+            telemetry,
+            clock,
+            recorder,
+            records,
+            reports,
+            twin,
+            peer_clients,
+            bytes_at_last_exchange,
+        };
         statistics.restore_usage_statistics().await;
         statistics.restore_roster_and_peer_statistics().await;
         Ok(statistics)
@@ -112,7 +126,7 @@ impl SiteStatistics {
 
     /// Exchanges statistics with peers and saves them, as far as either is due after `sample_count` periodic samples.
     pub(crate) async fn exchange_and_save_if_due(&self, sample_count: u32) {
-        if sample_count.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) {
+        if sample_count.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) && !self.is_idle_workstation() {
             tokio::join!(
                 self.exchange_traffic_totals(1),
                 self.exchange_roster_and_statistics(PEERS_PER_STATISTICS_EXCHANGE, PEER_STATUS_REPORT_TIMEOUT, false)
@@ -126,6 +140,12 @@ impl SiteStatistics {
         } else {
             self.recorder.save_if_changed().await;
         }
+    }
+
+    /// Returns whether this node is a workstation that has served nothing since the previous call.
+    fn is_idle_workstation(&self) -> bool {
+        let bytes = self.telemetry.traffic_since_start().bytes_to_clients;
+        self.site.is_workstation() && self.bytes_at_last_exchange.swap(bytes, Ordering::Relaxed) == bytes
     }
 
     /// Sends this node's final statistics to all peers, and saves everything except the traffic history. Call this

@@ -57,7 +57,13 @@ impl SiteStatistics {
     pub(super) fn update_roster(&self) {
         let profile = |node: NodeId, name: String, address: String| {
             let details = self.member_details(node);
-            NodeProfile { name, address, version: details.version, zone: details.zone }
+            NodeProfile {
+                name,
+                address,
+                version: details.version,
+                zone: details.zone,
+                is_workstation: details.is_workstation,
+            }
         };
         // Leave the address in this node's own roster entry empty. Only peers display that entry, and they already know
         // this node's address.
@@ -74,6 +80,9 @@ impl SiteStatistics {
             |node| self.site.has_announced_shutdown(node),
             self.clock.now(),
         );
+        for node in roster.drop_long_absent_workstations(self.clock.now()) {
+            self.records.statistics.lock().remove(&node);
+        }
     }
 
     /// Exchanges the list of known nodes (the roster) and the traffic statistics with up to `peers_max` randomly chosen
@@ -184,7 +193,7 @@ impl SiteStatistics {
     fn own_statistics(&self, since: Timestamp) -> NodeStatistics {
         // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the
         // two reads, so the opposite order could make those statistics add up to more than the totals.
-        let (servers, clients) = (self.telemetry.all_time_server_totals(), self.telemetry.client_statistics());
+        let (servers, clients) = (self.telemetry.all_time_server_totals(), self.own_clients());
         let now = self.clock.wall_time();
         self.recorder.record_sample(now, &self.telemetry.traffic_since_start());
         // The peer already has the traffic history up to `since`. Send the last ten seconds of it again, because

@@ -1,12 +1,14 @@
 //! Builds the part of the status report that describes all nodes of the site.
 
+use std::net::IpAddr;
+
 use imirror_protocol::{MemberStatus, NodeId};
 
 use super::SiteStatistics;
 use crate::store::StoreUsage;
 use crate::telemetry::status::{
-    ClientWithLastNode, DownNode, NodeOfOtherSite, NodeVersionAndNetwork, SiteMemberStatus, SiteStatus,
-    UpstreamServerTraffic,
+    ClientStatistics, ClientWithLastNode, DownNode, NodeOfOtherSite, NodeVersionAndNetwork, SiteMemberStatus,
+    SiteStatus, UpstreamServerTraffic,
 };
 
 /// Returns a node's name, or its ID if it has not announced a name yet.
@@ -32,6 +34,22 @@ impl SiteStatistics {
             upstream_rate: details.upstream_rate,
             link_rate: details.link_rate,
             is_parent: details.is_parent,
+            is_workstation: details.is_workstation,
+        }
+    }
+
+    /// Returns the statistics of this node's most recent clients.
+    pub(crate) fn own_clients(&self) -> Vec<ClientStatistics> {
+        let mut clients = self.telemetry.client_statistics();
+        clients.iter_mut().for_each(|client| self.name_own_machine(&mut client.name));
+        clients
+    }
+
+    /// On a workstation, replaces a client's loopback address with the node's name. The address is the same on all
+    /// workstations, which would otherwise count as one client.
+    pub(crate) fn name_own_machine(&self, client: &mut String) {
+        if self.site.is_workstation() && client.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
+            client.clone_from(&self.name);
         }
     }
 
@@ -81,7 +99,9 @@ impl SiteStatistics {
                 report,
             }
         };
-        let mut nodes: Vec<SiteMemberStatus> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
+        // A workstation that has lost its connection is probably asleep, which is not a problem.
+        let members = status.members.iter().filter(|member| member.connected || !member.is_workstation);
+        let mut nodes: Vec<SiteMemberStatus> = std::iter::once(own).chain(members.map(member)).collect();
         let (servers, clients_of_absent_nodes) = self.upstream_totals_and_saved_clients(&nodes);
         // Read the traffic totals after the per-server and per-client statistics. The counters keep growing between the
         // two reads, so the opposite order could make those statistics add up to more than the totals.

@@ -261,6 +261,18 @@ impl Store {
         Ok(())
     }
 
+    /// Evicts objects if other programs have used up the disk space that the cache leaves free, even if the cache is too
+    /// small to restore all of that space. Blocks on the disk.
+    pub fn release_disk_space_if_low(&self) {
+        while self.0.evictor.lock().is_some() {
+            let _guard = self.lock_eviction();
+            let excess = self.usage_and_limits().map_or(0, |usage| usage.bytes_to_evict_for(0).min(usage.evictable));
+            if excess == 0 || !self.evict(excess, EvictionTier::LAST).is_ok_and(|freed| freed > 0) {
+                return;
+            }
+        }
+    }
+
     /// Wakes the background eviction thread.
     pub(super) fn evict_in_background(&self) {
         if let Some(evictor) = &*self.0.evictor.lock() {

@@ -203,13 +203,18 @@ impl UpstreamClient {
         let mut tick = tokio::time::interval(Duration::from_secs(1));
         loop {
             tick.tick().await;
-            let is_parent_full = self.0.parent_queue.has_waiting_requests();
-            self.close_idle_connections(if is_parent_full { Duration::ZERO } else { IDLE_CONNECTION_TIMEOUT });
+            self.close_expired_connections();
         }
     }
 
+    /// Closes the connections that have been idle for too long.
+    pub(crate) fn close_expired_connections(&self) {
+        let is_parent_full = self.0.parent_queue.has_waiting_requests();
+        self.close_idle_connections(if is_parent_full { Duration::ZERO } else { IDLE_CONNECTION_TIMEOUT });
+    }
+
     /// Closes the connections that have been idle for `timeout`, and returns whether there were any.
-    fn close_idle_connections(&self, timeout: Duration) -> bool {
+    pub(crate) fn close_idle_connections(&self, timeout: Duration) -> bool {
         self.0.pool.close_idle_connections(timeout) | self.0.queues.close_idle_connections(timeout)
     }
 

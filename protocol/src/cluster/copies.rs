@@ -66,7 +66,7 @@ impl Cluster {
             load: self.own_status.load,
             free_space: self.own_status.free_space,
             has_copy: self.inventory.contains_hash(key.short_hash()),
-            accepts_copy: !self.is_draining(),
+            accepts_copy: !self.is_draining() && !self.config.is_workstation,
         };
         let others = self.peers.handshaken_peers().filter(|peer| self.is_live_member(*peer)).filter_map(|node| {
             let status = self.statuses.get(node)?;
@@ -74,9 +74,12 @@ impl Cluster {
                 node,
                 load: status.load,
                 free_space: status.free_space,
-                // A draining node's copy does not count, because it is about to disappear.
-                has_copy: !status.draining && self.replicas.peer_probably_has_key(node, key.short_hash()),
-                accepts_copy: !status.draining && !self.health.source_sort_key(self.now, node, status.load, key).0,
+                // The copy of a draining node or a workstation does not count, because it can disappear at any time.
+                has_copy: self.can_rely_on_copies_of(node)
+                    && self.replicas.peer_probably_has_key(node, key.short_hash()),
+                accepts_copy: !status.draining
+                    && !self.is_workstation(node)
+                    && !self.health.source_sort_key(self.now, node, status.load, key).0,
             })
         });
         core::iter::once(own).chain(others).collect()
@@ -89,7 +92,9 @@ impl Cluster {
         // draining. Peers with an earlier imirror version do not know about zones and can request such copies.
         let is_too_far =
             self.is_in_other_zone(source) && !self.statuses.get(source).is_some_and(|status| status.draining);
-        if self.inventory.contains_hash(key.short_hash()) {
+        if self.config.is_workstation {
+            self.send(requester, Message::Copied(key, false));
+        } else if self.inventory.contains_hash(key.short_hash()) {
             self.report_copy_to_lease_coordinator(key);
             self.send(requester, Message::Copied(key, true));
         } else if self.is_draining()

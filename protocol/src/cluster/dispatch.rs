@@ -20,6 +20,7 @@ impl Cluster {
             return;
         }
         self.membership.clear_suspicion(from);
+        self.record_peer_present(from);
         let mut rest = bytes;
         for _ in 0..FRAMES_PER_INPUT_MAX {
             if rest.is_empty() {
@@ -39,8 +40,8 @@ impl Cluster {
             if !is_within_limit {
                 continue;
             }
-            // Skip message kinds that this version does not know.
-            let Some(message) = message else { continue };
+            // Skip message kinds that this version does not know, or that this node's role does not accept.
+            let Some(message) = message.filter(|message| !self.ignores_as_workstation(message)) else { continue };
             // Ignore messages that arrive before the peer's `Hello`. A datagram can overtake the `Hello`, which is sent
             // on the control stream, and is then treated as lost.
             if matches!(message, Message::Hello(_)) || self.peers.has_sent_hello(from) {

@@ -16,6 +16,8 @@ use crate::wire::{BoundedBytes, BoundedVec, VecWithAppendedFields};
 /// The minimum interval between two status summaries, in which this node tells its peers about its load, free space and
 /// cache contents.
 const STATUS_PUBLISH_INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// The same interval in a site with workstations, where each summary is sent to every peer.
+const STATUS_BROADCAST_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The interval in seconds at which this node resends a recently changed status summary directly to each peer, in case
 /// gossip has lost the summary.
 const CHANGED_STATUS_RESEND_SECONDS: usize = 30;
@@ -69,17 +71,18 @@ impl Cluster {
     /// Publishes this node's status summary if an update is due, and forwards recent summaries to a few peers if a
     /// gossip round is due.
     pub(super) fn gossip_status_if_due(&mut self) {
-        let now = self.now;
+        // Gossip is unreliable if many peers can be off without anybody having noticed.
+        let (now, uses_gossip) = (self.now, !self.site_has_workstations());
         if self.status_due_at.is_some_and(|at| at <= now) {
-            let next = self.status_sent_at + STATUS_PUBLISH_INTERVAL_MIN;
-            if next <= now {
-                self.update_own_status();
-            } else {
-                self.status_due_at = Some(next);
+            let interval = if uses_gossip { STATUS_PUBLISH_INTERVAL_MIN } else { STATUS_BROADCAST_INTERVAL_MIN };
+            match self.status_sent_at + interval {
+                next if next > now => self.status_due_at = Some(next),
+                _ if uses_gossip => self.update_own_status(),
+                _ => self.broadcast_status(),
             }
         }
         if self.statuses.deadline().is_some_and(|at| at <= now) {
-            let connected: Vec<NodeId> = self.peers.handshaken_peers().collect();
+            let connected: Vec<NodeId> = self.peers.handshaken_peers().filter(|_| uses_gossip).collect();
             self.statuses.gossip_if_due(now, &connected, &mut self.random, &mut self.out);
         }
     }

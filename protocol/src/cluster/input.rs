@@ -70,6 +70,11 @@ pub enum Input {
     /// No further messages can be read from this peer's stream, because [`crate::message::Message::parse_frame_header`]
     /// has rejected a frame header.
     Garbled(NodeId),
+    /// This peer has sent no packet for several seconds, although packets were sent to it. Only a workstation needs
+    /// this input, because its connections have no idle timeout.
+    Unacknowledged(NodeId),
+    /// This workstation has resumed from a suspension or has joined another network, so its peers may have changed.
+    NetworkChanged,
 
     /// The current round-trip times to the listed peers. The caller sends this input after [`Input::Connected`], and
     /// then about once per second.
@@ -151,7 +156,7 @@ pub enum Input {
     /// if [`super::Cluster::plan_download_from_peers`] lists no peer that has the object, or if the last listed peer
     /// has failed. The response is [`crate::Output::Granted`], [`crate::Output::Follow`] or [`crate::Output::Routed`].
     /// On a LAN the response comes within 400 ms, or within 1.4 s if the node has just started and is still connecting
-    /// to known peers. Slow links add up to four times [`super::Cluster::longest_response_timeout`].
+    /// to known peers. Slow links and workstations add up to [`super::Cluster::extra_lease_response_time`].
     ///
     /// To download a new version of a cached object, use a separate key, such as a hash of the URL and the validator.
     RequestLease {

@@ -57,6 +57,7 @@ impl Cluster {
         match self.peers.register_connection(now, dialler, peer, connection, address) {
             ConnectionDecision::Refuse(fault) => self.out.push(Output::Disconnect { peer, connection, why: fault }),
             ConnectionDecision::Accept(replaced) => {
+                self.record_peer_present(peer);
                 self.zones.register_connected_peer(now, peer, address.map(|address| address.ip()));
                 if let Some(connection) = replaced {
                     self.out.push(Output::Disconnect { peer, connection, why: PeerFault::Spare });
@@ -71,6 +72,9 @@ impl Cluster {
     pub(super) fn handle_dial_failure(&mut self, address: SocketAddr) {
         self.schedule_dial_check();
         let peer = self.dialler.record_failed_dial(self.now, address, &mut self.random);
+        if self.config.is_workstation || peer.is_some_and(|peer| self.is_workstation(peer)) {
+            self.dialler.park_address_after_repeated_failures(address);
+        }
         // Anyone on the LAN can announce a node ID, so keep no record for a node that has never been in the site.
         if let Some(peer) = peer.filter(|peer| !self.peers.is_connected(*peer) && self.statuses.get(*peer).is_some()) {
             self.health.mark_unreachable(self.now, peer);
@@ -83,6 +87,10 @@ impl Cluster {
         self.schedule_dial_check();
         self.health.mark_unreachable(now, peer);
         self.dialler.schedule_redial(now, peer, &mut self.random);
+        if self.is_workstation(peer) && self.departed.contains_key(&peer) {
+            // The workstation has announced its shutdown, and dials its peers itself when it starts again.
+            self.dialler.park_addresses_of(peer);
+        }
         self.membership.connection_closed(now, peer);
         self.replicas.abandon_inventory_request(peer);
         self.update_leases_in_both_scopes(|leases, _, _| leases.handle_peer_disconnected(now, peer));
@@ -126,6 +134,7 @@ impl Cluster {
             members: self.membership.member_list_checksum(),
             name: OptionalTrailingField(self.own_profile().encoded_display_name()),
             client_port: OptionalTrailingField(self.config.client_port),
+            is_workstation: OptionalTrailingField(self.config.is_workstation),
         };
         self.send(peer, Message::Hello(hello));
     }
@@ -140,6 +149,8 @@ impl Cluster {
             return;
         }
         self.profiles.insert(from, AdvertisedProfile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
+        self.zones.record_role(from, hello.is_workstation.0);
+        self.choose_failure_detector();
         if hello.yours > self.membership.own_swim_identity().incarnation {
             self.handle_own_incarnation_conflict(hello.yours);
         }
@@ -154,7 +165,9 @@ impl Cluster {
             self.update_lease_coordinators(from);
             self.send(from, Message::Zone(self.zone_report.clone()));
             self.send_own_status(from);
-            self.purges.send_remembered_purges(now, from, &mut self.out);
+            if self.shares_purges_with(from) {
+                self.purges.send_remembered_purges(now, from, &mut self.out);
+            }
             self.uplink.announce_to_new_peer(from, &mut self.out);
             self.backoffs.announce_to_new_peer(now, from, &mut self.out);
         }
@@ -203,8 +216,11 @@ impl Cluster {
         let address = self.config.addresses.first().copied();
         if address != own.address {
             let identity = SwimIdentity { incarnation: own.incarnation.next(), address, ..own };
-            let events = self.membership.rejoin(self.now, identity);
+            let mut events = self.membership.rejoin(self.now, identity);
+            // No peer has declared this node dead, so the caller is not notified.
+            events.retain(|event| !matches!(event, MembershipEvent::Rejoined(_)));
             self.handle_membership_events(events);
+            self.publish_new_incarnation();
         }
         self.peers.handshaken_peers().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
     }
@@ -228,6 +244,10 @@ impl Cluster {
                 if incarnation > own {
                     self.handle_own_incarnation_conflict(incarnation);
                 }
+                continue;
+            }
+            if self.site_has_workstations() && member.state != MemberState::Alive && member.node != self.own {
+                self.check_peer_if_quiet(member.node);
                 continue;
             }
             if member.state == MemberState::Alive && !self.peers.is_connected(member.node) {
@@ -273,7 +293,9 @@ impl Cluster {
             refutations: 0,
             state: MemberState::Alive,
         };
-        let others = self.membership.liveness_of_members().filter(|liveness| liveness.identity.node != self.own);
+        // Without probes, a member that this node has only heard of may have been switched off long ago.
+        let is_listed = |node| node != self.own && (!self.site_has_workstations() || self.peers.has_sent_hello(node));
+        let others = self.membership.liveness_of_members().filter(|liveness| is_listed(liveness.identity.node));
         let entries: Vec<MemberLiveness> = core::iter::once(own).chain(others).collect();
         for chunk in entries.chunks(MEMBERS_PER_SENT_MESSAGE_MAX) {
             let members: Vec<MemberListEntry> =
@@ -325,13 +347,18 @@ impl Cluster {
                 MembershipEvent::Up(identity) => self.handle_member_up(identity),
                 MembershipEvent::Down(node, detected_locally) => self.handle_member_down(node, detected_locally),
                 MembershipEvent::Rejoined(incarnation) => {
-                    self.schedule_status_update();
-                    self.update_leases_in_both_scopes(|leases, context, _| {
-                        leases.schedule_immediate_renewal(context.now)
-                    });
+                    self.publish_new_incarnation();
                     self.out.push(Output::Rejoined(incarnation));
                 }
             }
+        }
+    }
+
+    fn publish_new_incarnation(&mut self) {
+        self.schedule_status_update();
+        self.update_leases_in_both_scopes(|leases, context, _| leases.schedule_immediate_renewal(context.now));
+        if self.site_has_workstations() {
+            self.peers.handshaken_peers().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_ping(peer));
         }
     }
 
@@ -429,7 +456,10 @@ impl Cluster {
             !self.is_draining()
         } else {
             let is_draining = self.statuses.get(node).is_some_and(|status| status.draining);
-            self.peers.has_sent_hello(node) && self.is_live_member(node) && !is_draining
+            self.peers.has_sent_hello(node)
+                && self.is_live_member(node)
+                && !is_draining
+                && !self.presence.is_absent(node)
         };
         match (self.coordinators.binary_search(&node), is_eligible) {
             (Err(index), true) => self.coordinators.insert(index, node),
@@ -459,8 +489,7 @@ impl Cluster {
         self.dial_check_at = next.max(now + PEER_SCAN_INTERVAL_MIN);
     }
 
-    /// Runs the periodic tasks that concern peers, such as expiring their state and comparing member lists. Called once
-    /// per second.
+    /// Runs the periodic tasks that concern peers, such as expiring their state.
     pub(super) fn run_membership_housekeeping(&mut self) {
         let now = self.now;
         for peer in self.peers.peers_with_overdue_hello(now) {
@@ -468,11 +497,17 @@ impl Cluster {
         }
         self.member_list_budget = (self.member_list_budget + MEMBER_LIST_BYTES_PER_SECOND).min(MEMBER_LIST_BURST_BYTES);
         if self.ticks.is_multiple_of(MEMBER_LIST_SYNC_INTERVAL_SECONDS) {
-            let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
-            self.random.choose_distinct(&peers, 1).into_iter().for_each(|peer| self.send_hello(peer));
             self.dialler.expire_stale_addresses(now, |peer| self.peers.is_connected(peer));
         }
         self.expire_departed_members();
+    }
+
+    /// Sends a `Hello` to a random peer, which responds with its member list if that differs from this node's.
+    pub(super) fn compare_member_lists_if_due(&mut self) {
+        if self.ticks.is_multiple_of(MEMBER_LIST_SYNC_INTERVAL_SECONDS) {
+            let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
+            self.random.choose_distinct(&peers, 1).into_iter().for_each(|peer| self.send_hello(peer));
+        }
     }
 
     fn expire_departed_members(&mut self) {

@@ -51,6 +51,8 @@ pub struct MemberStatus {
     pub client_address: Option<SocketAddr>,
     /// Whether this node has a connection to the member on which the member has sent its first message (`Hello`).
     pub connected: bool,
+    /// Whether the member is a workstation, or has not been connected yet in a site that has workstations.
+    pub is_workstation: bool,
     /// The member's load, free space and number of cached objects, from the newest report that this node has received.
     pub head: Option<NodeStatusSummary>,
     /// Whether this node's copy of the member's list of cached keys includes every change that the member has
@@ -75,10 +77,12 @@ impl Cluster {
     ///
     /// The result is only a hint. A peer may have evicted the object, and about 2 in 10,000 lookups are false
     /// positives. Peers that are dead, disconnected or known to have sent corrupt data are excluded. If all listed
-    /// peers fail, send [`super::Input::RequestLease`] with the last failed peer as `broken`.
+    /// peers fail, send [`super::Input::RequestLease`] with the last failed peer as `broken`. In a site with
+    /// workstations, peers that have been quiet for some seconds are excluded too, until a lease request has pinged them.
     pub fn plan_download_from_peers(&self, key: Key) -> PeerDownloadPlan {
         let holders =
             self.replicas.peers_probably_with_key(key.short_hash()).filter(|peer| self.is_live_and_connected(*peer));
+        let holders = holders.filter(|peer| self.is_known_to_be_present(*peer) && !self.avoids_source(*peer));
         let (far, near): (Vec<NodeId>, Vec<NodeId>) = holders.partition(|peer| self.is_in_other_zone(*peer));
         // If this zone's downloads go through another zone (its parent), prefer the peers in that zone to those in
         // other remote zones. From any other zone, the object would have to cross two slow links instead of one.
@@ -90,8 +94,9 @@ impl Cluster {
         let is_popular =
             self.replication.local_request_counters().amount(self.now, &key) >= REQUESTS_FOR_LOCAL_COPY_MIN;
         // Cache the object locally if it is popular here, or if only one peer has it. That peer can evict the object or
-        // leave at any time.
-        let keep = is_popular || sources.len() < 2;
+        // leave at any time. A workstation keeps everything, because most of its peers can be off.
+        let reliable_sources = sources.iter().filter(|source| !self.is_workstation(source.peer)).count();
+        let keep = is_popular || reliable_sources < 2 || self.config.is_workstation;
         PeerDownloadPlan { sources, far_sources, keep }
     }
 
@@ -99,7 +104,7 @@ impl Cluster {
         let mut sources = self.health.best_download_sources(
             self.now,
             key,
-            holders.into_iter().map(|peer| (peer, self.load_of(peer))),
+            holders.into_iter().map(|peer| (peer, self.load_as_download_source(peer))),
         );
         for source in &mut sources {
             source.hedge_after = source.hedge_after.max(self.response_timeout_for(source.peer));
@@ -112,21 +117,22 @@ impl Cluster {
         self.inventory.contains_hash(key.short_hash())
     }
 
-    /// Returns how many other live nodes probably have `key`, not counting draining nodes.
+    /// Returns how many other live nodes probably have `key`. Draining nodes do not count, and on a server neither do
+    /// workstations.
     pub fn peer_copy_count(&self, key: Key) -> usize {
-        self.non_draining_peers_with_object(key).count()
+        self.reliable_peers_with_object(key).count()
     }
 
     /// Returns how many other live nodes of this zone probably have `key`, not counting draining nodes. Eviction uses
     /// this to remove duplicates first.
     pub fn peer_copy_count_in_zone(&self, key: Key) -> usize {
-        self.non_draining_peers_with_object(key).filter(|peer| !self.is_in_other_zone(*peer)).count()
+        self.reliable_peers_with_object(key).filter(|peer| !self.is_in_other_zone(*peer)).count()
     }
 
     /// Returns whether a peer probably has the object `key` and would be used as the source. Draining peers do not
     /// count, nor do peers behind a link that is much slower than upstream.
     pub fn is_available_from_peers(&self, key: Key) -> bool {
-        self.non_draining_peers_with_object(key).any(|peer| self.zones.upstream_route_if_faster(peer).is_none())
+        self.reliable_peers_with_object(key).any(|peer| self.zones.upstream_route_if_faster(peer).is_none())
     }
 
     /// Returns whether this node should be the first node to prefetch `key`. The result is false if this node's zone
@@ -142,16 +148,15 @@ impl Cluster {
     /// same time do not both evict the object.
     pub fn is_own_copy_redundant(&self, key: Key) -> bool {
         let own = (rendezvous_hash(self.own, key), self.own);
-        self.non_draining_peers_with_object(key)
+        self.reliable_peers_with_object(key)
             .any(|peer| !self.is_in_other_zone(peer) && (rendezvous_hash(peer, key), peer) > own)
     }
 
-    fn non_draining_peers_with_object(&self, key: Key) -> impl Iterator<Item = NodeId> {
-        let is_not_draining = |peer: &NodeId| self.statuses.get(*peer).is_some_and(|status| !status.draining);
+    fn reliable_peers_with_object(&self, key: Key) -> impl Iterator<Item = NodeId> {
         self.replicas
             .peers_probably_with_key(key.short_hash())
             .filter(|peer| self.is_live_member(*peer))
-            .filter(is_not_draining)
+            .filter(|peer| self.can_rely_on_copies_of(*peer))
     }
 
     /// Checks whether an object, given by its keys and its URL, has been purged since it was last revalidated `age`
@@ -208,14 +213,16 @@ impl Cluster {
     }
 
     /// Returns the nodes to which new clients can be sent, ordered by ID: this node and its live, connected peers,
-    /// except draining nodes. Each node comes with its load and the address at which it serves clients.
+    /// except draining nodes and other workstations. Each node comes with its load and the address at which it serves
+    /// clients.
     pub(super) fn nodes_accepting_clients(&self) -> Vec<(u8, NodeId, Option<SocketAddr>)> {
         let is_not_draining = |node: NodeId| self.statuses.get(node).is_none_or(|status| !status.draining);
         let others = self
             .membership
             .live_members()
             .values()
-            .filter(|identity| self.is_live_and_connected(identity.node) && is_not_draining(identity.node));
+            .filter(|identity| self.is_live_and_connected(identity.node) && is_not_draining(identity.node))
+            .filter(|identity| !self.is_workstation(identity.node));
         let own_address = self.config.addresses.first().map(|address| self.own_profile().with_client_port(*address));
         let own = (self.own_status.load, self.own, own_address);
         let mut nodes: Vec<_> = others
@@ -261,6 +268,7 @@ impl Cluster {
             address: identity.address,
             client_address: self.peer_address_for_clients(identity),
             connected: self.peers.has_sent_hello(identity.node),
+            is_workstation: self.may_be_workstation(identity.node),
             head: self.statuses.get(identity.node).copied(),
             current: self.replicas.is_up_to_date(identity.node),
             offences: self.peers.protocol_violation_count(identity.node),
@@ -301,7 +309,7 @@ impl Cluster {
         Some(self.profiles.get(&identity.node).map_or(address, |profile| profile.with_client_port(address)))
     }
 
-    fn load_of(&self, peer: NodeId) -> u8 {
+    pub(super) fn load_of(&self, peer: NodeId) -> u8 {
         self.statuses.get(peer).map_or(0, |status| status.load)
     }
 }

@@ -73,6 +73,9 @@ impl Cluster {
             return;
         }
         self.recompute_zones_if_changed();
+        if let Some(route) = self.route_without_lease(key, details).filter(|_| broken.is_none()) {
+            return self.out.push(Output::Routed { key, route });
+        }
         let (scope, alias) = (self.initial_lease_scope(), UrlLeaseState::Resolved(None));
         self.request_lease_in_scope(
             key,
@@ -104,8 +107,10 @@ impl Cluster {
             request.alias = self.request_url_lease(scope, key, alias);
         }
         self.lease_requests.insert(key, request);
-        let holder =
-            (broken.is_none() && !request.has_zone_lease).then(|| self.find_peer_with_object(scope, self.own, key));
+        let holder = (!request.has_zone_lease).then(|| match broken {
+            None => self.find_peer_with_object(scope, self.own, key),
+            Some(broken) => self.find_replacement_source(key, broken),
+        });
         self.update_leases_in_scope(scope, |leases, context, out| {
             leases.request_lease(context, key, broken, holder.flatten(), out)
         });
@@ -214,7 +219,9 @@ impl Cluster {
 
     fn direct_download_to_peer(&mut self, key: Key, peer: NodeId) {
         let Some(request) = self.lease_requests.remove(&key) else { return };
-        if request.has_zone_lease {
+        if self.avoids_source(peer) {
+            self.out.push(Output::Granted { key, shared: false });
+        } else if request.has_zone_lease {
             let route =
                 self.zones.upstream_route_if_faster(peer).unwrap_or(DownloadRoute::RunningDownload { peer, key });
             self.out.push(Output::Routed { key, route });
@@ -230,6 +237,7 @@ impl Cluster {
         let Some(&request) = self.lease_requests.get(&key) else { return };
         let (Some(shared), UrlLeaseState::Resolved(downloader)) = (request.grant, request.alias) else { return };
         self.lease_requests.remove(&key);
+        let downloader = downloader.filter(|peer| !self.avoids_source(*peer));
         if let Some((peer, alias)) = downloader.zip(request.details.alias).filter(|(peer, _)| *peer != self.own) {
             let route = self
                 .zones

@@ -45,6 +45,7 @@ fn connect_peer(cluster: &mut Cluster, peer: NodeId) {
         members: 0,
         name: OptionalTrailingField(BoundedBytes::truncated(b"lab9")),
         client_port: OptionalTrailingField(8080),
+        is_workstation: OptionalTrailingField(false),
     };
     cluster.handle(instant_at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
 }
@@ -429,4 +430,12 @@ proptest! {
             prop_assert!(take_outputs(&mut cluster).len() < 1000);
         }
     }
+}
+
+#[test]
+fn new_address_is_not_reported_as_a_rejoin() {
+    let mut cluster = cluster_without_peers();
+    cluster.handle(instant_at(1), Input::Addresses(vec!["192.0.2.1:3142".parse().unwrap()]));
+    assert!(!take_outputs(&mut cluster).iter().any(|output| matches!(output, Output::Rejoined(_))));
+    assert_eq!(cluster.status().incarnation, Incarnation(6));
 }

@@ -46,6 +46,8 @@ pub struct NodeNetworkInfo {
     pub link_rate: Option<u64>,
     /// Whether the local zone downloads through the described node's zone instead of directly from upstream.
     pub is_parent: bool,
+    /// Whether the node is a workstation. See [`crate::Config::is_workstation`].
+    pub is_workstation: bool,
     /// The node's imirror version, or `None` if the node runs an older version that does not support zones.
     pub version: Option<String>,
     /// The addresses at which the node serves clients, best first.
@@ -73,6 +75,7 @@ impl Cluster {
             upstream_rate: self.zones.upstream_rate_in_zone_of(node),
             link_rate: self.zones.transfer_rate_from_zone_of(node),
             is_parent: self.zones.is_in_parent_zone(node),
+            is_workstation: self.is_workstation(node),
             version: report.map(|report| report.version.to_string()),
             client_addresses: profile.unwrap_or_default().addresses_for_clients(),
         }

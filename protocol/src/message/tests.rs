@@ -59,6 +59,7 @@ fn example_messages() -> Vec<Message> {
             members: 77,
             name: OptionalTrailingField(BoundedBytes::truncated(b"lab1")),
             client_port: OptionalTrailingField(3142),
+            is_workstation: OptionalTrailingField(true),
         }),
         Message::Swim(BoundedBytes::truncated(b"swim")),
         Message::Members(VecWithAppendedFields::truncated([member])),
@@ -156,6 +157,7 @@ fn messages_without_appended_fields_are_decoded() {
             Message::Hello(hello) => Some(Message::Hello(Hello {
                 name: OptionalTrailingField::default(),
                 client_port: OptionalTrailingField(0),
+                is_workstation: OptionalTrailingField(false),
                 ..hello
             })),
             Message::Members(members) => {
@@ -256,6 +258,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
             members: u64::MAX,
             name: OptionalTrailingField(BoundedBytes::truncated(&[b'n'; NODE_NAME_BYTES_MAX])),
             client_port: OptionalTrailingField(u16::MAX),
+            is_workstation: OptionalTrailingField(true),
         }),
         Message::Swim(BoundedBytes::truncated(&[255; SWIM_PAYLOAD_BYTES_MAX])),
         Message::Members(VecWithAppendedFields::truncated(vec![member; MEMBERS_PER_SENT_MESSAGE_MAX])),

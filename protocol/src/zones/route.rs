@@ -45,7 +45,7 @@ pub enum DownloadRoute {
         key: Key,
     },
     /// Ask the given node to download the content, and read the content from that node. The node is in the parent zone,
-    /// through which this zone downloads.
+    /// through which this zone downloads, or is a server that downloads for this workstation.
     Parent(NodeId),
     /// Download from upstream although another zone has the content, because upstream is much faster.
     FasterUpstream {
@@ -92,7 +92,7 @@ impl Zones {
         let can_delegate = details.can_delegate && !has_parent_failed && !self.view.has_legacy_neighbour;
         let parent = self.parent_zone().filter(|_| can_delegate);
         let parent = parent.and_then(|zone| {
-            coordinator_for_key(key, zone.members_with_zone_support().filter(|peer| Some(*peer) != broken))
+            coordinator_for_key(key, zone.delegates.iter().copied().filter(|peer| Some(*peer) != broken))
         });
         let source = parent.or(holder.map(|(peer, _)| peer));
         if source.is_some_and(|peer| self.try_start_upstream_rate_test(now, peer, details)) {
@@ -122,10 +122,9 @@ impl Zones {
     /// upstream is unreachable from this node.
     pub(crate) fn node_for_upstream_fallback(&self, key: Key) -> Option<NodeId> {
         // Skip zones that download through another zone (their parent), because they have no uplink of their own.
-        let independent =
-            self.view.far.values().filter(|zone| !zone.has_parent && zone.members_with_zone_support().next().is_some());
+        let independent = self.view.far.values().filter(|zone| !zone.has_parent && !zone.delegates.is_empty());
         let best = independent.max_by_key(|zone| (zone.upstream_rate.is_some(), core::cmp::Reverse(zone.round_trip)));
-        coordinator_for_key(key, self.parent_zone().or(best)?.members_with_zone_support())
+        coordinator_for_key(key, self.parent_zone().or(best)?.delegates.iter().copied())
     }
 
     /// Returns whether this download should go to upstream in order to measure the rate from there. If another zone

@@ -50,6 +50,8 @@ pub(crate) struct ZoneTopology {
 pub(super) struct Zone {
     /// Each node of the zone, and whether its imirror version supports zones.
     pub(super) members: Vec<(NodeId, bool)>,
+    /// The peers in the zone that can download on behalf of another zone: the servers whose version supports zones.
+    pub(super) delegates: Vec<NodeId>,
     /// The highest download rate from upstream that any node of the zone has measured.
     pub(super) upstream_rate: Option<u64>,
     /// The highest measured transfer rate from this zone to the zone of the local node.
@@ -64,6 +66,7 @@ pub(super) struct Zone {
 impl Zone {
     fn add_member(&mut self, now: Instant, node: NodeId, peer: &PeerZoneState) {
         self.members.push((node, peer.report.is_some()));
+        self.delegates.extend((peer.report.is_some() && !peer.is_workstation).then_some(node));
         self.link_rate = self.link_rate.max(peer.rate.get(now));
         self.round_trip = self.round_trip.into_iter().chain(peer.path.map(|path| path.least_round_trip)).min();
         if let Some(report) = &peer.report {
@@ -75,9 +78,8 @@ impl Zone {
         }
     }
 
-    /// Returns the zone's nodes whose imirror version supports zones. Only those nodes can download on behalf of
-    /// another zone.
-    pub(super) fn members_with_zone_support(&self) -> impl Iterator<Item = NodeId> {
+    /// Returns the zone's nodes whose imirror version supports zones.
+    fn members_with_zone_support(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter(|(_, supports_zones)| *supports_zones).map(|(node, _)| *node)
     }
 
@@ -149,7 +151,7 @@ impl ZoneTopology {
             let has_faster_uplink = is_clearly_faster(zone.upstream_rate, own_rate) == Some(true);
             // If the link is much slower than this zone's direct downloads, those downloads do not cross the link.
             let is_link_fast_enough = own_rate.zip(zone.link_rate).is_none_or(|(own, link)| own / 2 <= link);
-            (is_hub || has_faster_uplink) && is_link_fast_enough
+            (is_hub || has_faster_uplink) && is_link_fast_enough && !zone.delegates.is_empty()
         };
         let rank = |zone: &Zone| (zone.round_trip.map(|time| time.as_millis()), Reverse(zone.upstream_rate));
         let suitable = self.far.iter().filter(|(_, zone)| is_suitable(zone));

@@ -18,7 +18,7 @@ fn create_root_with_units() -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     let units = root.path().join("usr/lib/systemd/system");
     std::fs::create_dir_all(&units).unwrap();
-    for unit in ["imirror.service", "imirror.socket"] {
+    for unit in ["imirror.service", "imirror.socket", "imirror-workstation.service"] {
         std::fs::copy(source_tree_path("deploy/systemd").join(unit), units.join(unit)).unwrap();
     }
     root
@@ -28,7 +28,7 @@ fn create_root_with_units() -> tempfile::TempDir {
 fn systemd_units_are_valid() {
     let dir = tempfile::tempdir().unwrap();
     let bin = imirror_binary();
-    for unit in ["imirror.service", "imirror.socket"] {
+    for unit in ["imirror.service", "imirror.socket", "imirror-workstation.service"] {
         // Point the unit at the test binary, because imirror may not be installed on this machine.
         let text =
             read_source_tree_file(&format!("deploy/systemd/{unit}")).replace("/usr/bin/imirror", bin.to_str().unwrap());

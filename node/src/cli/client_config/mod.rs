@@ -91,14 +91,10 @@ pub(super) fn dispatch(
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
-/// Builds the command that runs the client setup script. The script saves a copy of itself on the client, so the shell
-/// gets it as an in-memory file, which unlike a pipe can be read twice. `--binary` makes the script install the running
-/// imirror binary instead of downloading a binary.
-fn setup_script_command(
-    package_manager: &PackageManagerInfo,
-    options: &ClientConfigArgs,
-    site_nodes: &[String],
-) -> anyhow::Result<Command> {
+/// Builds a command that runs the client setup script for the system under `root`. The script saves a copy of itself on
+/// the client, so the shell gets it as an in-memory file, which unlike a pipe can be read twice. `--binary` makes the
+/// script install the running imirror binary instead of downloading a binary.
+pub(super) fn embedded_setup_script(root: &Path) -> anyhow::Result<Command> {
     let mut file = File::from(
         memfd_create("imirror-setup", MemfdFlags::CLOEXEC)
             .context("cannot create an in-memory file for the setup script")?,
@@ -106,8 +102,18 @@ fn setup_script_command(
     file.write_all(setup::script().as_bytes())?;
     file.rewind()?;
     let mut sh = Command::new("sh");
-    sh.args(["/dev/stdin", "--family", package_manager.name, "--root"]).arg(&options.root).stdin(file);
+    sh.args(["/dev/stdin", "--root"]).arg(root).stdin(file);
     sh.args(["--binary", &format!("/proc/{}/exe", std::process::id())]);
+    Ok(sh)
+}
+
+fn setup_script_command(
+    package_manager: &PackageManagerInfo,
+    options: &ClientConfigArgs,
+    site_nodes: &[String],
+) -> anyhow::Result<Command> {
+    let mut sh = embedded_setup_script(&options.root)?;
+    sh.args(["--family", package_manager.name]);
     let flags = [("--undo", options.undo), ("--dry-run", options.dry_run)];
     sh.args(flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag));
     for (flag, values) in [("--site", site_nodes), ("--node", &options.node[..]), ("--base", &options.base[..])] {

@@ -131,7 +131,10 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
         ),
         network::check_multicast(config),
         network::check_firewall(config),
-        check_udp_to_nodes(&known_node_addresses(config)),
+        match config.is_workstation() {
+            true => ok_finding("UDP to nodes", "not checked, because a workstation's peers may all be off"),
+            false => check_udp_to_nodes(&known_node_addresses(config)),
+        },
     ];
     findings.extend(check_central_proxy(config));
     if is_running {
@@ -277,7 +280,7 @@ fn check_disk_space(space: Option<DiskSpace>) -> Finding {
 }
 
 pub(super) fn check_listen_port(config: &Config, is_running: bool) -> Finding {
-    let listen = config.listen;
+    let listen = config.client_listen_address();
     if is_running {
         return ok_finding("port", format!("a node is running and listening on {listen}"));
     }

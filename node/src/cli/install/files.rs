@@ -26,12 +26,13 @@ macro_rules! source {
     };
 }
 
-const INSTALLED_TEXT_FILES: [(&str, &str); 12] = [
+const INSTALLED_TEXT_FILES: [(&str, &str); 13] = [
     (CONFIG_PATH, source!("deploy/etc/imirror.toml")),
     ("/etc/ufw/applications.d/imirror", source!("deploy/ufw/imirror")),
     ("/usr/lib/firewalld/services/imirror.xml", source!("deploy/firewalld/imirror.xml")),
     ("/usr/lib/sysctl.d/10-imirror.conf", source!("deploy/sysctl.d/10-imirror.conf")),
     (SYSTEMD_UNIT_PATH, source!("deploy/systemd/imirror.service")),
+    ("/usr/lib/systemd/system/imirror-workstation.service", source!("deploy/systemd/imirror-workstation.service")),
     ("/usr/lib/systemd/system/imirror.socket", source!("deploy/systemd/imirror.socket")),
     ("/usr/lib/sysusers.d/imirror.conf", source!("deploy/sysusers.d/imirror.conf")),
     ("/usr/lib/tmpfiles.d/imirror.conf", source!("deploy/tmpfiles.d/imirror.conf")),
@@ -68,7 +69,10 @@ pub(super) fn files_to_install(command: &Command) -> io::Result<Vec<(PathBuf, Ve
 /// built.
 pub(super) fn stage_node_package(root: &Path, command: &Command) -> io::Result<()> {
     for (path, bytes) in files_to_install(command)? {
-        write_file_atomically(&root.join(path.strip_prefix("/").unwrap_or(&path)), &bytes)?;
+        let target = root.join(path.strip_prefix("/").unwrap_or(&path));
+        if path != Path::new(CONFIG_PATH) || !target.exists() {
+            write_file_atomically(&target, &bytes)?;
+        }
     }
     fs::create_dir_all(root.join("etc/imirror/conf.d"))
 }
@@ -167,7 +171,7 @@ impl ReplacedFiles {
 }
 
 /// Replaces a file atomically by renaming a new one over it. Running processes keep using the old file.
-fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
     let is_executable =

@@ -5,6 +5,7 @@ mod apt_cacher_ng;
 mod files;
 mod machine;
 pub(super) mod takeover;
+mod workstation;
 
 use std::fs;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
@@ -41,14 +42,20 @@ pub(super) struct InstallArgs {
     /// Contact this node of the site. Use it if multicast discovery does not work on your network.
     #[arg(long, value_name = "ADDRESS:PORT", requires = "join")]
     node: Option<SocketAddr>,
+    /// Share updates between desktops: serve only this machine, and set up its package managers.
+    #[arg(long)]
+    workstation: bool,
+    /// Only set up this machine's package managers if the node is a workstation, or else undo that setup.
+    #[arg(long, hide = true, conflicts_with_all = ["join", "take_over", "root", "workstation"])]
+    apply_role: bool,
     /// Take over the cache and site of the node that this user started with `imirror run`.
     #[arg(long, value_name = "USER")]
     take_over: Option<String>,
-    /// Only write the files under this directory, for packaging. The service is not started.
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["join", "take_over"])]
+    /// Only write the files under this directory, for a package or a disk image. The service is not started.
+    #[arg(long, value_name = "DIR", conflicts_with = "take_over")]
     root: Option<PathBuf>,
     /// With --root, write the files of the imirror-client package instead.
-    #[arg(long, requires = "root", hide = true)]
+    #[arg(long, requires = "root", conflicts_with = "workstation", hide = true)]
     client: bool,
     /// Also install the binaries named imirror-MACHINE in this directory, for clients with other architectures.
     #[arg(long, value_name = "DIR", conflicts_with = "root")]
@@ -124,7 +131,16 @@ pub(super) fn install(
     options: &InstallArgs,
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
 ) -> anyhow::Result<String> {
+    if options.apply_role {
+        return workstation::apply_role(&load()?.config).map(|()| String::new());
+    }
     if let Some(root) = &options.root {
+        if options.workstation {
+            return workstation::install_under_root(root, command, options);
+        }
+        if options.join.is_some() {
+            return Err(super::UsageError("--join can be combined with --root only for a --workstation".into()).into());
+        }
         let written =
             if options.client { files::stage_client_package(root) } else { files::stage_node_package(root, command) };
         written.with_context(|| format!("cannot write to {}", root.display()))?;
@@ -132,7 +148,7 @@ pub(super) fn install(
     }
     machine::check_installable()?;
     let package_manager = PackageManager::owner_of_installed_binary();
-    if let Some(package_manager) = package_manager.filter(|_| options.take_over.is_none()) {
+    if let Some(package_manager) = package_manager.filter(|_| options.take_over.is_none() && !options.workstation) {
         bail!(
             "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `imirror \
              join TOKEN` and `systemctl restart imirror`. To remove imirror, run {}",
@@ -152,6 +168,8 @@ pub(super) fn install(
     let is_running = user_node.is_none() && is_service_up_to_date(&loaded.config, token.as_ref(), options.node);
     // Set the umask, so that the installed files get the same permissions as those from the packages.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
+    // The lock makes the unit that starts with the node leave the setup to this command, which shows its messages.
+    let client_setup_lock = options.workstation.then(workstation::lock_client_setup).transpose()?;
     let (previous, mut replaced, mut takeover) = (StateBeforeInstall::capture(loaded), ReplacedFiles::default(), None);
     let mut install = || {
         if let Some(user_node) = &user_node {
@@ -160,6 +178,9 @@ pub(super) fn install(
         }
         if package_manager.is_none() {
             install_files(command, &mut replaced)?;
+        }
+        if options.workstation {
+            workstation::install_role_file(&mut replaced)?;
         }
         // Decide on a restart before installing the binaries for other architectures. The node reads those binaries
         // from disk on demand, so changing them needs no restart.
@@ -184,7 +205,11 @@ pub(super) fn install(
                 takeover.map(Takeover::commit),
                 skipped_user.map(|user| options.takeover_hint(&user) + "\n"),
             ];
-            Ok(installation_summary(&load()?, token.as_ref(), &notes.into_iter().flatten().collect::<String>()))
+            let loaded = load()?;
+            if client_setup_lock.is_some() {
+                workstation::finish_installation(&loaded.config)?;
+            }
+            Ok(installation_summary(&loaded, token.as_ref(), &notes.into_iter().flatten().collect::<String>()))
         }
         Err(error) => {
             previous
@@ -267,7 +292,7 @@ fn set_up_and_start_service(
     if let Some(token) = token {
         let loaded = load()?;
         site::save_token_if_changed(&loaded, token)?;
-        node.map_or(Ok(()), |node| site::save_peer_address(&loaded, node))?;
+        node.map_or(Ok(()), |node| site::save_peer_address(&loaded.config.state_dir, node))?;
     }
     run_system_tool("systemctl", &["enable", SERVICE_UNIT_NAME])?;
     run_system_tool("systemctl", &["restart", SERVICE_UNIT_NAME]).map_err(|error| {
@@ -300,18 +325,25 @@ fn is_service_active() -> bool {
 
 /// Returns the summary that is printed after a successful installation, including the next steps.
 fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &str) -> String {
-    let address = super::local_node_address(loaded);
+    let (address, next_step) = if loaded.config.is_workstation() {
+        let next_step = "Add a machine:    sudo imirror site show";
+        (loaded.config.address_for_own_machine().to_string(), next_step.to_owned())
+    } else {
+        let address = super::local_node_address(loaded);
+        let next_step = format!("Set up a client:  {}", setup::setup_command(&address));
+        (address, next_step)
+    };
+    let role = if loaded.config.is_workstation() { "workstation" } else { "service" };
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
     let findings = doctor::run_checks(&loaded.config);
     let problems: Vec<String> =
         findings.iter().filter_map(|finding| Some(finding.describe_problem()? + "\n")).collect();
     format!(
-        "imirror {} is installed and running as a service{site}.\n{notes}\
-         Set up a client:  {}\n\
+        "imirror {} is installed and running as a {role}{site}.\n{notes}\
+         {next_step}\n\
          Web UI:           http://{address}/-/\n\
          Uninstall:        imirror uninstall\n{}",
         imirror_common::build::version_with_commit(),
-        setup::setup_command(&address),
         problems.concat(),
     )
 }
@@ -329,6 +361,7 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
     if !keep && !is_confirmed && io::stdin().is_terminal() {
         confirm_loss_of_site_token()?;
     }
+    workstation::undo_client_setup()?;
     // Tell the peers that this node is leaving for good. If the node is not running, this request fails, and the peers
     // list the node as down until somebody runs `imirror nodes remove`.
     let _ = readers::remove_node(Path::new(control::SERVICE_CONTROL_SOCKET), None);
@@ -338,7 +371,9 @@ pub(super) fn uninstall(command: &Command, keep: bool, is_confirmed: bool) -> an
     for path in installed.filter(|path| !keep || !path.starts_with(SERVICE_DIRS[0])) {
         files::remove_file_and_empty_parents(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
-    run_system_tool("systemctl", &["daemon-reload"])?;
+    if is_systemd_running() {
+        run_system_tool("systemctl", &["daemon-reload"])?;
+    }
     if keep {
         return Ok(format!(
             "imirror was removed. Its data remains in {}. Delete these directories, or install imirror again to reuse them.\n",
@@ -382,10 +417,16 @@ fn confirm_loss_of_site_token() -> anyhow::Result<()> {
 /// Stops and disables the service and its socket, if they are installed.
 fn disable_service() -> anyhow::Result<()> {
     if Path::new(SYSTEMD_UNIT_PATH).exists() {
-        run_system_tool("systemctl", &["disable", "--now", SOCKET_UNIT_NAME, SERVICE_UNIT_NAME])
+        // `install --workstation --root` can have installed the service in a system that is not booted.
+        let mode = if is_systemd_running() { "--now" } else { "--root=/" };
+        run_system_tool("systemctl", &["disable", mode, SOCKET_UNIT_NAME, SERVICE_UNIT_NAME])
     } else {
         Ok(())
     }
+}
+
+fn is_systemd_running() -> bool {
+    Path::new("/run/systemd/system").exists()
 }
 
 fn stop_service() -> anyhow::Result<()> {

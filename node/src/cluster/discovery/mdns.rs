@@ -6,6 +6,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use imirror_protocol::NodeId;
 use mdns_sd::{
     Error, IfKind, IfPredicate, MDNS_PORT, Receiver, ResolvedService, ScopedIp, ServiceDaemon, ServiceEvent,
@@ -39,6 +40,8 @@ const INTERFACE_CHECK_INTERVAL_SECONDS: u32 = 2;
 /// The maximum number of announced apt proxy addresses that a client tries when it looks for a node.
 const APT_PROXY_CANDIDATES_MAX: usize = 16;
 const BROWSE_AGAIN_DELAY: Duration = Duration::from_secs(30);
+/// How long a node that searches only on demand sends queries. That is long enough for four queries.
+const ON_DEMAND_SEARCH_DURATION: Duration = Duration::from_secs(10);
 const BROWSE_DELAY_AFTER_SERVICE_LOSS: Duration = Duration::from_secs(3);
 /// The delay between a change of this node's addresses and its new mDNS announcement. The delay exceeds the time that
 /// mDNS needs to probe for a name and announce it twice (RFC 6762, section 8).
@@ -48,12 +51,13 @@ const HOST_QUERY_TIMEOUT_MILLIS: u64 = 5000;
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Announces this node over mDNS and reports the discovered nodes to `discovered`, until `leaving` is set or the
-/// receiver of `discovered` is dropped.
+/// receiver of `discovered` is dropped. With `search_requests`, the node searches only at first and after each request.
 pub(super) async fn announce_and_browse(
     mut announcements: watch::Receiver<MdnsAnnouncement>,
     mut addresses: watch::Receiver<Vec<SocketAddr>>,
     discovered: mpsc::Sender<DiscoveredAddress>,
     other_site_nodes: OtherSiteNodes,
+    mut search_requests: Option<watch::Receiver<Instant>>,
     mut leaving: watch::Receiver<bool>,
 ) {
     let mut is_error_logged = false;
@@ -65,7 +69,7 @@ pub(super) async fn announce_and_browse(
             Ok(daemon) => {
                 is_error_logged = false;
                 let is_leaving = tokio::select! {
-                    () = daemon.browse(&announcement, &mut addresses, &discovered, &other_site_nodes) => false,
+                    () = daemon.browse(&announcement, &mut addresses, &discovered, &other_site_nodes, &mut search_requests) => false,
                     Ok(()) = announcements.changed() => continue,
                     _ = leaving.wait_for(|leaving| *leaving) => true,
                 };
@@ -166,6 +170,7 @@ impl MdnsDaemon {
         addresses: &mut watch::Receiver<Vec<SocketAddr>>,
         discovered: &mpsc::Sender<DiscoveredAddress>,
         other_site_nodes: &OtherSiteNodes,
+        search_requests: &mut Option<watch::Receiver<Instant>>,
     ) {
         other_site_nodes.lock().clear();
         // The mDNS daemon resolves a host name only while the receiver for the result exists, so keep the receivers.
@@ -174,11 +179,25 @@ impl MdnsDaemon {
         // Each `browse` call first replays the mDNS daemon's cached results and then reports new results.
         while let Ok(events) = self.0.browse(NODE_SERVICE_TYPE) {
             let mut instances = 0_usize;
-            let mut rebrowse_timer = std::pin::pin!(sleep(BROWSE_AGAIN_DELAY));
+            let (is_on_demand, mut is_searching) = (search_requests.is_some(), true);
+            if is_on_demand {
+                // Removals went unnoticed while no search was running.
+                other_site_nodes.lock().clear();
+            }
+            let mut rebrowse_timer =
+                std::pin::pin!(sleep(if is_on_demand { ON_DEMAND_SEARCH_DURATION } else { BROWSE_AGAIN_DELAY }));
             loop {
                 let event = tokio::select! {
-                    event = events.recv_async() => event,
-                    () = &mut rebrowse_timer => break,
+                    event = events.recv_async(), if is_searching => event,
+                    () = &mut rebrowse_timer, if is_searching => {
+                        if !is_on_demand {
+                            break;
+                        }
+                        is_searching = false;
+                        let _ = self.0.stop_browse(NODE_SERVICE_TYPE);
+                        continue;
+                    }
+                    Some(Ok(())) = OptionFuture::from(search_requests.as_mut().map(watch::Receiver::changed)) => break,
                     Ok(()) = addresses.changed() => {
                         announce_at = Some(Instant::now() + REANNOUNCE_DELAY);
                         continue;
@@ -239,7 +258,7 @@ impl MdnsDaemon {
                         // when this machine loses its network link. Browse again soon, because the mDNS daemon does not
                         // otherwise report an address that returns while its record is expiring.
                         let soon = Instant::now() + BROWSE_DELAY_AFTER_SERVICE_LOSS;
-                        if rebrowse_timer.deadline() > soon {
+                        if !is_on_demand && rebrowse_timer.deadline() > soon {
                             rebrowse_timer.as_mut().reset(soon);
                         }
                     }

@@ -20,7 +20,9 @@ use imirror_protocol::token::SiteId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
+use crate::os::netlink::NetworkEvents;
 use crate::os::tasks;
 
 pub use interfaces::{addresses_to_advertise, interface_speed, is_on_link, lan_interfaces};
@@ -32,6 +34,9 @@ const DISCOVERED_ADDRESS_QUEUE_CAPACITY: usize = 256;
 
 /// The interval at which this machine's addresses are checked for changes.
 const OWN_ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The delay between a network event and the check of this machine's addresses, so that related changes count as one.
+const NETWORK_SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// The details that this node announces over mDNS. None of them are secret.
 #[derive(Debug, Clone)]
@@ -54,6 +59,9 @@ pub struct DiscoveryOptions {
     pub seeds: Vec<String>,
     /// The file that keeps peer addresses across restarts. Its directory must exist.
     pub remembered_file: PathBuf,
+    /// Whether to avoid periodic work. The mDNS queries then stop after a few seconds, until
+    /// [`Discovery::search_again_after`] is called. The node still responds to queries, so later nodes find it.
+    pub searches_on_demand: bool,
 }
 
 /// An address at which a node may be reachable.
@@ -92,6 +100,8 @@ pub struct Discovery {
     addresses: watch::Receiver<Vec<SocketAddr>>,
     announcement: watch::Sender<MdnsAnnouncement>,
     leaving: watch::Sender<bool>,
+    /// When an mDNS search was last requested.
+    searches: watch::Sender<Instant>,
     other_site_nodes: OtherSiteNodes,
     mdns: Option<JoinHandle<()>>,
     tasks: Vec<JoinHandle<()>>,
@@ -120,18 +130,41 @@ impl Discovery {
             "retry remembered peers",
             remembered::load_and_save_addresses(options.remembered_file, receiver, discovered.clone()),
         ));
-        tasks.push(tasks::spawn("watch own addresses", poll_own_addresses(announcement.listen, address_sender)));
+        let events = options.searches_on_demand.then(NetworkEvents::subscribe).and_then(Result::ok);
+        tasks.push(tasks::spawn(
+            "watch own addresses",
+            check_own_addresses(announcement.listen, events, address_sender),
+        ));
         let (announcement, announced) = watch::channel(announcement);
         let own = addresses.clone();
         let other_site_nodes = OtherSiteNodes::default();
         let other_site_nodes_for_mdns = other_site_nodes.clone();
+        let searches = watch::Sender::new(Instant::now());
+        let search_requests = options.searches_on_demand.then(|| searches.subscribe());
         let mdns = options.mdns.then(|| {
             tasks::spawn(
                 "mdns",
-                mdns::announce_and_browse(announced, own, discovered, other_site_nodes_for_mdns, leaving_receiver),
+                mdns::announce_and_browse(
+                    announced,
+                    own,
+                    discovered,
+                    other_site_nodes_for_mdns,
+                    search_requests,
+                    leaving_receiver,
+                ),
             )
         });
-        (Self { member_addresses, addresses, announcement, leaving, other_site_nodes, mdns, tasks }, candidates)
+        (
+            Self { member_addresses, addresses, announcement, leaving, searches, other_site_nodes, mdns, tasks },
+            candidates,
+        )
+    }
+
+    /// Starts another mDNS search if the previous one was requested at least `interval` ago.
+    pub fn search_again_after(&self, interval: Duration) {
+        if self.searches.borrow().elapsed() >= interval {
+            self.searches.send_replace(Instant::now());
+        }
     }
 
     /// Returns the nodes of other sites that are currently announced on the local network.
@@ -186,14 +219,22 @@ pub fn check_mdns_port_available() -> std::io::Result<()> {
     mdns::check_port_can_be_bound()
 }
 
-async fn poll_own_addresses(listen: SocketAddr, address_sender: watch::Sender<Vec<SocketAddr>>) {
+/// Checks this machine's addresses after each of the `events`, or else periodically.
+async fn check_own_addresses(
+    listen: SocketAddr,
+    events: Option<NetworkEvents>,
+    address_sender: watch::Sender<Vec<SocketAddr>>,
+) {
     loop {
-        tokio::time::sleep(OWN_ADDRESS_CHECK_INTERVAL).await;
+        tokio::time::sleep(if events.is_some() { NETWORK_SETTLING_TIME } else { OWN_ADDRESS_CHECK_INTERVAL }).await;
         let current = addresses_to_advertise(listen);
         address_sender.send_if_modified(|previous| {
             let changed = *previous != current;
             *previous = current;
             changed
         });
+        if let Some(events) = &events {
+            events.changed().await;
+        }
     }
 }

@@ -1,6 +1,5 @@
 //! Dials and accepts connections to other nodes, and tracks the addresses of this node and its peers.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
 use super::warnings::PeerWarning;
+use super::workstation::WORKSTATION_CHECK_INTERVAL;
 use super::{LoadAndCacheUsage, Site, SiteCallbacks, SiteState, reports, zones};
 use crate::cluster::discovery::DiscoveredAddress;
 use crate::cluster::endpoint::unmap_ipv4_address;
@@ -164,7 +164,11 @@ impl Site {
         mut addresses: watch::Receiver<Vec<SocketAddr>>,
         mut candidates: mpsc::Receiver<DiscoveredAddress>,
     ) {
-        let mut ticks = tokio::time::interval(LOAD_REPORT_INTERVAL);
+        let mut ticks = tokio::time::interval(if self.is_workstation() {
+            WORKSTATION_CHECK_INTERVAL
+        } else {
+            LOAD_REPORT_INTERVAL
+        });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut known = addresses.borrow_and_update().clone();
         loop {
@@ -204,22 +208,27 @@ impl Site {
     /// Saves the peers' current addresses, which are tried first after the next start.
     fn save_peer_addresses(&self) {
         let members = self.0.lock_state().cluster.status().members;
-        let connected: BTreeMap<NodeId, SocketAddr> = (members.iter().filter(|member| member.connected))
+        let mut connected: Vec<(NodeId, SocketAddr)> = (members.iter().filter(|member| member.connected))
             .filter_map(|member| Some((member.node, member.address?)))
             .collect();
+        // Only the first addresses are saved, and a server is more likely than a workstation to be up next time.
+        connected.sort_by_cached_key(|(node, _)| self.0.lock_state().cluster.is_workstation(*node));
         let mut last_peer_addresses = self.0.last_peer_addresses.lock();
         if last_peer_addresses.len() >= REMEMBERED_PEER_ADDRESSES_MAX {
             last_peer_addresses.clear();
         }
-        last_peer_addresses.extend(&connected);
+        last_peer_addresses.extend(connected.iter().copied());
+        // A workstation that is not connected counts as shut down, so that its absence is not reported.
         let left: Vec<SocketAddr> = last_peer_addresses
             .iter()
-            .filter(|(node, _)| self.has_announced_shutdown(**node))
+            .filter(|(node, _)| {
+                self.has_announced_shutdown(**node) || self.0.lock_state().cluster.is_workstation(**node)
+            })
             .map(|(_, address)| *address)
             .collect();
         if let Some(discovery) = self.0.lock_discovery().as_ref().filter(|_| !(connected.is_empty() && left.is_empty()))
         {
-            discovery.save_member_addresses(connected.into_values().collect(), left);
+            discovery.save_member_addresses(connected.into_iter().map(|(_, address)| address).collect(), left);
         }
     }
 }

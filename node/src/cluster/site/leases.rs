@@ -73,12 +73,12 @@ impl Site {
         let (sender, receiver) = oneshot::channel();
         self.0.lock_state().lease_requests.entry(key).or_default().push(sender);
         self.0.feed_state_machine(Input::RequestLease { key, broken, details });
+        if self.is_workstation() {
+            self.search_for_peers_if_due();
+        }
         let has_just_started = self.0.started_at.elapsed() < Duration::from_secs(1);
         let timeout = if has_just_started { STARTUP_LEASE_RESPONSE_TIMEOUT } else { LEASE_RESPONSE_TIMEOUT };
-        // Extend the timeout by four responses from the slowest peer. The request goes to the node that grants download
-        // leases for this key and, if that node is silent, to its backup. This can happen twice: once within this
-        // node's zone, and once for the whole site.
-        let timeout = timeout + 4 * self.0.lock_state().cluster.longest_response_timeout().max(*LEASE_TIMEOUT_MIN);
+        let timeout = timeout + self.0.lock_state().cluster.extra_lease_response_time();
         let response = tokio::time::timeout(timeout, receiver).await;
         let lease = || DownloadLease { site: self.clone(), key, stored: false, reported_at: self.0.now() };
         match response {

@@ -75,14 +75,18 @@ impl TestNode {
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = random_loopback_address();
-        let settings = NodeSettings { name: "lab".into(), zone: None, listen: address, copies_max: 0 };
+        let settings =
+            NodeSettings { name: "lab".into(), zone: None, listen: address, copies_max: 0, is_workstation: false };
         let site = Site::open(&example_identity(dir.path(), token), settings, &Clock::system());
         assert!(site.0.endpoint().is_some());
         let seeds = seeds.iter().map(SocketAddr::to_string).collect();
         let remembered_file = dir.path().join("peers");
         let callbacks = FixedResponseCallbacks::default();
         let sharing_nodes = callbacks.0.clone();
-        site.start(Arc::new(callbacks), DiscoveryOptions { mdns: false, seeds, remembered_file });
+        site.start(
+            Arc::new(callbacks),
+            DiscoveryOptions { mdns: false, seeds, remembered_file, searches_on_demand: false },
+        );
         Self { site, address, sharing_nodes, _dir: dir }
     }
 
@@ -428,6 +432,7 @@ async fn replayed_messages_are_ignored_without_banning_the_peer() {
         members: 0,
         name: OptionalTrailingField::default(),
         client_port: OptionalTrailingField::default(),
+        is_workstation: OptionalTrailingField::default(),
     });
     let hello = hello.encode();
     peer.send_message(&hello).await;

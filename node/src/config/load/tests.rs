@@ -96,6 +96,7 @@ fn every_documented_key_is_accepted() {
     let loaded = load_from_text(
         r#"
 name = "lab2"
+role = "server"
 listen = "[::]:3142"
 state_dir = "/var/lib/imirror"
 cache_dir = "/var/cache/imirror"
@@ -458,4 +459,21 @@ fn helper_is_an_alias_of_the_prefetch_section() {
     raw.read_flag_or_variable("helper.popular", "false", SettingOrigin::Flag("--set".into()));
     assert_eq!(raw.settings.keys().collect::<Vec<_>>(), ["prefetch.popular", "prefetch.rate_limit"]);
     assert!(load_from_text("[helpers]\nenabled = true").is_err());
+}
+
+#[test]
+fn workstation_is_modest_and_serves_only_its_own_machine_by_default() {
+    let (own, guest) = ("127.0.0.1".parse().unwrap(), "192.168.1.7".parse().unwrap());
+    let config = load_from_text("role = \"workstation\"").unwrap().config;
+    assert!(matches!(config.cache_size, CacheSize::Bytes(bytes) if bytes <= 10 << 30));
+    assert_eq!([own, guest].map(|client| config.clients.permits(client)), [true, false]);
+    assert_eq!(config.client_listen_address().to_string(), "127.0.0.1:3142");
+
+    let text = "role = \"workstation\"\ncache_size = \"30GiB\"\n[clients]\nallow = [\"192.168.1.0/24\"]";
+    let config = load_from_text(text).unwrap().config;
+    assert_eq!(config.cache_size, CacheSize::Bytes(30 << 30));
+    assert_eq!([own, guest].map(|client| config.clients.permits(client)), [true, true]);
+    assert_eq!(config.client_listen_address(), config.listen);
+    assert_eq!(config.address_for_own_machine().to_string(), "127.0.0.1:3142");
+    assert!(load_from_text("role = \"laptop\"").is_err_and(|error| error.contains("\"server\" or \"workstation\"")));
 }

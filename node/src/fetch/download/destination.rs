@@ -41,6 +41,8 @@ pub(crate) struct PeerCopyFacts {
     /// Whether this node cannot do without a file: it verifies the content before serving it, or relays the content to
     /// the other nodes of its zone.
     pub(crate) needs_file: bool,
+    /// Whether only an untrusted peer states the file's size, which could be chosen to evict the whole cache.
+    pub(crate) may_have_invented_size: bool,
 }
 
 impl Destination {
@@ -48,8 +50,8 @@ impl Destination {
     pub(crate) fn for_peer_copy(facts: PeerCopyFacts) -> Self {
         // Metadata is always cached, because it is small and every client requests it.
         let is_optional = facts.class == ContentClass::Package && !facts.needs_file;
-        let scope =
-            if is_optional && facts.is_held_by_peer { EvictionScope::Duplicates } else { EvictionScope::AnyObject };
+        let spares_sole_copies = is_optional && facts.is_held_by_peer || facts.may_have_invented_size;
+        let scope = if spares_sole_copies { EvictionScope::Duplicates } else { EvictionScope::AnyObject };
         match (facts.is_replica, is_optional && !facts.is_worth_a_copy) {
             (true, _) => Self::Replica(scope),
             (false, true) => Self::TemporaryFile,
@@ -103,6 +105,7 @@ mod tests {
             is_worth_a_copy: true,
             is_held_by_peer: true,
             needs_file: false,
+            may_have_invented_size: false,
         };
         let rare = PeerCopyFacts { is_worth_a_copy: false, ..popular };
         let replica = PeerCopyFacts { is_replica: true, ..popular };
@@ -112,6 +115,7 @@ mod tests {
             (rare, TemporaryFile),
             (PeerCopyFacts { needs_file: true, ..rare }, Cache(AnyObject)),
             (PeerCopyFacts { class: ContentClass::MutableMetadata, ..rare }, Cache(AnyObject)),
+            (PeerCopyFacts { needs_file: true, may_have_invented_size: true, ..rare }, Cache(Duplicates)),
             (replica, Replica(Duplicates)),
             (PeerCopyFacts { is_held_by_peer: false, ..replica }, Replica(AnyObject)),
         ] {

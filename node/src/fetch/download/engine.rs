@@ -1,5 +1,6 @@
 //! Starts downloads, and holds the resources that they share.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -144,7 +145,11 @@ impl DownloadEngine {
             ending: OnceLock::new(),
             unread_response: Mutex::new(None),
             // The first bytes of a resumed download may have come from any source.
-            suppliers: Mutex::new(Suppliers { current: response.supplier.clone(), are_several: position.at > 0 }),
+            suppliers: Mutex::new(Suppliers {
+                current: response.supplier.clone(),
+                are_several: position.at > 0,
+                peers: BTreeMap::new(),
+            }),
             reported_hashes: Mutex::new(ReportedHashes { object, blocks }),
             updates: Notify::new(),
             readers: AtomicUsize::new(0),

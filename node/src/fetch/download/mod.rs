@@ -26,6 +26,7 @@ mod transfer;
 mod verifier;
 mod write_buffer;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -114,6 +115,8 @@ struct Suppliers {
     current: Supplier,
     /// Whether there has been more than one, so that wrong content cannot be attributed.
     are_several: bool,
+    /// The peers among the suppliers, with their names.
+    peers: BTreeMap<NodeId, Arc<str>>,
 }
 
 impl Download {
@@ -167,7 +170,8 @@ impl Download {
 
     /// Records that `supplier` is about to write to the file.
     fn add_supplier(&self, supplier: &Supplier) {
-        let Suppliers { current, are_several } = &mut *self.suppliers.lock();
+        let Suppliers { current, are_several, peers } = &mut *self.suppliers.lock();
+        peers.extend(supplier.peer.map(|peer| (peer, supplier.host.clone())));
         *are_several |= (current.peer, &current.mirror) != (supplier.peer, &supplier.mirror);
     }
 
@@ -190,6 +194,22 @@ impl Download {
         if let (Some(on_wrong_content), Some(mirror)) = (&self.options.on_wrong_content, &supplier.mirror) {
             on_wrong_content(mirror, fault);
         }
+    }
+
+    /// Returns the peers that have supplied bytes and may have forged them, with their names.
+    fn untrusted_suppliers(&self) -> Vec<(NodeId, Arc<str>)> {
+        match self.options.distrusts_peers {
+            true => self.suppliers.lock().peers.clone().into_iter().collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// Returns whether a reader could get bytes from an untrusted peer that have not been verified.
+    fn may_serve_forged_bytes(&self) -> bool {
+        // The readers of a download that cannot be cached choose their own sources, which can be peers.
+        self.options.distrusts_peers
+            && self.committed_cache_entry().is_none()
+            && (self.could_not_be_cached() || self.source_peer().is_some() || !self.untrusted_suppliers().is_empty())
     }
 
     /// Returns the BLAKE3 hash (object ID) that the content must have, if a peer that has the complete file has

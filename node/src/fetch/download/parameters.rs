@@ -36,6 +36,12 @@ pub struct DownloadOptions {
     pub requester: Requester,
     /// The URL for which the peer is downloading the content, if that URL names another server than this download's.
     pub url_at_peer: Option<Url>,
+    /// Whether any bytes that a peer supplies may be forged.
+    pub distrusts_peers: bool,
+    /// Whether a peer is excluded as a source if it is the only peer that has contributed to wrong content.
+    pub blames_peer: bool,
+    /// Whether clients get no bytes for a few seconds, unless the content has been verified by then.
+    pub holds_back: bool,
     /// The size that the repository's metadata lists for the file, if any.
     pub listed_size: Option<u64>,
     /// Whether a later check reveals a truncated body, so that the end of the connection may end the body.

@@ -42,6 +42,11 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
         if let Some(supplier) = download.sole_supplier() {
             download.report_wrong_content(&supplier, &fault);
         }
+        if let [(peer, _)] = download.untrusted_suppliers()[..]
+            && download.options.blames_peer
+        {
+            download.engine.site.record_wrong_content_from_peer(peer);
+        }
         // Download the file again from the next mirror, but only if no client has received any of the wrong bytes. Such
         // a client would get a mixture of two versions.
         if !download.sources.skip_mirror() || !download.discard_bytes_if_unread() {
@@ -147,7 +152,9 @@ async fn commit_download(
     hasher.finish().await?;
     let object = download.partial.finish_and_verify_hashes(total).map_err(|mut fault| {
         if let Cause::WrongDigest { host, .. } = &mut fault.cause {
-            *host = (*download.source_host()).into();
+            // An untrusted peer is the likelier culprit, even if upstream has supplied the last bytes.
+            let suspect = download.untrusted_suppliers().pop().map(|(_, name)| name);
+            *host = (*suspect.unwrap_or_else(|| download.source_host())).into();
         }
         fault
     })?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::stream::UncachedStream;
-use super::timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, silent_peer_timeout};
+use super::timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, UNTRUSTED_COPY_HOLD_BACK_MAX, silent_peer_timeout};
 use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -28,6 +28,11 @@ pub struct DownloadReader {
     fallback_sources: Option<ClientFallbackSources>,
     /// Whether the reader gets the whole content even if the content does not match its digest.
     accepts_mismatch: bool,
+    /// Until this time, the reader gets no bytes unless the download has ended.
+    held_back_until: Option<Instant>,
+    /// Set if the client reads only a part of the file, which withholding the file's last bytes does not protect. The
+    /// value has the upstream URLs from the client's request.
+    urls_for_partial_read: Option<Vec<Url>>,
 }
 
 /// The upstream URLs from a client's own request. They are tried if the client shares a download from another client's
@@ -82,7 +87,14 @@ impl DownloadReader {
         download.updates.notify_waiters();
         let response = download.unread_response.lock().take();
         let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
-        Self { download, direct_stream, fallback_sources: None, accepts_mismatch: false }
+        Self {
+            download,
+            direct_stream,
+            fallback_sources: None,
+            accepts_mismatch: false,
+            held_back_until: None,
+            urls_for_partial_read: None,
+        }
     }
 
     /// Sets `urls` as this reader's fallback, in case the shared download comes from another client's server or from a
@@ -96,14 +108,46 @@ impl DownloadReader {
                 (OTHER_CLIENTS_MIRROR_TIMEOUT, OTHER_SERVERS_PROGRESS_BYTES_MIN)
             }
             Some(url) if !download.sources.mirrors().contains(url) => (OTHER_CLIENTS_MIRROR_TIMEOUT, 1),
+            Some(url) if download.options.holds_back => (silent_peer_timeout(url), 1),
             Some(url) if download.source_peer().is_some() && download.expected_object_id().is_none() => {
                 (silent_peer_timeout(url), 1)
             }
             _ => return self,
         };
+        let is_held_back = download.options.holds_back && self.direct_stream.is_none();
+        let age = download.engine.clock.now().since(download.started);
+        self.held_back_until = is_held_back.then(|| Instant::now() + UNTRUSTED_COPY_HOLD_BACK_MAX.saturating_sub(age));
         let checkpoint = (download.partial.received_byte_count(), Instant::now());
         self.fallback_sources = Some(ClientFallbackSources { urls: urls.to_vec(), timeout, progress_min, checkpoint });
         self
+    }
+
+    /// Keeps unverified bytes of an untrusted peer from a client that has requested byte ranges. The client waits for the
+    /// whole file to be verified, and gets its ranges from `urls` if the file is wrong or cannot be cached.
+    pub(crate) fn for_byte_ranges(mut self, urls: &[Url]) -> Self {
+        if self.download.options.distrusts_peers {
+            (self.urls_for_partial_read, self.direct_stream) = (Some(urls.to_vec()), None);
+        }
+        self
+    }
+
+    fn must_withhold_all_bytes(&self) -> bool {
+        self.urls_for_partial_read.is_some() && self.download.may_serve_forged_bytes()
+    }
+
+    /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server.
+    async fn next_verified_chunk(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
+        self.download.wait_for_completion().await;
+        if self.download.committed_cache_entry().is_some() {
+            return wait_for_bytes_and_read(&self.download, range, needs_memory).await;
+        }
+        let urls = self.urls_for_partial_read.as_deref().unwrap_or_default();
+        let fault =
+            Fault::internal("a peer's copy of the file could not be verified, and upstream did not send the range");
+        let mut stream = UncachedStream::from_fallback_urls(&self.download, urls, range.start, fault).await?;
+        // The digest would be computed over the peer's bytes before the range.
+        stream.skip_digest_check();
+        self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
     }
 
     /// Lets the reader receive the whole content despite a digest mismatch, provided that the content comes from one of
@@ -123,11 +167,11 @@ impl DownloadReader {
 
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn bytes_without_waiting(&self, range: Range<u64>) -> Option<Bytes> {
-        if self.direct_stream.is_some() {
+        if self.direct_stream.is_some() || self.held_back_until.is_some() {
             return None;
         }
         let end = self.download.readable_end_offset(range.start).min(range.end);
-        if end <= range.start {
+        if end <= range.start || self.must_withhold_all_bytes() {
             return None;
         }
         self.download.partial.try_read_bytes(range.start..end)
@@ -152,6 +196,17 @@ impl DownloadReader {
         if let Some(stream) = &mut self.direct_stream {
             return stream.next_chunk(range).await;
         }
+        if self.must_withhold_all_bytes() {
+            return Box::pin(self.next_verified_chunk(range, needs_memory)).await;
+        }
+        if let Some(deadline) = self.held_back_until {
+            let _ = tokio::time::timeout_at(deadline, self.download.wait_for_completion()).await;
+            self.held_back_until = None;
+            if let Some(Ending::Failed(fault)) = self.download.ending.get() {
+                let fault = fault.clone();
+                return Box::pin(self.continue_after_failure(range, needs_memory, fault)).await;
+            }
+        }
         let arrived = loop {
             let (download, read) =
                 (&self.download, wait_for_bytes_and_read(&self.download, range.clone(), needs_memory));
@@ -175,6 +230,8 @@ impl DownloadReader {
             }
         };
         match arrived {
+            // The download may have switched to a peer while this reader was waiting.
+            _ if self.must_withhold_all_bytes() => Box::pin(self.next_verified_chunk(range, needs_memory)).await,
             Ok(bytes) => Ok(bytes),
             Err(fault) => Box::pin(self.continue_after_failure(range, needs_memory, fault)).await,
         }

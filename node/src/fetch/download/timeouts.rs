@@ -19,6 +19,10 @@ pub(crate) const OTHER_CLIENTS_MIRROR_TIMEOUT: Duration = Duration::from_secs(4)
 /// generous, but it leaves half of a client's 30-second timeout for the upstream request.
 const STALLED_PEER_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How long a client waits for a copy from an untrusted peer to be verified, before it gets unverified bytes. pacman
+/// gives up after ten seconds without a byte.
+pub(super) const UNTRUSTED_COPY_HOLD_BACK_MAX: Duration = Duration::from_secs(5);
+
 /// Returns how long to wait for a silent peer that is fetching the content of `url`. A URL that contains its digest,
 /// such as that of an image layer, gets the shorter timeout, because the peer may be fetching the same content from an
 /// unrelated server.

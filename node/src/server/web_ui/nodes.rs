@@ -64,9 +64,10 @@ impl<'a> DisplayedNode<'a> {
         all
     }
 
-    /// Renders the node's name. The name of a running peer links to its web UI.
+    /// Renders the node's name. The name of a running server links to its web UI.
     fn name_with_web_ui_link(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
-        match self.member.is_some_and(|member| member.id != snapshot.status.node.id) && !self.address.is_empty() {
+        let is_peer = self.member.is_some_and(|member| member.id != snapshot.status.node.id);
+        match is_peer && !self.details.is_workstation && !self.address.is_empty() {
             true => html!("<a href=\"http://{}/-/\">{}</a>", self.address, self.name),
             false => html!("{}", self.name),
         }

@@ -124,7 +124,7 @@ fn informational_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
 
 /// Renders setup instructions for a new site. They disappear after the first client request.
 pub(super) fn render_initial_setup_instructions(snapshot: &SiteSnapshot<'_>) -> Markup {
-    if snapshot.status.site.history.total.requests > 0 {
+    if snapshot.status.site.history.total.requests > 0 || snapshot.status.site.is_own_node_workstation() {
         return Markup::default();
     }
     let address = &snapshot.status.node.address;

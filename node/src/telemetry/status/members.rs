@@ -36,6 +36,9 @@ pub struct NodeVersionAndNetwork {
     /// the status.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_parent: bool,
+    /// Whether the node is a workstation, which serves only its own machine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_workstation: bool,
 }
 
 impl NodeVersionAndNetwork {

@@ -139,6 +139,11 @@ impl SiteStatus {
         self.nodes.iter().filter(|node| matches!(node.state.as_str(), "alive" | "draining")).count()
     }
 
+    /// Returns whether the node that produced this status is a workstation.
+    pub fn is_own_node_workstation(&self) -> bool {
+        self.nodes.first().is_some_and(|node| node.details.is_workstation)
+    }
+
     /// Returns the zone (the group of nearby nodes) of the node that produced this status. That node is the first entry
     /// in `nodes`.
     pub fn own_zone(&self) -> &str {

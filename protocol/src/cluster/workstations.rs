@@ -1,0 +1,84 @@
+//! The rules for workstations, which are nodes that serve only their own machine. Any user of such a machine may be
+//! root, so a workstation takes no orders from its peers. It can also be switched off at any time, so servers do not
+//! rely on it.
+
+use super::Cluster;
+use crate::identity::{Key, NodeId};
+use crate::message::Message;
+use crate::rendezvous::coordinator_for_key;
+use crate::zones::{DownloadRoute, LeaseRequestDetails};
+
+/// When download sources are ranked, a workstation counts as having at least this load (of 255), so that servers are
+/// preferred until they are busy.
+const WORKSTATION_LOAD_MIN: u8 = 128;
+
+impl Cluster {
+    /// Returns whether `node`, which can be this node, is known to be a workstation.
+    pub fn is_workstation(&self, node: NodeId) -> bool {
+        if node == self.own { self.config.is_workstation } else { self.zones.is_workstation(node) == Some(true) }
+    }
+
+    /// Returns whether `peer` is a workstation, or has an unknown role in a site that has workstations.
+    pub(super) fn may_be_workstation(&self, peer: NodeId) -> bool {
+        self.zones.is_workstation(peer).unwrap_or(self.site_has_workstations())
+    }
+
+    /// Returns whether this node ignores `message` because the message would let a peer remove its files, delay its
+    /// downloads, or choose what it prefetches.
+    pub(super) const fn ignores_as_workstation(&self, message: &Message) -> bool {
+        self.config.is_workstation
+            && matches!(
+                message,
+                Message::Purge(_) | Message::BackOff(..) | Message::UsesUplink(_) | Message::PopularityReport(_)
+            )
+    }
+
+    /// Returns whether this node sends its purges to `peer`. A purge on a workstation affects only that workstation.
+    pub(super) fn shares_purges_with(&self, peer: NodeId) -> bool {
+        !self.config.is_workstation && !self.may_be_workstation(peer)
+    }
+
+    /// Returns whether this node can count on the copies that `peer` has. A server must keep its own copy of a file
+    /// that only workstations have, because they may all be off when the file is next needed.
+    pub(super) fn can_rely_on_copies_of(&self, peer: NodeId) -> bool {
+        let is_staying = self.statuses.get(peer).is_some_and(|status| !status.draining);
+        is_staying && (self.config.is_workstation || !self.is_workstation(peer))
+    }
+
+    pub(super) fn load_as_download_source(&self, peer: NodeId) -> u8 {
+        self.load_of(peer).max(if self.is_workstation(peer) { WORKSTATION_LOAD_MIN } else { 0 })
+    }
+
+    /// Returns whether this workstation refuses to read from `peer`, even if a coordinator names that peer.
+    pub(super) fn avoids_source(&self, peer: NodeId) -> bool {
+        self.config.is_workstation && self.health.keeps_failing(self.now, peer)
+    }
+
+    /// Returns the source for a download that needs no lease, in a site with workstations.
+    pub(super) fn route_without_lease(&self, key: Key, details: LeaseRequestDetails) -> Option<DownloadRoute> {
+        // A workstation downloads through a server of its zone, which then has the file while the workstation is off.
+        let can_download_for_others = |node: &NodeId| {
+            !self.is_workstation(*node) && self.zones.zone_report_of(*node).is_some() && !self.avoids_source(*node)
+        };
+        let servers = self.zones.view.coordinators.iter().copied().filter(can_download_for_others);
+        if self.config.is_workstation
+            && details.can_delegate
+            && let Some(server) = coordinator_for_key(key, servers)
+        {
+            return Some(DownloadRoute::Parent(server));
+        }
+        // The caller has not tried the peers that have the file only under its URL, if they had not been pinged yet.
+        let alias = details.alias.filter(|_| self.site_has_workstations())?;
+        let first_source = |key| self.plan_download_from_peers(key).sources.first().map(|source| source.peer);
+        let peer = first_source(alias).filter(|_| first_source(key).is_none())?;
+        Some(DownloadRoute::RunningDownload { peer, key: alias })
+    }
+
+    /// Returns a peer of this zone to read `key` from now that `broken` has failed, in a site with workstations. The
+    /// caller has not tried the peers that had not been pinged yet.
+    pub(super) fn find_replacement_source(&self, key: Key, broken: NodeId) -> Option<NodeId> {
+        let sources = self.site_has_workstations().then(|| self.plan_download_from_peers(key).sources)?;
+        let is_promising = |peer: &NodeId| *peer != broken && !self.health.is_unreliable_or_busy(self.now, *peer);
+        sources.into_iter().map(|source| source.peer).find(is_promising)
+    }
+}
