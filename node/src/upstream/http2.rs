@@ -1,6 +1,7 @@
 //! An HTTP/2 connection, which all requests to one host share.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -54,11 +55,32 @@ pub(super) struct Http2Connection {
     sender: SendRequest<Bytes>,
     hop: NextHop,
     gate: Arc<Mutex<ReadGate>>,
+    driver: Arc<Mutex<Driver>>,
     received: ReceivedBytesCounter,
     /// The number of streams that are waiting for their response headers.
     unanswered: Arc<AtomicUsize>,
     /// The flow-control state of each response body that has not been dropped.
     bodies: Arc<Mutex<HashMap<StreamId, FlowControl>>>,
+}
+
+/// Moves frames between the socket and the streams.
+struct Driver {
+    /// `None` once the connection has ended.
+    connection: Option<h2::client::Connection<GatedStream>>,
+    /// The waker of the connection's own task, which continues after a wait even if another task has polled last.
+    waker: Waker,
+}
+
+impl Driver {
+    fn poll(&mut self) -> Poll<()> {
+        if let Some(connection) = &mut self.connection {
+            // The result is not needed, because each stream reports an error of the connection.
+            let _ = ready!(Pin::new(connection).poll(&mut Context::from_waker(&self.waker)));
+            self.connection = None;
+            self.waker.wake_by_ref();
+        }
+        Poll::Ready(())
+    }
 }
 
 /// Counts one stream as unanswered until it is dropped.
@@ -74,7 +96,7 @@ impl Http2Connection {
     /// Starts HTTP/2 on a connection whose server has selected it. Does not wait for the server.
     pub(super) async fn start(Connection { stream, hop }: Connection) -> Result<Self, h2::Error> {
         let (gate, received) = (Arc::<Mutex<ReadGate>>::default(), stream.received_bytes_counter());
-        let (sender, driver) = h2::client::Builder::new()
+        let (sender, connection) = h2::client::Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_max_send_streams(STREAMS_MAX)
@@ -82,9 +104,24 @@ impl Http2Connection {
             .enable_push(false)
             .handshake(GatedStream { stream, gate: gate.clone() })
             .await?;
-        // The driver's result is not needed, because each stream reports an error of the connection.
-        tasks::spawn("drive an HTTP/2 connection", driver);
-        Ok(Self { sender, hop, gate, received, unanswered: Arc::default(), bodies: Arc::default() })
+        let driver = Arc::new(Mutex::new(Driver { connection: Some(connection), waker: Waker::noop().clone() }));
+        let shared = driver.clone();
+        let drive = poll_fn(move |cx| {
+            let mut driver = shared.lock();
+            driver.waker.clone_from(cx.waker());
+            driver.poll()
+        });
+        tasks::spawn("drive an HTTP/2 connection", drive);
+        Ok(Self { sender, hop, gate, driver, received, unanswered: Arc::default(), bodies: Arc::default() })
+    }
+
+    /// Reads the frames that have already arrived, unless another task is doing so. A fast download then stays in one
+    /// task, instead of waiting for the connection's task and flushing its buffer after every few frames.
+    fn read_arrived_frames(&self) {
+        if let Some(mut driver) = self.driver.try_lock() {
+            self.gate.lock().unrequested_bytes = 0;
+            let _ = driver.poll();
+        }
     }
 
     /// Returns the number of concurrent streams to use. The server's limit is known once the server has responded.
@@ -176,7 +213,12 @@ impl Http2Body {
     }
 
     pub(super) fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
-        let Poll::Ready(data) = self.stream.poll_data(cx) else {
+        let mut polled = self.stream.poll_data(cx);
+        if polled.is_pending() && self.waiting.is_none() {
+            self.connection.read_arrived_frames();
+            polled = self.stream.poll_data(cx);
+        }
+        let Poll::Ready(data) = polled else {
             self.waiting.get_or_insert_with(|| WaitingStream::new(&self.connection.gate));
             return Poll::Pending;
         };
