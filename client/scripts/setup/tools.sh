@@ -69,7 +69,11 @@ for_reported() { # KIND FUNCTION
 # Reads $binary. Sets $report. Sets $why on failure.
 plan_tools() {
   why='the local proxy needs the imirror binary'
-  [ -n "$binary" ] && run_tools plan setup --dry-run "$work/preview"
+  [ -n "$binary" ] || return
+  # Revert the half-made changes of an interrupted setup first, or the plan would take them for the administrator's. If
+  # that fails, `tools_apply` tries again and reports the error.
+  [ -n "$dry_run" ] || [ -e "$work/tools.plan" ] || [ ! -e "$root$HERE/journal" ] || restore_tools 2>/dev/null
+  run_tools plan setup --dry-run "$work/preview"
 }
 
 # Implements FAMILY_place for a tool: $place becomes `/` if the tool is to be set up, and otherwise a missing path.
