@@ -4,7 +4,7 @@
 //! `role` is therefore enough to make a workstation, whether `imirror install`, a package or a disk image provides it.
 
 use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
@@ -41,10 +41,29 @@ enum SetupRun {
     Unattended,
 }
 
-/// Waits until no other process is setting up the package managers, and holds others off until the file is closed.
-pub(super) fn lock_client_setup() -> anyhow::Result<File> {
-    let file = File::options().create(true).append(true).mode(0o600).open(CLIENT_SETUP_LOCK_FILE);
-    file.and_then(|file| file.lock().map(|()| file)).with_context(|| format!("cannot lock {CLIENT_SETUP_LOCK_FILE}"))
+/// Keeps other processes from setting up the package managers, until this value is dropped.
+pub(super) struct ClientSetupLock {
+    _file: File,
+}
+
+impl Drop for ClientSetupLock {
+    fn drop(&mut self) {
+        // A file that remains does no harm, because only its lock matters.
+        let _ = fs::remove_file(CLIENT_SETUP_LOCK_FILE);
+    }
+}
+
+/// Waits until no other process is setting up the package managers.
+pub(super) fn lock_client_setup() -> anyhow::Result<ClientSetupLock> {
+    let acquire = || loop {
+        let file = File::options().create(true).append(true).mode(0o600).open(CLIENT_SETUP_LOCK_FILE)?;
+        file.lock()?;
+        // The previous holder has deleted the file before releasing it, and a deleted file excludes nobody.
+        if file.metadata()?.nlink() > 0 {
+            return std::io::Result::Ok(ClientSetupLock { _file: file });
+        }
+    };
+    acquire().with_context(|| format!("cannot lock {CLIENT_SETUP_LOCK_FILE}"))
 }
 
 pub(super) fn install_role_file(replaced: &mut ReplacedFiles) -> anyhow::Result<()> {
