@@ -38,7 +38,10 @@ type TurnResult = Option<Result<Exchange, Fault>>;
 impl UpstreamClient {
     /// Sends a request without a body under the limits of its host.
     pub(super) async fn send_within_limits(&self, request: &OutgoingRequest<'_>) -> Result<Exchange, Fault> {
-        self.send_with_profile(request, profile_of(request)).await
+        let mut profile = profile_of(request);
+        // A server fills the windows of all HTTP/2 streams at full speed, however slowly the node reads each of them.
+        profile.can_multiplex &= self.0.rate_limiter.burst_bytes().is_none();
+        self.send_with_profile(request, profile).await
     }
 
     /// The future is boxed to allow recursion, because a stalled stream is hedged with a second request.

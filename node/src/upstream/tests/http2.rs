@@ -29,6 +29,10 @@ struct DualServer {
 
 impl DualServer {
     async fn start(behaviour: Http2Behaviour) -> Self {
+        Self::start_with_client_config(behaviour, &upstream_config(None)).await
+    }
+
+    async fn start_with_client_config(behaviour: Http2Behaviour, client_config: &config::Upstream) -> Self {
         let (ServerScriptStep::Tls(acceptor), roots) = tls_step_and_ca("127.0.0.1", (2000, 2100)) else { panic!() };
         let mut config = rustls::ServerConfig::clone(acceptor.config());
         config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
@@ -54,7 +58,7 @@ impl DualServer {
                 });
             }
         });
-        Self { address, client: client_trusting(&upstream_config(None), roots), connections }
+        Self { address, client: client_trusting(client_config, roots), connections }
     }
 
     fn request(&self, path: &str) -> Request {
@@ -209,4 +213,12 @@ async fn incomplete_http2_body_is_never_taken_for_complete() {
         Err(fault) => assert_eq!(fault.cause_label(), "truncated"),
     }
     assert!(server.is_http2_avoided().await);
+}
+
+#[tokio::test]
+async fn node_with_a_rate_limit_does_not_use_http2() {
+    let config = config::Upstream { rate_limit: Some(1 << 20), ..upstream_config(None) };
+    let server = DualServer::start_with_client_config(Http2Behaviour::Correct, &config).await;
+    assert_eq!(server.get("/a").await.unwrap(), "/a");
+    assert_eq!(server.connection_counts(), (0, 1));
 }
