@@ -165,7 +165,9 @@ fn mirror_that_sends_goaway_or_allows_one_stream_serves_everything() {
     for directives in ["keepalive_requests 4;", "http2_max_concurrent_streams 1;"] {
         let mirror = Mirror::start(Some(directives), "", "");
         mirror.download_packages(0, || mirror.origin_request_count() >= 4);
-        assert_eq!(mirror.origin_request_count(), PACKAGE_COUNT, "{directives}");
+        // The node may cancel a stream that has no response yet and repeat its request, so count only the responses.
+        let responses = mirror.package_requests().iter().filter(|request| request.status == 200).count();
+        assert_eq!(responses, PACKAGE_COUNT, "{directives}");
     }
 }
 
