@@ -122,6 +122,36 @@ fn byte_range_of_a_forged_copy_is_never_served() {
 }
 
 #[test]
+fn size_that_only_a_peer_states_never_reaches_the_client() {
+    let (origin, genuine, forged) = (Origin::start(), pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 140_000));
+    let path = format!("/debian/dists/stable/main/binary-amd64/by-hash/SHA256/{:x}", Sha256::digest(&genuine));
+    origin.put(&path, Page::new(genuine.clone()));
+    let (site, url) = (start_site_with_roles(&origin, &["workstation"]), origin.url(&path));
+    let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), trickles: true, ..PeerBehaviour::default() };
+    let _liar = start_faulty_peer(&site[0], &url, &forged, behaviour);
+    let response = site[0].get_with_headers(&url, &["Range: bytes=200000-"]);
+    assert_eq!((response.status, response.header("content-length")), (200, None), "{}", site[0].log());
+    assert!(!response.complete || response.body == genuine);
+    assert!(bytes_from_peers(&site[0]) > 0);
+}
+
+#[test]
+fn workstation_that_cannot_store_a_package_gets_it_from_upstream_instead_of_a_peer() {
+    let origin = Origin::start();
+    let [genuine, forged] = [1, 2].map(|seed| pseudo_random_bytes(seed, 3_000_000));
+    publish_deb_repository(&origin, 3, &[("hello", &genuine)]);
+    let node = configure_site_node(0, &[reserve_loopback_port()], &[origin.address()], "");
+    let mut node = node.with_env_var("IMIRROR_ROLE", "workstation").with_env_var("IMIRROR_CACHE_SIZE", "2MiB");
+    node.run();
+    fetch_metadata(&node, &origin);
+    let url = origin.url(&pool_path("hello"));
+    let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), ..PeerBehaviour::default() };
+    let _liar = start_faulty_peer(&node, &url, &forged, behaviour);
+    let response = node.get(&url);
+    assert!(response.complete && response.body == genuine, "{}", node.log());
+}
+
+#[test]
 fn workstation_leaves_a_peer_that_trickles() {
     let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 3_000_000));
     publish_deb_repository(&origin, 3, &[("large", &body)]);

@@ -100,13 +100,17 @@ impl Fetcher {
         let must_verify_first = usage == PeerCopyUse::VerifyFirst
             || is_from_other_server
                 && !self.may_stream_unverified(&offer.metadata.url, offer.total, &fetch.url, &fetch.expected);
+        let has_claimed_size = !fetch.plan.trusts_peers && fetch.expected.size().is_none();
         let destination = Destination::for_peer_copy(PeerCopyFacts {
             class: fetch.expected.class,
             is_replica: usage == PeerCopyUse::Replicate,
             is_worth_a_copy: candidate.is_worth_a_copy,
             // Gossip may not have reported the peer's copy yet. Only a replica can come from a node that is leaving.
             is_held_by_peer: usage != PeerCopyUse::Replicate || store.is_held_by_peer(&fetch.key),
-            may_have_invented_size: !fetch.plan.trusts_peers && fetch.expected.size().is_none(),
+            claimed_percent_of_cache: offer
+                .total
+                .filter(|_| has_claimed_size)
+                .map_or(0, |size| size.saturating_mul(100) / store.usage().limit_bytes.max(1)),
             needs_file: must_verify_first || sources.has_lease() || !fetch.plan.trusts_peers,
         });
         // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
@@ -132,6 +136,7 @@ impl Fetcher {
             object: offer.object,
             options: DownloadOptions {
                 url_at_peer,
+                has_claimed_size,
                 blames_peer,
                 holds_back: fetch.plan.holds_back_peer_copy,
                 ..self.download_options(fetch)
@@ -145,6 +150,7 @@ impl Fetcher {
             requester: fetch.requester.clone(),
             url_at_peer: None,
             distrusts_peers: !fetch.plan.trusts_peers,
+            has_claimed_size: false,
             blames_peer: false,
             holds_back: false,
             listed_size: fetch.expected.size(),

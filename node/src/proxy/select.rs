@@ -92,7 +92,7 @@ impl Proxy {
             None => self.components().hops.cache_status(outcome),
         };
         let headers = response_headers_from_cached(head, &self.components().hops.via, age, cache_status);
-        let selected = apply_conditions_and_ranges(request, head, download.total_len(), headers);
+        let selected = apply_conditions_and_ranges(request, head, download.trusted_total_len(), headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
         if selected.segments.is_none() && download.object_metadata().class != ContentClass::Package {
             // This client gets no body, for example after a 304, and some downloads pause while no client reads them.

@@ -94,6 +94,7 @@ pub(super) fn install_under_root(root: &Path, command: &Command, options: &Insta
         identity::save_site_token(&state_dir, &token.map_or_else(identity::generate_site_token, Ok)?, true)?;
     }
     options.node.map_or(Ok(()), |node| site::save_peer_address(&state_dir, node))?;
+    eprintln!("The node is not running yet, so the setup of the package managers will warn that no node responds.");
     set_up_clients(root, DEFAULT_NODE_ADDRESS, SetupRun::Unattended)?;
     let start = match enable_service_under_root(root) {
         Ok(()) => "The node starts when that system boots.".into(),

@@ -41,8 +41,9 @@ pub(crate) struct PeerCopyFacts {
     /// Whether this node cannot do without a file: it verifies the content before serving it, or relays the content to
     /// the other nodes of its zone.
     pub(crate) needs_file: bool,
-    /// Whether only an untrusted peer states the file's size, which could be chosen to evict the whole cache.
-    pub(crate) may_have_invented_size: bool,
+    /// The file's share of the cache size in whole percent, if only an untrusted peer states the file's size, and
+    /// otherwise zero. The peer could choose that size to evict the whole cache.
+    pub(crate) claimed_percent_of_cache: u64,
 }
 
 impl Destination {
@@ -50,7 +51,7 @@ impl Destination {
     pub(crate) fn for_peer_copy(facts: PeerCopyFacts) -> Self {
         // Metadata is always cached, because it is small and every client requests it.
         let is_optional = facts.class == ContentClass::Package && !facts.needs_file;
-        let spares_sole_copies = is_optional && facts.is_held_by_peer || facts.may_have_invented_size;
+        let spares_sole_copies = is_optional && facts.is_held_by_peer || facts.claimed_percent_of_cache > 0;
         let scope = if spares_sole_copies { EvictionScope::Duplicates } else { EvictionScope::AnyObject };
         match (facts.is_replica, is_optional && !facts.is_worth_a_copy) {
             (true, _) => Self::Replica(scope),
@@ -105,7 +106,7 @@ mod tests {
             is_worth_a_copy: true,
             is_held_by_peer: true,
             needs_file: false,
-            may_have_invented_size: false,
+            claimed_percent_of_cache: 0,
         };
         let rare = PeerCopyFacts { is_worth_a_copy: false, ..popular };
         let replica = PeerCopyFacts { is_replica: true, ..popular };
@@ -115,7 +116,7 @@ mod tests {
             (rare, TemporaryFile),
             (PeerCopyFacts { needs_file: true, ..rare }, Cache(AnyObject)),
             (PeerCopyFacts { class: ContentClass::MutableMetadata, ..rare }, Cache(AnyObject)),
-            (PeerCopyFacts { needs_file: true, may_have_invented_size: true, ..rare }, Cache(Duplicates)),
+            (PeerCopyFacts { needs_file: true, claimed_percent_of_cache: 1, ..rare }, Cache(Duplicates)),
             (replica, Replica(Duplicates)),
             (PeerCopyFacts { is_held_by_peer: false, ..replica }, Replica(AnyObject)),
         ] {

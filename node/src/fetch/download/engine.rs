@@ -116,7 +116,8 @@ impl DownloadEngine {
                 if let DownloadSource::Upstream(response) = source {
                     return Err((fault, Some(response)));
                 }
-                if destination.is_replica() || !is_caching_failure(&fault) {
+                // A stream cannot hold back an untrusted peer's bytes until they have been verified.
+                if destination.is_replica() || options.distrusts_peers || !is_caching_failure(&fault) {
                     return Err((fault, None));
                 }
                 destination = Destination::Stream;

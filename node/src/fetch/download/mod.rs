@@ -148,6 +148,11 @@ impl Download {
         self.committed_cache_entry().map(|entry| entry.size).or_else(|| self.partial.total_length())
     }
 
+    /// Returns the total length in bytes, unless it is unknown or only an untrusted peer has stated it.
+    pub fn trusted_total_len(&self) -> Option<u64> {
+        self.total_len().filter(|_| !self.options.has_claimed_size || self.committed_cache_entry().is_some())
+    }
+
     /// Creates a new reader of the content.
     pub fn reader(self: &Arc<Self>) -> DownloadReader {
         DownloadReader::new(self.clone())
@@ -204,12 +209,20 @@ impl Download {
         }
     }
 
-    /// Returns whether a reader could get bytes from an untrusted peer that have not been verified.
+    /// Excludes the untrusted peer that has contributed to wrong content, if there is only one.
+    fn blame_untrusted_peer(&self) {
+        if let [(peer, _)] = self.untrusted_suppliers()[..]
+            && self.options.blames_peer
+        {
+            self.engine.site.record_wrong_content_from_peer(peer);
+        }
+    }
+
+    /// Returns whether the download's file can have bytes from an untrusted peer that have not been verified.
     fn may_serve_forged_bytes(&self) -> bool {
-        // The readers of a download that cannot be cached choose their own sources, which can be peers.
         self.options.distrusts_peers
             && self.committed_cache_entry().is_none()
-            && (self.could_not_be_cached() || self.source_peer().is_some() || !self.untrusted_suppliers().is_empty())
+            && (self.source_peer().is_some() || !self.untrusted_suppliers().is_empty())
     }
 
     /// Returns the BLAKE3 hash (object ID) that the content must have, if a peer that has the complete file has

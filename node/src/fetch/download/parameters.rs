@@ -38,6 +38,8 @@ pub struct DownloadOptions {
     pub url_at_peer: Option<Url>,
     /// Whether any bytes that a peer supplies may be forged.
     pub distrusts_peers: bool,
+    /// Whether only an untrusted peer has stated the file's size.
+    pub has_claimed_size: bool,
     /// Whether a peer is excluded as a source if it is the only peer that has contributed to wrong content.
     pub blames_peer: bool,
     /// Whether clients get no bytes for a few seconds, unless the content has been verified by then.

@@ -34,7 +34,12 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
     let mut transfer = ResponseBodyReceiver { compare_until: response.position.at, response };
     loop {
         let hasher = DownloadHasher::new(download);
-        let total = receive_with_retries(download, &hasher, transfer).await?;
+        let total = receive_with_retries(download, &hasher, transfer).await.inspect_err(|fault| {
+            // Content with a digest cannot change, so a peer has lied about its bytes or its size.
+            if matches!(fault.cause, Cause::Changed { .. }) {
+                download.blame_untrusted_peer();
+            }
+        })?;
         let fault = match commit_download(download, hasher, total).await {
             Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => fault,
             completed => return completed,
@@ -42,11 +47,7 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
         if let Some(supplier) = download.sole_supplier() {
             download.report_wrong_content(&supplier, &fault);
         }
-        if let [(peer, _)] = download.untrusted_suppliers()[..]
-            && download.options.blames_peer
-        {
-            download.engine.site.record_wrong_content_from_peer(peer);
-        }
+        download.blame_untrusted_peer();
         // Download the file again from the next mirror, but only if no client has received any of the wrong bytes. Such
         // a client would get a mixture of two versions.
         if !download.sources.skip_mirror() || !download.discard_bytes_if_unread() {

@@ -125,9 +125,7 @@ impl DownloadReader {
     /// Keeps unverified bytes of an untrusted peer from a client that has requested byte ranges. The client waits for the
     /// whole file to be verified, and gets its ranges from `urls` if the file is wrong or cannot be cached.
     pub(crate) fn for_byte_ranges(mut self, urls: &[Url]) -> Self {
-        if self.download.options.distrusts_peers {
-            (self.urls_for_partial_read, self.direct_stream) = (Some(urls.to_vec()), None);
-        }
+        self.urls_for_partial_read = self.download.options.distrusts_peers.then(|| urls.to_vec());
         self
     }
 
@@ -245,7 +243,8 @@ impl DownloadReader {
         fault: Fault,
     ) -> Result<Option<Bytes>, Fault> {
         let download = &self.download;
-        let stream = match self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) {
+        let accepts_mismatch = self.accepts_mismatch && !download.may_serve_forged_bytes();
+        let stream = match accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) {
             false => {
                 stream_directly_after_failure(download, self.fallback_sources.as_ref(), range.start, fault).await?
             }

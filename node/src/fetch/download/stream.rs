@@ -58,7 +58,7 @@ impl UncachedStream {
             connection: Some(response),
             has_one_supplier: true,
             verifier: StreamVerifier::new(download.object_metadata()),
-            ..Self::new(download, download.sources.for_stream(has_digest(download)), 0)
+            ..Self::new(download, sources_for_stream(download), 0)
         }
     }
 
@@ -72,7 +72,7 @@ impl UncachedStream {
         from: u64,
         fault: Fault,
     ) -> Result<Self, Fault> {
-        Self::new(download, download.sources.for_stream(has_digest(download)), from).start(fault).await
+        Self::new(download, sources_for_stream(download), from).start(fault).await
     }
 
     /// Creates an uncached stream that continues at offset `from` with the upstream URLs from the client's own request.
@@ -93,7 +93,7 @@ impl UncachedStream {
 
     fn new(download: &Arc<Download>, sources: Sources, position: u64) -> Self {
         Self {
-            total: download.partial.total_length(),
+            total: download.trusted_total_len(),
             download: download.clone(),
             sources,
             connection: None,
@@ -225,7 +225,8 @@ impl UncachedStream {
         let usable_mirrors = resumable_upstream_count(version, rest.start, self.sources.mirrors().len());
         // If the digest will not be checked and is not part of the URL, the validators must identify the version.
         let is_identified = self.verifier.is_some() || classify_url(url).digest.is_some();
-        let version = FileVersion { digest: version.digest.filter(|_| is_identified), ..version };
+        let total = version.total.filter(|_| !download.options.has_claimed_size);
+        let version = FileVersion { digest: version.digest.filter(|_| is_identified), total, ..version };
         // Try the peer that supplies the download first, because gossip may not have reported its copy yet.
         let search =
             self.sources.search(&download.engine.site, PeerScope::Anywhere, [download.cache_key(), url.key_hash()]);
@@ -266,6 +267,14 @@ impl UncachedStream {
             Some(connection) => connection.supplier.host.to_string(),
             None => self.download.source_host().to_string(),
         }
+    }
+}
+
+/// Returns the download's sources without untrusted peers, whose bytes a stream cannot hold back until they are verified.
+fn sources_for_stream(download: &Download) -> Sources {
+    match download.options.distrusts_peers {
+        true => Sources::for_stream_from_mirrors(download.sources.mirrors().to_vec(), has_digest(download)),
+        false => download.sources.for_stream(has_digest(download)),
     }
 }
 
