@@ -30,3 +30,8 @@ target_of() { # FILE
   architecture=$(architecture_of "$1") || exit
   if [[ -n $(required_glibc "$1") ]]; then echo "$architecture"; else echo "${architecture}_musl"; fi
 }
+
+# Writes SHA256SUMS for the release in the current directory.
+write_checksums() {
+  find . -maxdepth 1 -type f \( -name install -o -name 'imirror*' \) -printf '%P\n' | LC_ALL=C sort | xargs sha256sum >SHA256SUMS
+}
