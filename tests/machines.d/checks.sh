@@ -105,6 +105,13 @@ check_selinux_labels() {
     done'
 }
 
+# Checks from the LAN that a machine refuses connections to a TCP port.
+check_port_is_closed() { # MACHINE PORT
+  local error
+  ! error=$(LC_ALL=C bash -c ": </dev/tcp/${ADDRESSES[$1]}/$2" 2>&1) || fail "port $2 of $1 is open to the LAN"
+  [[ $error = *'Connection refused'* ]] || fail "cannot test port $2 of $1: $error"
+}
+
 check_nothing_is_left() {
   local found
   # The definitions of the release's repository and their cached metadata belong to the administrator.

@@ -97,6 +97,7 @@ stage_cut-download() {
 }
 
 stage_cut-setup() {
+  local output
   require_node_and_client
   on x86 'imirror-setup --undo; sync'
   check_no_denials x86
@@ -111,7 +112,9 @@ stage_cut-setup() {
   download_with_apt x86 debian/pool/small_1_all.deb
   download_with_dnf x86 rpm/noarch/small-1-1.noarch.rpm
   download_with_ostree x86
-  on x86 "$SETUP; touch /var/tmp/commit; sync /var/tmp/commit"
+  output=$(on x86 "$SETUP; touch /var/tmp/commit; sync /var/tmp/commit")
+  echo "$output"
+  [[ $output != *'Not cached'* ]] || fail 'the repeated setup has left something out'
   check_no_denials x86
   cut_power x86
   power_on x86
@@ -165,6 +168,28 @@ stage_remove() {
   on x86 'if [ -e /usr/sbin/imirror-setup ]; then apt-get -qy purge imirror-client; else imirror-setup --undo; fi
     apt-get -qy purge imirror'
   check_nothing_is_left
+}
+
+stage_workstation() {
+  require_nothing_installed
+  add_apt_repository x86
+  # The restart does not wait for the unit that sets up the package managers.
+  on x86 'apt-get -qy install imirror; echo "role = \"workstation\"" >/etc/imirror/conf.d/role.toml; systemctl restart imirror
+    while [ -n "$(systemctl list-jobs --no-legend imirror-workstation.service)" ]; do sleep 1; done
+    journalctl --unit imirror-workstation.service; [ "$(systemctl show -P Result imirror-workstation.service)" = success ]'
+  check_workstation
+  on x86 'apt-get -qy purge imirror'
+  check_nothing_is_left
+  on x86 "curl -fsSo imirror $url/imirror-x86_64; chmod +x imirror; ./imirror install --workstation; rm imirror"
+  check_workstation
+  on x86 'imirror uninstall'
+  check_nothing_is_left
+}
+
+check_workstation() {
+  check_node_is_the_release x86 x86_64
+  check_apt_is_cached x86 small
+  check_port_is_closed x86 3142
 }
 
 stage_rpm() {
