@@ -63,7 +63,7 @@ build_x86_image() { # DIRECTORY
   # A short list of modules makes the initramfs quick to unpack.
   # shellcheck disable=SC2016 # mmdebstrap passes the root directory as $1.
   bootstrap "$root" --variant=apt --include='linux-image-cloud-amd64 initramfs-tools zstd systemd-sysv udev dbus e2fsprogs iproute2
-    procps openssh-server sudo curl ca-certificates dnf ostree apparmor selinux-basics selinux-policy-default' \
+    procps openssh-server sudo curl ca-certificates dnf rpm ostree apparmor selinux-basics selinux-policy-default' \
     --dpkgopt='path-exclude=/usr/share/locale/*' \
     --setup-hook='mkdir -p "$1/etc/initramfs-tools/conf.d"
       printf "MODULES=list\nFSTYPE=ext4\nRESUME=none\n" >"$1/etc/initramfs-tools/conf.d/small"
