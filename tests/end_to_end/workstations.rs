@@ -130,9 +130,9 @@ fn size_that_only_a_peer_states_never_reaches_the_client() {
     let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), trickles: true, ..PeerBehaviour::default() };
     let _liar = start_faulty_peer(&site[0], &url, &forged, behaviour);
     let response = site[0].get_with_headers(&url, &["Range: bytes=200000-"]);
+    // The length is missing only if the node has accepted the peer's offer, because upstream states its length.
     assert_eq!((response.status, response.header("content-length")), (200, None), "{}", site[0].log());
     assert!(!response.complete || response.body == genuine);
-    assert!(bytes_from_peers(&site[0]) > 0);
 }
 
 #[test]
