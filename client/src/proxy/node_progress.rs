@@ -15,6 +15,10 @@ use tokio::time::Instant;
 /// While none of the downloads receives anything, the node is probed at this interval.
 const PROBE_INTERVAL_SECONDS: u64 = 3;
 
+/// A queued download leaves this much earlier than its tool requires, so that a download whose turn comes at the last
+/// moment has time to receive its first bytes. The node would finish that download even after the tool had left.
+const FIRST_BYTES_ALLOWANCE_SECONDS: u64 = 2;
+
 /// The period over which speeds are measured.
 const SPEED_WINDOW_SECONDS: u64 = 5;
 
@@ -106,10 +110,12 @@ impl DownloadProgress {
         if let Some(reason) = shared.drop_reason {
             return ProgressDecision::DropNode(reason);
         }
-        if self.silent_seconds >= self.silence_seconds_max {
-            return match self.all_silent_seconds >= self.silent_seconds {
-                true => ProgressDecision::DropNode("sends nothing"),
-                false => ProgressDecision::LeaveQueue,
+        let are_others_progressing = self.all_silent_seconds < self.silent_seconds;
+        let is_queued = are_others_progressing && self.announced_length.is_none();
+        if self.silent_seconds + if is_queued { FIRST_BYTES_ALLOWANCE_SECONDS } else { 0 } >= self.silence_seconds_max {
+            return match are_others_progressing {
+                true => ProgressDecision::LeaveQueue,
+                false => ProgressDecision::DropNode("sends nothing"),
             };
         }
         if let Some((speed, total_speed)) = speeds
@@ -303,6 +309,20 @@ mod tests {
     #[test]
     fn queued_download_leaves_before_its_tool_times_out_without_blaming_the_node() {
         let departures = simulate(Scenario { user_agent: "uv/0.13.15", ..SLOW_UPLINK }).departures;
-        assert_eq!(departures, [(25, ProgressDecision::LeaveQueue); 42]);
+        assert_eq!(departures, [(23, ProgressDecision::LeaveQueue); 42]);
+    }
+
+    #[test]
+    fn download_that_starts_at_the_last_moment_waits_for_its_first_bytes() {
+        let mut shared = SharedProgress::default();
+        let [mut running, mut late] = [(); 2].map(|()| DownloadProgress::new(&shared, 25));
+        let departure = (1..100).find(|second| {
+            running.record_bytes(&mut shared, MIB);
+            if *second == 23 {
+                late.record_headers(Some(MIB));
+            }
+            late.decide(&mut shared, Instant::now()) == ProgressDecision::LeaveQueue
+        });
+        assert_eq!(departure, Some(25));
     }
 }
