@@ -78,6 +78,13 @@ impl WriteBuffer {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use std::sync::LazyLock;
+
+    /// The pattern's length is prime, so misplaced bytes are unlikely to match by accident.
+    static CONTENT: LazyLock<Bytes> = LazyLock::new(|| {
+        let pattern: Vec<u8> = (0..65_537_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
+        Bytes::from(pattern.repeat(1100))
+    });
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
@@ -87,9 +94,7 @@ mod tests {
             start in prop_oneof![Just(0), 0..3 * WRITE_BLOCK_BYTES],
             sizes in prop::collection::vec(prop_oneof![0..200_usize, 0..200_usize, 1000..700_000_usize], 1..100),
         ) {
-            // The pattern's length is prime, so misplaced bytes are unlikely to match by accident.
-            let pattern: Vec<u8> = (0..65_537_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
-            let mut content = Bytes::from(pattern.repeat(1100));
+            let mut content = CONTENT.clone();
             let mut buffer = WriteBuffer::starting_at(start / 2);
             buffer.skip(start - start / 2);
             let mut written = Vec::new();
