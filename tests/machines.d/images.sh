@@ -70,9 +70,20 @@ build_x86_image() { # DIRECTORY
       printf "virtio_pci\nvirtio_blk\next4\n" >"$1/etc/initramfs-tools/modules"'
   configure_system "$root" "${ADDRESSES[x86]}"
   sed -i 's/^SELINUX=.*/SELINUX=enforcing/' "$root/etc/selinux/config"
+  make_rpm_scriptlets_work "$root"
   chroot "$root" setfiles -F -m /etc/selinux/default/contexts/files/file_contexts /
   cp "$root"/boot/initrd.img-* "$1/initrd"
   pack_image "$1"
+}
+
+# Debian is not set up to install RPM packages. Its SELinux policy lacks the domain in which rpm runs scriptlets, so every
+# scriptlet would fail, and its rpm has the optional plugin `unshare`, which denies scriptlets the network.
+make_rpm_scriptlets_work() { # ROOT
+  echo '(typealias rpm_script_t) (typealiasactual rpm_script_t unconfined_t)' >"$1/tmp/rpm_script.cil"
+  chroot "$1" semodule --noreload --install /tmp/rpm_script.cil
+  rm "$1/tmp/rpm_script.cil"
+  mkdir -p "$1/etc/rpm"
+  echo '%__transaction_unshare %{nil}' >"$1/etc/rpm/macros.transaction_unshare"
 }
 
 # Builds Debian for 64-bit ARM with 16 KiB pages, as on a Raspberry Pi 5. The installation scripts of its packages cannot
