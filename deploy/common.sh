@@ -10,6 +10,11 @@ fail() { # MESSAGE [EXIT_CODE]
   exit "${2:-1}"
 }
 
+# Allows only the version characters that deb and RPM treat in the same way.
+check_version_syntax() { # VERSION
+  [[ $1 =~ ^[0-9][0-9A-Za-z.~+]*$ ]] || fail "invalid version \`$1\`; expected a version such as 1.2.3 or 1.2.3~rc1" 2
+}
+
 # Prints the newest glibc version from which a binary needs a symbol. Prints nothing if the binary does not use glibc.
 required_glibc() { # FILE
   readelf --version-info --wide "$1" | sed -n 's/.*Name: GLIBC_\([0-9][0-9.]*\).*/\1/p' | sort -V | tail -n 1

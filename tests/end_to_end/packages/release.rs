@@ -145,6 +145,7 @@ fn release_is_refused_without_key_or_maintainer_or_with_a_newer_glibc() {
         (&["--key", "unknown@example.org"], 2, "must match exactly one key"),
         (&["--maintainer", ""], 2, "specify the maintainer"),
         (&["--maintainer", "%(true) <test@example.org>"], 2, "specify the maintainer"),
+        (&["--version", "1.0-rc1"], 2, "invalid version"),
         (&[], 1, "needs glibc 2.34, but the release must run with glibc 2.17"),
     ] {
         let output = publisher.release_command().args(options).output().unwrap();
@@ -152,6 +153,24 @@ fn release_is_refused_without_key_or_maintainer_or_with_a_newer_glibc() {
         assert!(output.status.code() == Some(code) && message.contains(expected), "{options:?}: {message}");
     }
     assert!(!publisher.dist().exists());
+}
+
+#[test]
+fn release_replaces_neither_foreign_directories_nor_the_key_of_an_earlier_release() {
+    let publisher = Publisher::new(EXAMPLE_URL.into());
+    let check_refused = |expected: &str| {
+        let output = publisher.release_command().output().unwrap();
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && message.contains(expected), "{message}");
+    };
+    std::fs::create_dir_all(publisher.dist().join("dists/bookworm")).unwrap();
+    check_refused("dists is not from a signed imirror release");
+
+    let earlier_key = SigningKey::new();
+    let export = run_command(Command::new("gpg").args(["--armor", "--export"]).env("GNUPGHOME", earlier_key.home()));
+    std::fs::write(publisher.dist().join("imirror.asc"), export).unwrap();
+    std::fs::write(publisher.dist().join("imirror.sources"), "").unwrap();
+    check_refused("has another key");
 }
 
 /// Builds packages that contain `program` in place of the imirror binary.
