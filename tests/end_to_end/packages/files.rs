@@ -118,8 +118,8 @@ fn every_deploy_readme_section_with_commands_has_a_test() {
         "Debian, Ubuntu",
         "Fedora, openSUSE and derivatives",
         "A second node",
-        "Settings",
-        "A restart that refuses nobody",
+        "A cache on another disk",
+        "Socket activation",
     ];
     for heading in &headings {
         assert!(run_on_machines.contains(&heading.as_str()), "{heading}");

@@ -422,9 +422,7 @@ impl PackageFixture {
 
     /// Asserts that no connection is refused during a restart while systemd holds the socket.
     fn assert_restart_refuses_no_connection(&self) {
-        documented_commands::<3>("A restart that refuses nobody")
-            .iter()
-            .for_each(|line| drop(self.machine.shell(line)));
+        documented_commands::<3>("Socket activation").iter().for_each(|line| drop(self.machine.shell(line)));
         let (done, response_count) = (AtomicBool::new(false), AtomicUsize::new(0));
         let request_health = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
@@ -573,7 +571,7 @@ fn rpm_package_works_from_installation_to_removal() {
          {other}
          systemctl enable --now imirror"
     ));
-    documented_commands::<6>("Settings").iter().for_each(|line| drop(fixture.machine.shell(line)));
+    documented_commands::<6>("A cache on another disk").iter().for_each(|line| drop(fixture.machine.shell(line)));
     fixture.status();
     assert!(fixture.machine.path("/srv/imirror/index.redb").exists());
     // Simulate a cache disk that is not mounted.
