@@ -190,7 +190,7 @@ impl SetupRun<'_> {
             return Ok(Vec::new());
         }
         let proxy = start_result.and_then(|()| match has_systemd {
-            true => ProxyUnderTest::connect_to_systemd_service(machine),
+            true => ProxyUnderTest::connect_to_systemd_service(machine).map(ProxyUnderTest::allow_service_restart),
             false => ProxyUnderTest::start_temporary(machine, &change_set.changes),
         });
         let proxy = match proxy {

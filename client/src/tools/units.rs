@@ -220,7 +220,7 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> R
         systemctl(machine, "daemon-reload", &[])?;
     }
     if is_proxy_binary_replaced(machine) {
-        systemctl(machine, "stop", &[PROXY_SERVICE])?;
+        stop_proxy_service(machine)?;
     }
     let mut enabled = vec![
         LEGACY_PROXY_SERVICE,
@@ -241,6 +241,11 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> R
             .with_context(|| format!("systemd cannot start the local proxy (is {PROXY_ADDRESS} in use?)"))?;
     }
     Ok(())
+}
+
+/// Stops the local proxy. Its socket stays open, so the next request starts it again.
+pub(super) fn stop_proxy_service(machine: &Machine) -> Result<()> {
+    systemctl(machine, "stop", &[PROXY_SERVICE]).map(drop)
 }
 
 /// Fails if a tool with these `files` reads its settings through [`PROXY_DEPENDENT_SETTINGS_LINK`], and that link is

@@ -13,6 +13,7 @@ use super::{PROXY_ADDRESS, Tool, units};
 pub(super) struct ProxyUnderTest<'a> {
     machine: &'a Machine<'a>,
     proxy: RunningProxy,
+    may_restart_service: bool,
 }
 
 impl<'a> ProxyUnderTest<'a> {
@@ -20,7 +21,14 @@ impl<'a> ProxyUnderTest<'a> {
     pub(super) fn connect_to_systemd_service(machine: &'a Machine<'a>) -> Result<Self> {
         check_local_proxy_responds(machine, PROXY_ADDRESS)
             .context("the local proxy does not work (see `journalctl -u 'imirror-proxy.*'`)")?;
-        Ok(Self { machine, proxy: RunningProxy { address: PROXY_ADDRESS.to_owned(), _guard: None } })
+        let proxy = RunningProxy { address: PROXY_ADDRESS.to_owned(), _guard: None };
+        Ok(Self { machine, proxy, may_restart_service: false })
+    }
+
+    /// Lets the tests restart the service if it fails to reach a node that a new proxy reaches. A service that was
+    /// already running may remember a node whose address has changed.
+    pub(super) fn allow_service_restart(self) -> Self {
+        Self { may_restart_service: true, ..self }
     }
 
     /// Starts a proxy on a free port, for a machine on which systemd cannot start services. Fails if another program
@@ -34,7 +42,7 @@ impl<'a> ProxyUnderTest<'a> {
         ensure!(is_port_usable, "another program listens on {PROXY_ADDRESS}, which the local proxy needs");
         let proxy = machine.host.start_temporary_proxy().context("cannot start the local proxy")?;
         check_local_proxy_responds(machine, &proxy.address).context("the local proxy does not work")?;
-        Ok(Self { machine, proxy })
+        Ok(Self { machine, proxy, may_restart_service: false })
     }
 
     /// Fails if the tool rejects its new configuration, or if the local proxy cannot serve the test requests in `plan`.
@@ -53,13 +61,21 @@ impl<'a> ProxyUnderTest<'a> {
         };
         for request in &plan.test_requests {
             let response = get(&request.path)?;
-            let check = get(&format!("/-/check{}", request.path))?;
+            let check_path = format!("/-/check{}", request.path);
+            let mut check = get(&check_path)?;
+            if check.status != 200 && self.succeeds_outside_service(&request.path) {
+                if self.may_restart_service {
+                    units::stop_proxy_service(self.machine)?;
+                    check = get(&check_path)?;
+                }
+                ensure!(
+                    check.status == 200,
+                    "the setup reaches a node, but imirror-proxy.service does not ({}). Check whether SELinux or a \
+                     firewall blocks the service: see `journalctl -u imirror-proxy` and `ausearch -m avc`",
+                    check.failure_reason()
+                );
+            }
             let (is_cached, reason) = (check.status == 200, check.failure_reason());
-            ensure!(
-                is_cached || !self.succeeds_outside_service(&request.path),
-                "the setup reaches a node, but imirror-proxy.service does not ({reason}). Check whether SELinux or a \
-                 firewall blocks the service: see `journalctl -u imirror-proxy` and `ausearch -m avc`"
-            );
             ensure!(
                 response.status < 500,
                 "the local proxy cannot fetch {}: {}",

@@ -180,3 +180,12 @@ fn setup_fails_if_it_reaches_a_node_and_the_proxy_service_does_not() {
     let service = machine.read("/etc/systemd/system/imirror-proxy.service");
     assert!(service.contains("ExecStart=/usr/local/libexec/imirror/imirror "), "{service}");
 }
+
+#[test]
+fn setup_restarts_a_proxy_service_that_remembers_a_node_that_has_moved() {
+    let machine = TestMachine::with_files(&[EMPTY_REGISTRIES_CONF]);
+    machine.set_up(&["podman"]);
+    machine.service_remembers_old_node.set(true);
+    assert_reported(&machine.set_up(&["podman"]), "podman", ReportLineKind::Cached, "");
+    assert!(machine.commands.borrow().iter().any(|line| line == "temporary proxy"));
+}

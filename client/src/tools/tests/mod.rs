@@ -9,7 +9,7 @@ mod ownership;
 mod python;
 mod remotes;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -58,6 +58,8 @@ struct TestMachine {
     failing: RefCell<Vec<&'static str>>,
     /// The response body that the simulated network returns for each URL.
     responses: RefCell<BTreeMap<&'static str, &'static str>>,
+    /// While this is set, the local proxy's service reaches no node. Stopping the service clears it.
+    service_remembers_old_node: Cell<bool>,
     is_port_taken: bool,
 }
 
@@ -70,6 +72,7 @@ impl TestMachine {
             commands: RefCell::default(),
             failing: RefCell::default(),
             responses: RefCell::default(),
+            service_remembers_old_node: Cell::default(),
             is_port_taken: false,
         };
         machine.write("/run/systemd/system/.keep", "");
@@ -190,6 +193,9 @@ impl Host for TestMachine {
         let line = command.join(" ");
         self.commands.borrow_mut().push(line.clone());
         self.fail_if_failure_is_injected(&line)?;
+        if line.contains(" stop ") && line.contains("imirror-proxy.service") {
+            self.service_remembers_old_node.set(false);
+        }
         Ok(match command {
             ["systemctl", "show", "--property=Version"] => "Version=252\n".to_owned(),
             [.., "config", "dump"] if self.path_exists(CONTAINERD_DROP_IN_PATH) => self.read(CONTAINERD_DROP_IN_PATH),
@@ -204,6 +210,12 @@ impl Host for TestMachine {
         let body = match self.responses.borrow().get(url) {
             Some(response) => response,
             None if url.ends_with("/-/health") && !is_foreign_server => "imirror local proxy 1\n",
+            None if self.service_remembers_old_node.get()
+                && url.contains(PROXY_ADDRESS)
+                && url.contains("/-/check/") =>
+            {
+                FAILURE_BODY
+            }
             None => "",
         };
         let status = if body == FAILURE_BODY { 502 } else { 200 };
