@@ -101,6 +101,32 @@ fn index_page_cannot_choose_the_content_of_a_file_on_another_server() {
 }
 
 #[test]
+fn index_page_keeps_a_damaged_file_on_another_server_out_of_the_cache_but_removes_no_cached_file() {
+    let (files, index) = (Origin::start(), Origin::start());
+    let node = Node::start(&[files.address(), index.address()], "");
+    let (earlier, wheel) = ("/files/earlier-1.0-py3-none-any.whl", "/files/tool-1.0-py3-none-any.whl");
+    files.put(earlier, Page::new(b"earlier".to_vec()));
+    assert_eq!(node.get(&files.url(earlier)).body, b"earlier");
+    let link = |path| format!("<a href=\"{}#sha256={}\">tool</a>", files.url(path), sha256_hex(b"genuine"));
+    let page = Page::new([link(earlier), link(wheel)].concat().into_bytes());
+    index.put("/simple/tool/", page.with_header("Content-Type: text/html"));
+    let page_path = format!("/{}/simple/tool/", index.address());
+    assert_eq!(node.request("GET", &page_path, &node.address(), &["User-Agent: pip/25"]).status, 200);
+
+    // A damaged copy that stayed in the cache would be fresh for an hour.
+    let version =
+        |content: &[u8]| Page::new(content.to_vec()).without_validators().with_header("Cache-Control: max-age=3600");
+    files.put(wheel, version(b"damaged"));
+    assert_eq!(node.get(&files.url(wheel)).body, b"damaged");
+    files.put(wheel, version(b"genuine"));
+    node.wait_for(|| node.get(&files.url(wheel)).body == b"genuine");
+    assert_eq!(node.get(&files.url(earlier)).body, b"earlier");
+    for (path, content) in [(earlier, b"earlier"), (wheel, b"genuine")] {
+        node.wait_for(|| node.get_with_headers(&files.url(path), &[ONLY_IF_CACHED]).body == content);
+    }
+}
+
+#[test]
 fn post_to_another_server_does_not_purge_content_with_the_same_digest() {
     let (mirror, other) = (Origin::start(), Origin::start());
     let node = Node::start(&[mirror.address(), other.address()], "");

@@ -79,6 +79,9 @@ pub async fn serve_python_index_page(proxy: &Proxy, request: &ClientRequest) -> 
     });
     if response.status.is_success() {
         set_html_content_type(&request.headers, &mut response.headers);
+        if let Some(client) = request.client {
+            proxy.components().options.generations.record_python_index_reader(&request.url, client.address());
+        }
     }
     response
 }
@@ -131,11 +134,11 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
         let response = request_page_from_upstream(proxy, &fetch, accept, headers).await?;
         return Ok(Some(proxy.forward_buffered_response(
             request,
-            &read_page_and_rewrite_links(proxy, response, Some(request.url.clone())).await?,
+            &read_page_and_rewrite_links(proxy, response, &request.url, true).await?,
         )));
     }
-    let (task_proxy, task_fetch) = (proxy.clone(), fetch.clone());
-    let work = async move { revalidate_and_cache_page(&task_proxy, &task_fetch, accept).await };
+    let (task_proxy, task_fetch, page_url) = (proxy.clone(), fetch.clone(), request.url.clone());
+    let work = async move { revalidate_and_cache_page(&task_proxy, &task_fetch, &page_url, accept).await };
     let (fetch_outcome, has_joined) = fetcher.share_fetch(&fetch, work.boxed()).await;
     let (entry, outcome) = match fetch_outcome {
         FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.forward_buffered_response(request, &response))),
@@ -184,35 +187,42 @@ async fn serve_page_from_peer(
 /// Records the digests on a page that was rewritten earlier, by this node or by a peer. Digests are kept only in
 /// memory, so without this step a restarted node would cache the page's files without verifying them.
 async fn record_digests_of_rewritten_page(proxy: &Proxy, url: &Url, page: Vec<Bytes>) -> Result<(), Fault> {
-    let (url, is_configured) = (url.clone(), is_configured_index(proxy, url));
+    let page_url = url.clone();
     let digests = tasks::run_blocking("read a cached page", move || {
         let mut digests = Vec::new();
         // The page was within the limits when it was cached. If it exceeds them now, keep the digests found so far.
-        let _ = rewrite_links(&page.concat(), &url, LinkFragments::Unchanged, |file| {
+        let _ = rewrite_links(&page.concat(), &page_url, LinkFragments::Unchanged, |file| {
             let file_url = Url::from_request_path_on_cache(file.url.path_and_query());
-            digests.extend(file_url.and_then(|file_url| trusted_digest(&url, is_configured, file_url, file.digest)));
+            digests.extend(file_url.zip(file.digest));
             LinkDestination::Direct
         });
         digests
     });
     let digests = digests.await.map_err(|panic| Fault::internal(panic.to_string()))?;
-    proxy.components().options.generations.record_python_index_digests(digests);
+    record_digests(proxy, url, url, digests);
     Ok(())
 }
 
-/// Returns a linked file with its digest, if the file is on the page's own server or the administrator has configured
-/// the index. The digest decides what every client gets for that URL, and any client can request a page that links to
-/// other servers with invented digests.
-fn trusted_digest(page: &Url, is_configured: bool, file: Url, digest: Option<Digest>) -> Option<(Url, Digest)> {
-    (is_configured || is_same_origin(page, &file)).then_some(file).zip(digest)
-}
-
-fn is_configured_index(proxy: &Proxy, page: &Url) -> bool {
-    proxy.components().options.repos.configured_name_for_url(page).is_some()
+/// Records the digests on the page that was requested as `page` and came from `final_url`.
+///
+/// A digest is trusted if its file is on the page's own server or the administrator has configured the index. A trusted
+/// digest decides what every client gets for that URL, and any client can request a page that links to other servers
+/// with invented digests.
+fn record_digests(proxy: &Proxy, page: &Url, final_url: &Url, digests: Vec<(Url, Digest)>) {
+    let options = &proxy.components().options;
+    let is_configured = options.repos.configured_name_for_url(final_url).is_some();
+    options
+        .generations
+        .record_python_index_digests(page, digests, |file| is_configured || is_same_origin(final_url, file));
 }
 
 /// Revalidates the cached page with the Python package index, and caches the new page if it has changed.
-async fn revalidate_and_cache_page(proxy: &Proxy, fetch: &FetchRequest, accept: &'static str) -> FetchOutcome {
+async fn revalidate_and_cache_page(
+    proxy: &Proxy,
+    fetch: &FetchRequest,
+    page_url: &Url,
+    accept: &'static str,
+) -> FetchOutcome {
     let cached = fetch.cached.clone();
     let failed = |fault| if fetch.cached.is_some() { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) };
     let conditions = cached.as_ref().map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default();
@@ -227,7 +237,7 @@ async fn revalidate_and_cache_page(proxy: &Proxy, fetch: &FetchRequest, accept: 
     if response.status.is_server_error() || response.status == StatusCode::TOO_MANY_REQUESTS {
         return failed(Fault::from_http_status(response.url.host(), response.status, &response.headers));
     }
-    let page = match read_page_and_rewrite_links(proxy, response, None).await {
+    let page = match read_page_and_rewrite_links(proxy, response, page_url, false).await {
         Ok(page) => page,
         Err(fault) => return failed(fault),
     };
@@ -259,12 +269,13 @@ async fn request_page_from_upstream(
 
 /// Reads a whole response, rewrites the page's links to point to this node, and records the checksums that it lists.
 ///
-/// If the client has sent credentials, `credentials_url` is the URL that they are for. Links to other servers then
+/// `page_url` is the URL that the client has requested. If the client has sent credentials, links to other servers
 /// bypass the node: an installer sends its credentials with every request to the node, which would forward them.
 async fn read_page_and_rewrite_links(
     proxy: &Proxy,
     mut response: UpstreamResponse,
-    credentials_url: Option<Url>,
+    page_url: &Url,
+    has_credentials: bool,
 ) -> Result<BufferedResponse, Fault> {
     if response.status != StatusCode::OK {
         return read_small_response(response).await;
@@ -274,13 +285,13 @@ async fn read_page_and_rewrite_links(
     read_result?;
     let is_compressed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
     headers.remove(CONTENT_LENGTH);
-    let is_configured = is_configured_index(proxy, &url);
+    let credentials_url = has_credentials.then(|| page_url.clone());
     let page = tasks::run_blocking("read a page", move || {
         let text = if is_compressed { decompress_page(&text)?.into() } else { text };
         let mut digests = Vec::new();
         let page = rewrite_links(&text, &url, LinkFragments::Unchanged, |file| {
             let bypasses = credentials_url.as_ref().is_some_and(|index| !is_same_origin(index, &file.url));
-            digests.extend(trusted_digest(&url, is_configured, file.url, file.digest));
+            digests.extend(file.digest.map(|digest| (file.url, digest)));
             if bypasses { LinkDestination::Direct } else { LinkDestination::Cache }
         })?;
         Ok::<_, PageRewriteError>((page, digests))
@@ -290,7 +301,7 @@ async fn read_page_and_rewrite_links(
         PageRewriteError::Compression(_) => Fault::malformed_response(response.url.host(), error.to_string()),
         _ => Fault::new(Cause::Limit { detail: error.to_string().into() }),
     })?;
-    proxy.components().options.generations.record_python_index_digests(digests);
+    record_digests(proxy, page_url, &response.url, digests);
     Ok(BufferedResponse { status: response.status, headers, body: Bytes::from(page), via: response.via.to_string() })
 }
 

@@ -15,6 +15,7 @@ mod fail_fast;
 mod fast_path;
 mod generated;
 mod operator;
+mod page_claims;
 mod pass;
 pub mod privacy;
 mod queue_redirect;
@@ -340,6 +341,9 @@ impl Proxy {
                     self.components().telemetry.count_revalidation();
                 }
                 let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
+                if !has_joined && cached.is_none() && expected.digest().is_none() {
+                    self.check_download_against_page(request, &outcome);
+                }
                 let served = self.respond_with_fetch_outcome(request, &expected, cached, outcome, has_joined).await;
                 if let Some(by_path) = by_path {
                     self.compute_digest_after_download(&request.key, &by_path);

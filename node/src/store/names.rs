@@ -122,6 +122,15 @@ impl Store {
         Ok(with_digest)
     }
 
+    /// Reads the whole object of `entry` and returns its digest, without changing the entry.
+    ///
+    /// # Errors
+    /// Fails if the object has been removed, is damaged or cannot be read.
+    pub async fn digest_of(&self, entry: &Arc<CacheEntry>, algorithm: Algorithm) -> Result<Digest, Fault> {
+        let blob = self.open_blob(entry).await?;
+        run_blocking("hash an object", move || compute_digest(&blob, algorithm)).await
+    }
+
     fn set_digest(&self, entry: &Arc<CacheEntry>, digest: Digest) -> Result<Arc<CacheEntry>, Fault> {
         let with_digest = CacheEntry::new(
             &NewObjectMetadata { digest: Some(digest), ..entry.to_object_metadata() },
