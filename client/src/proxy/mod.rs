@@ -59,8 +59,8 @@ const BUFFERED_BYTES_MAX: usize = 160 * 1024 * 1024;
 /// The memory limit for all parsed conda indexes, and for the file lists of all Go modules that are being verified.
 const PARSED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Maximum number of background requests at one time that only open a connection to an origin before a client needs it.
-const CONCURRENT_PRECONNECTS_MAX: usize = 4;
+/// Maximum number of requests at one time that open a connection or prefetch a file before a client needs it.
+const BACKGROUND_REQUESTS_MAX: usize = 4;
 
 /// The host of the Hugging Face Hub.
 pub(crate) const HUGGINGFACE_HUB_HOST: &str = "huggingface.co";
@@ -125,7 +125,7 @@ struct Proxy {
     /// A semaphore that allows only one conda or Python package index to be parsed at a time, because parsing can take
     /// several times the index's size in memory.
     parse_permits: Arc<Semaphore>,
-    preconnect_permits: Arc<Semaphore>,
+    background_request_permits: Arc<Semaphore>,
 }
 
 impl Proxy {
@@ -148,7 +148,7 @@ impl Proxy {
             memory: MemoryBudget::new(BUFFERED_BYTES_MAX),
             parsed_memory: MemoryBudget::new(PARSED_BYTES_MAX),
             parse_permits: Arc::new(Semaphore::new(1)),
-            preconnect_permits: Arc::new(Semaphore::new(CONCURRENT_PRECONNECTS_MAX)),
+            background_request_permits: Arc::new(Semaphore::new(BACKGROUND_REQUESTS_MAX)),
         })
     }
 }

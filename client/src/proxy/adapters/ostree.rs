@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use imirror_common::digest::{Algorithm, Digest};
@@ -82,28 +84,60 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 /// wait for a TLS handshake. There is time for this after libostree has tested a mirror by requesting `config`, because
 /// libostree next reads the summary directly from the origin.
 fn preconnect_to_origin(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
-    let Ok(permit) = proxy.preconnect_permits.clone().try_acquire_owned() else { return };
+    let Ok(permit) = proxy.background_request_permits.clone().try_acquire_owned() else { return };
     let (proxy, url) = (proxy.clone(), url.clone());
     spawn(async move {
-        let node = async {
-            if !is_private_url(url.as_str())
-                && let Ok((_, body)) =
-                    request_from_node(&proxy, Some(&url), &url.request_path_on_cache(), headers.clone()).await
-            {
-                body.discard().await;
-            }
-        };
+        let origin = proxy.http.fetch_following_redirects(Method::HEAD, &url, headers.clone());
         // These two requests only open connections for later downloads to reuse, so their results are ignored.
-        let _ = tokio::join!(node, proxy.http.fetch_following_redirects(Method::HEAD, &url, headers.clone()));
+        let _ = tokio::join!(request_from_node_and_discard(&proxy, &url, 1, headers), origin);
         drop(permit);
     });
 }
 
+/// Makes the node download the commit that a missing static delta would have led to. libostree needs that commit next,
+/// but first repeats its request for the delta at the origin, so the download costs no further round trip.
+fn prefetch_commit_of_missing_delta(proxy: &Arc<Proxy>, superblock: &Url, headers: HeaderMap) {
+    let Some(commit) = commit_url_for_delta(superblock) else { return };
+    let Ok(permit) = proxy.background_request_permits.clone().try_acquire_owned() else { return };
+    let proxy = proxy.clone();
+    spawn(async move {
+        request_from_node_and_discard(&proxy, &commit, 3, headers).await;
+        drop(permit);
+    });
+}
+
+/// Returns the URL of the commit that a static delta produces. A delta is named `TO` or `FROM-TO`, and its directory is
+/// that name with a slash after two characters. The digests are in base64, with `_` for `/`.
+fn commit_url_for_delta(superblock: &Url) -> Option<Url> {
+    let (directories, _) = split_directories_and_file(superblock);
+    let [.., "deltas", first, rest] = directories[..] else { return None };
+    let target = format!("{first}{rest}").rsplit('-').next()?.replace('_', "/");
+    let hex = Digest::new(Algorithm::Sha256, &STANDARD_NO_PAD.decode(target).ok()?)?.hex();
+    let (first, rest) = hex.split_at_checked(2)?;
+    resolve_reference(superblock, &format!("../../../objects/{first}/{rest}.commit"))
+}
+
+/// Requests `url` from a node and ignores the result, unless the repository is private or excluded. The last `depth`
+/// segments of the URL are the file's path within the repository.
+async fn request_from_node_and_discard(proxy: &Proxy, url: &Url, depth: usize, headers: HeaderMap) {
+    let repository = url.as_str().get(..url_length_without_last_segments(url, depth)).unwrap_or(url.as_str());
+    if url.query().is_none()
+        && !is_private_url(repository)
+        && !proxy.exclusions.covers("", url.as_str())
+        && let Ok((_, body)) = request_from_node(proxy, Some(url), &url.request_path_on_cache(), headers).await
+    {
+        body.discard().await;
+    }
+}
+
 /// Serves the superblock (the index) of an OSTree static delta from the origin, and remembers the digests of the
 /// delta's parts.
-async fn serve_superblock(proxy: &Proxy, request: &Request, url: &Url) -> Result<Response, Failure> {
-    let response =
-        proxy.http.fetch_following_redirects(Method::GET, url, forwardable_request_headers(request.headers())).await?;
+async fn serve_superblock(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
+    let headers = forwardable_request_headers(request.headers());
+    let response = proxy.http.fetch_following_redirects(Method::GET, url, headers.clone()).await?;
+    if response.status == StatusCode::NOT_FOUND && url.query().is_none() {
+        prefetch_commit_of_missing_delta(proxy, url, headers);
+    }
     let superblock =
         response.require_status(StatusCode::OK).await?.body.read_to_end(SUPERBLOCK_BYTES_MAX, &proxy.memory).await?;
     for (number, digest) in parse_delta_part_digests(&superblock).unwrap_or_default().iter().enumerate() {

@@ -64,3 +64,19 @@ async fn delta_part_is_verified_against_the_superblock_from_the_origin() {
         client.get(&mocks.proxied_origin_path(&path), LIBOSTREE_HEADERS).await.assert_body_and_source(&malformed, "");
     }
 }
+
+#[tokio::test]
+async fn missing_delta_makes_the_node_prefetch_its_commit() {
+    let (from, to) = ("lpFyBN95Us4NWnyN0G9fABpJLwCVOHCImFNyT2lNu00", format!("{}8", "_".repeat(42)));
+    for name in [to.clone(), format!("{from}-{to}")] {
+        let mocks = MockNodeAndOrigin::new().await;
+        let path = format!("/repo/deltas/{}/{}/superblock", &name[..2], &name[2..]);
+        mocks.origin.set_replies(&path, [Reply::status(404)]);
+        let client = mocks.start_local_proxy();
+        assert_eq!(client.get(&mocks.proxied_origin_path(&path), LIBOSTREE_HEADERS).await.status, 404);
+        let commit = format!("/repo/objects/ff/{}.commit", "f".repeat(62));
+        while mocks.node.requests_containing(&commit).is_empty() {
+            tokio::task::yield_now().await;
+        }
+    }
+}
