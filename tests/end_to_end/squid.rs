@@ -229,11 +229,16 @@ fn squid_helpers_respond_at_once_and_leave_urls_unchanged_without_a_node() {
         (0..count).map(line).collect::<String>().into_bytes()
     };
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
+        let expected = helper.respond_to(&format!("{url} {extras}"));
+        assert!(expected.starts_with("OK "), "{expected}");
         let (responses, elapsed) = helper.responses_to(request_lines(100_000));
         for (i, line) in responses.lines().enumerate() {
-            assert!(line.starts_with(&format!("{i} ")), "responses are in request order: {line}");
-            assert!(i % 2 == 1 || line.contains(" OK "), "{line}");
+            let (channel, response) = line.split_once(' ').unwrap();
+            assert_eq!(channel, i.to_string(), "responses are in request order: {line}");
+            // A helper leaves URLs unchanged for a second if the node responds late, as it can on a busy machine.
+            assert!(i % 2 == 1 || response == expected.trim_end() || response == "ERR", "{line}");
         }
+        assert!(responses.contains(&expected));
         eprintln!("{name}: {:.0} lines a second", 1e5 / elapsed.as_secs_f64());
     }
 
