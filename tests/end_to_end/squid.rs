@@ -235,7 +235,7 @@ fn squid_helpers_respond_at_once_and_leave_urls_unchanged_without_a_node() {
         for (i, line) in responses.lines().enumerate() {
             let (channel, response) = line.split_once(' ').unwrap();
             assert_eq!(channel, i.to_string(), "responses are in request order: {line}");
-            // A helper leaves URLs unchanged for a second if the node responds late, as it can on a busy machine.
+            // On a busy machine, the node can miss the helper's timeout. The helper then responds ERR for one second.
             assert!(i % 2 == 1 || response == expected.trim_end() || response == "ERR", "{line}");
         }
         assert!(responses.contains(&expected));

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 /// While none of the downloads receives anything, the node is probed at this interval.
 const PROBE_INTERVAL_SECONDS: u64 = 3;
 
-/// A queued download leaves this much earlier than its tool requires, so that a download whose turn comes at the last
-/// moment has time to receive its first bytes. The node would finish that download even after the tool had left.
+/// A download that is still in the node's queue switches to upstream this much before its silence limit. If the node
+/// started it just before the limit, the first bytes would come too late, and the file would cross the uplink twice.
 const FIRST_BYTES_ALLOWANCE_SECONDS: u64 = 2;
 
 /// The period over which speeds are measured.

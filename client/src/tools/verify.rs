@@ -25,8 +25,8 @@ impl<'a> ProxyUnderTest<'a> {
         Ok(Self { machine, proxy, may_restart_service: false })
     }
 
-    /// Lets the tests restart the service if it fails to reach a node that a new proxy reaches. A service that was
-    /// already running may remember a node whose address has changed.
+    /// Allows a restart of the service if it cannot reach a node although a newly started proxy can. A service that was
+    /// already running may still use the old address of a node.
     pub(super) fn allow_service_restart(self) -> Self {
         Self { may_restart_service: true, ..self }
     }

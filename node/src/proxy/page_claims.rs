@@ -1,8 +1,9 @@
-//! Keeps a damaged Python package out of the cache if the only digest for it comes from another server's index page.
+//! Removes a Python package from the cache if it was damaged during its download, for indexes that keep their pages and
+//! their files on different servers.
 //!
-//! Any client can request a page with invented digests, so such a digest must not select the content for a URL, abort a
-//! shared download or remove a file that others have cached. It applies only to downloads that the page's own reader
-//! starts, and only decides whether the downloaded file stays in the cache.
+//! Any client can request a page that lists invented digests for another server's files. Such a digest must therefore
+//! not select the content for a URL, abort a shared download or remove a file that was cached earlier. It only decides
+//! whether a new download stays in the cache, and only if the client that started the download has read the page.
 
 use super::{ClientRequest, Proxy};
 use crate::fetch::FetchOutcome;

@@ -18,12 +18,12 @@ const REMEMBERED_DIGESTS_MAX: usize = 32 * 1024;
 /// newer digests have displaced its own.
 const PARSED_PAGES_MAX: usize = 16;
 
-/// Maximum number of pairs of a client and an index page that it has read.
+/// Maximum number of entries in the record of which client has read which index page.
 const PAGE_READERS_MAX: usize = 8 * 1024;
 
 pub(super) struct IndexPageDigests {
     by_url: Cache<KeyHash, Digest>,
-    /// The digests that are not trusted, by the file's URL, each with the URL of the page that lists it.
+    /// Maps a file's URL to a digest that another server's index page lists for it, and to the URL of that page.
     claims: Cache<KeyHash, (Digest, KeyHash)>,
     readers: Cache<(IpAddr, KeyHash), ()>,
     parsed_pages: Cache<ContentId, ()>,
@@ -73,7 +73,7 @@ impl MetadataGenerations {
         self.pages.readers.insert((client, page.key_hash()), ());
     }
 
-    /// Returns the untrusted digest that an index page lists for `url`, if `client` has recently read that page.
+    /// Returns the digest that another server's index page lists for `url`, if `client` has recently read that page.
     pub fn digest_claimed_to_client(&self, url: &Url, client: IpAddr) -> Option<Digest> {
         let (digest, page) = self.pages.claims.get(&url.key_hash())?;
         self.pages.readers.get(&(client, page)).map(|()| digest)
