@@ -249,8 +249,6 @@ fn repository_row_shows_the_generation_time_and_age() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
-
     #[test]
     fn arbitrary_keys_and_screen_sizes_do_not_panic(
         keys in prop::collection::vec(prop_oneof![
