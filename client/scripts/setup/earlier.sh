@@ -118,7 +118,7 @@ has_paired_markers() { # FILE
 # $root, because a link in an image can point to a file of the host. Also fails if a user can change the file.
 follow_link() { # FILE
   file=$1
-  [ -z "$(user_controlled "$1" "${1%/*}")" ] || return
+  [ -z "$(user_controlled "$root" "${1#"$root"}")" ] || return
   [ -h "$1" ] || return 0
   file=$(readlink -f "$1")
   real=$(cd -P "$root/" && pwd)

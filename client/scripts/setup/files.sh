@@ -14,7 +14,8 @@ OURS_ONCE='Written by `imirror client-config'
 make_work_directory() {
   changes=0
   for work in "${TMPDIR:-/tmp}" /var/tmp /run; do
-    [ -z "$(user_controlled "$work")" ] || continue
+    case $work in /*) ;; *) work=$PWD/$work ;; esac
+    [ -z "$(user_controlled '' "$work")" ] || continue
     work=$work/imirror-setup.$$
     (umask 077 && mkdir "$work") 2>/dev/null || continue
     for list in messages notes warnings added changed cached files known directories others failed bound \

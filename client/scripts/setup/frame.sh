@@ -132,6 +132,8 @@ set_up() {
     [ -e "$root$STATE" ] || on_rollback remove_state
     old_exclusions=$(cat "$root$HERE/exclusions" 2>/dev/null)
     commit
+    # A new directory can inherit write permissions from the access control list of its parent.
+    check_own_directories
     label_binary
     [ "$(print_exclusions)" = "$old_exclusions" ] || stop_local_proxy
     tools_apply

@@ -2,15 +2,41 @@
 # === Protection from other users. This script runs as root, so no ordinary user may be able to block it or to choose
 # what it reads and runs.
 
-# Prints those of the given paths that another user can change. Prints nothing for a system image, whose owner is
-# trusted.
-user_controlled() { # PATH…
-  [ -n "$root" ] || find -H "$@" -maxdepth 0 \( ! -user 0 ! -user "$(id -u)" -o -perm -002 ! -perm -1000 \)
-} 2>/dev/null
+# Prints the first directory, link or file on the way to any PATH under ROOT that an ordinary user can change.
+# client/src/tools/ownership.rs explains the rule. Only `ls` shows an access control list on a minimal system.
+# shellcheck disable=SC2012
+user_controlled() ( # ROOT PATH…
+  cd "$1/" && shift || exit
+  for rest; do
+    shift
+    rest=$rest/ resolved=.
+    # The limit ends a loop of links.
+    while [ -n "$rest" ] && [ $# -lt 400 ]; do
+      name=${rest%%/*} rest=${rest#*/}
+      case $name in '' | .) continue ;; ..) resolved=${resolved%/*} && continue ;; esac
+      set -- "$@" "$resolved/$name"
+      [ -h "$resolved/$name" ] || { resolved=$resolved/$name && continue; }
+      rest=$(readlink "$resolved/$name")/$rest
+      case $rest in /*) resolved=. ;; esac
+    done
+  done
+  users="0 $(id -u)" groups="0 $(id -g)"
+  staff=$(sed -n 's/^staff:[^:]*:\([0-9]*\):.*/\1/p' etc/group)
+  [ -z "$staff" ] || [ -z "$(find usr/local -maxdepth 0 -group "$staff" -perm -020)" ] || groups="$groups $staff"
+  QUOTING_STYLE=literal ls -ldn . "$@" | while read -r mode _ owner group name; do
+    case $name in */*) name=/${name#*/} ;; *) users="$users $owner" && continue ;; esac
+    is_listed "$owner" "$users" && case $mode in
+      [!d-]* | d????????[tT]*) ;;
+      ????????w* | ?????w????+) false ;;
+      ?????w*) is_listed "$group" "$groups" ;;
+    esac && continue
+    say "${name%% -> *}" && break
+  done
+) 2>/dev/null
 
-# Fails if a user could replace the hooks or the binary, which run as root.
+# Fails if a user could replace the hooks, the binary or this script, which run as root.
 check_own_directories() {
-  unsafe=$(user_controlled /usr/local "${HERE%/*}" "$HERE" "${BINARY_FILE%/*/*}" "${BINARY_FILE%/*}" | sed q)
+  unsafe=$(user_controlled "$root" "$HERE/files" "$HERE/apt" "$BINARY" "$BINARY_FILE" "$SELF")
   [ -z "$unsafe" ] || fail "nothing was changed: a user other than root can change $unsafe, from which root would run \
 imirror's files. Make root its owner, and remove the write permission of other users"
 }

@@ -43,7 +43,7 @@ impl Tool for Podman {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        machine.exists("/etc/containers")
+        !machine.glob("/etc/containers").is_empty()
     }
 
     fn opt_in_drawback(&self) -> Option<&'static str> {

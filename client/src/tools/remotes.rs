@@ -69,8 +69,9 @@ impl Tool for OstreeBasedTool {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        let has_remotes = |path: &String| machine.read_lossy(path).is_ok_and(|text| !parse_remotes(&text).is_empty());
-        machine.glob(self.config_glob).iter().any(has_remotes)
+        // A file that cannot be read may have remotes, and `plan` reports why it cannot be read.
+        let has_no_remotes = |path: &String| machine.read_lossy(path).is_ok_and(|text| parse_remotes(&text).is_empty());
+        !machine.glob(self.config_glob).iter().all(has_no_remotes)
     }
 
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {

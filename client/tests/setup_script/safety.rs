@@ -69,3 +69,18 @@ fn piped_script_does_not_install_a_file_from_the_current_directory_as_its_copy()
     assert_eq!(machine.run_setup_in_shell(&shell, &format!("--node {}", start_fake_node())).0, 0);
     assert!(machine.read("usr/local/sbin/imirror-setup") == script());
 }
+
+#[test]
+fn directory_that_a_user_can_change_stops_the_setup_in_every_shell() {
+    for (shell, directory) in shells().into_iter().zip(["usr/local/libexec", "usr/local/sbin", "usr"]) {
+        let machine = apt_machine();
+        fs::create_dir_all(machine.path(directory)).unwrap();
+        // Only root can give a directory to another group.
+        let mode = std::os::unix::fs::chown(machine.path(directory), None, Some(4242)).map_or(0o757, |()| 0o775);
+        fs::set_permissions(machine.path(directory), fs::Permissions::from_mode(mode)).unwrap();
+        let before = machine.snapshot_files();
+        let (code, output) = machine.run_setup_in_shell(shell, &format!("--node {}", start_fake_node()));
+        assert!(code == 1 && output.contains(&format!("other than root can change /{directory},")), "{output}");
+        assert_eq!(machine.snapshot_files(), before);
+    }
+}
