@@ -309,6 +309,15 @@ fn apt_falls_back_when_perl_is_broken() {
     assert_eq!(lab.direct_request_count(), 3);
 }
 
+#[test]
+fn apt_transport_that_the_administrator_has_disabled_stays_disabled() {
+    let lab = AptFixture::new();
+    let output = lab.client.sh(
+        r#"echo 'Dir::Bin::Methods::http "false";' >/etc/apt/apt.conf.d/00-ban; ! apt-get update --error-on=any 2>&1"#,
+    );
+    assert!(output.contains("explicitly disabled"), "{output}");
+}
+
 /// If `RootDir` is set, apt looks for the imirror transport under that directory too.
 #[test]
 fn apt_works_with_another_root_directory() {

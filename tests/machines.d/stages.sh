@@ -104,7 +104,7 @@ stage_cut-setup() {
   # Freeze the setup as soon as apt depends on it. Syncing another file then commits the new names without their data,
   # which is the worst moment for a power cut.
   on x86 "set -m; ($SETUP) &>/dev/null &
-    until [ -e /etc/apt/apt.conf.d/imirror.conf ]; do kill -0 \$!; sleep 0.1; done
+    until [ -e /etc/apt/apt.conf.d/0-imirror.conf ]; do kill -0 \$!; sleep 0.1; done
     kill -STOP -\$!; touch /var/tmp/commit; sync /var/tmp/commit; disown"
   cut_power x86
   power_on x86

@@ -20,6 +20,8 @@ my (@signed_prefixes, @unsigned_prefixes);
 sub route_request {
   my ($uri, $request) = @_;
   return (undef, 'no node responds') if !$node_transport;
+  return (undef, 'nodes use plain HTTP, which Dir::Bin::Methods::http disables')
+    if ($setting{'dir::bin::methods::http'} // q{}) =~ m{(?:\A|/)false\z};
   my ($scheme, $server, $path) = $uri =~ m{\A(https?)://([^/]+)(/.*)} or return (undef, 'the URL has no path');
   return (undef, 'the URL already points to a node') if grep { $_ eq $server } $node, @listed_nodes;
   return (undef, 'its URL contains a user name, a query string or a token, which are never sent to a node')

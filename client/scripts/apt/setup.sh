@@ -14,8 +14,8 @@ apt_place() {
 apt_files() {
   write "$HERE/apt/transport.pl" 644 program apt.pl
   for scheme in http https; do write "$HERE/apt/$scheme" 755 apt_launcher "$scheme"; done
-  write /etc/apt/apt.conf.d/imirror.conf 644 apt_settings
-  write /etc/apt/apt.conf.d/00-imirror.conf 644 apt_defaults
+  # apt reads this name before all two-digit prefixes, so the administrator's settings override imirror's.
+  write /etc/apt/apt.conf.d/0-imirror.conf 644 apt_settings
 }
 
 # Prints the proxies in apt's settings.
@@ -44,7 +44,8 @@ END
 
 # Prints the apt settings that select imirror's transport. apt fails if a configured transport is missing, so the file
 # first names each launcher script in an `x-apt-configure-index` directive. If such an index file is missing, apt only
-# warns and skips the rest of the settings. Deleting a launcher therefore does not break apt.
+# warns and skips the rest of the settings. Deleting a launcher therefore does not break apt. The queue length must
+# match $QUEUE in state.pl.
 # Reads $HERE, $OURS, $SELF.
 apt_settings() {
   cat <<END
@@ -55,15 +56,6 @@ apt_settings() {
 // The leading /../ components keep the paths valid when RootDir is set.
 Dir::Bin::Methods::http "/../../../../../../../..$HERE/apt/http";
 Dir::Bin::Methods::https "/../../../../../../../..$HERE/apt/https";
-END
-}
-
-# Prints 00-imirror.conf, which lengthens apt's request queue. apt reads this file first, so the administrator's own
-# settings override it. The queue length must match $QUEUE in state.pl.
-# Reads $OURS, $SELF.
-apt_defaults() {
-  cat <<END
-// $OURS; $SELF --undo deletes it.
 // The number of requests that apt hands to a transport at once. imirror pipelines that many only to a node.
 Acquire::Max-Pipeline-Depth "32";
 END

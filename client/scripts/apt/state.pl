@@ -23,7 +23,7 @@ my $SILENCE_TIMEOUT = 5;
 # apt does. If apt gave up at the same moment, it would repeat the request and wait twice.
 my $NODE_TIMEOUT = 40;
 
-# The number of requests that apt passes to a transport at once: $QUEUE as set in 00-imirror.conf, and $DEFAULT_QUEUE
+# The number of requests that apt passes to a transport at once: $QUEUE as set in 0-imirror.conf, and $DEFAULT_QUEUE
 # without that file.
 my ($QUEUE, $DEFAULT_QUEUE) = (32, 10);
 

@@ -37,9 +37,9 @@ fn check_and_json_flags_report_exactly_what_the_setup_changes() {
     assert_eq!(first["files"], checked["files"]);
     assert_eq!((outcome(&run("")), outcome(&run("--check"))), ((0, false), (0, false)));
     assert_eq!(outcome(&run("--family apt")), (0, false));
-    fs::remove_file(machine.path("etc/apt/apt.conf.d/imirror.conf")).unwrap();
+    fs::remove_file(machine.path("etc/apt/apt.conf.d/0-imirror.conf")).unwrap();
     let checked = run("--check");
-    assert_eq!((outcome(&checked), &checked["files"]), ((5, true), &json!(["/etc/apt/apt.conf.d/imirror.conf"])));
+    assert_eq!((outcome(&checked), &checked["files"]), ((5, true), &json!(["/etc/apt/apt.conf.d/0-imirror.conf"])));
     assert_eq!(outcome(&run("--undo --check")), (5, true));
     assert_eq!((outcome(&run("--undo")), outcome(&run("--undo"))), ((0, true), (0, false)));
     let usage_error = run("--node a\"b\\");

@@ -139,7 +139,7 @@ fn setup_with_unusable_binary_uses_a_fixed_node_list_and_explains_why() {
                 || path.ends_with(".imirror.download")
         };
         assert!(
-            machine.path("etc/apt/apt.conf.d/imirror.conf").exists()
+            machine.path("etc/apt/apt.conf.d/0-imirror.conf").exists()
                 && !machine.snapshot_files().keys().any(is_leftover)
         );
     };

@@ -16,7 +16,7 @@ fn groups_select_their_members_and_a_missing_family_is_skipped() {
         let (code, output) = machine.run_setup(&format!("--node {node} {families}"));
         assert!(code == 0 && output.contains(expected), "{output}");
         assert_eq!(output.contains("Skipped"), expected.starts_with("Skipped"), "{output}");
-        assert!(machine.path("etc/apt/apt.conf.d/imirror.conf").exists());
+        assert!(machine.path("etc/apt/apt.conf.d/0-imirror.conf").exists());
         assert_eq!(machine.path("usr/local/bin/pacman").exists(), has_pacman, "{families}");
         let before = machine.snapshot_files();
         assert!(machine.run_setup("--family apk").0 == 0 && machine.snapshot_files() == before);

@@ -208,7 +208,7 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
         let (code, output) = machine.run_setup_in_shell(shell, &format!("{setup_flags} --dry-run"));
         assert!(
             code == 0
-                && output.contains("\n+++ /etc/apt/apt.conf.d/imirror.conf")
+                && output.contains("\n+++ /etc/apt/apt.conf.d/0-imirror.conf")
                 && machine.snapshot_files() == before,
             "{shell:?}: {output}"
         );
@@ -422,9 +422,13 @@ fn wrong_usage_exits_2_with_the_reason() {
 
 #[test]
 fn third_party_file_at_a_path_that_the_setup_needs_is_kept() {
-    let machine = Machine::with_files(&[("etc/apt/apt.conf.d/imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
+    let machine =
+        Machine::with_files(&[("etc/apt/apt.conf.d/0-imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
     let before = machine.snapshot_files();
     let (code, output) = machine.run_setup(&format!("--node {}", start_fake_node()));
-    assert!(code == 1 && output.contains("/etc/apt/apt.conf.d/imirror.conf because somebody else's file"), "{output}");
+    assert!(
+        code == 1 && output.contains("/etc/apt/apt.conf.d/0-imirror.conf because somebody else's file"),
+        "{output}"
+    );
     assert_eq!(machine.snapshot_files(), before);
 }
