@@ -17,6 +17,8 @@ Group: System Environment/Daemons
 Requires: (systemd or shadow-utils or shadow)
 Recommends: ca-certificates
 Recommends: (gnupg2 or sequoia-sqv)
+# On a workstation, software centres run imirror's hook through this dnf5 plugin.
+Recommends: (libdnf5-plugin-actions if dnf5)
 
 %description
 imirror is a caching proxy and mirror for apt, dnf, zypper, pacman and apk that

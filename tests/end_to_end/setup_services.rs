@@ -250,6 +250,20 @@ fn packagekit_changes_are_written_to_the_real_repo_file_without_node_urls() {
 }
 
 #[test]
+fn packagekit_reads_the_real_settings_after_a_release_upgrade() {
+    let lab = fixture_with_packagekit_on_libdnf();
+    for (upgrade, uses_copies) in [
+        ("true", true),
+        ("mv libpk_backend_dnf.so libpk_backend_dnf5.so", false),
+        ("mv libpk_backend_dnf5.so libpk_backend_dnf.so; install -D /dev/null /usr/share/dnf5/repos.d/a.repo", false),
+    ] {
+        lab.client.shell(&format!("systemctl stop packagekit; cd /usr/lib64/packagekit-backend; {upgrade}"));
+        let settings = lab.run_in_service_namespace("packagekit", "cat /etc/dnf/dnf.conf");
+        assert_eq!(settings.contains("reposdir"), uses_copies, "{upgrade}");
+    }
+}
+
+#[test]
 fn packagekit_works_when_the_imirror_program_is_missing() {
     let lab = fixture_with_packagekit_on_libdnf();
     assert!(!lab.refresh_bypasses_node("one", "one"));

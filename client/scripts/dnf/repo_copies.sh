@@ -122,12 +122,28 @@ is_settled() {
     print_copied | while IFS= read -r file; do is_same "$work/repos.d$file" "$work/written$file" || exit; done
 }
 
+# Succeeds if PackageKit uses dnf 4's library. A release upgrade can replace that backend with one for libdnf5, which
+# runs dnf5's hook.
+# Uses no variables.
+has_dnf4_backend() {
+  backends=$(printf '%s ' /usr/lib*/packagekit-backend/*.so /usr/lib/*/packagekit-backend/*.so)
+  case $backends in *_dnf5.so*) return 1 ;; *_dnf.so*) ;; *) return 1 ;; esac
+}
+
+# Succeeds if the distribution has moved its repositories to dnf5's directory. The copies would hide them.
+# Uses no variables.
+has_moved_repositories() {
+  set -- /usr/share/dnf5/repos.d/*.repo
+  [ -e "$1" ]
+}
+
 case ${1:-} in
   --service)
     work=${2%/*}
     # If no node responds, PackageKit starts with the original files. If PackageKit is already running, its copies must
     # still be updated.
     rm -f "$2"
+    has_dnf4_backend && ! has_moved_repositories || exit
     find_node || [ -d "$work/repos.d" ] || exit
     # The .repo files may contain passwords.
     mkdir -p "$work" && chmod 700 "$work" && synchronise && [ -n "$node" ] || exit
@@ -140,6 +156,7 @@ case ${1:-} in
     write_changes_back
     ;;
   *)
+    [ -n "${IMIRROR_CHECK:-}" ] || ! has_moved_repositories || exit
     case ${1:-} in '' | *[!0-9]*) set -- $$ ;; esac
     work=$RUN/dnf.$1
     for old in "$RUN"/dnf.*; do [ -e "/proc/${old##*.}" ] || rm -rf "$old"; done
