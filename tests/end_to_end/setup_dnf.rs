@@ -270,7 +270,11 @@ fn mirrorlist_repository_uses_the_node_and_falls_back_when_it_is_down() {
         lab.origin.put("/mirrorlist?repo=lab&arch=noarch", Page::new(list.into_bytes()));
         let url = lab.origin.url("/mirrorlist?repo=lab\\&arch=noarch");
         lab.client.sh(&format!("sed -i 's,^baseurl=.*,mirrorlist={url},' /etc/yum.repos.d/lab.repo"));
-        assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
+        assert!(!lab.bypasses_node_with_empty_cache("--repo=lab1 --setopt=user_agent=dnf-uncounted"), "{system:?}");
+        assert!(!lab.bypasses_node("--repo=lab1 --setopt=lab1.countme=1 makecache --refresh"), "{system:?}");
+        let counted = || lab.origin.requests("/mirrorlist?repo=lab&arch=noarch&countme=1");
+        lab.node.wait_for(|| !counted().is_empty());
+        assert_ne!(counted()[0].headers["user-agent"], "dnf-uncounted", "{system:?}");
         lab.node.stop();
         assert!(lab.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
     }

@@ -63,7 +63,8 @@ main=$(print_values)
 case $main in *cacheonly=none*) ;; *) exit ;; esac
 replies=''
 query_options '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' \
-  '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire'
+  '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire' \
+  '*.countme'
 written=$newline$(print_list_options)$newline
 for id in $(print_values | sed -n 's/\.enabled=1$//p'); do
   for list in metalink mirrorlist; do

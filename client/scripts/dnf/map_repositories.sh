@@ -25,7 +25,7 @@ for_each_section() { # COMMAND
         id=${line#?}
         id=${id%?}
         baseurl='' metalink='' mirrorlist='' proxy='' has_credentials='' gpgcheck='' repo_gpgcheck=''
-        enabled=1 fastestmirror=0 max_parallel_downloads='' is_limited='' metadata_expire=''
+        enabled=1 fastestmirror=0 max_parallel_downloads='' is_limited='' metadata_expire='' countme=0
         ;;
       *=*)
         value=${line#*=}
@@ -44,6 +44,7 @@ for_each_section() { # COMMAND
       *:repo_gpgcheck) repo_gpgcheck=$value ;;
       *:fastestmirror) fastestmirror=$value ;;
       *:metadata_expire) metadata_expire=$value ;;
+      *:countme) countme=$value ;;
       *:basearch) basearch=$value ;;
       *:cachedir) cachedir=$value ;;
       *:user_agent) user_agent=$value ;;
@@ -250,8 +251,8 @@ load_result() {
   { IFS= read -r known && IFS= read -r directory && IFS= read -r saved_url && IFS= read -r mirrors; } \
     <"$cachedir/imirror-$id" || return
   case $known:$saved_url in
-    "$original:http://$node/"*) [ -e "$cachedir/$directory" ] && at=$saved_url upstream_urls=$mirrors ;;
-    "$original:") case $results_of_last_minutes in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac ;;
+    "$countme$original:http://$node/"*) [ -e "$cachedir/$directory" ] && at=$saved_url upstream_urls=$mirrors ;;
+    "$countme$original:") case $results_of_last_minutes in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac ;;
     *) return 1 ;;
   esac
 }
@@ -268,7 +269,8 @@ save_result() {
     mkdir -p "$cachedir/$original_directory" || return 0
     [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   fi
-  mkdir -p "$cachedir" && printf '%s\n' "$original" "$directory" "$at" "$upstream_urls" >"$cachedir/imirror-$id"
+  mkdir -p "$cachedir" && printf '%s\n' "$countme$original" "$directory" "$at" "$upstream_urls" \
+    >"$cachedir/imirror-$id"
 } 2>/dev/null
 
 # Prints the hash that dnf uses in the names of its cache directories.
@@ -285,7 +287,7 @@ probe_repository() {
     for url in $upstream_urls; do ! map_url at_node "$url" || ! serves_repomd || return 0; done
     return 1
   fi
-  map_url list_at_node "$list" || return
+  map_url list_at_node "$(print_counted_list)" || return
   if request_as_dnf "$place/$query"; then
     upstream_urls=$(print_mirrors)
   else
@@ -299,6 +301,12 @@ probe_repository() {
   # directories above the repository, which the node's /-/list/ URLs cannot address.
   { [ -n "$at" ] && [ $# -gt 1 ]; } || map_url at_node "${1:-$list}" || return
   serves_repomd
+}
+
+# Prints the URL of the mirror list, with `countme=0` if the node must not count this machine on dnf's behalf.
+# Reads $list, $countme.
+print_counted_list() {
+  case $countme:$list in 1:*) echo "$list" ;; *\?*) echo "$list&countme=0" ;; *) echo "$list?countme=0" ;; esac
 }
 
 # Succeeds if the node serves a repomd.xml at $place.

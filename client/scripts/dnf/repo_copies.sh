@@ -13,7 +13,8 @@
 # Reads $work.
 print_edits() {
   print_repositories >"$work/read" && print_variable_edits >"$work/variables" && mkdir -p "$work/lists" || return
-  sed -e 's/^\(enabled\|gpgcheck\|repo_gpgcheck\)=\([1yYtT]\|[oO][nN]\).*/\1=1/' -f "$work/variables" "$work/read" |
+  sed -e 's/^\(enabled\|gpgcheck\|repo_gpgcheck\|countme\)=\([1yYtT]\|[oO][nN]\).*/\1=1/' \
+    -f "$work/variables" "$work/read" |
     "$HERE/dnf-repositories" | sed -n 's/^\([^ ]*\) baseurl /\1 /p' | while read -r id urls; do
     # Record the node, so that its URLs are never written back to the original files.
     node=${urls#http://}
@@ -46,12 +47,12 @@ print_edits() {
 # Reads $work. Sets $node, $at.
 print_with_variables() { # NODE_URL "KEY=URL…"
   set -f
-  node=${1#http://}
+  node=${1#http://} expanded=${1%[?&]countme=0}
   node=${node%%/*}
   for place in $(printf '%s\n' "$2" | sed -e 's/^[a-z]*=//' -e '/[?]/!s/,/ /g'); do
     for locate in at_node list_at_node; do
-      if "$locate" "$place" && [ "$(printf '%s\n' "$at" | sed -f "$work/variables")" = "$1" ]; then
-        printf '%s\n' "$at"
+      if "$locate" "$place" && [ "$(printf '%s\n' "$at" | sed -f "$work/variables")" = "$expanded" ]; then
+        printf '%s\n' "$at${1#"$expanded"}"
         return
       fi
     done

@@ -210,7 +210,8 @@ impl ClientService {
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
-        if rest == metalink::REPOMD_PATH {
+        let has_opted_out = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "countme=0"));
+        if rest == metalink::REPOMD_PATH && !has_opted_out {
             self.countme.send_weekly_countme(list, recorder.client().address, request.headers().get(USER_AGENT));
         }
         Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await)
