@@ -56,6 +56,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
         ),
     ),
     ("dnf-repositories", sources!("dnf/map_repositories.sh")),
+    ("dnf-cache", sources!("dnf/repair_cache.sh")),
     ("dnf4.py", sources!("dnf/dnf4_plugin.py")),
     ("dnf5", sources!("dnf/dnf5_action.sh")),
     ("dnf5-in-front", sources!("dnf/dnf5_wrapper.sh")),

@@ -180,6 +180,26 @@ fn cached_metadata_is_usable_with_and_without_the_node() {
 }
 
 #[test]
+fn dnf5_deletes_installed_packages_unless_keepcache_is_set() {
+    let lab = DnfFixture::new(ClientDistribution::Today);
+    let keeps_package = |script: &str| {
+        let output = lab.client.sh(&format!(
+            "rm -f /etc/dnf/libdnf5-plugins/local.conf; echo '%_pkgverify_level digest' >/root/.rpmmacros
+             options='-y --releasever=1 --repo=lab1 --setopt=lab1.gpgcheck=0'
+             {script}; find /var/cache/libdnf5 -name '*.rpm' -printf 'kept: %p'"
+        ));
+        output.contains("kept: ")
+    };
+    assert!(!keeps_package("dnf $options install imirror-hello"));
+    assert!(keeps_package("dnf $options --setopt=keepcache=1 reinstall imirror-hello"));
+    assert!(!keeps_package(
+        "rm /usr/lib/*/libdnf5/plugins/actions.so /etc/dnf/libdnf5-plugins/actions.conf; imirror-setup --family dnf
+         /usr/local/bin/dnf5 $options reinstall imirror-hello; /usr/local/bin/dnf5 --version"
+    ));
+    assert_eq!(direct_metadata_request_count(&lab.origin), 0);
+}
+
+#[test]
 fn undo_removes_the_node_from_the_dnf_cache_and_keeps_the_metadata() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);

@@ -13,6 +13,7 @@ dnf_place() {
 # Reads $root. Sets $microdnf and $packagekit if those programs need copies of the .repo files.
 dnf_files() {
   write "$HERE/dnf-repositories" 755 shell_program dnf-repositories
+  write "$HERE/dnf-cache" 755 shell_program dnf-cache
   each "$root/usr/lib" 'python3*/*-packages/dnf/__init__.py' dnf4_plugin
   [ ! -e "$root/usr/bin/dnf5" ] || dnf5_actions
   microdnf='' packagekit=''
@@ -48,7 +49,8 @@ dnf4_plugin() { # DNF_INIT_PY
 dnf5_actions() {
   write "$HERE/dnf5" 755 shell_program dnf5
   write /etc/dnf/libdnf5-plugins/actions.d/imirror.actions 644 say "# $OURS; $SELF --undo deletes it.
-repos_configured:::mode=json:$HERE/dnf5"
+repos_configured:::mode=json:$HERE/dnf5
+pre_transaction::::$HERE/dnf-cache --record-links \${conf.cachedir}"
   has_library libdnf5/plugins/actions.so || dnf5_without_actions
 }
 

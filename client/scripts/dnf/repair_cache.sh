@@ -1,0 +1,25 @@
+
+# --- Repairs the side effects of the hook in dnf's cache. The arguments are a subcommand and dnf's cache directory.
+
+# dnf5 records each downloaded package in this file, and deletes it after the installation unless `keepcache` is set.
+# It records the real path but searches for the path with the symbolic link that `dnf-repositories` has created.
+downloads=$2/temporary_files.toml
+
+case $1 in
+  --record-links)
+    # Before a transaction, record both paths. dnf5 removes only one of them, so first drop those of deleted files.
+    grep -o '"/[^"]*"' "$downloads" | tr -d '"' | while IFS= read -r file; do
+      [ -e "$file" ] || printf 's|^ *"%s",$||\n' "$file"
+    done | sed -i -f - "$downloads"
+    for link in "$2"/*-????????????????; do
+      [ ! -h "$link" ] || sed -i "s|\(\"[^\"]*\)/$(readlink "$link")/\([^\"]*\"\)|&, \1/${link##*/}/\2|g" "$downloads"
+    done
+    ;;
+  --delete-installed)
+    # Without the `actions` plugin, nothing runs before a transaction, so the next run deletes the packages.
+    grep -o "$2/[^\"]*/packages/[^\"]*\.rpm" "$downloads" | while IFS= read -r file; do
+      package=${file##*/}
+      if [ -f "$file" ] && rpm -q --quiet "${package%.rpm}"; then rm -f "$file"; fi
+    done
+    ;;
+esac 2>/dev/null || :
