@@ -242,6 +242,36 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
     }
 }
 
+#[test]
+fn update_is_withdrawn_only_by_the_mirror_that_supplied_it() {
+    for mirrors_preserve_dates in [true, false] {
+        let (first, supplier) = (Origin::start(), Origin::start());
+        let publish = |origin: &Origin, day: u8, copied_in: u16| {
+            publish_deb_repository(origin, day, &[("hello", &pseudo_random_bytes(day.into(), 1000))]);
+            if !mirrors_preserve_dates {
+                let date = format!("Mon, 01 Dec 2025 10:{copied_in}:00 GMT");
+                origin.put(RELEASE_PATH, origin.page(RELEASE_PATH).with_last_modified(&date));
+            }
+        };
+        let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", first.url("/d"), supplier.url("/d"));
+        let mut node = Node::start(&[first.address(), supplier.address()], &config);
+        let day_served = |node: &Node| {
+            let mut client = Client::connect(node);
+            let (digest, day) = client.get_release(&first);
+            client.get_packages(&first, &digest);
+            day
+        };
+        publish(&supplier, 3, 10);
+        assert_eq!(day_served(&node), 3);
+        node.stop();
+        node.run();
+        publish(&first, 1, 20);
+        assert_eq!(day_served(&node), 3);
+        publish(&supplier, 2, 30);
+        assert_eq!(day_served(&node), 2, "{mirrors_preserve_dates}");
+    }
+}
+
 /// Clients of two nodes each use two mirrors while the repository is continuously republished. One mirror at a time
 /// updates the top-level metadata, then the package, and finally the index.
 #[test]

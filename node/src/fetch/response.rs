@@ -20,6 +20,7 @@ use crate::family::RegistryPath;
 use crate::fault::{ErrorSource, Fault};
 use crate::repository::root;
 use crate::repository::signature::MetadataSignature;
+use crate::rules::supplier::{find_supplier, record_supplier};
 use crate::rules::version::{FileVersion, VersionOrder, has_several_etags};
 use crate::rules::{NotCachedReason, packages};
 use crate::store::{CacheEntry, Store};
@@ -46,6 +47,8 @@ pub(super) struct MirrorResults {
     has_size_mismatch: bool,
     /// The first response that is older than the cached version, and the mirror that sent it.
     older_response: Option<(Box<MirrorResponse>, Url)>,
+    /// Whether `older_response` came from the mirror that had supplied the cached version.
+    is_withdrawn: bool,
 }
 
 impl MirrorResults {
@@ -65,6 +68,13 @@ impl MirrorResults {
         if is_requested_mirror || self.error_response.is_none() {
             (self.error_response, self.is_error_from_requested_mirror) = (Some(response), is_requested_mirror);
         }
+    }
+}
+
+impl FetchRequest {
+    /// Returns the mirror that supplied the cached top-level metadata, if it is known and is still one of the sources.
+    pub(crate) fn supplier_of_cached_version(&self) -> Option<&Url> {
+        find_supplier(&self.cached.as_ref()?.head.headers, &self.sources)
     }
 }
 
@@ -91,6 +101,8 @@ impl Fetcher {
             return None;
         }
         match response.status {
+            // A mirror that still has a withdrawn version is lagging.
+            StatusCode::NOT_MODIFIED if results.is_withdrawn => None,
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
                 self.components().store.mark_revalidated(
@@ -124,7 +136,7 @@ impl Fetcher {
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 match self.compare_with_cached_version(fetch, source, response) {
-                    Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated.into()),
+                    Some(VersionOrder::Same) => (!results.is_withdrawn).then(|| FetchOutcome::Revalidated.into()),
                     // The response is older than the cached file, so this mirror may be lagging. Try the other mirrors,
                     // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
                     // or a captive portal's page.
@@ -132,6 +144,10 @@ impl Fetcher {
                         if !fetch.conditions.is_top_level
                             || self.components().options.generations.has_top_level_metadata(&fetch.url) =>
                     {
+                        // The only name of a repository often resolves to several servers, one of which may lag.
+                        if fetch.sources.len() > 1 && fetch.supplier_of_cached_version() == Some(source) {
+                            (results.is_withdrawn, results.older_response) = (true, None);
+                        }
                         results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
                         None
                     }
@@ -205,7 +221,7 @@ impl Fetcher {
         source: &Url,
         received: MirrorResponse,
     ) -> SourceOutcome {
-        let MirrorResponse { response, partial, .. } = received;
+        let MirrorResponse { mut response, partial, .. } = received;
         let storable = packages::check_storable(&fetch.url, response.status, &response.headers);
         let has_body_end = response.body.has_body_framing() || fetch.plan.detects_truncation;
 
@@ -224,6 +240,9 @@ impl Fetcher {
         if !is_whole && partial.is_none() {
             let detail = "206 with content other than the requested range";
             return FetchOutcome::Failed(Fault::malformed_response(source.authority(), detail)).into();
+        }
+        if fetch.conditions.is_top_level {
+            record_supplier(&mut response.headers, source, &response.url);
         }
         if is_whole && self.needs_staged_metadata_update(fetch).await {
             // Other nodes keep waiting until the metadata is being served, so the lease must outlast the download.
@@ -254,7 +273,7 @@ impl Fetcher {
             return self.outcome_without_content(fetch, sources.mirrors().len(), results).await.into();
         };
         let all_mirrors_are_older = results.reason_to_serve_stale().is_none() && results.error_response.is_none();
-        match &fetch.cached {
+        match fetch.cached.as_ref().filter(|_| !results.is_withdrawn) {
             Some(entry) if !all_mirrors_are_older || self.should_ignore_older_version(fetch, entry) => {
                 FetchOutcome::UpstreamOlder.into()
             }

@@ -143,6 +143,7 @@ pub(super) fn response_headers_from_cached(
 ) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(head.headers.len() + 6);
     headers.extend(head.headers.clone());
+    headers.remove(crate::rules::supplier::SUPPLIER_HEADER);
     // Remove the cached `Date`. This node's HTTP server adds the current date, and `Age` tells how old the content is.
     headers.remove(DATE);
     append_via(&mut headers, via);

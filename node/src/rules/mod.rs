@@ -31,6 +31,7 @@ pub mod resume;
 mod reuse;
 mod shared_request;
 mod storing;
+pub mod supplier;
 mod variant;
 pub mod version;
 

@@ -108,15 +108,31 @@ impl RepositorySnapshots {
     /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also fetches the
     /// listed package indexes that clients use, and then starts to serve the new version.
     pub(super) async fn fetch_file_or_switch_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
+        let next = match self.fetcher.fetch_from_sources(&mut fetch).await {
+            SourceOutcome::Final(outcome) => return outcome,
+            SourceOutcome::NewTopLevel(next) => next,
+        };
+        let mut others =
+            fetch.supplier_of_cached_version().map_or_else(|| fetch.sources.clone(), |it| vec![it.clone()]);
+        others.retain(|other| !matches!(&next.from, MetadataSource::Mirror(mirror) if mirror == other));
+        let Some(outcome) = self.switch_to_new_metadata(&fetch, *next).await else {
+            return FetchOutcome::UpstreamOlder;
+        };
+        if !matches!(outcome, FetchOutcome::UpstreamOlder) || others.is_empty() {
+            return outcome;
+        }
+        // A lagging mirror must not hide an update or a withdrawal at the mirror that supplied the cached version.
+        (fetch.sources, fetch.plan.may_use_peers) = (others, false);
         match self.fetcher.fetch_from_sources(&mut fetch).await {
-            SourceOutcome::Final(outcome) => outcome,
-            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
+            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await.unwrap_or(outcome),
+            SourceOutcome::Final(FetchOutcome::Revalidated) => FetchOutcome::Revalidated,
+            SourceOutcome::Final(_) => outcome,
         }
     }
 
     /// Downloads the new top-level metadata `next` and the listed package indexes that clients use, and then starts to
-    /// serve them.
-    async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
+    /// serve them. Returns `None` if the downloads continue in the background.
+    async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> Option<FetchOutcome> {
         let NewTopLevelMetadata { mut download, from, mut lease } = next;
         // Use a temporary cache key so that the old version stays available. The new version is parsed once the package
         // indexes that it lists are cached.
@@ -126,7 +142,7 @@ impl RepositorySnapshots {
         // If another request is already downloading new metadata for this repository, keep serving the cached version.
         let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(fetch.url.key_hash()), fetch);
         if shared.joined().is_some() {
-            return FetchOutcome::UpstreamOlder;
+            return None;
         }
         let (snapshots, old) = (self.clone(), fetch.clone());
         let work = async move { snapshots.cache_metadata_or_pass_through(&old, &from, download).await };
@@ -135,12 +151,12 @@ impl RepositorySnapshots {
             Some(_) => match tokio::time::timeout(NEW_METADATA_WAIT_TIMEOUT, switch).await {
                 Ok(FetchOutcome::Failed(fault)) => FetchOutcome::Stale(fault),
                 Ok(outcome) => outcome,
-                Err(_) => FetchOutcome::UpstreamOlder,
+                Err(_) => return None,
             },
             None => switch.await,
         };
         lease.report_revalidated_version(fetch, &outcome);
-        outcome
+        Some(outcome)
     }
 
     /// Switches to new top-level metadata. If the store cannot cache the metadata, it is passed through, because
@@ -209,10 +225,7 @@ impl RepositorySnapshots {
         });
         // Check the new metadata's age and listed files. Metadata that cannot be parsed is served without these checks.
         if let (Ok(Ok(listing)), Some(cached)) = (parsed.await, &fetch.cached) {
-            // With several mirrors, never accept metadata that is older than the cached version, because one mirror may
-            // lag indefinitely. With one mirror, accept it after a time limit as a rollback.
-            let should_ignore = || fetch.sources.len() > 1 || self.fetcher.should_ignore_older_version(fetch, cached);
-            if generations.is_older_than_served_metadata(url, &listing) && should_ignore() {
+            if generations.is_older_than_served_metadata(url, &listing) && !self.is_withdrawn(fetch, from, cached) {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 return Ok(FetchOutcome::UpstreamOlder);
             }
@@ -231,6 +244,17 @@ impl RepositorySnapshots {
             .await
             .ok_or_else(removed_error)?;
         Ok(FetchOutcome::Replaced(linked))
+    }
+
+    /// Returns whether older metadata from the source `from` means that the publisher has withdrawn the `cached`
+    /// version, and not that the source is lagging.
+    fn is_withdrawn(&self, fetch: &FetchRequest, from: &MetadataSource, cached: &CacheEntry) -> bool {
+        let is_named_by_metalink = fetch.expected.digest().is_some();
+        is_named_by_metalink
+            || match fetch.supplier_of_cached_version() {
+                Some(supplier) => matches!(from, MetadataSource::Mirror(mirror) if mirror == supplier),
+                None => !self.fetcher.should_ignore_older_version(fetch, cached),
+            }
     }
 
     /// Fetches the files that the new metadata lists, if clients have requested their previous versions. Returns
