@@ -275,6 +275,24 @@ fn signature_published_after_its_metadata_is_fetched() {
 }
 
 #[test]
+fn signature_of_another_version_is_not_served() {
+    let (origin, signature_path) = (Origin::start(), format!("{RELEASE_PATH}.gpg"));
+    let publish = |day: u8| {
+        publish_file(&origin, RELEASE_PATH, day, release_file_text(day));
+        publish_file(&origin, &signature_path, day, format!("of {day}"));
+    };
+    publish(8);
+    let node = Node::start(&[origin.address()], "");
+    get(&node, &origin, RELEASE_PATH);
+    node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
+    publish(1);
+    assert_eq!(get(&node, &origin, RELEASE_PATH).body, release_file_text(8).into_bytes());
+    assert_eq!(get(&node, &origin, &signature_path).status, 502);
+    publish(8);
+    assert_eq!(get(&node, &origin, &signature_path).body, b"of 8");
+}
+
+#[test]
 fn missing_keyring_is_reported() {
     let origin = Origin::start();
     publish_file(&origin, IN_RELEASE_PATH, 1, "x");

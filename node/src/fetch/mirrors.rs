@@ -201,7 +201,7 @@ impl Fetcher {
     }
 
     /// Like [`Self::fetch_for_single_client`], but also returns the source that responded.
-    pub(super) async fn first_mirror_response(
+    pub(crate) async fn first_mirror_response(
         &self,
         fetch: &FetchRequest,
         method: &Method,

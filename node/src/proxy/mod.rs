@@ -53,7 +53,9 @@ use crate::repository::signature::MetadataSignature;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::quirks::is_above_repository_base;
 use crate::rules::{CacheDecision, FetchPurpose, carries_credentials, hops};
-use crate::snapshots::{ChecksumMismatchDecision, PreviousNodeChecksum, RepositorySnapshots, ServedMetadata};
+use crate::snapshots::{
+    ChecksumMismatchDecision, PreviousNodeChecksum, RepositorySnapshots, ServedMetadata, SignatureOutcome,
+};
 use crate::store::{Blob, CacheEntry};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, Requester, package_manager_user_agent};
@@ -295,7 +297,7 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         let directives = RequestDirectives::from_headers(&request.headers);
         if let Some(response) = self.serve_signature(request, &expected, directives).await {
-            return Ok(response);
+            return response;
         }
         if let Some(response) = self.serve_open_fresh_object(request, &expected, directives, epoch) {
             return Ok(response);
@@ -359,12 +361,18 @@ impl Proxy {
         request: &ClientRequest,
         expected: &ExpectedContent,
         directives: RequestDirectives,
-    ) -> Option<ProxyResponse> {
+    ) -> Option<Result<ProxyResponse, Fault>> {
         let top_level = MetadataSignature::metadata_url_for_signature(&request.key)?;
         let fetch = self.fetch_for(request, expected);
-        let (entry, outcome) = self.snapshots.find_signature(&top_level, fetch, request.client, directives).await?;
-        let blob = self.components().store.open_blob(&entry).await.ok()?;
-        Some(self.respond_from_cache(request, entry, blob, outcome))
+        Some(match self.snapshots.find_signature(&top_level, fetch, request.client, directives).await? {
+            SignatureOutcome::Paired(entry, outcome) => {
+                let blob = self.components().store.open_blob(&entry).await.ok()?;
+                Ok(self.respond_from_cache(request, entry, blob, outcome))
+            }
+            SignatureOutcome::Fetched(outcome, has_joined) => {
+                self.respond_with_fetch_outcome(request, expected, None, outcome, has_joined).await
+            }
+        })
     }
 
     /// Serves a cached file that is already open and needs no revalidation, and remembers the response so that repeated

@@ -39,6 +39,7 @@ pub(crate) use checksums::{ChecksumMismatchDecision, ServedMetadata};
 pub use client_roots::ClientConnection;
 pub use imported::imported_package_url;
 pub(crate) use previous_node::PreviousNodeChecksum;
+pub(crate) use signatures::SignatureOutcome;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
 const REMEMBERED_VALID_SIGNATURES_MAX: usize = 4096;

@@ -6,26 +6,40 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::{Method, StatusCode};
 
 use super::{ClientConnection, RepositorySnapshots};
 use crate::content::{KeyHash, Url, is_same_origin};
-use crate::family::{ContentClass, classify_url, is_html};
+use crate::family::{ContentClass, is_html};
 use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, MetadataSource, copy_into_cache, read_small_response};
 use crate::os::tasks;
 use crate::repository::signature::{MetadataSignature, verify_metadata_signature};
 use crate::repository::{ContentId, root};
+use crate::rules::CacheDecision;
 use crate::rules::packages::{self, RequestDirectives};
-use crate::rules::{CacheDecision, FetchPurpose};
+use crate::rules::supplier::find_supplier;
+use crate::rules::version::{conditional_headers, not_modified_confirms_cached_response};
 use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
 use crate::telemetry::Outcome;
 use crate::upstream::Request;
 
+/// How long upstream may take to show which version of the metadata a new signature belongs to.
+const METADATA_COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result of a request for a detached signature.
+pub(crate) enum SignatureOutcome {
+    /// The cached signature of the client's version of the metadata.
+    Paired(Arc<CacheEntry>, Outcome),
+    /// The outcome of a fetch, and whether the request joined another request's fetch.
+    Fetched(FetchOutcome, bool),
+}
+
 impl RepositorySnapshots {
     /// Fetches the signature of new top-level metadata from the mirror or peer that sent the metadata and, if a keyring
-    /// is configured, verifies it before either file is served.
+    /// is configured, verifies it before either file is served. The signature is cached only for that version.
     ///
     /// # Errors
     /// Fails if the signature cannot be fetched, is invalid or cannot be verified.
@@ -52,26 +66,10 @@ impl RepositorySnapshots {
                 }
             }
             signature = match from {
-                MetadataSource::Mirror(mirror) => {
-                    let signature = self.fetch_signature(fetch, mirror, top_level).await?;
-                    if signature.is_none() {
-                        // The cached signature belongs to older metadata. Remove it so that clients get upstream's
-                        // signature.
-                        let _ = self.components().store.remove(signature_url.key_hash()).await;
-                    }
-                    signature
-                }
+                MetadataSource::Mirror(mirror) => self.fetch_signature(fetch, mirror, top_level).await?,
                 // Copy the signature that the peer has cached for this version.
                 MetadataSource::Peer(peer) => {
-                    let key = signature_cache_key_for_entry(top_level);
-                    if self.fetcher.replicate_from_peer(key, *peer).await
-                        && let Ok(Some(entry)) = self.components().store.lookup(key).await
-                    {
-                        self.components()
-                            .store
-                            .add_key_for_object(&entry, signature_url.key_hash(), signature_url.clone())
-                            .await;
-                    }
+                    self.fetcher.replicate_from_peer(signature_cache_key_for_entry(top_level), *peer).await;
                     None
                 }
             };
@@ -86,6 +84,23 @@ impl RepositorySnapshots {
             tracing::warn!(%url, %source, %fault, "rejected top-level metadata because its signature cannot be verified");
             self.components().upstreams.record_wrong_content_from_host(source, fault);
         })
+    }
+
+    /// Replaces the signature that is cached under its URL with that of `top_level`, which is about to be served.
+    pub(super) async fn activate_signature(&self, url: &Url, top_level: &Arc<CacheEntry>) {
+        let Some(MetadataSignature::Detached(url)) = MetadataSignature::for_metadata_url(url) else { return };
+        let store = &self.components().store;
+        match self.cached_signature(&top_level.object.0, &url).await {
+            Some(signature) => _ = store.add_key_for_object(&signature, url.key_hash(), url).await,
+            None => _ = store.remove(url.key_hash()).await,
+        }
+    }
+
+    /// Returns the signature at `url` that is known to belong to the metadata `object`.
+    async fn cached_signature(&self, object: &ContentId, url: &Url) -> Option<Arc<CacheEntry>> {
+        let cached = self.components().store.lookup(signature_cache_key(object)).await.unwrap_or_default();
+        // Another server can publish the same metadata with any signature.
+        cached.filter(|signature| is_same_origin(&signature.url, url))
     }
 
     /// Fetches and caches a mirror's current detached signature. Returns `None` if there is none, or if truncation
@@ -111,14 +126,13 @@ impl RepositorySnapshots {
         let head = packages::status_and_headers_to_cache(&response.headers, self.components().clock.now());
         let length = Some(response.body.len() as u64);
         let metadata = NewObjectMetadata::new(
-            signature_url.clone(),
+            signature_url,
             signature_cache_key_for_entry(top_level),
             ContentClass::MutableMetadata,
             head,
             length,
         );
-        let entry = copy_into_cache(&self.components().store, metadata, response.body.clone()).await?;
-        self.components().store.add_key_for_object(&entry, signature_url.key_hash(), signature_url).await;
+        copy_into_cache(&self.components().store, metadata, response.body.clone()).await?;
         Ok(Some(response.body.to_vec()))
     }
 
@@ -182,73 +196,95 @@ impl RepositorySnapshots {
         fetch: FetchRequest,
         client: Option<ClientConnection>,
         directives: RequestDirectives,
-    ) -> Option<(Arc<CacheEntry>, Outcome)> {
-        let url = fetch.url.clone();
-        let served = client.and_then(|client| self.state.client_generations.get(client, top_level));
-        let object = served.or_else(|| self.components().options.generations.current_metadata_hash(top_level))?;
-        let key = signature_cache_key(&object);
-        // Another server can publish the same metadata with any signature.
-        let cached = self.components().store.lookup(key).await.unwrap_or_default();
-        let cached = cached.filter(|signature| is_same_origin(&signature.url, &url));
-        if self.components().options.generations.current_metadata_hash(top_level) != Some(object) {
-            return Some((cached?, Outcome::Hit));
-        }
-        let cached = match cached {
-            Some(cached) => cached,
-            None => {
-                let cached_signature = self.components().store.lookup(url.key_hash()).await.unwrap_or_default()?;
-                self.components().store.add_key_for_object(&cached_signature, key, url.clone()).await?
+    ) -> Option<SignatureOutcome> {
+        use SignatureOutcome::{Fetched, Paired};
+        let (store, url) = (&self.components().store, fetch.url.clone());
+        let current = self.components().options.generations.current_metadata_hash(top_level);
+        let object = client.and_then(|client| self.state.client_generations.get(client, top_level)).or(current)?;
+        let paired = self.cached_signature(&object, &url).await;
+        let decision = self.components().cache_decision(&fetch.expected, paired.as_ref(), directives);
+        match &paired {
+            Some(paired) if current != Some(object) || decision == CacheDecision::Serve => {
+                return Some(Paired(paired.clone(), Outcome::Hit));
             }
+            Some(_) => self.components().telemetry.count_revalidation(),
+            None if directives.only_if_cached => return None,
+            None => {}
+        }
+        let cached_at = async |url: &Url| store.lookup(url.key_hash()).await.unwrap_or_default();
+        let metadata = cached_at(top_level).await.filter(|metadata| metadata.object.0 == object);
+        let cached = if paired.is_some() { paired.clone() } else { cached_at(&url).await };
+        let mut fetch = FetchRequest { cached, ..fetch.forcing_revalidation(directives.revalidate) };
+        // Other mirrors may have another version of the metadata, so try its supplier first.
+        let mirrors = metadata_urls(&fetch);
+        if let Some(supplier) = metadata.as_ref().and_then(|metadata| find_supplier(&metadata.head.headers, &mirrors)) {
+            fetch.sources.sort_by_key(|source| !source.as_str().starts_with(supplier.as_str()));
+        }
+        let (outcome, has_joined) = self.fetch(fetch.clone()).await;
+        let candidate = match &outcome {
+            FetchOutcome::Downloading(download) => download.wait_until_stored().await,
+            FetchOutcome::Revalidated | FetchOutcome::AlreadyStored if paired.is_none() => cached_at(&url).await,
+            _ => None,
         };
-        if self.components().cache_decision(&fetch.expected, Some(&cached), directives) == CacheDecision::Serve {
-            return Some((cached, Outcome::Hit));
-        }
-        self.components().telemetry.count_revalidation();
-        let fetch = FetchRequest { cached: Some(cached.clone()), ..fetch.forcing_revalidation(directives.revalidate) };
-        match self.fetch(fetch).await.0 {
-            FetchOutcome::Downloading(download) => match download.wait_until_stored().await {
-                Some(new) if self.signature_belongs_to_metadata(&new, top_level, &object).await => {
-                    let linked = self.components().store.add_key_for_object(&new, key, url).await?;
-                    Some((linked, Outcome::RefreshModified))
+        if let Some(candidate) = candidate {
+            match self.signature_belongs_to_metadata(&candidate, &fetch, &object, metadata.as_ref()).await {
+                Some(true) => {
+                    store.add_key_for_object(&candidate, signature_cache_key(&object), url).await;
+                    return Some(Fetched(outcome, has_joined));
                 }
-                _ => Some((cached, Outcome::RefreshUnmodified)),
-            },
-            // The response is uncacheable, so each client has to request the signature from upstream separately.
-            FetchOutcome::Unshared(..) => None,
-            FetchOutcome::Stale(_) | FetchOutcome::Failed(_) => Some((cached, Outcome::Stale)),
-            _ => Some((cached, Outcome::RefreshUnmodified)),
+                Some(false) if paired.is_none() => {
+                    let _ = store.remove(url.key_hash()).await;
+                    let fault =
+                        Fault::malformed_response(url.authority(), "the signature of another version of the metadata");
+                    return Some(Fetched(FetchOutcome::Failed(fault), has_joined));
+                }
+                _ => {}
+            }
         }
+        Some(match (paired, outcome) {
+            (None, outcome) | (_, outcome @ FetchOutcome::Unshared(..)) => Fetched(outcome, has_joined),
+            (Some(paired), FetchOutcome::Stale(_) | FetchOutcome::Failed(_)) => Paired(paired, Outcome::Stale),
+            (Some(paired), _) => Paired(paired, Outcome::RefreshUnmodified),
+        })
     }
 
-    /// Returns whether a newly fetched signature belongs to the metadata `object`. The signature belongs to it if
-    /// upstream still serves that metadata and the signature passes any configured keyring check.
+    /// Returns whether the signature that `fetch` has just obtained belongs to the metadata `object`, which may be
+    /// cached as `metadata`. Without a keyring, it does if upstream still serves that metadata. Returns `None` if
+    /// upstream does not respond.
     async fn signature_belongs_to_metadata(
         &self,
         signature: &Arc<CacheEntry>,
-        top_level: &Url,
+        fetch: &FetchRequest,
         object: &ContentId,
-    ) -> bool {
-        let Some(stored) = self.components().store.lookup(top_level.key_hash()).await.unwrap_or_default() else {
-            return true;
-        };
-        let fetch = self.components().new_fetch(
-            self.components().options.repos.resolve(top_level),
-            classify_url(top_level).expected_content(),
-            FetchPurpose::Node,
-        );
-        let fetch = FetchRequest { cached: Some(stored.clone()), ..fetch.forcing_revalidation(true) };
-        let is_current = match self.fetch(fetch).await.0 {
-            FetchOutcome::Revalidated => stored.object.0 == *object,
-            FetchOutcome::Replaced(new) => new.object.0 == *object,
-            _ => false,
-        };
-        let Some(keyring) = self.components().options.keyring_for(top_level).filter(|_| is_current) else {
-            return is_current;
-        };
-        match read_metadata_into_memory(&self.components().store, signature).await {
-            Ok(bytes) => self.verify_signature(keyring, &stored, Some(bytes)).await.is_ok(),
-            Err(_) => false,
+        metadata: Option<&Arc<CacheEntry>>,
+    ) -> Option<bool> {
+        if let Some(metadata) = metadata
+            && let Some(keyring) = self.components().options.keyring_for(&metadata.url)
+        {
+            let bytes = read_metadata_into_memory(&self.components().store, signature).await.ok();
+            return Some(self.verify_signature(keyring, metadata, bytes).await.is_ok());
         }
+        // An ordinary revalidation would also accept the confirmation of a peer, a metalink or another mirror.
+        let mut check = FetchRequest { sources: metadata_urls(fetch), ..fetch.clone() };
+        let cached_headers = metadata.map(|metadata| &metadata.head.headers);
+        check.headers.extend(cached_headers.map(conditional_headers).unwrap_or_default());
+        let compare = async {
+            let (mut response, _) = self.fetcher.first_mirror_response(&check, &Method::GET).await.ok()?;
+            match response.status {
+                StatusCode::NOT_MODIFIED => {
+                    Some(not_modified_confirms_cached_response(cached_headers?, &response.headers))
+                }
+                StatusCode::OK => {
+                    let mut hasher = blake3::Hasher::new();
+                    while let Some(chunk) = response.body.next_chunk().await.ok()? {
+                        hasher.update(&chunk);
+                    }
+                    Some(hasher.finalize().as_bytes() == object)
+                }
+                _ => None,
+            }
+        };
+        tokio::time::timeout(METADATA_COMPARISON_TIMEOUT, compare).await.ok()?
     }
 
     /// Returns the cache key of the current signature, if `url` is the signature of top-level metadata.
@@ -270,6 +306,11 @@ pub(super) async fn read_metadata_into_memory(store: &Store, entry: &Arc<CacheEn
             .map_err(|error| Fault::from_disk_error("top-level repository metadata", &error))
     };
     run_blocking("read top-level metadata", read).await
+}
+
+/// Returns the URL of the signed metadata on each of the mirrors from which `fetch` requests a signature.
+fn metadata_urls(fetch: &FetchRequest) -> Vec<Url> {
+    fetch.sources.iter().filter_map(MetadataSignature::metadata_url_for_signature).collect()
 }
 
 fn signature_cache_key_for_entry(top_level: &Arc<CacheEntry>) -> KeyHash {

@@ -233,6 +233,7 @@ impl RepositorySnapshots {
                 return Ok(FetchOutcome::UpstreamOlder);
             }
         }
+        self.activate_signature(url, entry).await;
         // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.parse_metadata_if_new(url, entry).await;
         let removed_error =
