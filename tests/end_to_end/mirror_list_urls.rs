@@ -118,6 +118,29 @@ fn only_repomd_versions_listed_in_the_metalink_are_served() {
 }
 
 #[test]
+fn prefetcher_refreshes_the_metalink_and_follows_a_withdrawal() {
+    let tree = TempDir::new().unwrap();
+    create_rpm_repository(tree.path());
+    let origin = Origin::start();
+    origin.serve_directory(&tree.path().join("repo"));
+    let node = Node::start(&[origin.address()], "");
+    let repomd = std::fs::read_to_string(tree.path().join("repo/repodata/repomd.xml")).unwrap();
+    let publish = |repomd: &str| {
+        origin.put(REPOMD_PATH, Page::new(repomd.into()));
+        origin.put(&format!("/metalink{MIRROR_LIST_QUERY}"), metalink_page(&[repomd.as_bytes()], &[origin.url("")]));
+    };
+    let served = || get(&node, &node_path_for_mirror_list(&origin, "/metalink", REPOMD_PATH)).body;
+    publish(&repomd);
+    assert_eq!(served(), repomd.as_bytes());
+    node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
+    let older = repomd.replace("<revision>1", "<revision>").replace("<timestamp>1", "<timestamp>");
+    publish(&older);
+    run_command(&mut node.command(&["prefetch", "run"]));
+    origin.set_down(true);
+    assert!(served() == older.as_bytes());
+}
+
+#[test]
 fn dnf_downloads_through_a_metalink() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();

@@ -124,7 +124,7 @@ impl Components {
         };
         let services =
             SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
-        let proxy = Proxy::new(services);
+        let proxy = Proxy::new(SharedComponents { mirror_lists: Some(mirror_lists.clone()), ..services });
         let prefetcher = Prefetcher::new(
             config.prefetch.clone(),
             &config.state_dir,

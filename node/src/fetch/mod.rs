@@ -37,6 +37,7 @@ use crate::config;
 use crate::content::{KeyHash, Url};
 use crate::family::{ExpectedContent, classify_url};
 use crate::fault::Fault;
+use crate::mirror_lists::MirrorListRefresher;
 use crate::os::clock::Clock;
 use crate::repository::{ExpectedChecksum, KnownRepositories, MetadataGenerations, ResolvedUrl, root};
 use crate::rules::hops::NodeHeaderIdentity;
@@ -123,6 +124,8 @@ pub struct SharedComponents {
     pub telemetry: Arc<Telemetry>,
     pub clock: Clock,
     pub downloads: ActiveDownloads,
+    /// Without a refresher, the mirror lists in `options.repos` are used as they are.
+    pub mirror_lists: Option<Arc<MirrorListRefresher>>,
     pub(crate) hops: NodeHeaderIdentity,
     /// The files for which the node still serves the cached version although upstream has a different version, for
     /// example because a mirror is still synchronising.
@@ -152,6 +155,7 @@ impl SharedComponents {
             telemetry,
             clock,
             downloads,
+            mirror_lists: None,
             hops,
             delayed_updates,
             checksum_mismatches,

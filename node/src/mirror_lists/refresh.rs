@@ -1,5 +1,5 @@
-//! Fetches the mirror lists whose URLs are in the configuration or in client requests, and refreshes them hourly while
-//! they are in use.
+//! Fetches the mirror lists whose URLs are in the configuration or in client requests. A configured list is refreshed
+//! hourly, and any other list when it is used.
 //!
 //! The lists are saved to disk, so that the node can start without a network. If a refresh fails, the previous list
 //! stays in use.
@@ -34,9 +34,6 @@ const REFRESH_RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 
 /// The interval between checks for mirror lists that are due for a refresh.
 const REFRESH_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-
-/// A mirror list that no client has used for this long is no longer refreshed automatically.
-const MIRROR_LIST_IDLE_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Before the node serves a metalink that is older than this, it tries to download the metalink again. A metalink lists
 /// the digests of `repomd.xml`, and a client would reject a newer `repomd.xml` that outdated digests do not match.
@@ -99,8 +96,7 @@ impl MirrorListRefresher {
             };
             let now = self.clock.now();
             self.refresh_mirror_lists_where(|repo, attempts| {
-                let is_used = repo.name().is_some() || now.since(repo.last_used_at()) < MIRROR_LIST_IDLE_TIME_MAX;
-                is_forced || is_used && is_refresh_due(attempts, now)
+                is_forced || repo.name().is_some() && is_refresh_due(attempts, now)
             });
         }
     }
@@ -135,6 +131,9 @@ impl MirrorListRefresher {
         let repo = self.repos.find_or_register_mirror_list(list, self.clock.now())?;
         if repo.mirrors().is_empty() {
             self.refresh_with_timeout(&repo, FIRST_LIST_FETCH_RETRY_DELAY, FIRST_LIST_FETCH_TIMEOUT).await;
+        } else if repo.attempts.try_lock().is_ok_and(|attempts| is_refresh_due(*attempts, self.clock.now())) {
+            // The known mirrors serve this request, so it does not wait.
+            self.refresh_with_timeout(&repo, REFRESH_RETRY_DELAY_MIN, Duration::ZERO).await;
         }
         Ok(repo)
     }
@@ -145,6 +144,11 @@ impl MirrorListRefresher {
         if repo.mirror_list_url().is_some_and(|list| self.upstreams.known_outage_error(list).is_none()) {
             self.refresh_with_timeout(repo, REPOMD_DIGESTS_AGE_MAX, REPOMD_DIGESTS_REFRESH_TIMEOUT).await;
         }
+    }
+
+    /// Refreshes a mirror list regardless of its age, for a caller that no client is waiting for.
+    pub async fn refresh_now(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
+        self.refresh_with_timeout(repo, Duration::ZERO, FIRST_LIST_FETCH_TIMEOUT).await;
     }
 
     async fn refresh_with_timeout(

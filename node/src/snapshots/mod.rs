@@ -27,8 +27,8 @@ use crate::content::{Algorithm, Digest, Url};
 use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, SharedComponents};
-
-use crate::repository::{ListedFile, metalink, root};
+use crate::mirror_lists::MirrorListRefresher;
+use crate::repository::{KnownRepository, ListedFile, metalink, root};
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{CacheDecision, FetchPurpose};
 use client_roots::{ClientMetadataVersions, MetadataRevalidationLimiter};
@@ -106,6 +106,12 @@ impl RepositorySnapshots {
         }
     }
 
+    /// Returns the repository of a `repomd.xml` that has a mirror list, with the list's refresher. A metalink names the
+    /// valid versions of that file, so a revalidation finds nothing new unless the metalink is refreshed first.
+    fn mirror_list_of(&self, top_level: &Url) -> Option<(&Arc<MirrorListRefresher>, Arc<KnownRepository>)> {
+        self.components().mirror_lists.as_ref().zip(self.components().options.repos.find_by_repomd_url(top_level))
+    }
+
     /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
     /// give a usable response.
     pub(crate) async fn revalidate_top_level_metadata(&self, top_level: &Url, directives: RequestDirectives) -> bool {
@@ -113,6 +119,9 @@ impl RepositorySnapshots {
         let cached = self.components().find_cached_entry(top_level, &expected).await;
         if self.components().cache_decision(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
             return true;
+        }
+        if let Some((refresher, repo)) = self.mirror_list_of(top_level) {
+            refresher.refresh_if_stale(&repo).await;
         }
         let fetch = self.components().new_fetch(
             self.components().options.repos.resolve(top_level),
@@ -167,6 +176,9 @@ impl RepositorySnapshots {
         let fetcher = &self.fetcher;
         let (key, expected) = fetcher.components().options.cache_url_and_expected_content(top_level, None);
         let cached = fetcher.components().find_cached_entry(&key, &expected).await;
+        if let Some((refresher, repo)) = self.mirror_list_of(&key) {
+            refresher.refresh_now(&repo).await;
+        }
         let fetch =
             self.components().new_prefetch(self.components().options.repos.resolve(top_level), expected, age, throttle);
         // Do not share this fetch with client requests, which may require a fresher result than `age` allows.
