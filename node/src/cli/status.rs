@@ -83,6 +83,9 @@ fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health, is_
     screen.add_list("DEGRADED", 4, &health.degraded, Clone::clone);
     screen.add_list("DOWN", 2, &status.site.down, down);
     screen.add_list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
+    if !health.unreachable.is_empty() {
+        screen.add_row("", &format!("{}.", Health::PROXY_ADVICE));
+    }
     screen.add_list("MISMATCH", 2, &health.checksum_mismatches, mismatch);
     if *health != Health::default() || !status.site.down.is_empty() {
         screen.add_row("", &format!("Run `{}imirror doctor` for advice.", if is_service { "sudo " } else { "" }));

@@ -4,6 +4,7 @@
 mod components;
 mod control;
 mod drain;
+mod health;
 mod operations;
 mod peers;
 mod sampling;

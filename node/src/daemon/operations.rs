@@ -11,7 +11,6 @@ use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::proxy::privacy::without_path;
 use crate::server::backend::{NodeQueries, OperatorCommands};
 use crate::server::events::EventBroadcaster;
 use crate::squid::store_id;
@@ -24,7 +23,6 @@ use crate::telemetry::status::{
     Health, NodeIdentity, PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, UrlLookupResult,
     WhyCommandResult,
 };
-use crate::upstream::host_and_port;
 
 /// When clients were refused, the node suggests a `[clients] allow` line that would admit them. At most this many
 /// client addresses are added to that line.
@@ -98,7 +96,7 @@ impl NodeQueries for Components {
             refused,
             permit: allow_setting,
             recent_requests: self.telemetry.recent_requests(),
-            client_notes: self.telemetry.client_notes(self.clock.now(), |server| self.has_upstream_worked(server)),
+            client_notes: self.failures_at_unproven_servers().notes,
             upstream_limits: self.proxy.components().upstreams.learned_limits(None),
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
@@ -125,21 +123,7 @@ impl NodeQueries for Components {
     }
 
     fn health(&self) -> Health {
-        // A server that has never worked is an outdated or mistyped source of some client, not a problem of the node.
-        let unreachable = self.proxy.components().upstreams.outages(|server| self.has_upstream_worked(server));
-        // A single URL is listed if its server has asked to retry later. That URL may be private, so omit its path.
-        let describe = |hosts: Vec<(String, Fault)>| {
-            let mut lines: Vec<_> =
-                hosts.iter().map(|(host, fault)| format!("{}: {fault}", without_path(host))).collect();
-            lines.dedup();
-            lines
-        };
-        Health {
-            degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
-            unreachable: describe(unreachable),
-            checksum_mismatches: describe(self.proxy.components().upstreams.hosts_that_sent_wrong_content()),
-        }
-        .hidden()
+        self.assess_health().hidden()
     }
 
     fn metrics(&self) -> String {
@@ -296,17 +280,5 @@ impl Components {
     pub(super) fn own_popular_packages(&self) -> Vec<PopularPackage> {
         let packages = self.site.popular_packages(POPULAR_PACKAGES_SHOWN_MAX).into_iter();
         packages.map(|it| PopularPackage { name: it.name, demand: it.demand, copies: it.copies as u64 }).collect()
-    }
-
-    /// Returns whether the upstream `server` (`HOST:PORT`) has worked, in this run or an earlier one. A server in the
-    /// node's configuration counts too, because the administrator is responsible for it.
-    fn has_upstream_worked(&self, server: &str) -> bool {
-        // The saved traffic statistics have no ports, so they count only for the standard ports.
-        let host = server.strip_suffix(":80").or(server.strip_suffix(":443")).map(|it| it.trim_matches(['[', ']']));
-        let mut configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
-        self.proxy.components().upstreams.has_responded(server)
-            || host.is_some_and(|host| self.telemetry.has_served_from_upstream_server(host))
-            || configured.any(|mirror| host_and_port(&mirror) == server)
-            || self.generations.repository_statuses().iter().any(|(base, _)| host_and_port(base) == server)
     }
 }

@@ -288,8 +288,13 @@ impl Telemetry {
 
     /// Returns the clients that requested an unreachable server within the last day, except for servers (`HOST:PORT`)
     /// that satisfy `has_worked`.
-    pub fn client_notes(&self, now: Timestamp, has_worked: impl Fn(&str) -> bool) -> Vec<ClientNote> {
-        self.savings.client_notes(now, has_worked)
+    pub fn client_notes(
+        &self,
+        now: Timestamp,
+        age_max: Duration,
+        has_worked: impl Fn(&str) -> bool,
+    ) -> Vec<ClientNote> {
+        self.savings.client_notes(now, age_max, has_worked)
     }
 
     /// Returns up to [`STATUS_CLIENTS_MAX`] clients, most recently seen first.

@@ -21,9 +21,6 @@ pub const KNOWN_CLIENTS_MAX: usize = 32_768;
 /// longest ago.
 const USAGE_TABLE_ENTRIES_MAX: usize = 2048;
 
-/// How long after a client's last failed request to a server there is a note about it.
-const CLIENT_NOTE_TTL: Duration = Duration::from_secs(24 * 3600);
-
 /// The maximum number of notes about clients in the node's status.
 const CLIENT_NOTES_MAX: usize = 200;
 
@@ -164,11 +161,16 @@ impl UsageStatistics {
     }
 
     /// Returns a note for each client and server whose connection has recently failed, unless the server `has_worked`.
-    pub(super) fn client_notes(&self, now: Timestamp, has_worked: impl Fn(&str) -> bool) -> Vec<ClientNote> {
+    pub(super) fn client_notes(
+        &self,
+        now: Timestamp,
+        age_max: Duration,
+        has_worked: impl Fn(&str) -> bool,
+    ) -> Vec<ClientNote> {
         let mut failures: BTreeMap<String, Vec<(IpAddr, String)>> = BTreeMap::new();
         for (address, (client, _)) in &self.0.lock().clients {
             let errors = client.activity.errors.iter();
-            for error in errors.filter(|it| it.is_connection_failure() && now.since(it.at) < CLIENT_NOTE_TTL) {
+            for error in errors.filter(|it| it.is_connection_failure() && now.since(it.at) < age_max) {
                 let Some(server) = error.server.clone() else { continue };
                 failures.entry(server).or_default().push((*address, error.describe_cause()));
             }

@@ -566,11 +566,16 @@ pub struct Health {
     /// The reasons why the node is degraded. The list is empty if the node is healthy.
     pub degraded: Vec<String>,
     /// The upstream hosts that are currently marked as unreachable, each with the reason. A server that has never
-    /// worked is left out, and appears in [`Status::client_notes`] instead.
+    /// worked appears in [`Status::client_notes`] instead, if other servers work and few clients request it.
     pub unreachable: Vec<String>,
     /// The upstream hosts that recently sent content with a wrong checksum or signature, each with the details.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checksum_mismatches: Vec<String>,
+}
+
+impl Health {
+    /// The advice that accompanies [`Self::unreachable`].
+    pub const PROXY_ADVICE: &str = "If this network requires a proxy, set `[upstream] proxy`";
 }
 
 /// Serialises timestamps in RFC 3339 format: `2026-11-01T09:43:05.123Z`.

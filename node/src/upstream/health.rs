@@ -121,6 +121,11 @@ impl UpstreamClient {
         self.0.records.has_responded(server)
     }
 
+    /// Returns whether any server has responded since the node started.
+    pub fn has_any_server_responded(&self) -> bool {
+        self.0.records.has_any_server_responded()
+    }
+
     /// Lists the hosts that are tried last because their content did not match a checksum or a signature.
     pub fn hosts_that_sent_wrong_content(&self) -> Vec<(String, Fault)> {
         self.0.records.list_unexpired_faults(|scope| scope == HealthRecordScope::WrongContent)

@@ -95,6 +95,10 @@ impl HealthRecords {
         self.responded.lock().contains(server)
     }
 
+    pub(super) fn has_any_server_responded(&self) -> bool {
+        !self.responded.lock().is_empty()
+    }
+
     pub(super) fn remove(&self, key: &HealthRecordKey) {
         self.table.lock().remove(key);
     }

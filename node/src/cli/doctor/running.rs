@@ -37,8 +37,8 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
         findings.push(failure_finding("store", reason, advice));
     }
     for server in &health.unreachable {
-        let advice = "Check the internet connection, the server's host name and the rules of any proxy. The node retries \
-         automatically. Meanwhile, clients get cached files, and other files from other mirrors.";
+        let advice = "Check the internet connection, the server's host name, `[upstream] proxy` and the proxy's rules. The \
+         node retries automatically. Meanwhile, clients get cached files, and other files from other mirrors.";
         findings.push(warning_finding("upstream", server, advice));
     }
     for server in &health.checksum_mismatches {

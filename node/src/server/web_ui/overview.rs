@@ -10,7 +10,7 @@ use super::markup::{
 use super::setup::loopback_address_warning;
 use crate::server::setup;
 use crate::telemetry::STATUS_CLIENTS_MAX;
-use crate::telemetry::status::NodeDownReason;
+use crate::telemetry::status::{Health, NodeDownReason};
 use crate::telemetry::text::shorten_for_display;
 
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
@@ -79,7 +79,8 @@ fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
     });
     let unreachable = problems(|health| &health.unreachable).map(|(node, entry)| {
         let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
-        html!("<strong>{} cannot reach {}.</strong> {}.", node, server, shorten_for_display(reason))
+        let advice = message_to_html_sentence(Health::PROXY_ADVICE);
+        html!("<strong>{} cannot reach {}.</strong> {}. {}", node, server, shorten_for_display(reason), advice)
     });
     down.chain(unconnected).chain(degraded).chain(unreachable).collect()
 }

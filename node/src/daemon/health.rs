@@ -1,0 +1,113 @@
+//! Decides which upstream failures are alarms of the node, and which are only notes about a client's sources.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Components;
+use crate::fault::Fault;
+use crate::proxy::privacy::without_path;
+use crate::telemetry::status::{ClientNote, Health};
+use crate::upstream::host_and_port;
+
+/// If this many clients fail at the same server, an outdated source is no longer the likely cause. One machine can
+/// count twice, with its IPv4 and its IPv6 address.
+const FAILING_CLIENTS_FOR_ALARM: usize = 3;
+
+/// How long a client's failed request is reported.
+const CLIENT_FAILURE_TTL: Duration = Duration::from_secs(15 * 60);
+
+/// The failed requests of clients to servers that have never worked.
+#[derive(Default)]
+pub(super) struct ClientFailures {
+    /// The servers that the node probably cannot reach, each with the reason.
+    alarms: BTreeMap<String, String>,
+    pub(super) notes: Vec<ClientNote>,
+}
+
+impl ClientFailures {
+    /// Classifies `failures`, which must be sorted by server and client.
+    fn classify(mut failures: Vec<ClientNote>, has_any_server_worked: bool) -> Self {
+        failures.dedup_by(|a, b| a.server == b.server && a.client == b.client);
+        let mut result = Self::default();
+        for clients in failures.chunk_by(|a, b| a.server == b.server) {
+            if has_any_server_worked && clients.len() < FAILING_CLIENTS_FOR_ALARM {
+                result.notes.extend_from_slice(clients);
+            } else {
+                result.alarms.insert(clients[0].server.clone(), clients[0].why.clone());
+            }
+        }
+        result
+    }
+}
+
+impl Components {
+    pub(super) fn assess_health(&self) -> Health {
+        let upstreams = &self.proxy.components().upstreams;
+        let (mut alarms, has_any_worked) = (self.failures_at_unproven_servers().alarms, self.has_any_upstream_worked());
+        let outages = upstreams
+            .outages(|server| !has_any_worked || alarms.contains_key(server) || self.has_upstream_worked(server));
+        alarms.retain(|server, _| outages.iter().all(|(host, _)| host != server));
+        // A single URL is listed if its server has asked to retry later. That URL may be private, so omit its path.
+        let describe = |hosts: Vec<(String, Fault)>| {
+            let mut lines: Vec<_> =
+                hosts.iter().map(|(host, fault)| format!("{}: {fault}", without_path(host))).collect();
+            lines.dedup();
+            lines
+        };
+        let mut unreachable = describe(outages);
+        unreachable.extend(alarms.iter().map(|(server, why)| format!("{server}: {why}")));
+        Health {
+            degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
+            unreachable,
+            checksum_mismatches: describe(upstreams.hosts_that_sent_wrong_content()),
+        }
+    }
+
+    pub(super) fn failures_at_unproven_servers(&self) -> ClientFailures {
+        let has_any_worked = self.has_any_upstream_worked();
+        // A node without internet access does not become healthy when its clients stop trying.
+        let age_max = if has_any_worked { CLIENT_FAILURE_TTL } else { Duration::MAX };
+        let failures =
+            self.telemetry.client_notes(self.clock.now(), age_max, |server| self.has_upstream_worked(server));
+        ClientFailures::classify(failures, has_any_worked)
+    }
+
+    /// Returns whether any upstream server has worked, in this run or an earlier one.
+    fn has_any_upstream_worked(&self) -> bool {
+        self.proxy.components().upstreams.has_any_server_responded()
+            || self.statistics.own_totals_including(&self.telemetry.traffic_since_start()).total.bytes_from_upstream > 0
+    }
+
+    /// Returns whether the upstream `server` (`HOST:PORT`) has worked, in this run or an earlier one. A server in the
+    /// node's configuration counts too, because the administrator is responsible for it.
+    fn has_upstream_worked(&self, server: &str) -> bool {
+        // The saved traffic statistics have no ports, so they count only for the standard ports.
+        let host = server.strip_suffix(":80").or(server.strip_suffix(":443")).map(|it| it.trim_matches(['[', ']']));
+        let mut configured = self.config.repos.keys().flat_map(|repo| self.repos.mirrors(repo));
+        self.proxy.components().upstreams.has_responded(server)
+            || host.is_some_and(|host| self.telemetry.has_served_from_upstream_server(host))
+            || configured.any(|mirror| host_and_port(&mirror) == server)
+            || self.generations.repository_statuses().iter().any(|(base, _)| host_and_port(base) == server)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_is_an_alarm_if_no_server_has_worked_or_several_clients_fail() {
+        let alarms_and_notes = |clients: &str, has_any_server_worked| {
+            let failure = |client: char| ClientNote {
+                client: client.into(),
+                server: "example.org:80".into(),
+                why: "refused".into(),
+            };
+            let result = ClientFailures::classify(clients.chars().map(failure).collect(), has_any_server_worked);
+            (result.alarms.len(), result.notes.len())
+        };
+        assert_eq!(alarms_and_notes("a", false), (1, 0));
+        assert_eq!(alarms_and_notes("aab", true), (0, 2));
+        assert_eq!(alarms_and_notes("abc", true), (1, 0));
+    }
+}
