@@ -10,7 +10,6 @@ use super::table::Column::{Minor, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::TrafficTotals;
-use crate::telemetry::text::format_rough_duration;
 
 /// The number of days in the savings chart. The traffic history covers 31 days, but its oldest day is incomplete.
 const CHART_DAY_COUNT: usize = 30;
@@ -146,21 +145,11 @@ fn daily_traffic_totals(snapshot: &SiteSnapshot<'_>) -> Vec<(Timestamp, TrafficT
 
 pub(super) fn render_total_savings_and_chart(snapshot: &SiteSnapshot<'_>) -> Markup {
     let total = &snapshot.status.site.history.total;
-    let time = total.download_time_saved().filter(|time| time.as_secs() >= 60);
-    let time = time.map(|time| {
-        format!(
-            " Downloading the saved data would have kept the uplink busy for about {}.",
-            format_rough_duration(time)
-        )
-    });
     let explanation = match total.byte_hit_ratio() {
         None => "Savings begin when a second client requests the same file.".into(),
-        share => format!(
-            "{} of the {} sent to clients so far.{}",
-            format_percent(share),
-            format_bytes(total.bytes_to_clients),
-            time.unwrap_or_default()
-        ),
+        share => {
+            format!("{} of the {} sent to clients so far.", format_percent(share), format_bytes(total.bytes_to_clients),)
+        }
     };
     let (saved, chart) = (total.bytes_saved, render_savings_chart(&ChartPeriods::of(snapshot)));
     html!("<p class=headline data-value={}>{}</p><p>{}</p>{}", saved, format_bytes(saved), explanation, chart)

@@ -249,15 +249,6 @@ impl TrafficTotals {
         Self { bytes_saved: if self.bytes_saved == 0 { saved } else { self.bytes_saved }, ..self }
     }
 
-    /// Estimates how long it would have taken to download [`TrafficTotals::bytes_saved`] at the uplink's measured
-    /// speed.
-    pub fn download_time_saved(&self) -> Option<Duration> {
-        let busy = self.upstream_busy_ms as f64 / 1e3;
-        (self.bytes_from_upstream > 0 && busy > 0.0)
-            .then(|| self.bytes_saved as f64 / self.bytes_from_upstream as f64 * busy)
-            .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
-    }
-
     /// Returns the fraction of hits among hits and misses, from 0 to 1, or `None` if there were neither.
     pub fn hit_ratio(&self) -> Option<f64> {
         let all = self.hits + self.misses;

@@ -74,11 +74,10 @@ fn savings_are_the_bytes_that_did_not_cross_the_uplink() {
     history.record_counter_sample(Timestamp(NOON_UNIX_MILLIS + 4000), end);
     let total = history.all_time_totals();
     assert_eq!((total.bytes_saved, total.upstream_busy_ms), (8_000_000, 2000));
-    assert_eq!(total.download_time_saved(), Some(Duration::from_secs(16)), "at 500 kB a second");
     assert_eq!(total.hit_ratio(), Some(0.75));
     assert_eq!(total.byte_hit_ratio(), Some(8.0 / 9.0));
     let nothing = TrafficTotals::default();
-    assert_eq!((nothing.hit_ratio(), nothing.byte_hit_ratio(), nothing.download_time_saved()), (None, None, None));
+    assert_eq!((nothing.hit_ratio(), nothing.byte_hit_ratio()), (None, None));
 }
 
 #[test]
@@ -88,15 +87,11 @@ fn small_responses_do_not_affect_the_uplink_speed() {
     let (bytes_from_upstream, bytes_to_clients, bytes_saved) = (477, 30_000_000, 20_000_000);
     let small = TrafficTotals { bytes_from_upstream, bytes_to_clients, bytes_saved, ..TrafficTotals::default() };
     history.record_counter_sample(Timestamp(NOON_UNIX_MILLIS + 2000), small);
-    assert_eq!(history.all_time_totals().download_time_saved(), None);
+    assert_eq!(history.all_time_totals().upstream_busy_ms, 0);
     // The earlier small response must not lower the speed that is measured for a large download.
     let both = TrafficTotals { bytes_from_upstream: 10_000_477, ..small };
     history.record_counter_sample(Timestamp(NOON_UNIX_MILLIS + 4000), both);
-    assert_eq!(
-        history.all_time_totals().download_time_saved().map(|time| time.as_secs()),
-        Some(3),
-        "20 MB at 5 MB a second"
-    );
+    assert_eq!(history.all_time_totals().upstream_busy_ms, 2000);
 }
 
 #[test]
