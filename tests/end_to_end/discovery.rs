@@ -231,10 +231,9 @@ fn node_without_peers_reports_another_site_on_its_lan() {
     let neighbours = |node: &Node| node.status()["site"]["neighbours"].as_array().map_or(0, Vec::len);
     lone_node.wait_for(|| neighbours(&lone_node) == 2);
     let found = "another site was found (lab1 and 1 more)";
-    let found_with_advice = format!("{found}. To join it, run `imirror site show` there");
-    assert!(output_of(&lone_node, "nodes").contains(&found_with_advice), "{}", output_of(&lone_node, "nodes"));
+    assert!(output_of(&lone_node, "nodes").contains(found), "{}", output_of(&lone_node, "nodes"));
     assert!(output_of(&lone_node, "status").contains(found), "{}", output_of(&lone_node, "status"));
-    assert!(doctor_output(&lone_node).contains(&found_with_advice), "{}", doctor_output(&lone_node));
+    assert!(doctor_output(&lone_node).contains(found), "{}", doctor_output(&lone_node));
     // A node that has a peer does not report other sites, and a restarted member is not taken for another site.
     site[0].wait_for(|| neighbours(&site[0]) == 1);
     assert!(!output_of(&site[0], "status").contains("another site"));

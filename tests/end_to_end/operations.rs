@@ -365,4 +365,15 @@ fn join_command_takes_effect_when_a_manually_started_node_is_restarted() {
     second.run();
     assert!(output_of(&second, &["join", token]).contains("is already part of site"));
     assert_eq!(second.status()["site"]["id"], site_info["id"]);
+
+    // In a terminal, a node that may have peers or clients leaves its site only after a confirmation.
+    second.stop();
+    output_of(&second, &["site", "new", "--force"]);
+    for (reply, has_joined) in [("\r", false), ("y\r", true)] {
+        let mut terminal = imirror_tests::terminal::Terminal::start(&second.command(&["join", token]), 100, 24);
+        terminal.wait_for("Continue? [y/N]");
+        terminal.press_keys(reply);
+        assert_eq!(terminal.wait_for_exit() == Some(0), has_joined);
+        assert_eq!(output_of(&second, &["site", "show"]).contains(token), has_joined);
+    }
 }

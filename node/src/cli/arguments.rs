@@ -154,6 +154,9 @@ pub(super) enum Command {
         /// Contact this node of the site. Use it if multicast discovery does not work on your network.
         #[arg(long, value_name = "ADDRESS:PORT")]
         node: Option<SocketAddr>,
+        /// Leave the current site without asking.
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Install or upgrade imirror as a systemd service.
     ///

@@ -13,6 +13,7 @@ mod install;
 mod log;
 mod prefetch;
 mod progress;
+mod prompt;
 mod readers;
 mod screen;
 mod session;
@@ -171,7 +172,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Site { command: SiteCommand::DropFormerKeys } => {
             write_stdout(&site::delete_former_signing_keys(&load_for_site()?)?)?
         }
-        Command::Join { token, node } => write_stdout(&site::join_site(&load_for_site()?, &token, node)?)?,
+        Command::Join { token, node, yes } => write_stdout(&site::join_site(&load_for_site()?, &token, node, yes)?)?,
         Command::Install(options) => write_stdout(&install::install(&Arguments::command(), &options, load)?)?,
         Command::Uninstall { keep, yes } => write_stdout(&install::uninstall(&Arguments::command(), keep, yes)?)?,
         Command::Lookup { url, output } => {

@@ -1,7 +1,7 @@
 //! Implements `imirror site` and `imirror join`, which create, display and save the site token. A site is a cluster of
 //! nodes that share this secret token.
 
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -11,9 +11,9 @@ use imirror_protocol::token::Token;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{UsageError, control, install, request_node_api};
+use super::{UsageError, control, install, prompt, request_node_api};
 use crate::cluster::{identity, site_keys};
-use crate::config::{ConfigError, LoadedConfig};
+use crate::config::{Config, ConfigError, LoadedConfig};
 use crate::server::binary::{self, BinaryInfo};
 use crate::server::endpoint::Endpoint;
 use crate::server::setup;
@@ -217,9 +217,48 @@ pub(super) fn save_peer_address(state_dir: &Path, node: SocketAddr) -> anyhow::R
         .with_context(|| format!("cannot write {}", file.display()))
 }
 
+/// Announces that an existing node will leave its site for that of `token`, or will become a workstation. In a
+/// terminal, also asks for confirmation unless `is_confirmed`. An unattended installation continues.
+///
+/// # Errors
+/// Fails if the user declines.
+pub(super) fn confirm_change_of_site_or_role(
+    config: &Config,
+    token: Option<&Token>,
+    becomes_workstation: bool,
+    is_confirmed: bool,
+) -> anyhow::Result<()> {
+    // A package starts the node in a site of its own, which is no loss until that site has peers or clients.
+    let is_unused = || {
+        let status = request_node_api(&config.socket, "GET", Endpoint::Status.path());
+        status.is_ok_and(|status: Status| !status.has_peers() && status.site.history.total.requests == 0)
+    };
+    let mut changes = String::new();
+    if let Some((old, new)) = config.site.token.as_ref().zip(token).filter(|(old, new)| old != new && !is_unused()) {
+        changes = format!("This node will leave site {} and join site {}.\n", old.site_id(), new.site_id());
+    }
+    if becomes_workstation && !config.is_workstation() {
+        changes += "This server will become a workstation, and stop serving clients on the LAN.\n";
+    }
+    if changes.is_empty() || !config.state_dir.join("node.key").exists() {
+        return Ok(());
+    }
+    write!(io::stderr(), "{changes}")?;
+    if !is_confirmed && io::stderr().is_terminal() && prompt::confirm("Continue?", false) == Some(false) {
+        bail!("cancelled. Nothing was changed.");
+    }
+    Ok(())
+}
+
 /// Joins the site of the given token, and returns a message that describes the next step.
-pub(super) fn join_site(loaded: &LoadedConfig, text: &str, node: Option<SocketAddr>) -> anyhow::Result<String> {
+pub(super) fn join_site(
+    loaded: &LoadedConfig,
+    text: &str,
+    node: Option<SocketAddr>,
+    is_confirmed: bool,
+) -> anyhow::Result<String> {
     let token = read_token(text)?;
+    confirm_change_of_site_or_role(&loaded.config, Some(&token), false, is_confirmed)?;
     let is_new = save_token_if_changed(loaded, &token)?;
     node.map_or(Ok(()), |node| save_peer_address(&loaded.config.state_dir, node))?;
     let running: Option<Status> = request_node_api(&loaded.config.socket, "GET", Endpoint::Status.path()).ok();

@@ -99,9 +99,7 @@ fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health, is_
     // has no peers. In that case, the administrator may have forgotten to run `imirror join`.
     if !status.has_peers() {
         for site in status.site.describe_other_discovered_sites() {
-            let (found, advice) = site.split_once(". ").unwrap_or((&site, ""));
-            screen.add_row("other site", found);
-            screen.add_row("", advice);
+            screen.add_row("other site", &site);
         }
     }
 }

@@ -61,13 +61,8 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
         findings.push(warning_finding("node", format!("{node}: {reason}"), "Run `imirror doctor` on that machine."));
     }
     if !status.has_peers() {
-        let advice = "If this node is meant to stay separate from the other site, ignore this warning.";
         findings.extend(
-            status
-                .site
-                .describe_other_discovered_sites()
-                .into_iter()
-                .map(|found| warning_finding("other site", found, advice)),
+            status.site.describe_other_discovered_sites().into_iter().map(|found| ok_finding("other site", found)),
         );
     }
     findings.extend(status.site.twin.as_ref().map(|twin| match twin.outcome {
@@ -100,18 +95,9 @@ mod tests {
         status.site.neighbours =
             vec![other_site_node("a", "srv3"), other_site_node("a", "srv2"), other_site_node("b", "srv9")];
         let alone = format_findings(&health_findings(&status, &Health::default()));
-        assert!(
-            alone.contains("another site was found (srv2 and 1 more). To join it, run `imirror site show` there"),
-            "{alone}"
-        );
-        assert!(alone.contains("another site was found (srv9). To join it"), "{alone}");
+        assert!(alone.contains("another site was found (srv2 and 1 more)"), "{alone}");
+        assert!(alone.contains("another site was found (srv9)") && !alone.contains("warn"), "{alone}");
         let (name, id, address) = ("lab3".into(), "x".into(), "192.0.2.3:3142".into());
-        status.site.history.total.requests = 1;
-        let in_use = format_findings(&health_findings(&status, &Health::default()));
-        assert!(
-            in_use.contains("(srv9). To add it, run `imirror site show` here") && !in_use.contains("To join"),
-            "{in_use}"
-        );
         let (details, today) = Default::default();
         status.site.down.push(DownNode {
             name,

@@ -45,6 +45,9 @@ pub(super) struct InstallArgs {
     /// Share updates between desktops: serve only this machine, and set up its package managers.
     #[arg(long)]
     workstation: bool,
+    /// Leave the current site or change the node's role without asking.
+    #[arg(long, short)]
+    yes: bool,
     /// Only set up this machine's package managers if the node is a workstation, or else undo that setup.
     #[arg(long, hide = true, conflicts_with_all = ["join", "take_over", "root", "workstation"])]
     apply_role: bool,
@@ -157,6 +160,7 @@ pub(super) fn install(
     }
     let token = options.join.as_deref().map(site::read_token).transpose()?;
     let loaded = load()?;
+    site::confirm_change_of_site_or_role(&loaded.config, token.as_ref(), options.workstation, options.yes)?;
     let (user_node, skipped_user) =
         choose_node_to_take_over(options, loaded.config.state_dir.join("node.key").exists())?;
     if !is_service_active() {

@@ -1,7 +1,7 @@
 //! Lets the service take over the cache and the site membership of a node that a user has run manually.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -112,15 +112,10 @@ impl ManuallyStartedNode {
     /// Asks on the terminal whether the service should take over the cache and site membership of this user's node.
     /// Returns `None` if there is no terminal or no input.
     pub(super) fn confirm_takeover(&self) -> Option<bool> {
-        let mut terminal = File::options().read(true).write(true).open("/dev/tty").ok()?;
         let user = self.user();
-        let prompt = format!(
-            "User {user} has run a node on this machine. Should the service take over its cache and site? [Y/n] "
-        );
-        terminal.write_all(prompt.as_bytes()).ok()?;
-        let mut answer = String::new();
-        BufReader::new(terminal.take(100)).read_line(&mut answer).ok().filter(|length| *length > 0)?;
-        Some(!answer.trim_start().to_lowercase().starts_with('n'))
+        let question =
+            format!("User {user} has run a node on this machine. Should the service take over its cache and site?");
+        crate::cli::prompt::confirm(&question, true)
     }
 
     /// Stops the user's node and moves its cache and state to the service, which must not be running. The move can be

@@ -150,9 +150,8 @@ impl SiteStatus {
         self.nodes.first().map_or("", |node| &node.details.zone)
     }
 
-    /// Returns one message for each other site (a separate cluster of nodes) that has been discovered on this network,
-    /// with advice on merging the two. If this node's site is already in use, the advice is to move the other site's
-    /// nodes into it, because a node that joins another site discards its own site's token and traffic history.
+    /// Returns one message for each other site (a separate cluster of nodes) that has been discovered on this network.
+    /// It gives no advice, because only the administrator knows whether the sites should merge, and into which.
     pub fn describe_other_discovered_sites(&self) -> Vec<String> {
         let mut sites: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for neighbour in &self.neighbours {
@@ -162,17 +161,9 @@ impl SiteStatus {
             [first, rest @ ..] if !rest.is_empty() => format!("{first} and {} more", rest.len()),
             names => names.concat(),
         };
-        let is_in_use = self.nodes.len() + self.down.len() > 1 || self.history.total.requests > 0;
-        let advice = match is_in_use {
-            true => {
-                "To add it, run `imirror site show` here, and then run the join command that is printed on each node \
-                 of the other site"
-            }
-            false => "To join it, run `imirror site show` there",
-        };
         let site = |mut node_names: Vec<&str>| {
             node_names.sort_unstable();
-            format!("another site was found ({}). {advice}", names(&node_names))
+            format!("another site was found ({})", names(&node_names))
         };
         sites.into_values().map(site).collect()
     }
