@@ -13,7 +13,7 @@ fail() {
 }
 
 get() { # URL FILE
-  if command -v curl >/dev/null; then curl -fsSo "$2" "$1"; else wget -qO "$2" "$1"; fi
+  if command -v curl >/dev/null; then curl -fsSLo "$2" "$1"; else wget -qO "$2" "$1"; fi
 }
 
 checksum() { # TARGET

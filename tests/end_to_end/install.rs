@@ -7,7 +7,7 @@ use std::process::Command;
 use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::imirror_binary;
-use imirror_tests::origin::Page;
+use imirror_tests::origin::{Misbehaviour, Page};
 use imirror_tests::requirements::require_debian_with_all_programs;
 use imirror_tests::sha256_hex;
 use imirror_tests::terminal::Terminal;
@@ -118,7 +118,11 @@ fn install_command_reports_an_incompatible_machine() {
     let newer = Command::new("sed").arg("s/GLIBC_2\\.34/GLIBC_9.99/g").arg(imirror_binary()).output().unwrap().stdout;
     let script = script.replace(&fixture.first.address(), fixture.origin.address());
     let path = format!("/-/program/imirror-{}", machine.shell("uname -m").trim());
-    fixture.origin.put(&path, Page::new(newer.clone()));
+    // Release hosting often redirects to a storage server.
+    fixture
+        .origin
+        .put(&path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(fixture.origin.url("/storage"))));
+    fixture.origin.put("/storage", Page::new(newer.clone()));
     let digest = sha256_hex(&std::fs::read(imirror_binary()).unwrap());
     for (script, expected_message) in [
         (&script, "Download the script again"),
@@ -245,7 +249,7 @@ fn install_script_of_a_release_turns_a_fresh_system_into_a_node() {
         let removed = machine.shell("rm -f /usr/bin/curl /usr/sbin/userdel; imirror uninstall");
         assert!(removed.starts_with("imirror was removed. The user `imirror` remains"), "{removed}");
         machine.shell("ln -sf $(command -v busybox) /usr/bin/wget");
-        assert_installs_node(&line.replace("curl -fsS", "wget -qO-"));
+        assert_installs_node(&line.replace("curl -fsSL", "wget -qO-"));
     }
 }
 

@@ -72,7 +72,7 @@ impl InstallArgs {
     /// Returns the command with which the user has started the installation, without its options.
     fn command(&self) -> String {
         match &self.from {
-            Some(from) => format!("curl -fsS {from}/install | sudo sh -s --"),
+            Some(from) => format!("curl -fsSL {from}/install | sudo sh -s --"),
             None => format!("sudo {} install", std::env::args().next().as_deref().unwrap_or("imirror")),
         }
     }
