@@ -189,6 +189,9 @@ fn packages_pass_lintian_and_rpmlint() {
     let (dist, arm) = (publisher.dist(), publisher.arm_stand_in());
     let options = ["--maintainer", MAINTAINER, "--homepage", EXAMPLE_URL, "--other", arm.to_str().unwrap()];
     let packages = package_stand_in(Path::new("/bin/true"), &dist, &options);
+    for rpm in packages.lines().filter(|package| package.ends_with(".rpm")) {
+        assert_eq!(std::fs::read(rpm).unwrap()[4], 3, "the lead of a package in format 4 has major version 3");
+    }
     let mut sign = Command::new(source_tree_path("deploy/repositories"));
     run_command(sign.arg(&dist).args([EXAMPLE_URL, "test@example.org"]).env("GNUPGHOME", publisher.key.home()));
     run_command(Command::new(source_tree_path("deploy/lint-packages")).args(packages.lines()));
