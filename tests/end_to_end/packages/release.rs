@@ -114,14 +114,32 @@ fn apt_installs_and_upgrades_from_the_signed_repository() {
     // The earlier release stays available for a rollback.
     assert!(fixture.machine.shell("apt-cache madison imirror").contains("1.0.0-1"));
 
-    let repeated = publisher.release_command().args(["--glibc", "2.34", "--version", "1.0.1"]).output().unwrap();
-    let message = String::from_utf8_lossy(&repeated.stderr);
-    assert!(!repeated.status.success() && message.contains("already contains version 1.0.1"), "{message}");
+    let assert_refused = |command: &mut Command, expected: &str| {
+        let output = command.output().unwrap();
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && message.contains(expected), "{message}");
+    };
+    for version in ["1.0.1", "1.0.1~rc1"] {
+        let options = ["--glibc", "2.34", "--version", version];
+        assert_refused(publisher.release_command().args(options), "already contains version 1.0.1");
+    }
+    assert_refused(publisher.release_command().arg(EXAMPLE_URL), "Use that URL");
+    let mut packages = Command::new(source_tree_path("deploy/packages"));
+    assert_refused(
+        packages.arg("--binary").arg(imirror_binary()).arg("--out").arg(publisher.dist()),
+        "contains a release",
+    );
     let verify =
         "sha256sum --check --strict SHA256SUMS; gpg --verify SHA256SUMS.asc SHA256SUMS; test -f manual/index.html";
     run_command(
         Command::new("sh").args(["-ec", verify]).env("GNUPGHOME", publisher.key.home()).current_dir(publisher.dist()),
     );
+    for (change, expected) in
+        [("truncate -s 1 *.deb", "have changed"), ("sha256sum *.deb > SHA256SUMS", "cannot verify")]
+    {
+        run_command(Command::new("sh").args(["-ec", change]).current_dir(publisher.dist()));
+        assert_refused(&mut publisher.release_command(), expected);
+    }
 }
 
 #[test]
