@@ -24,7 +24,7 @@ fn get(node: &Node, path: &str) -> Response {
 
 /// Returns a metalink that lists `mirrors` and the checksums of the given `versions` of `repomd.xml`. The first version
 /// is the current one.
-fn metalink_page(versions: &[&[u8]], mirrors: &[String]) -> Page {
+pub(super) fn metalink_page(versions: &[&[u8]], mirrors: &[String]) -> Page {
     let version = |repomd: &&[u8]| {
         let digest = sha256_hex(repomd);
         format!("<size>{}</size><verification><hash type=\"sha256\">{digest}</hash></verification>\n", repomd.len())

@@ -7,6 +7,7 @@ use imirror_tests::tls::CertificateAuthority;
 use tempfile::TempDir;
 
 use crate::clients::create_rpm_repository;
+use crate::mirror_list_urls::metalink_page;
 use crate::republished::SigningKey;
 use crate::setup::{ClientDistribution, Machine, UnresponsiveNode};
 
@@ -295,7 +296,58 @@ fn mirrorlist_repository_uses_the_node_and_falls_back_when_it_is_down() {
         let counted = || lab.origin.requests("/mirrorlist?repo=lab&arch=noarch&countme=1");
         lab.node.wait_for(|| !counted().is_empty());
         assert_ne!(counted()[0].headers["user-agent"], "dnf-uncounted", "{system:?}");
+        // The list changes while the node still has its previous version.
+        let list = format!("{}\n{}\n", lab.origin.url("/new"), lab.origin.url("/new2"));
+        let old_list = lab.origin.page("/mirrorlist?repo=lab&arch=noarch");
+        lab.origin.put("/mirrorlist?repo=lab&arch=noarch", Page::new(list.into_bytes()));
+        lab.client.sh("dnf -y --releasever=1 --repo=lab1 makecache --refresh || :");
+        assert!(!lab.origin.requests(&format!("/new{REPOMD_PATH}")).is_empty(), "{system:?}");
+        lab.origin.put("/mirrorlist?repo=lab&arch=noarch", old_list);
         lab.node.stop();
         assert!(lab.bypasses_node_with_empty_cache("--repo=lab1"), "{system:?}");
+    }
+}
+
+#[test]
+fn dnf_keeps_the_mirrors_and_the_checksum_of_a_metalink() {
+    const LIST_PATH: &str = "/metalink?repo=lab&arch=noarch";
+    for system in ClientDistribution::BOTH {
+        let lab = DnfFixture::new(system);
+        let mirrors: Vec<_> = ["", "/a", "/b", "/c", "/d", "/last"].map(|path| lab.origin.url(path)).into();
+        lab.origin.put(LIST_PATH, metalink_page(&[&lab.origin.page(REPOMD_PATH).body], &mirrors));
+        lab.client.sh(&format!(
+            "mv /etc/ssl/certs/ca-certificates.crt /ca.pem
+             printf '[lab]\\nmetalink={}\\nsslcacert=/ca.pem\\nskip_if_unavailable=0' >/etc/yum.repos.d/lab.repo",
+            lab.origin.url(LIST_PATH)
+        ));
+        assert!(!lab.bypasses_node_with_empty_cache(""), "{system:?}");
+        assert!(lab.client.sh("cat /var/cache/*dnf*/imirror-*.list").contains(&mirrors[5]), "{system:?}");
+        let list_requests = lab.origin.requests(LIST_PATH).len();
+        let output = lab.client.sh("dnf -q --releasever=1 repoquery --location; dnf -q --releasever=1 repoquery");
+        assert!(output.starts_with(&mirrors[0]), "{system:?}: {output}");
+        assert_eq!(lab.origin.requests(LIST_PATH).len(), list_requests, "{system:?}: a query needs no list");
+
+        // Neither the previous copy of the list nor the node's version of it may be used.
+        for page in [metalink_page(&[b"other metadata"], &mirrors), Page::new(Vec::new()).with_status(404)] {
+            lab.origin.put(LIST_PATH, page);
+            lab.client.sh("! dnf --releasever=1 makecache --refresh");
+        }
+        lab.origin.set_down(true);
+        lab.client.sh("rm -r /var/cache/*dnf*; dnf --releasever=1 makecache");
+    }
+}
+
+#[test]
+fn dnf_hook_logs_in_to_the_proxy() {
+    for system in ClientDistribution::BOTH {
+        let (lab, proxy) = (DnfFixture::new(system), Origin::start());
+        lab.client.sh(&format!(
+            "printf 'proxy={}\\nproxy_auth_method=basic\\nproxy_username=me\\nproxy_password=a@\"}}/b' >>/etc/dnf/dnf.conf
+             IMIRROR_CHECK=yes dnf --releasever=1 --repo=lab1 repolist",
+            proxy.url("")
+        ));
+        let seen =
+            proxy.requests(&format!("http://{}/HTTPS///{}{REPOMD_PATH}", lab.node.address(), lab.origin.address()));
+        assert_eq!(seen[0].headers["proxy-authorization"], "Basic bWU6YUAifS9i", "{system:?}");
     }
 }

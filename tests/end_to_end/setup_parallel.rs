@@ -210,9 +210,6 @@ fn dnf_parallel_downloads_are_not_raised_if_that_could_increase_the_load_on_a_mi
             section("b")
         ))
     };
-    // The fake node returns these five mirrors whenever the client requests a repository's mirror list.
-    let list = ["a", "b", "c", "d", "e"].map(|host| format!("http://{host}.example.org/b\n")).concat();
-    std::fs::write(lab.node.directory.join("mirrors"), list).unwrap();
     for (second, raised) in [
         ("baseurl=http://b.example.org/b", 2),
         ("baseurl=file:///srv/b", 1),
@@ -221,7 +218,6 @@ fn dnf_parallel_downloads_are_not_raised_if_that_could_increase_the_load_on_a_mi
         ("baseurl=http://b.example.org/b\nusername=me", 0),
         ("baseurl=http://b.example.org/b\nmax_downloads_per_mirror=1", 0),
         ("baseurl=http://b.example.org/b\nthrottle=1000", 0),
-        ("mirrorlist=http://example.org/mirrors", 2),
     ] {
         let plan = plan(second);
         assert_eq!(plan.matches("max_parallel_downloads 15").count(), raised, "{second}: {plan}");

@@ -2,6 +2,7 @@
 
 After dnf 4 has read its repositories, this plugin runs `dnf-repositories` to point them to a node for the current run.
 """
+import contextlib
 import logging
 import os
 import subprocess
@@ -12,6 +13,7 @@ import dnf
 
 logger = logging.getLogger('dnf')
 PROGRAM = '/usr/local/lib/imirror/dnf-repositories'
+CACHE_PROGRAM = '/usr/local/lib/imirror/dnf-cache'
 
 
 class Imirror(dnf.Plugin):
@@ -34,6 +36,11 @@ class Imirror(dnf.Plugin):
 
         repos.enable_source_repos = enable_source_repos
 
+    def sack(self) -> None:
+        """Runs after dnf has loaded the metadata, and removes the node from the mirror lists that dnf has saved."""
+        with contextlib.suppress(OSError):
+            subprocess.run([CACHE_PROGRAM, '--restore-lists', self.base.conf.cachedir], check=False)
+
     def redirect_repositories(self, handled: 'set[str]') -> bool:
         """Redirects the enabled repositories that are not in `handled`. Returns whether any setting changed."""
         try:
@@ -49,7 +56,7 @@ class Imirror(dnf.Plugin):
                     [PROGRAM, str(os.getpid())], stdin=file, stdout=subprocess.PIPE, check=False, timeout=60)
             for line in result.stdout.decode().splitlines():
                 repo_id, key, value = line.split(' ', 2)
-                setattr(repos[repo_id], key, {'baseurl': value.split(','), 'fastestmirror': False}.get(key, value))
+                setattr(repos[repo_id], key, value.split(',') if key == 'baseurl' else value)
             if 'IMIRROR_CHECK' in os.environ:
                 print('imirror: done', file=sys.stderr)
             return bool(result.stdout)

@@ -25,8 +25,8 @@ query_options() { # KEY…
 # Prints dnf5's collected JSON responses as `KEY=VALUE` and `ID.KEY=VALUE` lines.
 # Reads $replies.
 print_values() {
-  printf %s "$replies" | tr '}' '\n' |
-    sed -n -e 's,\\/,/,g' -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' | sort
+  printf %s "$replies" | sed 's/" *}\([],]\| \]\)/"\n/g' |
+    sed -n -e 's/\\\(["\\/]\)/\1/g' -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' | sort
 }
 
 # Converts `ID.KEY=VALUE` lines to the format of .repo files.
@@ -56,7 +56,7 @@ print_list_options() (
 )
 
 replies=''
-query_options cacheonly cachedir user_agent reposdir
+query_options cacheonly cachedir system_cachedir user_agent reposdir
 call_dnf get vars '"name":"basearch"'
 replies=$replies$reply$newline
 main=$(print_values)
@@ -64,7 +64,10 @@ case $main in *cacheonly=none*) ;; *) exit ;; esac
 replies=''
 query_options '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' \
   '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire' \
-  '*.countme'
+  '*.countme' '*.sslcacert' '*.sslverify'
+for id in $(print_values | sed -n 's/\.proxy=..*//p'); do
+  query_options "$id.proxy_username" "$id.proxy_password" "$id.proxy_auth_method"
+done
 written=$newline$(print_list_options)$newline
 for id in $(print_values | sed -n 's/\.enabled=1$//p'); do
   for list in metalink mirrorlist; do
@@ -86,8 +89,8 @@ done
     # `max_parallel_downloads`. The lines for that key come last in the input, when $kept is final.
     [ -z "$kept" ] || [ "$key" != max_parallel_downloads ] || continue
     call_dnf set conf "\"key\":\"$id.$key\",\"value\":\"$new\""
-    node=${new#http://}
-    case $key:$reply in baseurl:*"/${node%%/*}"* | [!b]*) ;; *) kept=$id ;; esac
+    node=${new#*://}
+    case $new:$reply in http:*'"value"'*"/${node%%/*}"* | file:*'"value"'*/imirror-* | [!hf]*) ;; *) kept=$id ;; esac
   done
   [ -z "${IMIRROR_CHECK:-}" ] || echo 'imirror: done' >&2
 }

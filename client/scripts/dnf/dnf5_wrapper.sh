@@ -9,7 +9,9 @@ for plugin in /usr/lib*/libdnf5/plugins/actions.so /usr/lib/*/libdnf5/plugins/ac
   [ ! -e "$plugin" ] || [ -z "$overrides" ] || exit 1
   [ ! -e "$plugin" ] || exec_as_caller "$program" "$@"
 done
-"$HERE/dnf-cache" --delete-installed /var/cache/libdnf5 </dev/null 2>/dev/null
+cache=/var/cache/libdnf5
+[ -w $cache ] || cache=$HOME/.cache/libdnf5
+for repair in --delete-installed --restore-lists; do "$HERE/dnf-cache" $repair "$cache"; done </dev/null 2>/dev/null
 # Bypass the node if the command line sets a repository's URL or forbids downloads, or if it names a pipe, because
 # querying dnf5's settings would consume the pipe's input.
 case " $*" in

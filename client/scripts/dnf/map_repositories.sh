@@ -6,51 +6,36 @@
 # why.
 
 set -f
-basearch='' cachedir=''
+basearch='' cachedir='' system_cachedir=''
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
 NODE_DOWNLOADS=15
 
 # Parses standard input and runs COMMAND at the end of each section.
-# Sets $id, a variable for each of the section's keys, $has_credentials, $is_limited, and from the lines before the
-# first section $basearch, $cachedir and $user_agent.
+# Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
+# first section $basearch, $cachedir, $system_cachedir and $user_agent.
 for_each_section() { # COMMAND
   id=''
   while IFS= read -r line || [ -n "$line" ]; do
-    value=''
+    value='' key=${line%%[ =]*}
     case $line in
       \[*\])
         [ -z "$id" ] || "$1"
-        id=${line#?}
-        id=${id%?}
-        baseurl='' metalink='' mirrorlist='' proxy='' has_credentials='' gpgcheck='' repo_gpgcheck=''
-        enabled=1 fastestmirror=0 max_parallel_downloads='' is_limited='' metadata_expire='' countme=0
+        id=${line#?} id=${id%?}
+        baseurl='' metalink='' mirrorlist='' has_credentials='' gpgcheck='' repo_gpgcheck='' sslcacert='' sslverify=1
+        proxy='' proxy_username='' proxy_password='' proxy_auth_method='' enabled=1 metadata_expire='' countme=0
+        fastestmirror=0 max_parallel_downloads='' max_downloads_per_mirror=$DEFAULT_DOWNLOADS is_throttled=''
         ;;
-      *=*)
-        value=${line#*=}
-        value=${value# }
-        ;;
+      *=*) value=${line#*=} value=${value# } ;;
     esac
-    case $value:${line%%[ =]*} in
-      :*) ;;
-      *:enabled) enabled=$value ;;
-      *:baseurl) baseurl=$value ;;
-      *:metalink) metalink=$value ;;
-      *:mirrorlist) mirrorlist=$value ;;
-      *:proxy) proxy=$value ;;
-      *:username | *:sslclientcert) has_credentials=yes ;;
-      *:gpgcheck | *:pkg_gpgcheck) gpgcheck=$value ;;
-      *:repo_gpgcheck) repo_gpgcheck=$value ;;
-      *:fastestmirror) fastestmirror=$value ;;
-      *:metadata_expire) metadata_expire=$value ;;
-      *:countme) countme=$value ;;
-      *:basearch) basearch=$value ;;
-      *:cachedir) cachedir=$value ;;
-      *:user_agent) user_agent=$value ;;
-      *:max_parallel_downloads) max_parallel_downloads=$value ;;
-      "$DEFAULT_DOWNLOADS":max_downloads_per_mirror | 0:throttle | 0.0*:throttle) ;;
-      *:max_downloads_per_mirror | *:throttle) is_limited=yes ;;
+    case ${value:+$key} in
+      enabled | baseurl | metalink | mirrorlist | gpgcheck | repo_gpgcheck | sslcacert | sslverify | countme | proxy | \
+        proxy_username | proxy_password | proxy_auth_method | fastestmirror | metadata_expire | basearch | cachedir | \
+        system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror) eval "$key=\$value" ;;
+      pkg_gpgcheck) gpgcheck=$value ;;
+      username | sslclientcert) has_credentials=yes ;;
+      throttle) case $value in *[1-9]*) is_throttled=yes ;; esac ;;
     esac
   done
   [ -z "$id" ] || "$1"
@@ -58,7 +43,7 @@ for_each_section() { # COMMAND
 
 # Prints the planned setting changes for one repository. If the node has to be probed for the repository, the probe runs
 # in the background, so that all repositories are probed in parallel.
-# Reads the variables of `for_each_section`. Sets $changes, $at, $proxy, $usable, $results_of_last_hour,
+# Reads the variables of `for_each_section`. Sets $changes, $at, $list_copy, $proxy, $usable, $results_of_last_hour,
 # $results_of_last_minutes.
 plan_repository() {
   [ "$enabled" = 1 ] || return 0
@@ -66,7 +51,7 @@ plan_repository() {
   case $id in *[[:space:]]*) echo '- direct' && return 0 ;; esac
   [ -n "$results_of_last_hour" ] ||
     results_of_last_hour=$(list_results_within 60) results_of_last_minutes=$(list_results_within 10)
-  changes='' at=''
+  changes='' at='' list_copy=''
   may_use_node || usable=''
   case $proxy in
     _none_) proxy='' ;;
@@ -77,24 +62,56 @@ plan_repository() {
       fi
       ;;
   esac
-  if [ -z "$usable" ] || ! choose_node; then
+  if [ -z "$usable" ] || is_list_unneeded || ! choose_node || { load_result && { [ -z "$at" ] || ! may_refresh; }; }
+  then
     print_changes
-  elif ! load_result; then
-    probe_and_print &
-  elif [ -n "$at" ] && may_refresh; then
-    check_and_print &
   else
-    print_changes
+    check_and_print &
   fi
 }
 
-# Checks whether the node can serve one repository, saves the result, and prints the repository's planned setting
-# changes.
+# Prints the repository's planned setting changes after checking the node.
 # Sets $at.
-probe_and_print() {
-  probe_repository || at=''
-  save_result
-  check_and_print
+check_and_print() {
+  check_repository || at=''
+  print_changes
+}
+
+# Succeeds if the node can serve the repository, and its metadata does not hide updates. Runs in a background process.
+# Reads $id, $list, $proxy, $cachedir. Sets $at and the variables of `map_list`, and $why if it fails.
+check_repository() {
+  use_network_settings
+  if [ -n "$list" ] || [ -z "$at" ]; then
+    if [ -n "$list" ]; then map_list || return; fi
+    probe_repository || at=''
+    save_result
+  fi
+  [ -n "$at" ] || return
+  accept_node_metadata "repository $id" "$(print_file_url "$at")" print_repomd_urls "$proxy" || at=''
+  # Make the next run check again while the node's copy is stale.
+  if [ -z "$at" ] || [ -n "$stale_warnings" ]; then rm -f "$cachedir/imirror-$id" 2>/dev/null; fi
+  printf %s "$stale_warnings" >&2
+}
+
+# Makes curl use the repository's proxy and CA certificates. dnf uses that proxy for the node too.
+# Reads the variables of `for_each_section`. Sets $proxy, $curl_options and variables in the environment.
+use_network_settings() {
+  [ -z "$sslcacert" ] || export CURL_CA_BUNDLE="$sslcacert"
+  [ "$sslverify" != 0 ] || curl_options=-k
+  [ -n "$proxy" ] || return 0
+  if [ -n "$proxy_username" ]; then
+    # The password goes into the environment, because other users can read a command line.
+    proxy=${proxy%"${proxy#*://}"}$(percent_encode "$proxy_username"):$(percent_encode "$proxy_password")@${proxy#*://}
+    case $proxy_auth_method in basic | digest | ntlm | negotiate) ;; *) proxy_auth_method=anyauth ;; esac
+    curl_options="$curl_options --proxy-$proxy_auth_method"
+  fi
+  export http_proxy="$proxy" https_proxy="$proxy"
+}
+
+# Prints TEXT with every byte encoded for use in a URL.
+# Uses no variables.
+percent_encode() { # TEXT
+  printf %s "$1" | od -An -v -tx1 | tr -d '\n' | tr ' ' %
 }
 
 # Succeeds if dnf is likely to download the repository's metadata in this run. Other runs do not wait for a check of the
@@ -105,26 +122,17 @@ may_refresh() {
   [ -n "$is_refreshing" ] || [ ! -e "$cachedir/$directory/repodata/repomd.xml" ]
 }
 
-# Prints the repository's planned setting changes, after checking that the node's metadata does not hide updates. Runs
-# in a background process.
-# Reads $id, $proxy, $cachedir. Sets $at, and the proxy variables in the environment.
-check_and_print() {
-  [ -z "$proxy" ] || export http_proxy="$proxy" https_proxy="$proxy"
-  place=${at%%\?*}
-  if [ -n "$at" ]; then
-    repomd_url=${place%/}/repodata/repomd.xml${at#"$place"}
-    accept_node_metadata "repository $id" "$repomd_url" print_repomd_urls "$proxy" || at=''
-    # Make the next run check again while the node's copy is stale.
-    if [ -z "$at" ] || [ -n "$stale_warnings" ]; then rm -f "$cachedir/imirror-$id" 2>/dev/null; fi
-    printf %s "$stale_warnings" >&2
-  fi
-  print_changes
+# Prints the URL of a file in a repository, by default repomd.xml. The path comes before the base URL's query string.
+# Uses no variables.
+print_file_url() { # BASE_URL [PATH]
+  place=${1%%\?*}
+  printf '%s\n' "${place%/}/${2-repodata/repomd.xml}${1#"$place"}"
 }
 
 # Prints the URL of repomd.xml on each of the repository's mirrors.
 # Reads $upstream_urls.
 print_repomd_urls() {
-  for url in $upstream_urls; do printf '%s\n' "${url%/}/repodata/repomd.xml"; done
+  for url in $upstream_urls; do print_file_url "$url"; done
 }
 
 # Appends an `ID KEY VALUE` line to the planned setting changes of the current repository.
@@ -135,21 +143,27 @@ add_change() { # KEY VALUE
 
 # Prints one repository's planned setting changes in a single write, because background jobs print those of other
 # repositories at the same time. Besides `ID KEY VALUE`, the plan can have these lines:
-#   ID cached LIMIT list|urls URL MIRROR…  the repository's `max_parallel_downloads`, the source of its mirrors,
-#                                          and its URL on the node
-#   ID direct                              the repository bypasses the node
-#   ID limited                             the administrator has chosen the repository's limits, or they are unknown
-# Reads $at, $node, $list, $upstream_urls, $changes, $why and the repository's limits.
+#   ID cached URL…  the repository uses the node, and falls back to these base URLs
+#   ID direct       the repository bypasses the node
+#   ID limited      the administrator has chosen the repository's limits, or they are unknown
+# Reads $at, $node, $list, $list_key, $list_copy, $upstream_urls, $changes, $why and the repository's limits.
 print_changes() {
   if [ -z "$at" ]; then
     case $list:$upstream_urls in :file:*' '*) add_change direct '' ;; :file:*) ;; *) add_change direct '' ;; esac
   else
-    why="comes from $node" kind=urls
-    [ -z "$list" ] || kind=list
-    [ "$is_limited$max_parallel_downloads" = $DEFAULT_DOWNLOADS ] || add_change limited ''
-    add_change cached "${max_parallel_downloads:-$DEFAULT_DOWNLOADS} $kind $at $upstream_urls"
-    add_change metalink ''
-    add_change mirrorlist ''
+    why="comes from $node"
+    has_default_limits || add_change limited ''
+    if [ -n "$list_copy" ]; then
+      add_change cached ''
+      add_change "$list_key" "file://$list_copy"
+      add_change countme 0
+    else
+      add_change cached "$upstream_urls"
+      repeat_for_connections "$at,"
+      for url in $upstream_urls; do repeated=$repeated$url,; done
+      add_change baseurl "${repeated%,}"
+      [ -z "$list" ] || { add_change metalink '' && add_change mirrorlist ''; }
+    fi
     # `fastestmirror` would time all servers and might rank a mirror above the node.
     [ "$fastestmirror" = 0 ] || add_change fastestmirror 0
   fi
@@ -157,46 +171,43 @@ print_changes() {
   printf %s "$changes"
 }
 
-# Converts the planned changes on standard input to the final `ID KEY VALUE` lines. With `raise`, also raises
-# `max_parallel_downloads`. dnf applies that limit to all repositories together, and opens up to three connections for
-# each base URL. `raise` therefore fails unless every download goes to the node and no mirror is the fallback of more
-# than one repository. A mirror then receives no more than three connections, even if the node fails during the run.
-# Sets $hosts.
-apply_plan() { # [raise]
-  hosts=' ' limits=''
+# Succeeds if the administrator has not changed the repository's limits.
+# Reads the variables of `for_each_section`.
+has_default_limits() {
+  [ "$is_throttled$max_parallel_downloads $max_downloads_per_mirror" = "$DEFAULT_DOWNLOADS $DEFAULT_DOWNLOADS" ]
+}
+
+# Repeats the node's entry in a list of mirrors until it can take all parallel downloads. dnf limits its connections for
+# each entry, and sends further downloads to the next one.
+# Reads the repository's limits. Sets $repeated.
+repeat_for_connections() { # ENTRY
+  repeated='' downloads=${max_parallel_downloads:-$DEFAULT_DOWNLOADS}
+  ! has_default_limits || downloads=$NODE_DOWNLOADS
+  while [ "$downloads" -gt 0 ]; do
+    repeated=$repeated$1 downloads=$((downloads - (max_downloads_per_mirror > 0 ? max_downloads_per_mirror : 1)))
+  done
+}
+
+# Converts the planned changes on standard input to the final `ID KEY VALUE` lines. dnf applies `max_parallel_downloads`
+# to all repositories together. That limit is therefore raised only if every download goes to the node, and no two base
+# URLs are on the same server, which would receive more connections than usual if the node failed.
+# Uses no variables.
+apply_plan() {
+  hosts=' ' limits='' may_raise=yes
   while read -r id key value; do
     case $key in
-      '') ;;
-      direct | limited) [ -z "$1" ] || return ;;
+      direct | limited) may_raise='' ;;
       cached)
-        # shellcheck disable=SC2086
-        print_base_urls "$1" $value || return
-        [ -z "$1" ] || limits="$limits$id max_parallel_downloads $NODE_DOWNLOADS$newline"
+        limits="$limits$id max_parallel_downloads $NODE_DOWNLOADS$newline"
+        for url in $value; do
+          host=${url#*://} host=${host%%[:/]*}
+          case $hosts in *" $host "*) may_raise='' ;; *) hosts="$hosts$host " ;; esac
+        done
         ;;
       *) printf '%s %s %s\n' "$id" "$key" "$value" ;;
     esac
   done
-  printf %s "$limits"
-}
-
-# Prints a repository's `baseurl` line: the node's URL, followed by the mirrors as a fallback. dnf opens up to three
-# connections per base URL, so the node's URL is repeated once for every three parallel downloads.
-# Reads $id. Sets $hosts, the mirrors that are already the fallback of a repository.
-print_base_urls() { # raise|'' LIMIT list|urls URL MIRROR…
-  raise=$1 limit=$2 kind=$3 at=$4
-  shift 4
-  [ -z "$raise" ] || limit=$NODE_DOWNLOADS
-  urls=$at downloads=$DEFAULT_DOWNLOADS count=0
-  while [ "$downloads" -lt "$limit" ]; do urls=$urls,$at downloads=$((downloads + DEFAULT_DOWNLOADS)); done
-  for url; do
-    [ "$kind$count" != list3 ] || break
-    host=${url#*://}
-    host=${host%%[:/]*}
-    case $raise:$hosts in raise:*" $host "*) if [ "$kind" = list ]; then continue; else return 1; fi ;; esac
-    urls=$urls,$url hosts="$hosts$host " count=$((count + 1))
-  done
-  printf '%s baseurl %s\n' "$id" "$urls"
-  [ "$count" -gt 0 ] || [ $# = 0 ]
+  printf %s "${may_raise:+$limits}"
 }
 
 # Fails if the repository must bypass the cache.
@@ -243,34 +254,32 @@ choose_node() {
 
 # Succeeds if dnf's cache directory has a recent result of probing the node for this repository. A success is valid for
 # an hour, and a failure for ten minutes. Results are saved because most dnf runs download nothing and should not wait
-# for a probe.
-# Reads $id, $cachedir, $original, $node, $results_of_last_hour, $results_of_last_minutes. Sets $at, $upstream_urls,
-# $directory.
+# for a probe. No result is reused with a copy of a mirror list, because the copy must be renewed.
+# Reads $id, $cachedir, $original, $list, $node, $results_of_last_hour, $results_of_last_minutes. Sets $at, $directory.
 load_result() {
   case $results_of_last_hour in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac
-  { IFS= read -r known && IFS= read -r directory && IFS= read -r saved_url && IFS= read -r mirrors; } \
-    <"$cachedir/imirror-$id" || return
-  case $known:$saved_url in
-    "$countme$original:http://$node/"*) [ -e "$cachedir/$directory" ] && at=$saved_url upstream_urls=$mirrors ;;
-    "$countme$original:") case $results_of_last_minutes in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac ;;
-    *) return 1 ;;
-  esac
+  { IFS= read -r known && IFS= read -r directory && IFS= read -r saved_url; } <"$cachedir/imirror-$id" || return
+  case $results_of_last_minutes in *"/imirror-$id$newline"*) ;; *) [ -n "$saved_url" ] && [ -z "$list" ] ;; esac &&
+    case $known:$saved_url in
+      "$countme$original:http://$node/"*) [ -e "$cachedir/$directory" ] && at=$saved_url ;;
+      *) [ "$known:$saved_url" = "$countme$original:" ] ;;
+    esac
 }
 
-# Saves in dnf's cache directory whether the node can serve the current repository, and at which URL.
-# Reads $id, $cachedir, $original, $at, $upstream_urls.
+# Saves in dnf's cache directory whether the node can serve the current repository, and which URL dnf gets for it.
+# Reads $id, $cachedir, $original, $at, $list_copy.
 save_result() {
   [ -n "$cachedir" ] || return 0
-  directory=''
+  directory='' url=$at
   if [ -n "$at" ]; then
-    # dnf uses a separate cache directory for each repository URL. Link the directory for the node's URL to the
+    [ -z "$list_copy" ] || url=file://$list_copy
+    # dnf uses a separate cache directory for each repository URL. Link the directory for the new URL to the
     # directory for the upstream URL, so that dnf still finds the downloaded files when it runs without the node.
-    original_directory=$id-$(print_url_hash "$original") directory=$id-$(print_url_hash "$at")
+    original_directory=$id-$(print_url_hash "$original") directory=$id-$(print_url_hash "$url")
     mkdir -p "$cachedir/$original_directory" || return 0
     [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   fi
-  mkdir -p "$cachedir" && printf '%s\n' "$countme$original" "$directory" "$at" "$upstream_urls" \
-    >"$cachedir/imirror-$id"
+  mkdir -p "$cachedir" && printf '%s\n' "$countme$original" "$directory" "$url" >"$cachedir/imirror-$id"
 } 2>/dev/null
 
 # Prints the hash that dnf uses in the names of its cache directories.
@@ -279,69 +288,19 @@ print_url_hash() { # TEXT
   printf %s "$1" | sha256sum | cut -c 1-16
 }
 
-# Succeeds if the node can serve the repository.
-# Reads $list, $node. Sets $at (the base URL on the node), $why if it fails, and for a mirror list $upstream_urls.
+# Succeeds if the node can serve the repository. Tries each base URL, because the first one may be down.
+# Reads $list, $upstream_urls, $node. Sets $at (the base URL on the node), and $why if it fails.
 probe_repository() {
-  if [ -z "$list" ]; then
-    # Try each base URL, because the first one may be down.
-    for url in $upstream_urls; do ! map_url at_node "$url" || ! serves_repomd || return 0; done
-    return 1
-  fi
-  map_url list_at_node "$(print_counted_list)" || return
-  if request_as_dnf "$place/$query"; then
-    upstream_urls=$(print_mirrors)
-  else
-    # Some mirror lists leave $basearch for the client to expand, and the node does not know its value.
-    at_node "$list" list && request_as_dnf "$at" || return
-    upstream_urls=$(print_mirrors) at=''
-  fi
-  # shellcheck disable=SC2086
-  set -- $upstream_urls
-  # If the mirror list has only one mirror, request that mirror through the node instead. Its packages may be in
-  # directories above the repository, which the node's /-/list/ URLs cannot address.
-  { [ -n "$at" ] && [ $# -gt 1 ]; } || map_url at_node "${1:-$list}" || return
-  serves_repomd
+  if [ -n "$list" ]; then serves_repomd; return; fi
+  for url in $upstream_urls; do ! at_node "$url" || ! serves_repomd || return 0; done
+  return 1
 }
 
-# Prints the URL of the mirror list, with `countme=0` if the node must not count this machine on dnf's behalf.
-# Reads $list, $countme.
-print_counted_list() {
-  case $countme:$list in 1:*) echo "$list" ;; *\?*) echo "$list&countme=0" ;; *) echo "$list?countme=0" ;; esac
-}
-
-# Succeeds if the node serves a repomd.xml at $place.
-# Reads $place, $query. Sets $answer, and $why if it fails.
+# Succeeds if the node serves a repomd.xml under $at.
+# Reads $at, $proxy. Sets the variables of `request`.
 serves_repomd() {
-  request_as_dnf "$place/repodata/repomd.xml$query" || return
+  request 10 "$(print_file_url "$at")" "$proxy" || return
   case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
-}
-
-# Maps URL to the node with FUNCTION. Sets $at, and splits it into $place and $query, between which a file path is
-# inserted.
-# Reads $node. Sets $why if it fails.
-map_url() { # FUNCTION URL
-  "$1" "$2" || {
-    why="unsupported URL scheme or format: ${2:-no URL}"
-    case $2 in *[[:space:]]*) ;; http://?* | https://?*) why=$PRIVATE ;; esac
-    return 1
-  }
-  place=${at%%\?*}
-  query=${at#"$place"} place=${place%/}
-}
-
-# Prints up to 20 mirrors from the downloaded mirror list, accepting only plain URLs because they go into dnf's
-# settings. `print_base_urls` chooses three of them.
-# Reads $answer, $basearch.
-print_mirrors() {
-  printf '%s\n' "$answer" | tr -d '\r' | sed "s/\$basearch/$basearch/" |
-    sed -n '/^https\{0,1\}:\/\/[A-Za-z0-9.-]\{1,\}\(:[0-9]\{1,5\}\)\{0,1\}\/[A-Za-z0-9._~%:+/-]*$/p' |
-    sed 20q | tr '\n' ' '
-}
-
-# Sends a request through the repository's proxy, because dnf uses that proxy for the node too.
-# Reads $proxy. Sets the variables of `request`.
-request_as_dnf() { # URL
-  request 10 "$1" "$proxy"
 }
 
 # Prints the paths of the saved node probe results that are less than MINUTES old.
@@ -353,10 +312,9 @@ list_results_within() { # MINUTES
 
 # Succeeds if the dnf process runs a command that downloads nothing or that prints URLs. Such commands should not wait
 # for a node, and should show upstream URLs.
-# Reads $IMIRROR_CHECK. Sets $is_refreshing if the command renews metadata that has not expired.
+# Reads $IMIRROR_CHECK. Sets $subcommand, and $is_refreshing if the command renews metadata that has not expired.
 downloads_nothing() { # PROCESS
   [ -z "${IMIRROR_CHECK:-}" ] || return
-  subcommand=''
   for word in $(tr '\0 ' '\n_' <"/proc/$1/cmdline" | sed 1d); do
     case $word in
       installed | --installed | --url | --urls | --location | --dump-*) return 0 ;;
@@ -374,10 +332,8 @@ downloads_nothing() { # PROCESS
   esac
 } 2>/dev/null
 
-is_refreshing=''
+is_refreshing='' subcommand=''
 ! downloads_nothing "$1" || exit 0
 results_of_last_hour='' bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")
-plan=$(for_each_section plan_repository; wait)
-changes=$(printf '%s\n' "$plan" | apply_plan raise) || changes=$(printf '%s\n' "$plan" | apply_plan '')
-[ -z "$changes" ] || printf '%s\n' "$changes"
+{ for_each_section plan_repository; wait; } | apply_plan

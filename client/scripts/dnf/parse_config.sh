@@ -50,7 +50,7 @@ print_variable_edits() {
 # key wins.
 # Reads $RUN. Sets $overrides.
 print_repositories() {
-  defaults=$(print_main_keys | grep -E '^(gpgcheck|repo_gpgcheck|countme|proxy|username|sslclientcert)=')
+  defaults=$(print_main_keys | grep -E '^(gpgcheck|repo_gpgcheck|countme|proxy[a-z_]*|username|ssl[a-z]*)=')
   overrides=$(print_keys /usr/share/dnf5/repos.override.d/*.repo /etc/dnf/repos.override.d/*.repo)
   printf '%s\n' "basearch=\$basearch" user_agent=libdnf cachedir=$RUN/known
   print_originals | while IFS= read -r file; do print_keys "$file"; done | {

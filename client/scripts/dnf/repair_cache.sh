@@ -6,6 +6,12 @@
 downloads=$2/temporary_files.toml
 
 case $1 in
+  --restore-lists)
+    # dnf saves each mirror list with the metadata, and prints package URLs with the first mirror of the saved list.
+    grep -l -e '^# imirror$' -e '<!-- imirror -->' "$2"/*/mirrorlist "$2"/*/metalink.xml | while IFS= read -r file; do
+      sed -i -e '/^# imirror$/{N;d;}' -e '/<!-- imirror -->/d' "$file"
+    done
+    ;;
   --record-links)
     # Before a transaction, record both paths. dnf5 removes only one of them, so first drop those of deleted files.
     grep -o '"/[^"]*"' "$downloads" | tr -d '"' | while IFS= read -r file; do

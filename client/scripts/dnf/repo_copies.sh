@@ -15,7 +15,13 @@ print_edits() {
   print_repositories >"$work/read" && print_variable_edits >"$work/variables" && mkdir -p "$work/lists" || return
   sed -e 's/^\(enabled\|gpgcheck\|repo_gpgcheck\|countme\)=\([1yYtT]\|[oO][nN]\).*/\1=1/' \
     -f "$work/variables" "$work/read" |
-    "$HERE/dnf-repositories" | sed -n 's/^\([^ ]*\) baseurl /\1 /p' | while read -r id urls; do
+    "$HERE/dnf-repositories" | while read -r id key urls; do
+    case $key:$urls in
+      baseurl:*) ;;
+      # PackageKit runs for days, so a copy of the list would become stale. Take only its URLs.
+      *:file://*) urls=$(print_mirrors "$(cat "${urls#file://}")" | uniq | tr '\n' ,) urls=${urls%,} ;;
+      *) continue ;;
+    esac
     # Record the node, so that its URLs are never written back to the original files.
     node=${urls#http://}
     grep -qsxF -e "${node%%/*}" "$work/nodes" || printf '%s\n' "${node%%/*}" >>"$work/nodes"

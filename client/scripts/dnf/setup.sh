@@ -50,6 +50,7 @@ dnf5_actions() {
   write "$HERE/dnf5" 755 shell_program dnf5
   write /etc/dnf/libdnf5-plugins/actions.d/imirror.actions 644 say "# $OURS; $SELF --undo deletes it.
 repos_configured:::mode=json:$HERE/dnf5
+repos_loaded::::$HERE/dnf-cache --restore-lists \${conf.cachedir}
 pre_transaction::::$HERE/dnf-cache --record-links \${conf.cachedir}"
   has_library libdnf5/plugins/actions.so || dnf5_without_actions
 }

@@ -6,7 +6,7 @@ HERE=/usr/local/lib/imirror
 RUN=/run/imirror-client
 newline='
 '
-user_agent=''
+user_agent='' curl_options=''
 
 # Prints the fixed list of nodes in order of preference, one HOST:PORT per line.
 # Reads $HERE.
@@ -22,6 +22,13 @@ get() { # SECONDS URL
   else
     (use_proxy '' "$2" && run_wget "$1" -q -O - "$2")
   fi
+} </dev/null 2>/dev/null
+
+# Runs curl with the package manager's user agent and options, and without the user's ~/.curlrc.
+# Reads $user_agent, $curl_options.
+run_curl() { # ARGUMENT…
+  # shellcheck disable=SC2086
+  curl -qgs $curl_options ${user_agent:+-A "$user_agent"} "$@"
 } </dev/null 2>/dev/null
 
 # Runs wget with a timeout, and without the user's ~/.wgetrc.
@@ -51,11 +58,13 @@ request() { # SECONDS URL [PROXY]
   answer=$(
     case $#:${3:-} in 2:) use_proxy '' "$2" ;; 3:?*) use_proxy "$3" ;; esac
     if command -v curl >/dev/null; then
-      curl -qgis -m "$1" -A "$user_agent" "$2"
+      run_curl -i -m "$1" "$2"
     else
       run_wget "$1" -qS -U "$user_agent" -O - "$2" 2>&1
     fi </dev/null 2>/dev/null | head -c 65536 | tr -cd ' -~\n'
   )
+  # Skip the response with which a proxy has requested the password.
+  case $answer in HTTP/???' 407'*"${newline}HTTP/"*) answer=HTTP/${answer##*"${newline}HTTP/"} ;; esac
   code=${answer#*HTTP/* }
   code=${code%%[!0-9]*}
   case $code:$answer in

@@ -81,6 +81,14 @@ list_at_node() { # URL
   case $at in *,*) at=$(printf '%s' "$at" | sed 's/,[^&]*//g') ;; esac
 }
 
+# Prints the base URLs in a metalink or mirror list, without a final slash. Accepts only plain URLs, because they can go
+# into a package manager's settings.
+# Uses no variables.
+print_mirrors() { # TEXT
+  printf '%s\n' "$1" | tr '<>\r' '\n' | sed -n -e 's/^[[:space:]]*//' -e 's/&amp;/\&/g' -e 's,/repodata/repomd.xml$,,' \
+    -e 's,/*[[:space:]]*$,,' -e '/^https\{0,1\}:\/\/[][A-Za-z0-9._~%:+/$?&=-]*$/p'
+}
+
 # --- Private URLs, which are never sent to a node. tests/fixtures/private_urls.txt has examples, and apt/routing.pl
 # implements the same rule. These functions run for every repository in every run, so they start no processes.
 

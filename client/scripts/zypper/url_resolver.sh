@@ -58,18 +58,16 @@ node_has_repository() {
   [ -z "$code" ] && node_can_serve "$url$list" && request 10 "$index"
 }
 
-# Prints the first mirror in the metalink or mirror list.
-# Reads $list.
-find_mirror() {
-  { curl -qgfs -m 30 "$list" || run_wget 30 -q -O - "$list"; } 2>/dev/null </dev/null | tr '<>' '  ' | tr ' ' '\n' |
-    sed -n '/^https\{0,1\}:/{s,repodata/repomd.xml$,,;p;q;}'
-}
-
-# Prints the upstream URL of the repository's repomd.xml.
+# Prints the repository's base URL, or the mirrors in its metalink or mirror list.
 # Reads $url, $list.
-print_index_url() {
-  mirror=${url:-$(find_mirror)}
-  printf '%s\n' "${mirror%/}/repodata/repomd.xml"
+print_upstream_urls() {
+  printf '%s\n' "${url:-$(print_mirrors "$(run_curl -fL -m 30 "$list" || run_wget 30 -q -O - "$list")")}"
+} 2>/dev/null </dev/null
+
+# Prints the upstream URLs of the repository's repomd.xml.
+# Reads $url, $list.
+print_index_urls() {
+  print_upstream_urls | sed 's,/*$,/repodata/repomd.xml,'
 }
 
 # Appends `proxy=_none_` to the resolved URL, which makes libzypp bypass its proxy.
@@ -81,14 +79,14 @@ disable_proxy() {
 # Makes the repository's upstream URL the resolver's result, so that zypper bypasses the node.
 # Reads $url, $list, $proxy. Sets $result.
 use_upstream() {
-  result=${url:-$(find_mirror)}
+  result=${url:-$(print_upstream_urls | sed q)}
   [ "$proxy" != _none_ ] || disable_proxy
 }
 
 if ! load_node; then
   use_upstream
 elif ! load_result; then
-  if node_has_repository && accept_node_metadata "$url$list" "$index" print_index_url; then
+  if node_has_repository && accept_node_metadata "$url$list" "$index" print_index_urls; then
     [ -z "$stale_warnings" ] || printf %s "$stale_warnings" >>"$work/warnings"
     # Connect to the node directly, because zypper's proxy may be unable to reach it.
     result=$at

@@ -72,8 +72,8 @@ impl CountmeReporter {
     }
 
     /// Sends a `countme` request to the mirror list URL `list` for a dnf client that has requested the repository's
-    /// `repomd.xml`. Each client is counted at most once per week. The request runs in the background, so the client is
-    /// not delayed.
+    /// mirrors or `repomd.xml`. Each client is counted at most once per week. The request runs in the background, so
+    /// the client is not delayed.
     pub fn send_weekly_countme(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf_user_agent(agent)) else { return };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };

@@ -203,16 +203,16 @@ impl ClientService {
             )));
         }
         let repo = self.mirror_lists.repository_for_mirror_list(list).await?;
+        let has_opted_out = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "countme=0"));
+        if matches!(rest, "/" | metalink::REPOMD_PATH) && !has_opted_out {
+            self.countme.send_weekly_countme(list, recorder.client().address, request.headers().get(USER_AGENT));
+        }
         let resolved = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
             mirrors.sort_by_cached_key(|mirror| self.proxy.components().upstreams.known_outage_error(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
-        }
-        let has_opted_out = request.uri().query().is_some_and(|query| query.split('&').any(|part| part == "countme=0"));
-        if rest == metalink::REPOMD_PATH && !has_opted_out {
-            self.countme.send_weekly_countme(list, recorder.client().address, request.headers().get(USER_AGENT));
         }
         Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await)
     }

@@ -1,0 +1,58 @@
+
+# --- dnf ignores or ranks last a base URL beside a metalink or mirror list. It therefore gets a local copy of the list
+# with the node as the first mirror. An old copy would hide updates, so a run gets a new copy or the original URL.
+
+# Succeeds if dnf only queries cached metadata that has not expired, so that a new copy of the list would go unused. If
+# this guess is wrong, dnf bypasses the cache. A machine that has no copy may depend on the node, and never guesses.
+# Reads $id, $list, $subcommand, $is_refreshing, $metadata_expire, $cachedir, $system_cachedir.
+is_list_unneeded() {
+  case ${list:+$is_refreshing$subcommand} in search | info | list | repoquery) ;; *) return 1 ;; esac
+  for cache in "$cachedir" ${system_cachedir:+"$system_cachedir"}; do
+    grep -q ^file: "$cache/imirror-$id" && find "$cache/$id-$(print_url_hash "$list")/repodata" -name '*primary*' \
+      -mmin "-$((${metadata_expire:-0} / 60))" | grep -q . && return
+  done
+  return 1
+} 2>/dev/null
+
+# Maps a repository with a list to the node, and renews the copy of the list. Without a new copy, this fails unless no
+# mirror works for this machine either. The node is then the repository's only source.
+# Reads $list, $countme, $proxy, $basearch. Sets $at, $upstream_urls, $list_key, $list_copy, and $why if it fails.
+map_list() {
+  is_cacheable "$list" yes list && list_at_node "$list" || return
+  # The node sends dnf's weekly `countme` request, unless the URL forbids it.
+  case $countme:$at in 1:*) ;; *\?*) at="$at&countme=0" ;; *) at="$at?countme=0" ;; esac
+  node_mirrors='' base_urls=$upstream_urls list_on_node=$at
+  ! request 10 "$(print_file_url "$at" '')" "$proxy" || node_mirrors=$(print_mirrors "$answer")
+  if ! list_text=$(run_curl -fL --connect-timeout $UPSTREAM_TIMEOUT -m 10 --max-filesize 1048576 "$list"); then
+    list_text=''
+    # The node skips mirrors whose URL contains $basearch, so read the list itself through the node.
+    [ -n "$node_mirrors" ] || { at_node "$list" list && request 10 "$at" "$proxy"; } || return
+  fi
+  upstream_urls=$(print_mirrors "${list_text:-$answer}" | sed "s/\$basearch/$basearch/g")
+  why='its mirror list cannot be downloaded or has no usable mirror' at=$list_on_node
+  # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
+  # directories above the repository, which the node's /-/list/ URLs cannot address.
+  first=${upstream_urls%%"$newline"*}
+  { [ "$first" != "$upstream_urls" ] && printf '%s\n' "$upstream_urls" | grep -qxF -e "$node_mirrors"; } ||
+    at_node "$first" || return
+  if [ -n "$list_text" ]; then write_list_copy; return; fi
+  ! find_working_url print_repomd_urls && upstream_urls=$base_urls
+}
+
+# Writes the list with the node as its first mirror. `dnf-cache` recognises the node's entries by their comments.
+# Reads $list, $list_text, $metalink, $at, $cachedir. Sets $list_key, $list_copy, and $why if it fails.
+write_list_copy() {
+  why="a copy of its mirror list cannot be written to $cachedir"
+  case $cachedir in '' | *[!A-Za-z0-9/._@+-]*) return 1 ;; esac
+  list_copy=$cachedir/imirror-$(print_url_hash "$id $list").list
+  # dnf also reads a `mirrorlist` as a metalink if its URL contains that word.
+  if [ -n "$metalink" ] || case $list$list_text in *metalink*'<metalink'*) ;; *) false ;; esac; then
+    list_key=metalink url=$(printf %s "$at" | sed -e 's/&/&amp;/g' -e 's/[\\&|]/\\&/g')
+    repeat_for_connections "<url protocol=\"http\" type=\"http\" preference=\"100\">$url</url>"
+    list_text=$(printf %s "$list_text" | sed "s|<resources[^>]*>|&\\n$repeated<!-- imirror -->\\n|")
+  else
+    repeat_for_connections "# imirror$newline$at$newline"
+    list_key=mirrorlist list_text=$repeated$list_text
+  fi
+  mkdir -p "$cachedir" && printf '%s\n' "$list_text" >"$list_copy.$$" && mv -f "$list_copy.$$" "$list_copy"
+} 2>/dev/null
