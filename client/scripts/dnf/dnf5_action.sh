@@ -56,7 +56,7 @@ print_list_options() (
 )
 
 replies=''
-query_options cacheonly cachedir system_cachedir user_agent reposdir
+query_options cacheonly cachedir system_cachedir reposdir
 call_dnf get vars '"name":"basearch"'
 replies=$replies$reply$newline
 main=$(print_values)
@@ -64,7 +64,7 @@ case $main in *cacheonly=none*) ;; *) exit ;; esac
 replies=''
 query_options '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' \
   '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle' '*.metadata_expire' \
-  '*.countme' '*.sslcacert' '*.sslverify'
+  '*.countme' '*.sslcacert' '*.sslverify' '*.user_agent'
 for id in $(print_values | sed -n 's/\.proxy=..*//p'); do
   query_options "$id.proxy_username" "$id.proxy_password" "$id.proxy_auth_method"
 done
@@ -87,10 +87,11 @@ done
     [ "$id" != "$kept" ] || continue
     # If any repository keeps a URL from the command line, it bypasses the node, so do not raise
     # `max_parallel_downloads`. The lines for that key come last in the input, when $kept is final.
-    [ -z "$kept" ] || [ "$key" != max_parallel_downloads ] || continue
+    case $key:$kept:$new in max_parallel_downloads:[!:]* | user_agent:[!:]* | *[\"\\]*) continue ;; esac
     call_dnf set conf "\"key\":\"$id.$key\",\"value\":\"$new\""
     node=${new#*://}
-    case $new:$reply in http:*'"value"'*"/${node%%/*}"* | file:*'"value"'*/imirror-* | [!hf]*) ;; *) kept=$id ;; esac
+    case $new in http:*) expected=/${node%%/*} ;; file:*) expected=/imirror- ;; *) continue ;; esac
+    case $reply in *"$expected"*) ;; *) kept=$id ;; esac
   done
   [ -z "${IMIRROR_CHECK:-}" ] || echo 'imirror: done' >&2
 }

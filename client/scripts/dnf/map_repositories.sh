@@ -144,6 +144,7 @@ add_change() { # KEY VALUE
 # Prints one repository's planned setting changes in a single write, because background jobs print those of other
 # repositories at the same time. Besides `ID KEY VALUE`, the plan can have these lines:
 #   ID cached URL…  the repository uses the node, and falls back to these base URLs
+#   ID agent TEXT   the repository has dnf's default limits, and this user agent
 #   ID direct       the repository bypasses the node
 #   ID limited      the administrator has chosen the repository's limits, or they are unknown
 # Reads $at, $node, $list, $list_key, $list_copy, $upstream_urls, $changes, $why and the repository's limits.
@@ -152,7 +153,7 @@ print_changes() {
     case $list:$upstream_urls in :file:*' '*) add_change direct '' ;; :file:*) ;; *) add_change direct '' ;; esac
   else
     why="comes from $node"
-    has_default_limits || add_change limited ''
+    if has_default_limits; then add_change agent "${user_agent:-libdnf}"; else add_change limited ''; fi
     if [ -n "$list_copy" ]; then
       add_change cached ''
       add_change "$list_key" "file://$list_copy"
@@ -197,8 +198,11 @@ apply_plan() {
   while read -r id key value; do
     case $key in
       direct | limited) may_raise='' ;;
-      cached)
+      agent)
         limits="$limits$id max_parallel_downloads $NODE_DOWNLOADS$newline"
+        limits="$limits$id user_agent $value imirror-parallel/$DEFAULT_DOWNLOADS$newline"
+        ;;
+      cached)
         for url in $value; do
           host=${url#*://} host=${host%%[:/]*}
           case $hosts in *" $host "*) may_raise='' ;; *) hosts="$hosts$host " ;; esac

@@ -245,12 +245,15 @@ print_parallel_setting() {
 
 # Runs pacman with the node as its only server, and exits with pacman's status unless a download has failed. A failed
 # download is detected by the server's address in pacman's error output, which works in every locale.
-# Reads $work, $node, $address, $relay_pid, $program, $config, $noconfirm. Sets $status.
+# Reads $work, $node, $address, $relay_pid, $program, $config, $noconfirm, $limit. Sets $status.
 run_in_parallel() { # ARGUMENT…
   (trap '' HUP TERM && exec tee "$work/errors") <"$work/stderr" >&2 &
+  caller_environment=$imirror_caller
+  imirror_caller="$imirror_caller
+    export HTTP_USER_AGENT=\"\${HTTP_USER_AGENT:-$user_agent} imirror-parallel/$limit\""
   run_and_wait exec_with_server "$address" --config "$work/pacman.conf" "$@" 2>"$work/stderr"
   { [ -z "$relay_pid" ] || kill "$relay_pid"; wait; } 2>/dev/null
-  has_failed=''
+  has_failed='' imirror_caller=$caller_environment
   [ "$status" = 0 ] || [ -n "$is_interrupted" ] || ! grep -qF -e "$address" "$work/errors" || has_failed=yes
   rm -rf "$work"
   [ -n "$has_failed" ] || exit "$status"
@@ -295,6 +298,7 @@ all_require_signatures() { # URL
 }
 
 find_program pacman
+user_agent='pacman/7 libalpm/15'
 case $1 in
   --imirror)
     IMIRROR_CHECK=yes
