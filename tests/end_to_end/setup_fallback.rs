@@ -51,6 +51,27 @@ fn stale_metadata_is_used_with_a_warning_and_only_if_upstream_fails_too() {
 }
 
 #[test]
+fn pacman_uses_later_mirrors_through_the_node() {
+    let lab = HooksFixture::new("dash");
+    let url = lab.client.sh("pacman -Sy >/dev/null; pacman -Sp imirror-hello");
+    let package = url.trim().strip_prefix(&lab.origin.url("")).unwrap();
+    let servers: String = (1..=5).map(|n| format!("Server = {}/{n}\\n", lab.origin.url(""))).collect();
+    let database = lab.origin.page("/lab.db");
+    lab.origin.put("/1/lab.db", database.clone());
+    lab.client.sh(&format!("sed -i 's,^Server,{servers}&,' /etc/pacman.conf; pacman -Syy"));
+    // The node has a stale database from the first mirror. The fifth has the database, and only the sixth the package.
+    lab.origin.put("/1/lab.db", database.clone().with_misbehaviour(Misbehaviour::Status(500)));
+    lab.origin.put("/5/lab.db", database);
+    let freshness = format!("/-/freshness/{}/1/lab.db", lab.origin.address());
+    lab.node.wait_for(|| lab.node.request("GET", &freshness, &lab.node.address(), &[]).status == 502);
+    let output = lab.client.sh("pacman -Syyw --noconfirm imirror-hello 2>&1");
+    assert!(!output.contains(STALE_WARNING), "{output}");
+    for path in ["/5/lab.db", package] {
+        assert!(lab.origin.requests(path).last().unwrap().headers.contains_key("via"), "{path}: {output}");
+    }
+}
+
+#[test]
 fn excluded_host_or_repository_never_reaches_the_node() {
     let lab = HooksFixture::new("dash");
     let request_counts = |path: &str| {

@@ -126,15 +126,20 @@ add_repository() {
   repositories=$repositories$line$newline
 }
 
+accepted_servers=''
 # Succeeds if a repository can be fetched through a node, and then lists its indexes in the generated repository list.
-# Reads $is_signed, $kind. Sets $repositories, $at, $node, and $why if it fails.
+# Reads $is_signed, $kind. Sets $repositories, $accepted_servers, $at, $node, and $why if it fails.
 map_repository() { # URL [COMPONENT…]
   map_to_node "$1" "$is_signed" || return
   other_repositories=$repositories
   add_indexes "$@"
   first_index=${repositories#"$other_repositories#+ "}
   first_index=${first_index%%"$newline"*}
-  accept_server_metadata "${first_index#* }" print_first_index || { repositories=$other_repositories && return 1; }
+  # Each check can cost a round trip from the node to upstream, and a server's repositories usually fail together.
+  case $accepted_servers in *" $server "*) return 0 ;; esac
+  accept_node_metadata "$server" "${first_index#* }" print_first_index ||
+    { repositories=$other_repositories && return 1; }
+  accepted_servers="$accepted_servers $server "
 }
 
 # Prints the upstream URL of the current repository's first index.

@@ -1,8 +1,8 @@
 
 # --- The pacman wrapper reads the effective configuration, including mirror lists, from `pacman-conf`. In each
-# repository, the wrapper inserts a first `Server` that fetches the repository's first mirror through the node. pacman
-# tries the next server when one fails, and skips a server that keeps failing. `CacheServer` is unsuitable: pacman never
-# skips a cache server, and would wait for a node that is down on every package.
+# repository, it inserts a `Server` before a mirror that fetches the same mirror through the node. pacman tries the next
+# server when one fails, and skips a server that keeps failing. `CacheServer` is unsuitable: pacman never skips a cache
+# server, and would wait for a node that is down on every package.
 
 # Parses pacman's arguments. $flags holds the operation as short options; the letter `p` marks any command that the
 # wrapper must pass to pacman unchanged.
@@ -123,24 +123,68 @@ add_setting() {
       section=${line#?} section=${section%?} level='' is_first_server=yes
       ;;
     'SigLevel = '*) level="$level ${line#*= }" ;;
-    'Server = '*) [ -z "$is_first_server" ] || add_node_server "${line#*= }" ;;
+    'Server = '*) if [ -n "$is_first_server" ]; then add_first_server "${line#*= }"; else add_next_server; fi ;;
   esac
   key=${line%%=*} settings=$settings$line$newline
 }
 
 # Inserts the node before a repository's first server, or adds a `#-` comment with the reason why the repository
 # bypasses the cache.
-# Reads $section, $level, $default_level, $flags. Sets $settings, $is_first_server, $repository_name, $node.
-add_node_server() { # URL
-  is_first_server='' is_signed='' repository_name=$section
+# Reads $section, $level, $default_level, $flags. Sets $settings, $is_first_server, $is_signed, $repository_name, $node,
+# $mirror, $zeros.
+add_first_server() { # URL
+  is_first_server='' is_signed='' repository_name=$section mirror=$1 zeros=''
   ! requires_signatures "${level:-$default_level}" || is_signed=yes
-  case $flags in '' | *y*) database=$section.db ;; *) database='' ;; esac
-  if map_to_node "$1" "$is_signed" "$database" &&
-    { [ -z "$database" ] || accept_server_metadata "$at/$database" print_database_urls; }; then
-    settings="$settings#+ $section $at/$section.db${newline}Server = $at$newline"
+  if case $flags in '' | *y*) choose_mirror "$1" ;; *) map_to_node "$1" "$is_signed" ;; esac; then
+    settings="$settings#+ $section $at/$section.db${newline}Server = $at$newline" zeros=0
   else
     settings="$settings#- $section: $why$newline"
   fi
+}
+
+# Inserts the node before one of the next ten mirrors, so that a file which the earlier mirrors lack is cached too.
+# pacman skips a HOST:PORT after three errors, so each entry spells the node's port with another number of zeros.
+# Reads $line, $mirror, $is_signed, $node. Sets $settings, $zeros.
+add_next_server() {
+  [ -n "$zeros" ] && [ ${#zeros} -le 10 ] && [ "${line#*= }" != "$mirror" ] || return 0
+  is_cacheable "${line#*= }" "$is_signed" && at_node "${line#*= }" || return 0
+  settings="${settings}Server = http://${node%:*}:$zeros${node##*:}/${at#*//*/}$newline" zeros=0$zeros
+}
+
+chosen_mirrors=''
+# Chooses the mirror whose database pacman gets through the node: the one at URL, or else the first one that works.
+# Fails if that mirror works only without the node. A mirror's repositories usually fail together, so the choice is
+# reused for the other repositories that have the same first mirror.
+# Reads $section, $is_signed. Sets $mirror, $at, $node, $chosen_mirrors, and $why if it fails.
+choose_mirror() { # URL
+  is_cacheable "$1" "$is_signed" && require_node "$1" || return
+  base=$1/ base=${base%/"$section"/*}
+  case $chosen_mirrors in
+    *" $base=$base "*) at_node "$1" && return ;;
+    *" $base="*)
+      mirror=${chosen_mirrors#*" $base="}
+      mirror=$(print_database_urls | grep -F -m 1 -e "${mirror%% *}") mirror=${mirror%/*}
+      is_cacheable "$mirror" "$is_signed" && at_node "$mirror" && return
+      ;;
+  esac
+  mirror=$1
+  if has_current_database; then
+    :
+  elif find_working_url print_database_urls; then
+    mirror=${working_url%/*}
+    [ "$mirror" != "$1" ] && is_cacheable "$mirror" "$is_signed" && has_current_database || return
+  else
+    warn_of_stale_metadata "repository $section"
+  fi
+  chosen=$mirror/ chosen_mirrors="$chosen_mirrors $base=${chosen%/"$section"/*} "
+  at_node "$mirror"
+}
+
+# Succeeds if the node serves the current database of the repository's mirror.
+# Reads $mirror, $section. Sets $at, and $why if it fails.
+has_current_database() {
+  at_node "$mirror" && node_serves "$mirror" "$at/$section.db" || return
+  ! has_stale_metadata "$at/$section.db" || { why=$STALE && return 1; }
 }
 
 # Prints the URL of the current repository's database on each of its servers.
@@ -274,7 +318,9 @@ copy_mirror_list() { # COPY
   if [ -s "$1" ] && [ -s "$1.written" ] && ! is_same "$1" "$1.written"; then
     grep -vxF -e "$(sed q "$1.written")" "$1" | write_back $MIRROR_LIST || return
   fi
-  mirror=$(sed -n 's/^[[:space:]]*Server[[:space:]]*=[[:space:]]*\([^[:space:]]*\).*/\1/p' $MIRROR_LIST | sed q)
+  parse_arguments && generate_settings
+  mirror=$(sed -n 's/^[[:space:]]*Server[[:space:]]*=[[:space:]]*\([^[:space:]]*\).*/\1/p' $MIRROR_LIST |
+    while read -r url; do case $chosen_mirrors in *"=${url%%/\$*}"*) echo "$url" && break ;; esac; done)
   require_node "$mirror" || [ -e "$1" ] || return
   first_line='# No node can serve these repositories at the moment.' is_signed=''
   ! all_require_signatures "${mirror%%\$*}" || is_signed=yes

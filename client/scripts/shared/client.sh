@@ -171,11 +171,10 @@ probe_node() { # PATH [NODE_URL]
   esac
 } </dev/null >/dev/null 2>&1
 
-# Succeeds if the node confirms within two seconds that it can reach the upstream server. NODE_URL is as for
-# `probe_node`.
+# Succeeds if the node confirms within two seconds that it can reach the upstream server.
 # Reads the variables of `probe_node`.
-node_reaches() { # SCHEME://HOST[:PORT] [NODE_URL]
-  probe_node "$PROBE?$1/" "${2:-}"
+node_reaches() { # SCHEME://HOST[:PORT]
+  probe_node "$PROBE?$1/"
   case $? in 0) ;; 3 | 5) return 1 ;; *) get 2 "http://$node$PROBE?$1/" >/dev/null ;; esac
 }
 

@@ -93,15 +93,15 @@ run_and_wait() { # COMMAND…
 
 checked_servers=' '
 # Succeeds if the node can reach the upstream server of URL. Also succeeds if neither the node nor this machine can
-# reach that server, because the node may have the files cached. NODE_URL is as for `probe_node`.
+# reach that server, because the node may have the files cached.
 # Reads $node. Sets $server, and $checked_servers, which caches the results.
-node_can_serve() { # URL [NODE_URL]
+node_can_serve() { # URL
   server_of "$1"
   case $checked_servers in
     *" +$server "*) return 0 ;;
     *" -$server "*) return 1 ;;
   esac
-  if node_reaches "$server" "${2:-}" || ! is_reachable "$server/"; then
+  if node_reaches "$server" || ! is_reachable "$server/"; then
     checked_servers="$checked_servers +$server "
   else
     checked_servers="$checked_servers -$server "
@@ -109,33 +109,28 @@ node_can_serve() { # URL [NODE_URL]
   fi
 }
 
-# Succeeds if a repository can be fetched through a node. The node is chosen when the first cacheable repository is
-# found. METADATA is the path in the repository that the caller will pass to `accept_server_metadata`.
-# Reads $IMIRROR_CHECK. Sets $node, $at, and $why if it fails.
-map_to_node() { # URL IS_SIGNED [METADATA]
-  is_cacheable "$1" "$2" && require_node "$1" || return
-  if ! at_node "$1"; then
-    why='unsupported URL scheme or format'
-  elif ! node_can_serve "$1" "${3:+$at/$3}"; then
-    why="$node cannot reach the upstream server"
-    [ -z "${IMIRROR_CHECK:-}" ] || request 10 "$at/"
-  else
-    return 0
-  fi
-  return 1
+# Succeeds if the node serves the metadata at NODE_URL, which belongs to the repository at URL.
+# Reads $node. Sets the variables of `probe_node` and `request`.
+node_serves() { # URL NODE_URL
+  probe_node "${2#http://"$node"}" "$2"
+  case $? in
+    0) return 0 ;;
+    3) code='' why="$node does not respond" ;;
+    # After an error response, `request` finds out the reason.
+    *) request 2 "$2" && return ;;
+  esac
+  [ -z "$code" ] && node_can_serve "$1" && request 10 "$2"
 }
 
-metadata_results=' '
-# Works like `accept_node_metadata`, but checks only the first repository of each server. Each check can cost a round
-# trip from the node to upstream, and a server's repositories usually fail together.
-# Reads $server. Sets $metadata_results, which caches the results, and $why if it fails.
-accept_server_metadata() { # NODE_URL FUNCTION
-  case $metadata_results in
-    *" +$server "*) return 0 ;;
-    *" -$server "*) ;;
-    *) accept_node_metadata "$server" "$1" "$2" && metadata_results="$metadata_results +$server " && return ;;
-  esac
-  metadata_results="$metadata_results -$server " why=$STALE
+# Succeeds if a repository can be fetched through a node. The node is chosen when the first cacheable repository is
+# found.
+# Reads $IMIRROR_CHECK. Sets $node, $at, and $why if it fails.
+map_to_node() { # URL IS_SIGNED
+  is_cacheable "$1" "$2" && require_node "$1" || return
+  at_node "$1" || { why='unsupported URL scheme or format' && return 1; }
+  node_can_serve "$1" && return
+  why="$node cannot reach the upstream server"
+  [ -z "${IMIRROR_CHECK:-}" ] || request 10 "$at/"
   return 1
 }
 

@@ -48,14 +48,7 @@ node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
   index=${at%%\?*}
   index=${index%/}/repodata/repomd.xml${at#"${at%%\?*}"}
-  probe_node "${index#http://"$node"}" "$index"
-  case $? in
-    0) return 0 ;;
-    3) code='' why="$node does not respond" ;;
-    # After an error response, `request` finds out the reason.
-    *) request 2 "$index" && return ;;
-  esac
-  [ -z "$code" ] && node_can_serve "$url$list" && request 10 "$index"
+  node_serves "$url$list" "$index"
 }
 
 # Prints the repository's base URL, or the mirrors in its metalink or mirror list.
