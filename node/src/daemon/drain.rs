@@ -12,6 +12,7 @@ use imirror_protocol::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 use crate::cluster::queries::{PeerQuery, StatusReportResponse};
 use crate::cluster::site::Site;
@@ -31,6 +32,12 @@ const OBJECTS_CACHED_DURING_DRAIN_MAX: usize = 256 * 1024;
 /// The interval at which a draining node asks its peers how far their copies have got. It is also the timeout for that
 /// query.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The interval at which a draining node recounts its sole copies while its peers report their new copies.
+const RECOUNT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The recounts end if the number of sole copies has not fallen for this long.
+const PEER_INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of `imirror drain`, which copies cached objects to peers before this node is stopped. Holds `None` unless
 /// a drain is in progress.
@@ -105,13 +112,15 @@ impl DrainState {
         site: Site,
         mut new_key_receiver: mpsc::UnboundedReceiver<KeyHash>,
     ) {
-        let (mut cached_keys, scan) = self.stream_cached_keys(store);
+        let (mut cached_keys, scan) = self.stream_cached_keys(store.clone());
         let (mut scan, mut progress_checks) = (pin!(scan), pin!(report_progress_of_peers(&site)));
         let (mut has_read_all, mut have_downloads_finished) = (false, false);
         let mut downloads_finished = pin!(async { downloads.wait_for_running_downloads().await });
         let mut handovers = FuturesUnordered::new();
+        let (mut recount, mut has_recounted) = (pin!(self.recount_sole_copies(&store, &site)), false);
         loop {
-            if have_downloads_finished && handovers.is_empty() && new_key_receiver.is_empty() {
+            let is_idle = have_downloads_finished && handovers.is_empty() && new_key_receiver.is_empty();
+            if is_idle && has_recounted {
                 self.mark_finished();
             }
             let has_capacity = handovers.len() < CONCURRENT_HANDOVERS_MAX;
@@ -128,9 +137,30 @@ impl DrainState {
                     None => return,
                 },
                 () = &mut downloads_finished, if has_read_all && !have_downloads_finished => have_downloads_finished = true,
+                () = &mut recount, if is_idle && !has_recounted => has_recounted = true,
                 () = &mut progress_checks, if !handovers.is_empty() => {}
                 Some(outcome) = handovers.next() => self.record_handover_outcome(outcome),
             }
+        }
+    }
+
+    /// Counts the objects that no peer has after all handovers. A peer may have evicted its copy or stopped since the
+    /// object was checked.
+    async fn recount_sole_copies(&self, store: &Store, site: &Site) {
+        let Some(refused) = self.progress().map(|progress| progress.left) else { return };
+        // The recount covers the objects that have been cached so far, but not those that arrive while it runs.
+        self.lock_state().iter_mut().for_each(|drain| drain.new_keys.clear());
+        let count = || async {
+            let ((mut keys, scan), mut count) = (self.stream_cached_keys(store.clone()), 0);
+            while let Some(key) = keys.recv().await {
+                count += u64::from(site.copies_on_other_nodes(&key) == 0);
+            }
+            self.record_scan_result(scan.await);
+            count
+        };
+        let sole_copies = count_until_settled(refused, count).await;
+        if let Some(drain) = &mut *self.lock_state() {
+            drain.progress.left = drain.progress.left.max(sole_copies);
         }
     }
 
@@ -219,6 +249,22 @@ async fn hand_over_if_sole_copy(site: &Site, key: KeyHash) -> HandoverOutcome {
     }
 }
 
+/// Repeats `count` until its result is at most `expected` or has stopped falling, and returns the last result. A peer
+/// reports its changes late but in order, so once its new copies are known, so is everything that it evicted for them.
+async fn count_until_settled<F: Future<Output = u64>>(expected: u64, mut count: impl FnMut() -> F) -> u64 {
+    let (mut lowest, mut fell_at) = (u64::MAX, Instant::now());
+    loop {
+        let current = count().await;
+        if current < lowest {
+            (lowest, fell_at) = (current, Instant::now());
+        }
+        if current <= expected || fell_at.elapsed() >= PEER_INVENTORY_TIMEOUT {
+            return current;
+        }
+        tokio::time::sleep(RECOUNT_INTERVAL).await;
+    }
+}
+
 /// Extends the handover timeouts of every peer whose downloads from this node advance. The peer's own status is used,
 /// because its rate limit and the network's buffers are invisible here. Never returns.
 async fn report_progress_of_peers(site: &Site) {
@@ -271,6 +317,15 @@ mod tests {
             let (url, source) = ("http://example.org/a.deb".into(), source.to_owned());
             let download = DownloadProgress { url, bytes, total: None, readers: 0, source, rate: 0 };
             assert_eq!(received.has_advanced(NodeId([2; 16]), vec![download], "lab1"), expected, "{bytes}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recount_waits_for_late_reports_and_finds_copies_that_a_peer_has_evicted() {
+        for evicted in [0, 3] {
+            let start = Instant::now();
+            let unreported = || 5_u64.saturating_sub(start.elapsed().as_secs() / 8);
+            assert_eq!(count_until_settled(0, || std::future::ready(evicted + unreported())).await, evicted);
         }
     }
 
