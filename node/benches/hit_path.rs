@@ -17,7 +17,7 @@ use imirror::fetch::{FetchOptions, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::proxy::{ClientRequest, Proxy, ProxyResponse, RequestLineRef, ResponseContent, range};
 use imirror::repository::KnownRepositories;
-use imirror::store::{self, CachedResponseHead, NewObjectMetadata, Store};
+use imirror::store::{self, CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use imirror::telemetry::{AccessLog, AccessRecord, Outcome, RequestedContentKind, Telemetry};
 use imirror::upstream::{ListenAddress, UpstreamClient};
 use tokio::runtime::{Builder, Runtime};
@@ -102,7 +102,7 @@ impl BenchNode {
             confirmed_at: None,
         };
         self.runtime.block_on(async {
-            let partial = self.proxy.components().store.begin_download(metadata).unwrap();
+            let partial = self.proxy.components().store.begin_download(metadata, WritePurpose::Needed).unwrap();
             partial.write_at(0, &vec![7; size as usize]).unwrap();
             partial.finish_and_verify_hashes(size).unwrap();
             partial.commit_to_cache().unwrap();

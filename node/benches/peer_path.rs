@@ -29,7 +29,7 @@ use imirror::fetch::{self, Fetcher, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::repository::KnownRepositories;
 use imirror::server::peer::{PeerTransferService, TransferLimits, TransferOutcome};
-use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions};
+use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
 use imirror::telemetry::Telemetry;
 use imirror::upstream::{ListenAddress, UpstreamClient};
 use imirror_protocol::token::Token;
@@ -249,7 +249,7 @@ fn store_object_of_size(store: &Store, size: u64) {
     let key = url.key_hash();
     let metadata =
         NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest: None, confirmed_at: None };
-    let partial = store.begin_download(metadata).unwrap();
+    let partial = store.begin_download(metadata, WritePurpose::Needed).unwrap();
     let chunk: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9E37_79B9) >> 24) as u8).collect();
     for at in (0..size).step_by(chunk.len()) {
         partial.write_at(at, &chunk[..chunk.len().min((size - at) as usize)]).unwrap();

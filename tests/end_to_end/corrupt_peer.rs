@@ -22,7 +22,7 @@ use imirror::fetch::{self, Fetcher, SharedComponents};
 use imirror::os::clock::Clock;
 use imirror::repository::KnownRepositories;
 use imirror::server::peer::{PeerTransferService, TransferLimits};
-use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions};
+use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
 use imirror::telemetry::Telemetry;
 use imirror::upstream::{ListenAddress, UpstreamClient};
 use imirror_protocol::NodeId;
@@ -134,7 +134,7 @@ fn store_object(store: &Store, url: Url, key: KeyHash, digest: Option<Digest>, c
     let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
     let total = Some(content.len() as u64);
     let plan = NewObjectMetadata { url, key, class: ContentClass::Package, head, total, digest, confirmed_at: None };
-    let partial = store.begin_download(plan).unwrap();
+    let partial = store.begin_download(plan, WritePurpose::Needed).unwrap();
     partial.write_at(0, content).unwrap();
     partial.finish_and_verify_hashes(content.len() as u64).unwrap();
     partial.commit_to_cache().unwrap();

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use crate::corrupt_peer::CorruptPeer;
+use crate::lan_site::knows_object_count_of_peer;
+use crate::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 
 use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, reserve_loopback_port};
@@ -573,4 +575,16 @@ fn full_node_keeps_its_sole_copies_when_it_serves_a_peers_package() {
         .wait_for(|| nodes[0].get_with_headers(&origin.url(path), &["Cache-Control: only-if-cached"]).body == large);
     assert!(nodes[0].get(&origin.url(path)).body == large);
     assert_eq!((nodes[0].cached_object_paths().len(), origin.body_bytes_sent(path)), (15, large.len()));
+
+    // Only the full node knows this package's digest, so it must verify the peer's copy before serving it.
+    let (path, listed) = (pool_path("listed"), pseudo_random_bytes(98, 2 * MIB));
+    publish_deb_repository(&origin, 3, &[("listed", &listed)]);
+    assert!(nodes[1].get(&origin.url(&path)).body == listed);
+    nodes[0].wait_for(|| knows_object_count_of_peer(&nodes[0], "lab2", 2));
+    fetch_metadata(&nodes[0], &origin);
+    assert!(nodes[0].get(&origin.url(&path)).body == listed);
+    assert_eq!(origin.body_bytes_sent(&path), listed.len());
+
+    assert_eq!(nodes[1].command(&["drain"]).output().unwrap().status.code(), Some(4));
+    assert_eq!(nodes[0].status()["cache"]["evictions"], 0);
 }

@@ -49,7 +49,7 @@ pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
 pub(crate) use download::is_caching_failure;
 pub use download::{
     ActiveDownloads, Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource,
-    EvictionScope, PrefetchThrottle, Sources, WITHHELD_TAIL_BYTES,
+    PrefetchThrottle, Sources, WITHHELD_TAIL_BYTES,
 };
 pub use for_peers::ContentForPeer;
 pub(crate) use joining::FOREIGN_DOWNLOAD_TIMEOUT;

@@ -337,7 +337,7 @@ impl Fetcher {
         };
         let download =
             self.start_download(self.peer_download_parameters(fetch, sources, candidate, response, usage)).ok()?;
-        if usage == PeerCopyUse::VerifyFirst && download.wait_until_stored().await.is_none() {
+        if usage == PeerCopyUse::VerifyFirst && !download.verify().await {
             // The failed download may have recorded that upstream's file does not match the checksum. Remove that
             // record, because only a peer's copy was checked.
             if let Some(digest) = fetch.expected.digest() {

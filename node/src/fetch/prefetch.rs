@@ -9,7 +9,7 @@ use super::{FetchOutcome, Fetcher, PrefetchThrottle};
 use crate::content::Url;
 use crate::fault::Fault;
 use crate::repository::ExpectedChecksum;
-use crate::store::{CacheEntry, NewObjectMetadata, PartialObject, Store, run_blocking};
+use crate::store::{CacheEntry, NewObjectMetadata, PartialObject, Store, WritePurpose, run_blocking};
 
 impl Fetcher {
     /// Returns whether this node, or a peer that this node would download from, has the content that a repository lists
@@ -77,7 +77,10 @@ pub(crate) async fn copy_into_cache(
     content: Bytes,
 ) -> Result<Arc<CacheEntry>, Fault> {
     let store = store.clone();
-    run_blocking("cache a response", move || write_and_commit(&store.begin_download(metadata)?, [content])).await
+    run_blocking("cache a response", move || {
+        write_and_commit(&store.begin_download(metadata, WritePurpose::Needed)?, [content])
+    })
+    .await
 }
 
 /// Writes the whole content of a new object, and commits the object to the cache. This function blocks.

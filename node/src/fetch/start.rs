@@ -6,14 +6,14 @@ use http::{HeaderMap, StatusCode};
 
 use super::download::{PeerCandidate, PeerCopyFacts, StartFailure, WrongContentCallback};
 use super::{
-    Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource, EvictionScope,
-    FetchOutcome, FetchRequest, Fetcher, Sources,
+    Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource, FetchOutcome,
+    FetchRequest, Fetcher, Sources,
 };
 use crate::cluster::source::{PeerDownload, PeerObjectInfo};
 use crate::content::{Url, is_same_origin};
 use crate::fault::Fault;
 use crate::rules::{CachedResponseHead, cross_server, packages};
-use crate::store::NewObjectMetadata;
+use crate::store::{NewObjectMetadata, WritePurpose};
 use crate::upstream::UpstreamResponse;
 
 /// Why this node takes a file from a peer.
@@ -79,7 +79,7 @@ impl Fetcher {
             metadata: object_metadata(fetch, head, response.body.length()),
             source: DownloadSource::Upstream(Box::new(response)),
             sources: sources.for_download_from_mirror(mirror),
-            destination: Destination::Cache(EvictionScope::AnyObject),
+            destination: Destination::Cache(WritePurpose::Needed),
             resumed: None,
             object: None,
             options: self.download_options(fetch),
@@ -104,14 +104,13 @@ impl Fetcher {
         let destination = Destination::for_peer_copy(PeerCopyFacts {
             class: fetch.expected.class,
             is_replica: usage == PeerCopyUse::Replicate,
-            is_worth_a_copy: candidate.is_worth_a_copy,
-            // Gossip may not have reported the peer's copy yet. Only a replica can come from a node that is leaving.
-            is_held_by_peer: usage != PeerCopyUse::Replicate || store.is_held_by_peer(&fetch.key),
+            is_worth_a_copy: candidate.is_worth_a_copy || must_verify_first || sources.has_lease(),
             claimed_percent_of_cache: offer
                 .total
                 .filter(|_| has_claimed_size)
                 .map_or(0, |size| size.saturating_mul(100) / store.usage().limit_bytes.max(1)),
-            needs_file: must_verify_first || sources.has_lease() || !fetch.plan.trusts_peers,
+            needs_own_copy: !fetch.plan.trusts_peers
+                || sources.has_lease() && self.components().site.is_in_other_zone(candidate.peer),
         });
         // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
         // nodes that join this download.

@@ -1,8 +1,9 @@
-//! Keeps very large files that clients request by digest, such as model weights, from displacing packages.
+//! Decides what a write may evict. That depends on why the write is made. In addition, very large files that clients
+//! request by digest, such as model weights, are kept from displacing packages.
 
 use std::time::Duration;
 
-use super::eviction::UsageAndLimits;
+use super::eviction::{EvictionTier, ReplicationStatus, UsageAndLimits};
 use super::{CacheEntry, DiskUsageCategory, NewObjectMetadata, Store};
 use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
@@ -24,6 +25,39 @@ const IDLE_TIME_BEFORE_DISPLACEMENT: Duration = Duration::from_secs(30 * 24 * 60
 /// Maximum number of eviction candidates that are collected for one large file. This bounds memory use.
 const EVICTION_CANDIDATES_MAX: usize = 200_000;
 
+/// An import leaves this percentage of the cache size free. Otherwise, the metadata that clients request next would
+/// evict packages at once.
+const CACHE_PERCENT_LEFT_FREE_BY_IMPORT: u64 = 2;
+
+/// A new object usually gets two index entries: one for its URL and one for its digest.
+const ENTRIES_PER_OBJECT: u64 = 2;
+
+/// Why an object is written to the store, which determines what may be evicted for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WritePurpose {
+    /// A client or the prefetcher needs the file, and this node cannot rely on another copy.
+    Needed,
+    /// A client has requested a file that a nearby peer keeps.
+    Duplicate,
+    /// Another node has offered the file, because it is popular or that node is draining.
+    Replica,
+    /// The administrator is importing the file.
+    Import,
+}
+
+impl WritePurpose {
+    /// Returns the last tier of objects that the write may evict, or `None` if it may evict nothing.
+    pub(super) fn last_evictable_tier(self) -> Option<EvictionTier> {
+        match self {
+            Self::Needed => Some(EvictionTier::LAST),
+            Self::Duplicate => Some(EvictionTier::Kept(ReplicationStatus::Duplicate)),
+            // A drain fills several nodes at once, which must not all evict their copies of the same object.
+            Self::Replica => Some(EvictionTier::Kept(ReplicationStatus::Spare)),
+            Self::Import => None,
+        }
+    }
+}
+
 /// Returns whether any cached object may be evicted to make space for a file of `size` bytes that is requested by
 /// digest. `by_digest_bytes` is the disk space that content requested by digest already uses.
 fn file_may_displace_packages(capacity: &UsageAndLimits, size: u64, by_digest_bytes: u64) -> bool {
@@ -36,9 +70,48 @@ fn is_requested_by_digest(url: &str) -> bool {
 }
 
 impl Store {
-    /// Returns whether `bytes` more bytes fit in the cache and on its disk without evicting anything.
-    pub fn has_free_space_for(&self, bytes: u64) -> bool {
-        self.usage_and_limits().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
+    /// Frees `bytes` bytes for the object that `metadata` describes, evicting only what `purpose` allows. The caller must
+    /// hold the eviction lock until it has reserved the space.
+    ///
+    /// # Errors
+    /// Fails with `TooLarge` if the bytes do not fit. Only a needed file can fail with `DiskFull`, because the refusal of
+    /// any other write does not show that the node has stopped caching.
+    pub(super) fn make_space(
+        &self,
+        metadata: &NewObjectMetadata,
+        bytes: u64,
+        purpose: WritePurpose,
+    ) -> Result<(), Fault> {
+        let last_tier = purpose.last_evictable_tier();
+        if last_tier == Some(EvictionTier::LAST) {
+            return self.evict_to_fit(bytes, EvictionTier::LAST, || self.usage_and_limits());
+        }
+        // The background eviction removes any excess later, and spares nothing. This write must therefore still fit
+        // after all running writes have ended.
+        let entry_bytes = metadata.entry_disk_usage();
+        let usage = || self.usage_after_running_writes(entry_bytes);
+        let mut incoming = bytes.saturating_add(ENTRIES_PER_OBJECT * entry_bytes);
+        if purpose == WritePurpose::Import {
+            incoming = incoming.saturating_add(self.size_limit_bytes() / 100 * CACHE_PERCENT_LEFT_FREE_BY_IMPORT);
+        }
+        let shortfall = usage()?.bytes_to_evict_for(incoming);
+        match shortfall == 0 || last_tier.is_some_and(|tier| self.evict_to_fit(incoming, tier, usage).is_ok()) {
+            true => Ok(()),
+            false => Err(Fault::new(Cause::TooLarge { limit: bytes.saturating_sub(shortfall) })),
+        }
+    }
+
+    /// Returns a high estimate of the usage once all running writes are on disk and in the index, if each of their index
+    /// entries takes `entry_bytes` bytes.
+    fn usage_after_running_writes(&self, entry_bytes: u64) -> Result<UsageAndLimits, Fault> {
+        // While a download is being committed, its bytes are briefly neither reserved nor in the index.
+        let _files_guard = self.lock_object_files();
+        let running = self.lock_partial_files().running_download_count() as u64;
+        let entries = ENTRIES_PER_OBJECT * running + self.0.index.pending_change_count() as u64;
+        let mut usage = self.usage_and_limits()?;
+        usage.unevictable += entries * entry_bytes;
+        usage.space.free = usage.space.free.saturating_sub(self.bytes_reserved_for_downloads() + entries * entry_bytes);
+        Ok(usage)
     }
 
     /// Checks whether a download of unknown length may grow by `more` bytes, to `size` bytes.
@@ -117,5 +190,30 @@ impl Store {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::{cache_content, example_metadata, open_store_in};
+
+    #[tokio::test]
+    async fn concurrent_optional_writes_stay_within_the_limit_and_evict_no_sole_copy() {
+        for purpose in [WritePurpose::Duplicate, WritePurpose::Replica, WritePurpose::Import] {
+            let dir = tempfile::tempdir().unwrap();
+            let (store, _) = open_store_in(&dir);
+            let kept_free = if purpose == WritePurpose::Import { CACHE_PERCENT_LEFT_FREE_BY_IMPORT } else { 0 };
+            store.set_bytes_used_by_other_modules(store.size_limit_bytes() / 100 * (100 - kept_free) - 200_000);
+            cache_content(&store, "http://example.org/sole", &[0; 100_000]).await;
+            let begin = |number: u8, total| {
+                store.begin_download(example_metadata(&format!("http://example.org/{number}"), total), purpose)
+            };
+            assert!(begin(0, None).unwrap().write_at(0, &[0; 120_000]).is_err(), "{purpose:?} of unknown length");
+            // The index entries of these files are much larger than their content.
+            let writes: Vec<_> = (1..50).map_while(|number| begin(number, Some(1)).ok()).collect();
+            assert!((5..=11).contains(&writes.len()), "{purpose:?}: {}", writes.len());
+            assert!(store.usage().evictions == 0 && !store.has_disk_problem(), "{purpose:?}");
+        }
     }
 }

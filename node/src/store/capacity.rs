@@ -13,7 +13,7 @@ use parking_lot::MutexGuard;
 use super::eviction::{self, EvictionCandidate, EvictionTier, ReplicationStatus, UsageAndLimits};
 use super::files::CacheFiles;
 use super::index::{IndexChange, UnreferencedFiles};
-use super::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, Store, StoreInner};
+use super::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, Store, StoreInner, WritePurpose};
 use crate::config::CacheSize;
 use crate::content::KeyHash;
 use crate::fault::{Cause, ErrorSource, Fault};
@@ -60,36 +60,16 @@ impl Store {
         is_healthy && self.usage_and_limits().is_ok_and(|capacity| capacity.bytes_to_evict_for(bytes) == 0)
     }
 
-    /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit. Blocks
-    /// the calling thread.
-    pub fn begin_download(&self, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
-        self.begin_download_with(|| self.reserve_space_and_begin_download(metadata))
-    }
-
-    /// Like [`Self::begin_download`], but evicts nothing that only this node holds. Fails with `TooLarge` if that
-    /// cannot free enough space.
-    pub fn begin_download_sparing_sole_copies(&self, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
-        self.begin_download_with(|| {
-            let _guard = self.lock_eviction();
-            let size = metadata.total.unwrap_or(0);
-            match self.evict_to_fit(size, EvictionTier::Kept(ReplicationStatus::Duplicate)) {
-                Ok(()) => Ok(PartialObject::begin(self, metadata)),
-                // Do not report a full disk, because downloads that may evict any object can still be cached.
-                Err(_) => {
-                    let shortfall = self.usage_and_limits()?.bytes_to_evict_for(size);
-                    Err(Fault::new(Cause::TooLarge { limit: size.saturating_sub(shortfall) }))
-                }
-            }
-        })
-    }
-
-    fn begin_download_with(
+    /// Frees as much disk space as `purpose` allows, and starts a download. Fails with `TooLarge` or `DiskFull` if the
+    /// download does not fit. Blocks the calling thread.
+    pub fn begin_download(
         &self,
-        reserve: impl FnOnce() -> Result<Arc<PartialObject>, Fault>,
+        metadata: NewObjectMetadata,
+        purpose: WritePurpose,
     ) -> Result<Arc<PartialObject>, Fault> {
         let begin = || {
             self.reopen_cache_dir_if_replaced()?;
-            let partial = reserve()?;
+            let partial = self.reserve_space_and_begin_download(metadata, purpose)?;
             partial.create_file_now_if_disk_is_suspect().map(|()| partial)
         };
         let result = begin();
@@ -103,16 +83,28 @@ impl Store {
     }
 
     /// Frees and reserves disk space for a download.
-    fn reserve_space_and_begin_download(&self, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
-        self.make_space_for_large_file(&metadata)?;
-        let _guard = self.lock_eviction();
+    fn reserve_space_and_begin_download(
+        &self,
+        metadata: NewObjectMetadata,
+        purpose: WritePurpose,
+    ) -> Result<Arc<PartialObject>, Fault> {
+        if purpose == WritePurpose::Needed {
+            self.make_space_for_large_file(&metadata)?;
+        }
         let min_bytes = metadata.total.or_else(|| self.0.oversized.get(&metadata.key)).unwrap_or(0);
-        self.evict_to_fit(min_bytes, EvictionTier::LAST).map(|()| PartialObject::begin(self, metadata))
-    }
-
-    /// Returns whether the site has a copy of `key` on another node that is expected to stay.
-    pub fn is_held_by_peer(&self, key: &KeyHash) -> bool {
-        self.0.observer.get().is_some_and(|observer| observer.copies(key) != ReplicationStatus::Sole)
+        let make_space = || {
+            let guard = self.lock_eviction();
+            self.make_space(&metadata, min_bytes, purpose).map(|()| guard)
+        };
+        let _guard = match make_space() {
+            // The space for unwritten index entries is overestimated, and an import has time to wait for them.
+            Err(_) if purpose == WritePurpose::Import => {
+                self.wait_until_entries_written();
+                make_space()?
+            }
+            result => result?,
+        };
+        Ok(PartialObject::begin(self, metadata, purpose))
     }
 
     pub(super) fn size_limit_bytes(&self) -> u64 {
@@ -166,9 +158,14 @@ impl Store {
     }
 
     /// Reserves more disk space for a download of unknown length. Blocks the calling thread.
-    pub(super) fn reserve_more_disk_space(&self, bytes: u64) -> Result<(), Fault> {
+    pub(super) fn reserve_more_disk_space(
+        &self,
+        metadata: &NewObjectMetadata,
+        bytes: u64,
+        purpose: WritePurpose,
+    ) -> Result<(), Fault> {
         let _guard = self.lock_eviction();
-        let result = self.evict_to_fit(bytes, EvictionTier::LAST);
+        let result = self.make_space(metadata, bytes, purpose);
         self.record_write_result(result.as_ref().err());
         result.map(|()| self.add_download_reservation(bytes))
     }
@@ -201,7 +198,8 @@ impl Store {
         let written =
             self.reopen_cache_dir_if_replaced().and_then(|()| CacheFiles::create(self.0.files.cache_dir()).map(drop));
         let _guard = self.lock_eviction();
-        self.record_write_result(written.and_then(|()| self.evict_to_fit(0, EvictionTier::LAST)).err().as_ref());
+        let result = written.and_then(|()| self.evict_to_fit(0, EvictionTier::LAST, || self.usage_and_limits()));
+        self.record_write_result(result.err().as_ref());
     }
 
     pub(super) fn usage_and_limits(&self) -> Result<UsageAndLimits, Fault> {
@@ -220,8 +218,13 @@ impl Store {
     ///
     /// A download is waiting for this call, so the call evicts only as much as that download needs, in a limited number
     /// of steps. The background eviction thread removes any other excess, for example after the size limit was lowered.
-    pub(super) fn evict_to_fit(&self, incoming: u64, last_tier: EvictionTier) -> Result<(), Fault> {
-        let before = self.usage_and_limits()?;
+    pub(super) fn evict_to_fit(
+        &self,
+        incoming: u64,
+        last_tier: EvictionTier,
+        measure_usage: impl Fn() -> Result<UsageAndLimits, Fault>,
+    ) -> Result<(), Fault> {
+        let before = measure_usage()?;
         let (mut usage, mut evicted) = (before, 0);
         for step in 0..10_000 {
             let excess = usage.bytes_to_evict_for(incoming);
@@ -256,7 +259,7 @@ impl Store {
             }
             tracing::debug!(freed, incoming, room = ?usage, "evicted cached files to free disk space");
             evicted += freed;
-            usage = self.usage_and_limits()?.with_evicted_bytes_counted_as_free(&before, evicted);
+            usage = measure_usage()?.with_evicted_bytes_counted_as_free(&before, evicted);
         }
         Ok(())
     }
@@ -306,16 +309,20 @@ impl Store {
 
     /// Runs `write`. If it fails because the disk is full, evicts some objects and retries once. A disk can be full
     /// despite reporting free space, when its inodes or the user's quota are exhausted.
-    pub(super) fn write_evicting_if_full<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    pub(super) fn write_evicting_if_full<T>(
+        &self,
+        purpose: WritePurpose,
+        mut write: impl FnMut() -> io::Result<T>,
+    ) -> io::Result<T> {
         let written = write();
         let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
         if !written.as_ref().is_err_and(is_full) {
             return written;
         }
-        let has_evicted = {
+        let has_evicted = purpose.last_evictable_tier().is_some_and(|last_tier| {
             let _guard = self.lock_eviction();
-            self.evict(BYTES_EVICTED_ON_DISK_FULL, EvictionTier::LAST).is_ok_and(|freed| freed > 0)
-        };
+            self.evict(BYTES_EVICTED_ON_DISK_FULL, last_tier).is_ok_and(|freed| freed > 0)
+        });
         if has_evicted { write() } else { written }
     }
 
@@ -518,7 +525,7 @@ mod tests {
         let (store, _) = open_store_in(&dir);
         let candidates = Arc::new(CandidateCounter::default());
         store.set_observer(candidates.clone());
-        let sole = cache_content(&store, "http://example.org/sole", &[1; 1000]).await;
+        let sole = cache_content(&store, "http://example.org/sole", &[1; 100_000]).await;
         while store.0.index.has_pending_entries() {
             store.wait_until_entries_written();
         }
@@ -528,9 +535,9 @@ mod tests {
             key_of_url(REPLICA_URL),
             sole.class,
             sole.head.clone(),
-            Some(store.size_limit_bytes()),
+            Some(store.size_limit_bytes() - 50_000),
         );
-        assert!(store.is_held_by_peer(&replica.key) && store.begin_download_sparing_sole_copies(replica).is_err());
+        assert!(store.begin_download(replica, WritePurpose::Replica).is_err());
         assert!(!store.has_disk_problem());
         assert_eq!(candidates.0.load(Ordering::Relaxed), 1);
     }

@@ -66,6 +66,10 @@ impl PartialDownloadFiles {
         self.journalled.remove(key);
     }
 
+    pub(super) fn running_download_count(&self) -> usize {
+        self.in_use.len()
+    }
+
     /// Returns the total size of all suspended downloads, in bytes.
     pub(super) fn suspended_download_bytes(&self) -> u64 {
         self.suspended.values().map(|suspended| suspended.bytes).sum()

@@ -72,6 +72,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use rustix::io::Errno;
 use serde::Serialize;
 
+pub use admission::WritePurpose;
 pub use blob::{Blob, VerifiedBytesLocation};
 pub use blocks::BlockHashes;
 pub use changes::StoreObserver;

@@ -56,6 +56,12 @@ impl NewObjectMetadata {
         Self { url, key, class, head, total, digest: None, confirmed_at: None }
     }
 
+    /// Returns the approximate disk space that one index entry of the object will need, in bytes.
+    pub(super) fn entry_disk_usage(&self) -> u64 {
+        let header_lengths = self.head.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+        entry_disk_usage(self.url.as_str(), header_lengths)
+    }
+
     /// Returns whether the download has an expected digest that is computed over its raw bytes, so that only one byte
     /// sequence can match.
     pub fn has_byte_exact_digest(&self) -> bool {

@@ -24,7 +24,7 @@ use super::lazy_file::{LazyFile, OpenDownloadFile};
 use super::leftovers::ActiveDownloadGuard;
 use super::object::NewObjectMetadata;
 use super::ranges::RangeSet;
-use super::{ObjectId, Store};
+use super::{ObjectId, Store, WritePurpose};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::mapping::FileMapping;
@@ -43,6 +43,7 @@ const DISK_RESERVATION_STEP_BYTES: u64 = 8 * 1024 * 1024;
 pub struct PartialObject {
     store: Store,
     metadata: NewObjectMetadata,
+    purpose: WritePurpose,
     file: LazyFile,
     received: Mutex<RangeSet>,
     /// Held during each write to the download's file, so that a byte range is written only once even if it arrives from
@@ -68,14 +69,14 @@ pub struct PartialObject {
 
 impl PartialObject {
     /// Starts a download. Its file is not created until the second chunk of data arrives.
-    pub(super) fn begin(store: &Store, metadata: NewObjectMetadata) -> Arc<Self> {
+    pub(super) fn begin(store: &Store, metadata: NewObjectMetadata, purpose: WritePurpose) -> Arc<Self> {
         let key_guard = store.mark_partial_file_in_use(metadata.key);
-        Self::new(store, metadata, LazyFile::default(), RangeSet::default(), key_guard)
+        Self::new(store, metadata, purpose, LazyFile::default(), RangeSet::default(), key_guard)
     }
 
     /// Creates a download that stores nothing. Every write fails with `reason`.
     pub(super) fn new_uncached(store: &Store, metadata: NewObjectMetadata, reason: Fault) -> Arc<Self> {
-        let partial = Self::begin(store, metadata);
+        let partial = Self::begin(store, metadata, WritePurpose::Needed);
         *partial.writable.lock() = Err(reason);
         partial.ended.store(true, Ordering::Relaxed);
         store.release_download_reservation(partial.reserved.swap(0, Ordering::Relaxed));
@@ -91,8 +92,9 @@ impl PartialObject {
 
     /// Returns the file, creating it if necessary. Blocks while the file is being created.
     fn ensure_file(&self) -> Result<&OpenDownloadFile, Fault> {
-        let result =
-            self.store.write_evicting_if_full(|| self.file.get_or_create(|first| self.create_mapped_file(first)));
+        let result = self
+            .store
+            .write_evicting_if_full(self.purpose, || self.file.get_or_create(|first| self.create_mapped_file(first)));
         result
             .map_err(|e| {
                 Fault::from_disk_error(self.store.files().partial_download_path(&self.metadata.key).display(), &e)
@@ -166,6 +168,7 @@ impl PartialObject {
     fn new(
         store: &Store,
         metadata: NewObjectMetadata,
+        purpose: WritePurpose,
         file: LazyFile,
         received: RangeSet,
         key_guard: ActiveDownloadGuard,
@@ -186,6 +189,7 @@ impl PartialObject {
             ended: AtomicBool::new(false),
             confirmed_at: metadata.confirmed_at.unwrap_or_else(|| store.clock().now()),
             metadata,
+            purpose,
             file,
             _key_guard: key_guard,
         })
@@ -257,7 +261,7 @@ impl PartialObject {
             let mut slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
             write_all_at(file, &mut slices, offset)
         };
-        (self.store.write_evicting_if_full(write))
+        (self.store.write_evicting_if_full(self.purpose, write))
             .map_err(|e| Fault::from_disk_error("writing a download", &e))
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
         self.mark_range_received(offset..end);
@@ -293,7 +297,7 @@ impl PartialObject {
             let more = new_reservation - reserved;
             self.store.check_download_may_grow(&self.metadata, new_reservation, more)?;
             self.store
-                .reserve_more_disk_space(more)
+                .reserve_more_disk_space(&self.metadata, more, self.purpose)
                 .inspect_err(|_| self.store.remember_oversized_download(self.metadata.key, new_reservation))?;
             self.reserved.fetch_add(more, Ordering::Relaxed);
         }

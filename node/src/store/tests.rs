@@ -38,7 +38,8 @@ pub(super) fn example_metadata(url: &str, total: Option<u64>) -> NewObjectMetada
 
 /// Returns a complete download that has not been committed to the cache yet.
 fn download_without_committing(store: &Store, url: &str, content: &[u8]) -> Arc<PartialObject> {
-    let partial = store.begin_download(example_metadata(url, Some(content.len() as u64))).unwrap();
+    let partial =
+        store.begin_download(example_metadata(url, Some(content.len() as u64)), WritePurpose::Needed).unwrap();
     partial.write_at(0, content).unwrap();
     partial.hash_received_blocks().unwrap();
     partial.finish_and_verify_hashes(content.len() as u64).unwrap();
@@ -120,7 +121,7 @@ async fn insertion_count_changes_whenever_an_entry_is_added() {
     let mut has_changed =
         || std::mem::replace(&mut before, store.entry_insertion_count()) != store.entry_insertion_count();
     assert!(store.lookup(key_of_url(URL_A)).await.unwrap().is_none() && !has_changed());
-    let partial = store.begin_download(example_metadata(URL_A, Some(10))).unwrap();
+    let partial = store.begin_download(example_metadata(URL_A, Some(10)), WritePurpose::Needed).unwrap();
     partial.write_at(0, &[1; 10]).unwrap();
     partial.finish_and_verify_hashes(10).unwrap();
     assert!(
@@ -236,19 +237,22 @@ async fn miss_needs_no_disk_access_after_full_index_read() {
 async fn download_reserves_space_before_writing() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let first = store.begin_download(example_metadata(URL_A, Some(40 << 20))).unwrap();
-    let too_large = store.begin_download(example_metadata(URL_B, Some(40 << 20))).err().unwrap();
+    let first = store.begin_download(example_metadata(URL_A, Some(40 << 20)), WritePurpose::Needed).unwrap();
+    let too_large = store.begin_download(example_metadata(URL_B, Some(40 << 20)), WritePurpose::Needed).err().unwrap();
     assert_eq!(too_large.cause, Cause::TooLarge { limit: 24 << 20 });
     // A download of unknown length is allowed to start, and fails only when the cache runs out of space.
-    let second = store.begin_download(example_metadata(URL_B, None)).unwrap();
+    let second = store.begin_download(example_metadata(URL_B, None), WritePurpose::Needed).unwrap();
     let chunk = vec![1; 1 << 20];
     let written = (0..40).find_map(|i| second.write_at(i << 20, &chunk).err().map(|fault| (i, fault)));
     let (chunks, fault) = written.unwrap();
     assert!((16..=24).contains(&chunks) && matches!(fault.cause, Cause::TooLarge { .. }), "{chunks} {fault}");
     drop(second);
-    assert!(store.begin_download(example_metadata(URL_B, None)).is_err(), "the object is now known to be too large");
+    assert!(
+        store.begin_download(example_metadata(URL_B, None), WritePurpose::Needed).is_err(),
+        "the object is now known to be too large"
+    );
     drop(first);
-    assert!(store.begin_download(example_metadata(URL_B, None)).is_ok());
+    assert!(store.begin_download(example_metadata(URL_B, None), WritePurpose::Needed).is_ok());
     assert!(store.usage().degraded.is_none(), "an oversized object is not a disk failure");
 }
 
@@ -260,8 +264,10 @@ async fn download_of_unknown_length_evicts_the_same_for_any_chunk_size() {
         cache_content(&store, URL_A, &vec![7; 1_000_000]).await;
         // After the second download below starts, 59 of the cache's 64 MiB are left. Seven reservations of 8 MiB fit,
         // but an eighth would not fit even if the cached object were evicted.
-        let _other = store.begin_download(example_metadata("http://example.org/other", Some(4 << 20))).unwrap();
-        let partial = store.begin_download(example_metadata(URL_B, None)).unwrap();
+        let _other = store
+            .begin_download(example_metadata("http://example.org/other", Some(4 << 20)), WritePurpose::Needed)
+            .unwrap();
+        let partial = store.begin_download(example_metadata(URL_B, None), WritePurpose::Needed).unwrap();
         let chunk = vec![1; size as usize];
         let written = (0..).find(|i| partial.write_at(i * size, &chunk).is_err()).unwrap() * size;
         assert!(written <= 56 << 20 && written + size > 56 << 20, "{written} in pieces of {size}");
@@ -488,7 +494,7 @@ fn only_resumable_downloads_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = open_store_in(&dir);
     for (url, journalled) in [(URL_A, true), (URL_B, false)] {
-        let partial = store.begin_download(example_metadata(url, Some(1000))).unwrap();
+        let partial = store.begin_download(example_metadata(url, Some(1000)), WritePurpose::Needed).unwrap();
         partial.write_at(0, &[1; 10]).unwrap();
         if journalled {
             partial.suspend().unwrap();
@@ -497,7 +503,8 @@ fn only_resumable_downloads_survive_restart() {
     store.close();
     drop(store);
     let store = Store::open(example_store_options(&dir, &clock)).unwrap();
-    let download = store.begin_download(example_metadata("http://example.org/new", Some(1000))).unwrap();
+    let download =
+        store.begin_download(example_metadata("http://example.org/new", Some(1000)), WritePurpose::Needed).unwrap();
     download.write_at(0, &[2]).unwrap();
     store.reconcile_index_with_files();
     assert_eq!(
@@ -520,7 +527,7 @@ async fn interrupted_downloads_count_towards_cache_size_and_are_evicted_first() 
     let remaining =
         |store: &Store| (0..5).filter(|i| store.has_resumable_download(&key_of_url(&url(*i)))).collect::<Vec<_>>();
     let interrupt_download = |i: u64| {
-        let partial = store.begin_download(example_metadata(&url(i), Some(CHUNK_BYTES))).unwrap();
+        let partial = store.begin_download(example_metadata(&url(i), Some(CHUNK_BYTES)), WritePurpose::Needed).unwrap();
         partial.write_at(0, &[1; 1000]).unwrap();
         partial.suspend().unwrap();
         let file = File::options().write(true).open(store.0.files.partial_download_path(&key_of_url(&url(i)))).unwrap();
@@ -541,7 +548,7 @@ async fn interrupted_downloads_count_towards_cache_size_and_are_evicted_first() 
     let resumed = store.resume_download(key_of_url(&url(0))).unwrap();
     drop(store.resume_download(key_of_url(&url(0))).unwrap());
     assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
-    let new = store.begin_download(example_metadata(URL_B, Some(2 * CHUNK_BYTES))).unwrap();
+    let new = store.begin_download(example_metadata(URL_B, Some(2 * CHUNK_BYTES)), WritePurpose::Needed).unwrap();
     assert_eq!(
         (remaining(&store), store.usage().evictions),
         (vec![0, 2, 3, 4], 0),
@@ -660,14 +667,14 @@ async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
         store.wait_until_entries_written();
         assert_eq!(evicted_counts(), expected, "{more} more");
     }
-    let (size, copy) = (CHUNK_BYTES as u64, key_of_url(&url("spare", 0)));
+    let size = CHUNK_BYTES as u64;
     let new_file = |size| {
         let head = CachedResponseHead { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
         NewObjectMetadata::new(Url::parse(URL_A).unwrap(), key_of_url(URL_A), ContentClass::Package, head, Some(size))
     };
-    assert!(store.is_held_by_peer(&copy) && !store.is_held_by_peer(&key_of_url(URL_A)));
-    assert!(store.begin_download_sparing_sole_copies(new_file(size)).is_ok(), "a spare copy can be evicted");
-    assert!(store.begin_download_sparing_sole_copies(new_file(2 * size)).is_err());
+    assert!(store.begin_download(new_file(size), WritePurpose::Replica).is_err(), "no spare copy is left");
+    assert!(store.begin_download(new_file(size), WritePurpose::Duplicate).is_ok(), "a duplicate can be evicted");
+    assert!(store.begin_download(new_file(2 * size), WritePurpose::Duplicate).is_err());
     store.wait_until_entries_written();
     assert_eq!(evicted_counts(), [0, 20, 20]);
     cache_content(&store, URL_A, &content("a", 0)).await;
@@ -689,7 +696,7 @@ async fn cache_above_size_limit_is_shrunk_in_background() {
     // leaves space for 14 cached objects.
     let evictor = store.0.evictor.lock().take();
     store.set_bytes_used_by_other_modules(50 * CHUNK_BYTES);
-    drop(store.begin_download(example_metadata(URL_A, Some(CHUNK_BYTES))).unwrap());
+    drop(store.begin_download(example_metadata(URL_A, Some(CHUNK_BYTES)), WritePurpose::Needed).unwrap());
     assert!(
         (1..=2).contains(&store.usage().evictions),
         "only enough is evicted for the new object: {}",
@@ -701,7 +708,7 @@ async fn cache_above_size_limit_is_shrunk_in_background() {
             std::thread::yield_now();
         }
     };
-    drop(store.begin_download(example_metadata(URL_A, Some(1))).unwrap());
+    drop(store.begin_download(example_metadata(URL_A, Some(1)), WritePurpose::Needed).unwrap());
     wait_for(&store, 14);
     assert!(store.usage().objects >= 13, "eviction stops at the limit: {}", store.usage().objects);
     store.close();
@@ -758,12 +765,12 @@ async fn large_object_not_yet_written_to_index_is_not_evicted() {
     cache_content(&store, URL_A, &vec![1; 16 << 20]).await;
     let change = unwritten.recv().unwrap();
     assert!(
-        store.begin_download(example_metadata(URL_B, Some(60 << 20))).is_err(),
+        store.begin_download(example_metadata(URL_B, Some(60 << 20)), WritePurpose::Needed).is_err(),
         "the space of an unwritten entry cannot be reused yet"
     );
     writer.send(change).unwrap();
     *store.lock_change_queue() = Some(writer);
-    let _download = store.begin_download(example_metadata(URL_B, Some(60 << 20))).unwrap();
+    let _download = store.begin_download(example_metadata(URL_B, Some(60 << 20)), WritePurpose::Needed).unwrap();
     assert_eq!((store.usage().objects, store.usage().bytes), (0, 60 << 20));
 }
 
@@ -781,10 +788,12 @@ async fn digest_entry_is_evicted_together_with_the_last_url_of_its_object() {
 
     // An open reader protects the entry for `URL_B` from eviction.
     let reader = store.open_blob(&mirrored).await.unwrap();
-    assert!(store.begin_download(example_metadata("http://example.org/c", Some(64 << 20))).is_err());
+    assert!(
+        store.begin_download(example_metadata("http://example.org/c", Some(64 << 20)), WritePurpose::Needed).is_err()
+    );
     assert_eq!([key_of_url(URL_A), key_of_url(URL_B), digest_key].map(is_stored), [false, true, true]);
 
     drop(reader);
-    store.begin_download(example_metadata("http://example.org/c", Some(64 << 20))).unwrap();
+    store.begin_download(example_metadata("http://example.org/c", Some(64 << 20)), WritePurpose::Needed).unwrap();
     assert_eq!([key_of_url(URL_A), key_of_url(URL_B), digest_key].map(is_stored), [false; 3]);
 }

@@ -61,6 +61,11 @@ impl Site {
         self.0.lock_state().cluster.is_link_to_upstream_busy()
     }
 
+    /// Returns whether this node reaches `peer` only over a slow link.
+    pub fn is_in_other_zone(&self, peer: NodeId) -> bool {
+        self.0.lock_state().cluster.is_in_other_zone(peer)
+    }
+
     /// Returns how many other nodes in this node's zone (the nodes that it reaches over fast links) have probably
     /// cached `key`.
     pub fn copies_in_own_zone(&self, key: &KeyHash) -> usize {

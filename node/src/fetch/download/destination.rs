@@ -4,28 +4,18 @@ use std::sync::Arc;
 
 use crate::family::ContentClass;
 use crate::fault::{Cause, ErrorSource, Fault};
-use crate::store::{NewObjectMetadata, PartialObject, Store};
+use crate::store::{NewObjectMetadata, PartialObject, Store, WritePurpose};
 
 /// Where the bytes of a download go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
-    /// The file is added to the cache.
-    Cache(EvictionScope),
-    /// The file is added to the cache as a replica that no client has requested. A replica is copied from one peer
-    /// within the replication rate limit, and falls back to other sources only if a client starts to read it.
-    Replica(EvictionScope),
+    /// The file is added to the cache. A replica is copied from one peer within the replication rate limit, and falls
+    /// back to other sources only if a client starts to read it.
+    Cache(WritePurpose),
     /// The readers share a file that is deleted afterwards.
     TemporaryFile,
     /// Nothing is written, and each reader streams the content from a source.
     Stream,
-}
-
-/// The cached objects that may be evicted to make space for a download.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EvictionScope {
-    AnyObject,
-    /// Only superseded objects and objects that another node also holds.
-    Duplicates,
 }
 
 /// The facts that determine the destination of a file that comes from a peer.
@@ -34,13 +24,10 @@ pub(crate) struct PeerCopyFacts {
     pub(crate) class: ContentClass,
     /// Whether no client has requested the file.
     pub(crate) is_replica: bool,
-    /// Whether the file is requested often enough on this node for another copy to be worthwhile.
+    /// Whether another copy is worthwhile, because the file is popular on this node or has to be written anyway.
     pub(crate) is_worth_a_copy: bool,
-    /// Whether another node keeps the file, so that this node's copy would be a duplicate.
-    pub(crate) is_held_by_peer: bool,
-    /// Whether this node cannot do without a file: it verifies the content before serving it, or relays the content to
-    /// the other nodes of its zone.
-    pub(crate) needs_file: bool,
+    /// Whether this node cannot rely on the peer's copy, because it distrusts the peer or fetches for its whole zone.
+    pub(crate) needs_own_copy: bool,
     /// The file's share of the cache size in whole percent, if only an untrusted peer states the file's size, and
     /// otherwise zero. The peer could choose that size to evict the whole cache.
     pub(crate) claimed_percent_of_cache: u64,
@@ -50,37 +37,34 @@ impl Destination {
     /// Returns the destination of a file that comes from a peer.
     pub(crate) fn for_peer_copy(facts: PeerCopyFacts) -> Self {
         // Metadata is always cached, because it is small and every client requests it.
-        let is_optional = facts.class == ContentClass::Package && !facts.needs_file;
-        let spares_sole_copies = is_optional && facts.is_held_by_peer || facts.claimed_percent_of_cache > 0;
-        let scope = if spares_sole_copies { EvictionScope::Duplicates } else { EvictionScope::AnyObject };
-        match (facts.is_replica, is_optional && !facts.is_worth_a_copy) {
-            (true, _) => Self::Replica(scope),
-            (false, true) => Self::TemporaryFile,
-            (false, false) => Self::Cache(scope),
+        let is_needed = facts.class != ContentClass::Package || facts.needs_own_copy;
+        if facts.is_replica {
+            Self::Cache(WritePurpose::Replica)
+        } else if is_needed && facts.claimed_percent_of_cache == 0 {
+            Self::Cache(WritePurpose::Needed)
+        } else if is_needed || facts.is_worth_a_copy {
+            Self::Cache(WritePurpose::Duplicate)
+        } else {
+            Self::TemporaryFile
         }
     }
 
     /// Returns whether the complete file is added to the cache.
     pub fn is_cache(self) -> bool {
-        matches!(self, Self::Cache(_) | Self::Replica(_))
+        matches!(self, Self::Cache(_))
     }
 
     pub(super) fn is_replica(self) -> bool {
-        matches!(self, Self::Replica(_))
+        self == Self::Cache(WritePurpose::Replica)
     }
 
     /// Frees disk space and creates the download's file. Blocks on the disk, except for [`Self::Stream`].
     pub(super) fn create_file(self, store: &Store, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
         match self {
-            Self::Cache(EvictionScope::AnyObject) | Self::Replica(EvictionScope::AnyObject) => {
-                store.begin_download(metadata)
-            }
-            Self::Cache(EvictionScope::Duplicates) | Self::Replica(EvictionScope::Duplicates) => {
-                store.begin_download_sparing_sole_copies(metadata)
-            }
+            Self::Cache(purpose) => store.begin_download(metadata, purpose),
             // The readers use the open file descriptor, so the file can be unlinked now.
             Self::TemporaryFile => {
-                store.begin_download_sparing_sole_copies(metadata).inspect(|partial| partial.discard())
+                store.begin_download(metadata, WritePurpose::Duplicate).inspect(|partial| partial.discard())
             }
             Self::Stream => Ok(store.begin_uncached_download(metadata)),
         }
@@ -94,8 +78,8 @@ pub(crate) fn is_caching_failure(fault: &Fault) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Destination::{Cache, Replica, TemporaryFile};
-    use super::EvictionScope::{AnyObject, Duplicates};
+    use super::Destination::{Cache, TemporaryFile};
+    use super::WritePurpose::{Duplicate, Needed, Replica};
     use super::*;
 
     #[test]
@@ -104,21 +88,19 @@ mod tests {
             class: ContentClass::Package,
             is_replica: false,
             is_worth_a_copy: true,
-            is_held_by_peer: true,
-            needs_file: false,
+            needs_own_copy: false,
             claimed_percent_of_cache: 0,
         };
         let rare = PeerCopyFacts { is_worth_a_copy: false, ..popular };
         let replica = PeerCopyFacts { is_replica: true, ..popular };
         for (facts, destination) in [
-            (popular, Cache(Duplicates)),
-            (PeerCopyFacts { is_held_by_peer: false, ..popular }, Cache(AnyObject)),
+            (popular, Cache(Duplicate)),
             (rare, TemporaryFile),
-            (PeerCopyFacts { needs_file: true, ..rare }, Cache(AnyObject)),
-            (PeerCopyFacts { class: ContentClass::MutableMetadata, ..rare }, Cache(AnyObject)),
-            (PeerCopyFacts { needs_file: true, claimed_percent_of_cache: 1, ..rare }, Cache(Duplicates)),
-            (replica, Replica(Duplicates)),
-            (PeerCopyFacts { is_held_by_peer: false, ..replica }, Replica(AnyObject)),
+            (PeerCopyFacts { needs_own_copy: true, ..rare }, Cache(Needed)),
+            (PeerCopyFacts { class: ContentClass::MutableMetadata, ..rare }, Cache(Needed)),
+            (PeerCopyFacts { needs_own_copy: true, claimed_percent_of_cache: 1, ..rare }, Cache(Duplicate)),
+            (replica, Cache(Replica)),
+            (PeerCopyFacts { class: ContentClass::MutableMetadata, ..replica }, Cache(Replica)),
         ] {
             assert_eq!(Destination::for_peer_copy(facts), destination, "{facts:?}");
         }

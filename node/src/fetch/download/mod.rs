@@ -37,7 +37,7 @@ use tokio::sync::Notify;
 
 pub use active::ActiveDownloads;
 pub use connect::DownloadSource;
-pub use destination::{Destination, EvictionScope};
+pub use destination::Destination;
 pub(crate) use destination::{PeerCopyFacts, is_caching_failure};
 pub(crate) use engine::{DownloadEngine, StartFailure};
 pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
@@ -357,6 +357,22 @@ impl Download {
     pub async fn wait_until_stored(&self) -> Option<Arc<CacheEntry>> {
         self.wait_for_completion().await;
         self.committed_cache_entry()
+    }
+
+    /// Waits until all content has arrived, and returns whether it matches its digest. Content that cannot be cached is
+    /// read and discarded, so the next reader transfers it again.
+    pub(super) async fn verify(self: &Arc<Self>) -> bool {
+        self.wait_for_completion().await;
+        if !self.could_not_be_cached() {
+            return self.committed_cache_entry().is_some();
+        }
+        let (mut reader, mut at) = (self.reader(), 0);
+        loop {
+            match reader.next_chunk(at..u64::MAX).await {
+                Ok(Some(chunk)) => at += chunk.len() as u64,
+                end => return end.is_ok(),
+            }
+        }
     }
 
     /// Waits at most `limit` for the download to end, and returns whether its content is now in the cache.

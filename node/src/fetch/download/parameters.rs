@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use http::HeaderMap;
 
-use super::{Destination, DownloadSource, EvictionScope, PrefetchThrottle, Sources};
+use super::{Destination, DownloadSource, PrefetchThrottle, Sources};
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
+use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, WritePurpose};
 use crate::upstream::Requester;
 
 /// The parameters for starting a download.
@@ -69,7 +69,7 @@ impl DownloadParameters {
     /// Creates the parameters for an unthrottled download into the cache that starts from the beginning and uses no
     /// peers. `headers` are those of the original request.
     pub fn new(metadata: NewObjectMetadata, source: DownloadSource, mirrors: Vec<Url>, headers: HeaderMap) -> Self {
-        let (sources, destination) = (Sources::new(mirrors, false), Destination::Cache(EvictionScope::AnyObject));
+        let (sources, destination) = (Sources::new(mirrors, false), Destination::Cache(WritePurpose::Needed));
         let options = DownloadOptions { headers, ..DownloadOptions::default() };
         Self { metadata, source, sources, destination, resumed: None, object: None, options }
     }

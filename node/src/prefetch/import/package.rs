@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::sync::mpsc::Receiver;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::content::{Algorithm, Digest};
@@ -15,11 +14,7 @@ use crate::repository::RepositoryView;
 use crate::repository::catalogue::PackageCatalogue;
 use crate::rules::packages;
 use crate::snapshots::imported_package_url;
-use crate::store::NewObjectMetadata;
-
-/// An import leaves this percentage of the cache size free. Otherwise, the metadata that clients request next would
-/// evict packages at once.
-const CACHE_PERCENT_LEFT_FREE: u64 = 2;
+use crate::store::{NewObjectMetadata, WritePurpose};
 
 /// A package whose content is still arriving.
 pub(super) struct Package {
@@ -48,16 +43,13 @@ pub(super) struct PackageImporter<'a> {
     fetcher: &'a Fetcher,
     listed: ListedPackages<'a>,
     runtime: Handle,
-    /// Held from the check for free space until the space is reserved, so that two workers cannot count on the same
-    /// space and then evict something.
-    reservation_lock: Mutex<()>,
 }
 
 impl<'a> PackageImporter<'a> {
     /// Creates an importer that checks packages against the repositories in `views`. Must be called in the runtime.
     pub(super) fn new(fetcher: &'a Fetcher, views: &'a [RepositoryView]) -> Self {
         let listed = ListedPackages::of_views(views);
-        Self { fetcher, listed, runtime: Handle::current(), reservation_lock: Mutex::default() }
+        Self { fetcher, listed, runtime: Handle::current() }
     }
 
     /// Caches a package under its digest, and under its file name for [`imported_package_url`]. This function blocks.
@@ -79,14 +71,11 @@ impl<'a> PackageImporter<'a> {
         let head = packages::status_and_headers_to_cache(&http::HeaderMap::new(), components.clock.now());
         // A download of the same content would use the digest as its key, so the import uses the key of the file name.
         let metadata = NewObjectMetadata::new(url.clone(), url.key_hash(), ContentClass::Package, head, Some(*size));
-        let partial = {
-            let _guard = self.reservation_lock.lock();
-            let margin = store.usage().limit_bytes / 100 * CACHE_PERCENT_LEFT_FREE;
-            if !store.has_free_space_for(size.saturating_add(margin)) {
-                return Ok(ImportOutcome::NoSpace);
-            }
-            store.begin_download(NewObjectMetadata { digest: Some(digest.clone()), ..metadata })
-        };
+        let partial =
+            store.begin_download(NewObjectMetadata { digest: Some(digest.clone()), ..metadata }, WritePurpose::Import);
+        if partial.as_ref().is_err_and(|fault| matches!(fault.cause, Cause::TooLarge { .. })) {
+            return Ok(ImportOutcome::NoSpace);
+        }
         let entry = partial.and_then(|partial| write_and_commit(&partial, &package.content));
         let entry = entry.map_err(|fault| match fault.cause {
             Cause::WrongDigest { .. } => "the file changed while it was being imported".to_owned(),

@@ -22,7 +22,7 @@ use crate::proxy::{ClientRequest, Proxy};
 use crate::server::api::tests::FakeNode;
 use crate::server::client::ClientService;
 use crate::server::redirected::HostIsNodeCache;
-use crate::store::{CachedResponseHead, NewObjectMetadata, Store};
+use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use crate::telemetry::metrics::{self, PeerTrafficCounters};
 use crate::telemetry::status::{self, Health};
 
@@ -108,7 +108,7 @@ impl TestNode {
             digest: None,
             confirmed_at: None,
         };
-        let partial = self.store.begin_download(metadata).unwrap();
+        let partial = self.store.begin_download(metadata, WritePurpose::Needed).unwrap();
         partial.write_at(0, &object_content(size)).unwrap();
         partial.finish_and_verify_hashes(size).unwrap();
         partial.commit_to_cache().unwrap();

@@ -24,7 +24,7 @@ use crate::family::ContentClass;
 use crate::fetch::tests::components_caching_in;
 use crate::fetch::{Destination, Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_BYTES};
 use crate::os::clock::Timestamp;
-use crate::store::{CachedResponseHead, NewObjectMetadata, Store};
+use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use crate::upstream::{self, UpstreamClient};
 
 const REQUESTING_PEER_ID: NodeId = NodeId([1; 16]);
@@ -68,7 +68,10 @@ impl TestNode {
     }
 
     fn cache_object(&self, content: &[u8]) -> Arc<CacheEntry> {
-        let partial = self.store.begin_download(example_object_metadata(PACKAGE_URL, Some(content.len()))).unwrap();
+        let partial = self
+            .store
+            .begin_download(example_object_metadata(PACKAGE_URL, Some(content.len())), WritePurpose::Needed)
+            .unwrap();
         partial.write_at(0, content).unwrap();
         partial.hash_received_blocks().unwrap();
         partial.finish_and_verify_hashes(content.len() as u64).unwrap();

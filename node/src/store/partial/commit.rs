@@ -117,10 +117,12 @@ impl PartialObject {
         let block_hashes = std::mem::take(&mut *self.lock_hasher()).block_hashes;
         if block_hashes.len() > 1 {
             let write = || files.write_atomically(&files.block_hashes_path(&object), block_hashes.as_flattened());
-            self.store.write_evicting_if_full(write).map_err(error)?;
+            self.store.write_evicting_if_full(self.purpose, write).map_err(error)?;
         }
-        let entry_file =
-            self.store.write_evicting_if_full(|| files.write_temporary_entry_file(&entry)).map_err(error)?;
+        let entry_file = self
+            .store
+            .write_evicting_if_full(self.purpose, || files.write_temporary_entry_file(&entry))
+            .map_err(error)?;
         // Prevent the deletion of an object with this hash until the entry is visible to lookups.
         let files_guard = self.store.lock_object_files();
         let mut partials = self.store.lock_partial_files();

@@ -21,7 +21,7 @@ use crate::content::{Digest, KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::store::Store;
+use crate::store::{Store, WritePurpose};
 
 /// The journal file, which records a download's received ranges for resuming, is updated only after at least this many
 /// new bytes have arrived.
@@ -106,7 +106,7 @@ impl PartialObject {
             return None;
         }
         let open_file = OpenDownloadFile::new(file, metadata.total).ok()?;
-        Some(Self::new(store, metadata, open_file.into(), journal.present, key_guard))
+        Some(Self::new(store, metadata, WritePurpose::Needed, open_file.into(), journal.present, key_guard))
     }
 
     /// Returns whether enough data has arrived, and enough time has passed, to justify updating the download's journal.

@@ -16,7 +16,10 @@ fn example_content(len: usize) -> Vec<u8> {
 }
 
 fn begin_example_download(dir: &tempfile::TempDir, total: Option<u64>, digest: Option<Digest>) -> Arc<PartialObject> {
-    open_store_in(dir).0.begin_download(NewObjectMetadata { digest, ..example_metadata(EXAMPLE_URL, total) }).unwrap()
+    open_store_in(dir)
+        .0
+        .begin_download(NewObjectMetadata { digest, ..example_metadata(EXAMPLE_URL, total) }, WritePurpose::Needed)
+        .unwrap()
 }
 
 fn sha256(bytes: &[u8]) -> Digest {
@@ -70,7 +73,9 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
     let (content, partial) = (Bytes::from(example_content(2 * HASH_BLOCK_LEN)), dir.path().join("partial"));
     let files = || fs::read_dir(&partial).unwrap().count();
     let begin = || {
-        let partial_object = store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES))).unwrap();
+        let partial_object = store
+            .begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed)
+            .unwrap();
         partial_object.write_buffers_at(0, &[content.slice(..1000)]).unwrap();
         assert_eq!((files(), partial_object.try_read_bytes(0..1000).unwrap()), (0, content.slice(..1000)));
         partial_object
@@ -103,13 +108,13 @@ async fn first_chunk_of_download_is_readable_without_disk_io() {
     assert!(partial_object.write_buffers_at(1000, &[content.slice(1000..2000)]).is_err());
     assert_eq!(partial_object.try_read_bytes(0..1000).unwrap(), content.slice(..1000));
     assert!(
-        store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES))).is_err()
+        store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed).is_err()
             && !store.can_begin_download_immediately(1)
     );
     fs::remove_file(&partial).unwrap();
     fs::rename(dir.path().join("away"), &partial).unwrap();
     assert!(
-        store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES))).is_ok()
+        store.begin_download(example_metadata(EXAMPLE_URL, Some(2 * HASH_BLOCK_BYTES)), WritePurpose::Needed).is_ok()
             && store.can_begin_download_immediately(1)
     );
 }
@@ -190,7 +195,10 @@ async fn unverified_download_is_not_cached_and_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
     let partial = store
-        .begin_download(NewObjectMetadata { digest: Some(sha256(b"")), ..example_metadata(EXAMPLE_URL, Some(10)) })
+        .begin_download(
+            NewObjectMetadata { digest: Some(sha256(b"")), ..example_metadata(EXAMPLE_URL, Some(10)) },
+            WritePurpose::Needed,
+        )
         .unwrap();
     partial.write_at(0, &[0; 10]).unwrap();
     assert!(partial.finish_and_verify_hashes(10).is_err());
@@ -232,10 +240,13 @@ fn suspended_download_resumes_with_its_data() {
     let (store, _) = open_store_in(&dir);
     let content = example_content(3 * HASH_BLOCK_LEN);
     let partial = store
-        .begin_download(NewObjectMetadata {
-            digest: Some(sha256(&content)),
-            ..example_metadata(EXAMPLE_URL, Some(3 * HASH_BLOCK_BYTES))
-        })
+        .begin_download(
+            NewObjectMetadata {
+                digest: Some(sha256(&content)),
+                ..example_metadata(EXAMPLE_URL, Some(3 * HASH_BLOCK_BYTES))
+            },
+            WritePurpose::Needed,
+        )
         .unwrap();
     partial.write_at(0, &content[..HASH_BLOCK_LEN + 5]).unwrap();
     partial.write_at(2 * HASH_BLOCK_BYTES, &content[2 * HASH_BLOCK_LEN..]).unwrap();
@@ -267,7 +278,8 @@ fn suspended_download_resumes_with_its_data() {
 fn journal_is_not_replaced_by_one_that_covers_fewer_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let partial = store.begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES))).unwrap();
+    let partial =
+        store.begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES)), WritePurpose::Needed).unwrap();
     partial.write_at(0, &example_content(HASH_BLOCK_LEN)).unwrap();
     let earlier_ranges = partial.fsync_received_ranges().unwrap();
     partial.write_at(HASH_BLOCK_BYTES, &example_content(HASH_BLOCK_LEN)).unwrap();
@@ -291,8 +303,12 @@ fn journal_is_not_replaced_by_one_that_covers_fewer_bytes() {
 fn journal_update_is_due_after_enough_bytes_and_time() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = open_store_in(&dir);
-    let partial =
-        store.begin_download(example_metadata(EXAMPLE_URL, Some(3 * BYTES_BETWEEN_JOURNAL_UPDATES_MIN))).unwrap();
+    let partial = store
+        .begin_download(
+            example_metadata(EXAMPLE_URL, Some(3 * BYTES_BETWEEN_JOURNAL_UPDATES_MIN)),
+            WritePurpose::Needed,
+        )
+        .unwrap();
     let chunk = vec![1; usize::try_from(BYTES_BETWEEN_JOURNAL_UPDATES_MIN).unwrap()];
     partial.write_at(0, &chunk).unwrap();
     assert!(!partial.is_journal_update_due(), "the journal interval has not passed yet");
@@ -316,9 +332,11 @@ fn journal_update_is_due_after_enough_bytes_and_time() {
 fn old_journal_is_never_applied_to_newer_download() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let older = store.begin_download(example_metadata(EXAMPLE_URL, Some(HASH_BLOCK_BYTES))).unwrap();
+    let older =
+        store.begin_download(example_metadata(EXAMPLE_URL, Some(HASH_BLOCK_BYTES)), WritePurpose::Needed).unwrap();
     older.write_at(0, &example_content(HASH_BLOCK_LEN)).unwrap();
-    let newer = store.begin_download(example_metadata(EXAMPLE_URL, Some(HASH_BLOCK_BYTES))).unwrap();
+    let newer =
+        store.begin_download(example_metadata(EXAMPLE_URL, Some(HASH_BLOCK_BYTES)), WritePurpose::Needed).unwrap();
     newer.write_at(0, &[1]).unwrap();
     older.suspend().unwrap();
     assert!(store.resume_download(newer.metadata().key).is_none());
@@ -328,10 +346,10 @@ fn old_journal_is_never_applied_to_newer_download() {
 async fn newer_download_of_same_key_replaces_older_download() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let older = store.begin_download(example_metadata(EXAMPLE_URL, Some(10))).unwrap();
+    let older = store.begin_download(example_metadata(EXAMPLE_URL, Some(10)), WritePurpose::Needed).unwrap();
     older.write_at(0, &[1; 10]).unwrap();
     older.finish_and_verify_hashes(10).unwrap();
-    let newer = store.begin_download(example_metadata(EXAMPLE_URL, Some(10))).unwrap();
+    let newer = store.begin_download(example_metadata(EXAMPLE_URL, Some(10)), WritePurpose::Needed).unwrap();
     newer.write_at(0, &[2; 10]).unwrap();
     newer.finish_and_verify_hashes(10).unwrap();
     // Commit the older of two downloads of the same URL. Its readers get the complete content, but lookups never find
@@ -351,7 +369,9 @@ fn corrupted_partial_file_is_not_resumed() {
     let content = example_content(4 * HASH_BLOCK_LEN);
     let key = Url::parse(EXAMPLE_URL).unwrap().key_hash();
     let suspended = || {
-        let partial = store.begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES))).unwrap();
+        let partial = store
+            .begin_download(example_metadata(EXAMPLE_URL, Some(4 * HASH_BLOCK_BYTES)), WritePurpose::Needed)
+            .unwrap();
         partial.write_at(0, &content[..HASH_BLOCK_LEN + 5]).unwrap();
         partial.write_at(2 * HASH_BLOCK_BYTES, &content[2 * HASH_BLOCK_LEN..3 * HASH_BLOCK_LEN + 7]).unwrap();
         partial.suspend().unwrap();
