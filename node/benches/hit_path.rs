@@ -65,7 +65,8 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let generations = Arc::default();
-    let options = FetchOptions { name: "lab1".into(), freshness, repos, generations, copy_rate: None };
+    let options =
+        FetchOptions { name: "lab1".into(), freshness, repos, generations, copy_rate: None, trusts_peers: true };
     let components =
         SharedComponents::new(options, store, upstreams, Site::standalone(), telemetry, clock.clone()).unwrap();
     let proxy = Proxy::new(components);

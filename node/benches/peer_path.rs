@@ -226,8 +226,14 @@ fn create_peer_service(dir: &Path, size: u64) -> PeerTransferService {
         other: NonRepositoryContentPolicy::Pass,
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
-    let options =
-        fetch::FetchOptions { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
+    let options = fetch::FetchOptions {
+        name: "lab1".into(),
+        freshness,
+        repos,
+        generations: Arc::default(),
+        copy_rate: None,
+        trusts_peers: true,
+    };
     let components =
         SharedComponents::new(options, store, upstreams, Site::standalone(), telemetry.clone(), clock.clone()).unwrap();
     PeerTransferService::new(Fetcher::new(components), telemetry, clock, TransferLimits::default())

@@ -14,7 +14,7 @@ use http::{HeaderMap, StatusCode};
 use imirror::cluster::discovery::DiscoveryOptions;
 use imirror::cluster::identity::Identity;
 use imirror::cluster::links::PeerStream;
-use imirror::cluster::site::{LoadAndCacheUsage, NodeSettings, PeerPurgeRequest, Site, SiteCallbacks};
+use imirror::cluster::site::{LoadAndCacheUsage, NetworkSettings, NodeSettings, PeerPurgeRequest, Site, SiteCallbacks};
 use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, NonRepositoryContentPolicy};
 use imirror::content::{Algorithm, Digest, KeyHash, Url};
 use imirror::family::ContentClass;
@@ -84,6 +84,7 @@ impl CorruptPeer {
                 listen,
                 copies_max: 1,
                 is_workstation: behaviour.is_workstation,
+                network: NetworkSettings::default(),
             };
             let site = Site::open(&identity, profile, &clock);
             let cache = dir.path().join("cache");
@@ -113,7 +114,14 @@ impl CorruptPeer {
             };
             let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
             let generations = Arc::default();
-            let options = fetch::FetchOptions { name: "liar".into(), freshness, repos, generations, copy_rate: None };
+            let options = fetch::FetchOptions {
+                name: "liar".into(),
+                freshness,
+                repos,
+                generations,
+                copy_rate: None,
+                trusts_peers: true,
+            };
             let services =
                 SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone());
             let fetcher = Fetcher::new(services.unwrap());

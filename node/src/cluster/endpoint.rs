@@ -59,15 +59,15 @@ pub fn open_quic_endpoint(
     address: SocketAddr,
     packet_filter: &Arc<PacketFilter>,
 ) -> anyhow::Result<Endpoint> {
-    open_endpoint_for_role(identity, address, packet_filter, false)
+    open_endpoint_with_keep_alive(identity, address, packet_filter, true)
 }
 
-/// Like [`open_quic_endpoint`], but the connections of a workstation stay silent while they are idle.
-pub(super) fn open_endpoint_for_role(
+/// Like [`open_quic_endpoint`], but idle connections stay silent unless `keep_alive` is set.
+pub(super) fn open_endpoint_with_keep_alive(
     identity: &Identity,
     address: SocketAddr,
     packet_filter: &Arc<PacketFilter>,
-    is_workstation: bool,
+    keep_alive: bool,
 ) -> anyhow::Result<Endpoint> {
     let (socket, buffer_size) = net::bind_udp(address, SOCKET_BUFFER_BYTES).with_context(|| {
         format!(
@@ -91,7 +91,7 @@ pub(super) fn open_endpoint_for_role(
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
     let socket = Arc::new(FilteredSocket { socket, ids, packet_filter: packet_filter.clone() });
     let mut endpoint = Endpoint::new_with_abstract_socket(config, None, socket, Arc::new(TokioRuntime))?;
-    set_identity(&mut endpoint, identity, is_workstation)?;
+    set_identity(&mut endpoint, identity, keep_alive)?;
     Ok(endpoint)
 }
 
@@ -101,11 +101,10 @@ pub(super) fn open_endpoint_for_role(
 /// # Errors
 ///
 /// Fails if the identity's TLS configuration is not suitable for QUIC.
-pub(super) fn set_identity(endpoint: &mut Endpoint, identity: &Identity, is_workstation: bool) -> anyhow::Result<()> {
+pub(super) fn set_identity(endpoint: &mut Endpoint, identity: &Identity, keep_alive: bool) -> anyhow::Result<()> {
     let mut transport = quic_transport_config();
-    if is_workstation {
-        // Keep-alive packets between all pairs of workstations would grow with the square of their number. A server's
-        // idle timeout still applies to its connections, and the server keeps them alive.
+    if !keep_alive {
+        // A peer that sends keep-alive packets still applies its own idle timeout to the connection.
         transport.keep_alive_interval(None).max_idle_timeout(None);
     }
     let transport = Arc::new(transport);

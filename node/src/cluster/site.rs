@@ -11,9 +11,9 @@ mod host;
 mod leases;
 mod purge;
 mod reports;
+mod roaming;
 mod twins;
 mod warnings;
-mod workstation;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,6 +63,34 @@ pub struct NodeSettings {
     pub copies_max: usize,
     /// See [`Config::is_workstation`].
     pub is_workstation: bool,
+    pub network: NetworkSettings,
+}
+
+/// How a node uses the network. The default suits a machine that is always on and stays in one place.
+#[derive(Debug, Clone, Copy)]
+pub struct NetworkSettings {
+    /// Whether the node announces itself to the clients on other machines, and measures its capacity for them.
+    pub serves_other_machines: bool,
+    /// Whether the node sends neither keep-alive packets nor statistics while it has no clients.
+    pub is_silent_while_idle: bool,
+    /// Whether the node searches for peers when it downloads, resumes from a suspension or joins another network.
+    pub searches_on_demand: bool,
+    /// Whether a transfer is abandoned if the peer keeps sending, but very slowly.
+    pub leaves_slow_peers: bool,
+    /// The interval at which the node measures its load and free space for its peers.
+    pub load_report_interval: Duration,
+}
+
+impl Default for NetworkSettings {
+    fn default() -> Self {
+        Self {
+            serves_other_machines: true,
+            is_silent_while_idle: false,
+            searches_on_demand: false,
+            leaves_slow_peers: false,
+            load_report_interval: connections::LOAD_REPORT_INTERVAL,
+        }
+    }
 }
 
 /// Counters of cluster traffic since the node started.
@@ -81,7 +109,7 @@ pub struct Site(Arc<SiteInner>);
 struct SiteInner {
     /// The details that discovery announces when it starts. The node's ID can change later.
     announcement: MdnsAnnouncement,
-    is_workstation: bool,
+    network: NetworkSettings,
     discovery: Mutex<Option<Discovery>>,
     /// The QUIC endpoint, or `None` if UDP is not available, in which case the node has no peers.
     endpoint: Mutex<Option<Endpoint>>,
@@ -109,7 +137,7 @@ struct SiteInner {
     packet_filter: Arc<PacketFilter>,
     has_no_peers: AtomicBool,
     changes: watch::Sender<u64>,
-    /// Notified when this workstation has resumed from a suspension or has joined another network.
+    /// Notified when this machine has resumed from a suspension or has joined another network.
     network_changes: watch::Sender<()>,
     /// Each running request to a peer holds a clone, so that the requests can be counted.
     peer_request_token: Arc<()>,
@@ -135,10 +163,14 @@ impl Site {
     /// Opens the QUIC endpoint. The node contacts no peers until [`Self::start`] is called. Requires a Tokio runtime.
     pub fn open(identity: &Identity, settings: NodeSettings, clock: &Clock) -> Self {
         let packet_filter = Arc::default();
-        let endpoint =
-            endpoint::open_endpoint_for_role(identity, settings.listen, &packet_filter, settings.is_workstation)
-                .inspect_err(|error| tracing::error!("{error:#}; this node serves clients without peers"))
-                .ok();
+        let endpoint = endpoint::open_endpoint_with_keep_alive(
+            identity,
+            settings.listen,
+            &packet_filter,
+            !settings.network.is_silent_while_idle,
+        )
+        .inspect_err(|error| tracing::error!("{error:#}; this node serves clients without peers"))
+        .ok();
         let config = Config {
             name: settings.name.clone(),
             zone: settings.zone,
@@ -153,10 +185,11 @@ impl Site {
         let incarnation = Incarnation(clock.now().0);
         let mut cluster = Cluster::new(config, identity.node, incarnation, seed, Instant::default());
         cluster.set_lease_timeout_min(*leases::LEASE_TIMEOUT_MIN);
-        let (listen, client_port) = (settings.listen, (!settings.is_workstation).then_some(settings.listen.port()));
+        let (listen, client_port) =
+            (settings.listen, settings.network.serves_other_machines.then_some(settings.listen.port()));
         let announcement =
             MdnsAnnouncement { name: settings.name, node: identity.node, site: identity.site, listen, client_port };
-        Self::new(announcement, endpoint, packet_filter, cluster)
+        Self::new(announcement, endpoint, packet_filter, cluster, settings.network)
     }
 
     /// Returns a standalone node that never has peers, for tests and benchmarks.
@@ -165,7 +198,13 @@ impl Site {
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
         let cluster = Cluster::new(Config::default(), node, Incarnation(1), 0, Instant::default());
         let (name, site) = (String::new(), Token::from_entropy([0; 20]).site_id());
-        Self::new(MdnsAnnouncement { name, node, site, listen, client_port: None }, None, Arc::default(), cluster)
+        Self::new(
+            MdnsAnnouncement { name, node, site, listen, client_port: None },
+            None,
+            Arc::default(),
+            cluster,
+            NetworkSettings::default(),
+        )
     }
 
     fn new(
@@ -173,9 +212,9 @@ impl Site {
         endpoint: Option<Endpoint>,
         packet_filter: Arc<PacketFilter>,
         cluster: Cluster,
+        network: NetworkSettings,
     ) -> Self {
         let (jobs, job_receiver) = mpsc::unbounded_channel();
-        let is_workstation = cluster.is_workstation(announcement.node);
         let state = SiteState {
             next_deadline: cluster.poll_deadline(),
             cluster,
@@ -188,7 +227,7 @@ impl Site {
         };
         Self(Arc::new(SiteInner {
             announcement,
-            is_workstation,
+            network,
             discovery: Mutex::default(),
             endpoint: Mutex::new(endpoint),
             started_at: tokio::time::Instant::now(),
@@ -222,10 +261,12 @@ impl Site {
         tasks::spawn("cluster state machine", self.clone().run_state_machine(jobs, callbacks.clone()));
         if let Some(endpoint) = self.0.endpoint() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), options);
-            match self.is_workstation() {
-                true => tasks::spawn("watch the network", self.clone().watch_network(discovery.watch_own_addresses())),
-                false => tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(callbacks.clone())),
-            };
+            if self.0.network.searches_on_demand {
+                tasks::spawn("watch the network", self.clone().watch_network(discovery.watch_own_addresses()));
+            }
+            if self.0.network.serves_other_machines {
+                tasks::spawn("measure capacity", self.clone().measure_client_bandwidth(callbacks.clone()));
+            }
             tasks::spawn(
                 "report load and addresses",
                 self.clone().report_load_and_addresses(callbacks, discovery.watch_own_addresses(), candidates),
@@ -240,9 +281,9 @@ impl Site {
         self.0.lock_state().cluster.own_node_id()
     }
 
-    /// Returns whether this node is a workstation, which does not trust its peers. See [`Config::is_workstation`].
-    pub fn is_workstation(&self) -> bool {
-        self.0.is_workstation
+    /// Returns how this node uses the network.
+    pub fn network_settings(&self) -> &NetworkSettings {
+        &self.0.network
     }
 
     /// Returns the ID of this node's site.

@@ -1,4 +1,4 @@
-//! Decides when a workstation gives up on a peer that sends too slowly. Without this limit, a peer could hold up a
+//! Decides when a node gives up on a peer that sends too slowly. Without this limit, a peer could hold up a
 //! download indefinitely by sending a byte now and then.
 
 use std::time::Duration;

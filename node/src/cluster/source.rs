@@ -80,7 +80,7 @@ struct TrackedPeerRequest {
     /// The number of content bytes received.
     received: u64,
     outcome: Option<PeerRequestOutcome>,
-    /// Set on a workstation, which does not trust its peers to keep sending.
+    /// Set if this node does not trust its peers to keep sending.
     allowance: Option<WaitAllowance>,
     /// See [`Site::record_peer_request_started`].
     running_requests: Arc<()>,
@@ -88,8 +88,10 @@ struct TrackedPeerRequest {
 
 impl TrackedPeerRequest {
     fn begin(site: &Site, peer: NodeId) -> Self {
-        let (running_requests, allowance) =
-            (site.record_peer_request_started(peer), site.is_workstation().then_some(WaitAllowance::FULL));
+        let (running_requests, allowance) = (
+            site.record_peer_request_started(peer),
+            site.network_settings().leaves_slow_peers.then_some(WaitAllowance::FULL),
+        );
         let requested_at = Instant::now();
         Self { site: site.clone(), peer, requested_at, received: 0, outcome: None, allowance, running_requests }
     }

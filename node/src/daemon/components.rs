@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 
 use super::drain::DrainState;
+use super::role::RoleSettings;
 use super::service;
 use crate::cluster::discovery::{DiscoveryOptions, addresses_to_advertise};
 use crate::cluster::identity::{self, Identity};
@@ -40,6 +41,7 @@ const NETWORK_UP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The components of a running node.
 pub(super) struct Components {
     pub(super) config: Config,
+    pub(super) role: RoleSettings,
     pub(super) clock: Clock,
     pub(super) started: Timestamp,
     pub(super) telemetry: Arc<Telemetry>,
@@ -74,12 +76,14 @@ impl Components {
         warn_if_root_uses_another_users_cache(&config.cache_dir);
         let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
+        let role = RoleSettings::new(&config);
         let node_settings = NodeSettings {
             name: config.name.clone(),
             zone: config.site.zone.clone(),
             listen,
             copies_max: copies_max.into(),
             is_workstation: config.is_workstation(),
+            network: role.network,
         };
         let site = Site::open(&identity, node_settings, &clock);
         let options = store::StoreOptions {
@@ -121,6 +125,7 @@ impl Components {
             repos: repos.clone(),
             generations: generations.clone(),
             copy_rate,
+            trusts_peers: role.trusts_peers,
         };
         let services =
             SharedComponents::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone())?;
@@ -145,6 +150,7 @@ impl Components {
         Ok(Arc::new(Self {
             started,
             config,
+            role,
             clock,
             telemetry,
             repos,
@@ -195,7 +201,8 @@ impl Components {
 
     pub(super) fn peer_discovery_options(&self) -> DiscoveryOptions {
         let config::Site { mdns, seeds, .. } = self.config.site.clone();
-        let (remembered_file, searches_on_demand) = (self.config.state_dir.join("peers"), self.config.is_workstation());
+        let (remembered_file, searches_on_demand) =
+            (self.config.state_dir.join("peers"), self.role.network.searches_on_demand);
         DiscoveryOptions { mdns, seeds, remembered_file, searches_on_demand }
     }
 

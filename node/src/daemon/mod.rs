@@ -7,6 +7,7 @@ mod drain;
 mod health;
 mod operations;
 mod peers;
+mod role;
 mod sampling;
 mod service;
 mod twins;

@@ -20,7 +20,7 @@ use crate::os::load::CpuLoad;
 use crate::proxy::Proxy;
 use crate::repository::MetadataGenerations;
 use crate::server::backend::NodeQueries;
-use crate::server::peer::{PeerTransferService, TransferLimits};
+use crate::server::peer::PeerTransferService;
 use crate::store::{CacheEntry, ReplicationStatus, StoreObserver};
 use crate::telemetry::status::PeerStatusReport;
 
@@ -37,7 +37,7 @@ pub(super) struct ClusterCallbacks {
 impl ClusterCallbacks {
     pub(super) fn new(components: &Arc<Components>) -> Self {
         let (fetcher, telemetry) = (components.proxy.fetcher.clone(), components.telemetry.clone());
-        let service = PeerTransferService::new(fetcher, telemetry, components.clock.clone(), TransferLimits::default());
+        let service = PeerTransferService::new(fetcher, telemetry, components.clock.clone(), components.role.transfers);
         let purging = Arc::new(Semaphore::new(1));
         Self {
             proxy: components.proxy.clone(),
@@ -104,7 +104,7 @@ impl Components {
             serde_json::to_string(&response).ok()
         }
         let Self { statistics, search, proxy, .. } = self;
-        let query = if self.config.is_workstation() { query.restrict_for_untrusted_peer()? } else { query };
+        let query = if self.role.trusts_peers { query } else { query.restrict_for_untrusted_peer()? };
         match query {
             PeerQuery::Status => json(statistics.respond_to_status_query(PeerStatusReport {
                 // The list in the status includes the highest figures that the peers have reported. If those were sent

@@ -78,6 +78,8 @@ pub struct FetchOptions {
     pub generations: Arc<MetadataGenerations>,
     /// Combined rate limit for replicating files from peers, in bytes per second. `None` means unlimited.
     pub copy_rate: Option<u64>,
+    /// Whether peers are trusted. If not, the node takes only content with a known digest from them.
+    pub trusts_peers: bool,
 }
 
 impl FetchOptions {

@@ -80,7 +80,7 @@ impl SharedComponents {
             force_revalidate: false,
             is_top_level: root::locate_top_level_metadata(&url).is_some(),
             has_keyring: self.options.keyring_for(&url).is_some(),
-            distrusts_peers: self.site.is_workstation(),
+            distrusts_peers: !self.options.trusts_peers,
         };
         FetchRequest {
             key: expected.cache_lookup_key(&url),

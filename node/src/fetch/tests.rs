@@ -21,7 +21,14 @@ pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedCompo
         other: NonRepositoryContentPolicy::Pass,
     };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
-    let options = FetchOptions { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
+    let options = FetchOptions {
+        name: "lab1".into(),
+        freshness,
+        repos,
+        generations: Arc::default(),
+        copy_rate: None,
+        trusts_peers: true,
+    };
     let store = Store::open(store).unwrap();
     SharedComponents::new(options, store, upstreams, Site::standalone(), Telemetry::new(None), clock.clone()).unwrap()
 }

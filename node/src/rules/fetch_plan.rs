@@ -26,7 +26,7 @@ pub struct FetchConditions {
     pub is_top_level: bool,
     /// Whether the configuration names a keyring against which this file must be verified.
     pub has_keyring: bool,
-    /// Whether this node is a workstation, whose peers may lie.
+    /// Whether this node's peers may lie.
     pub distrusts_peers: bool,
 }
 
@@ -148,8 +148,8 @@ mod tests {
         let reloading = FetchConditions { force_revalidate: true, ..client };
         let top_level = FetchConditions { is_top_level: true, ..client };
         let keyring = FetchConditions { has_keyring: true, ..top_level };
-        let workstation = FetchConditions { distrusts_peers: true, ..client };
-        let top_level_on_workstation = FetchConditions { is_top_level: true, ..workstation };
+        let distrusting = FetchConditions { distrusts_peers: true, ..client };
+        let distrusting_top_level = FetchConditions { is_top_level: true, ..distrusting };
         let from_peer = VersionSelector::Exact(checksum.clone(), DigestOrigin::Peer);
         let sha1 = ExpectedChecksum { digest: Digest::new(Algorithm::Sha1, &[1; 20]).unwrap(), size: None };
         let weak = VersionSelector::Exact(sha1, DigestOrigin::Metadata);
@@ -169,25 +169,20 @@ mod tests {
             (
                 Package,
                 listed(),
-                workstation,
+                distrusting,
                 "peers distrust hold delegate zones resume pass truncation tail blame url ends",
             ),
-            (Package, claimed(), workstation, "peers distrust delegate zones resume pass truncation tail url ends"),
+            (Package, claimed(), distrusting, "peers distrust delegate zones resume pass truncation tail url ends"),
             (
                 ImmutableMetadata,
                 claimed(),
-                workstation,
+                distrusting,
                 "peers distrust hold delegate zones resume pass truncation tail url",
             ),
-            (Package, from_peer, workstation, "distrust resume pass truncation tail url ends"),
-            (Package, weak, workstation, "distrust hold resume pass truncation tail blame url ends"),
-            (Package, Immutable, workstation, "distrust resume pass url ends"),
-            (
-                MutableMetadata,
-                listed(),
-                top_level_on_workstation,
-                "distrust hold resume pass truncation tail blame url",
-            ),
+            (Package, from_peer, distrusting, "distrust resume pass truncation tail url ends"),
+            (Package, weak, distrusting, "distrust hold resume pass truncation tail blame url ends"),
+            (Package, Immutable, distrusting, "distrust resume pass url ends"),
+            (MutableMetadata, listed(), distrusting_top_level, "distrust hold resume pass truncation tail blame url"),
         ] {
             let expected = ExpectedContent { class, selector };
             assert_eq!(summary(FetchPlan::new(&expected, conditions)), plan, "{expected:?}, {conditions:?}");

@@ -47,12 +47,14 @@ pub struct TransferLimits {
     pub request: Duration,
     /// Timeout for writing one piece of at most `PEER_WRITE_BYTES_MAX` bytes to the peer.
     pub stall: Duration,
+    /// Whether uploads leave a part of the network interface's speed to other programs.
+    pub limits_upload_rate: bool,
 }
 
 impl Default for TransferLimits {
     fn default() -> Self {
         let (request, stall) = (Duration::from_secs(2), Duration::from_secs(30));
-        Self { transfers: 256, transfers_per_peer: 32, request, stall }
+        Self { transfers: 256, transfers_per_peer: 32, request, stall, limits_upload_rate: false }
     }
 }
 
@@ -83,7 +85,6 @@ struct PeerTransferServiceInner {
     clock: Clock,
     limits: TransferLimits,
     in_progress: Mutex<ActiveTransferCounts>,
-    /// Set on a workstation.
     upload_limit: Option<UploadLimit>,
 }
 
@@ -96,7 +97,7 @@ struct ActiveTransferCounts {
 
 impl PeerTransferService {
     pub fn new(fetcher: Fetcher, telemetry: Arc<Telemetry>, clock: Clock, limits: TransferLimits) -> Self {
-        let upload_limit = fetcher.components().site.is_workstation().then(UploadLimit::new);
+        let upload_limit = limits.limits_upload_rate.then(UploadLimit::new);
         Self(Arc::new(PeerTransferServiceInner {
             fetcher,
             telemetry,

@@ -1,4 +1,4 @@
-//! Limits a workstation's uploads to its peers, so that they do not slow down the person at the machine.
+//! Limits a node's uploads to its peers, so that they do not slow down the person at the machine.
 
 use std::time::Duration;
 

@@ -36,11 +36,11 @@ impl Default for IndexLoadAttempts {
 }
 
 impl RepositorySnapshots {
-    /// On a workstation, looks up the digest of the package at `url`, without which no peer's copy is accepted.
+    /// If peers are untrusted, looks up the digest of the package at `url`, without which no peer's copy is accepted.
     pub(crate) async fn prepare_sharing_with_untrusted_peers(&self, url: &Url, classification: &UrlClassification) {
         let site = &self.components().site;
         let lacks_digest = classification.class == ContentClass::Package && classification.digest.is_none();
-        if lacks_digest && site.is_workstation() && !site.has_no_peers() {
+        if lacks_digest && !self.components().options.trusts_peers && !site.has_no_peers() {
             self.load_index_that_lists(url).await;
         }
     }

@@ -86,8 +86,7 @@ impl PreviousNodeByClient {
 impl RepositorySnapshots {
     /// Records that `client` used `node` in the last run of its package manager.
     pub(crate) fn record_previous_node(&self, client: IpAddr, node: NodeId) {
-        // A workstation takes no checksums from its peers.
-        if node != self.components().site.own_node_id() && !self.components().site.is_workstation() {
+        if node != self.components().site.own_node_id() && self.components().options.trusts_peers {
             let (reported_at, has_updated, has_failed) = (self.components().clock.now(), false.into(), false.into());
             self.state
                 .previous_nodes

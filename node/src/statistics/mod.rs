@@ -126,7 +126,7 @@ impl SiteStatistics {
 
     /// Exchanges statistics with peers and saves them, as far as either is due after `sample_count` periodic samples.
     pub(crate) async fn exchange_and_save_if_due(&self, sample_count: u32) {
-        if sample_count.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) && !self.is_idle_workstation() {
+        if sample_count.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) && !self.must_stay_silent() {
             tokio::join!(
                 self.exchange_traffic_totals(1),
                 self.exchange_roster_and_statistics(PEERS_PER_STATISTICS_EXCHANGE, PEER_STATUS_REPORT_TIMEOUT, false)
@@ -142,10 +142,11 @@ impl SiteStatistics {
         }
     }
 
-    /// Returns whether this node is a workstation that has served nothing since the previous call.
-    fn is_idle_workstation(&self) -> bool {
+    /// Returns whether this node is silent while it is idle, and has served nothing since the previous call.
+    fn must_stay_silent(&self) -> bool {
         let bytes = self.telemetry.traffic_since_start().bytes_to_clients;
-        self.site.is_workstation() && self.bytes_at_last_exchange.swap(bytes, Ordering::Relaxed) == bytes
+        self.site.network_settings().is_silent_while_idle
+            && self.bytes_at_last_exchange.swap(bytes, Ordering::Relaxed) == bytes
     }
 
     /// Sends this node's final statistics to all peers, and saves everything except the traffic history. Call this

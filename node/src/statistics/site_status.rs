@@ -48,7 +48,9 @@ impl SiteStatistics {
     /// On a workstation, replaces a client's loopback address with the node's name. The address is the same on all
     /// workstations, which would otherwise count as one client.
     pub(crate) fn name_own_machine(&self, client: &mut String) {
-        if self.site.is_workstation() && client.parse().is_ok_and(|address: IpAddr| address.is_loopback()) {
+        if !self.site.network_settings().serves_other_machines
+            && client.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+        {
             client.clone_from(&self.name);
         }
     }

@@ -11,7 +11,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
 use super::warnings::PeerWarning;
-use super::workstation::WORKSTATION_CHECK_INTERVAL;
 use super::{LoadAndCacheUsage, Site, SiteCallbacks, SiteState, reports, zones};
 use crate::cluster::discovery::DiscoveredAddress;
 use crate::cluster::endpoint::unmap_ipv4_address;
@@ -31,7 +30,7 @@ const FIREWALL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const REMEMBERED_PEER_ADDRESSES_MAX: usize = 1024;
 
 /// The interval at which the node reports its load and its round-trip times to the cluster state machine.
-const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Site {
     pub(super) async fn connect_to_peer(&self, address: SocketAddr) {
@@ -164,11 +163,7 @@ impl Site {
         mut addresses: watch::Receiver<Vec<SocketAddr>>,
         mut candidates: mpsc::Receiver<DiscoveredAddress>,
     ) {
-        let mut ticks = tokio::time::interval(if self.is_workstation() {
-            WORKSTATION_CHECK_INTERVAL
-        } else {
-            LOAD_REPORT_INTERVAL
-        });
+        let mut ticks = tokio::time::interval(self.0.network.load_report_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut known = addresses.borrow_and_update().clone();
         loop {

@@ -73,7 +73,7 @@ impl Site {
         let (sender, receiver) = oneshot::channel();
         self.0.lock_state().lease_requests.entry(key).or_default().push(sender);
         self.0.feed_state_machine(Input::RequestLease { key, broken, details });
-        if self.is_workstation() {
+        if self.0.network.searches_on_demand {
             self.search_for_peers_if_due();
         }
         let has_just_started = self.0.started_at.elapsed() < Duration::from_secs(1);

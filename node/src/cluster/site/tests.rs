@@ -75,8 +75,14 @@ impl TestNode {
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = random_loopback_address();
-        let settings =
-            NodeSettings { name: "lab".into(), zone: None, listen: address, copies_max: 0, is_workstation: false };
+        let settings = NodeSettings {
+            name: "lab".into(),
+            zone: None,
+            listen: address,
+            copies_max: 0,
+            is_workstation: false,
+            network: NetworkSettings::default(),
+        };
         let site = Site::open(&example_identity(dir.path(), token), settings, &Clock::system());
         assert!(site.0.endpoint().is_some());
         let seeds = seeds.iter().map(SocketAddr::to_string).collect();

@@ -23,7 +23,7 @@ impl Site {
         // Change the certificate before the ID. A connection is dropped if the ID has changed since its handshake
         // began, so no connection with the former certificate survives.
         if let Some(endpoint) = self.0.endpoint.lock().as_mut() {
-            endpoint::set_identity(endpoint, identity, self.is_workstation())?;
+            endpoint::set_identity(endpoint, identity, !self.0.network.is_silent_while_idle)?;
         }
         self.0.feed_state_machine(Input::NewIdentity(identity.node));
         // Any encounter that has not been handled yet concerns the former identity.

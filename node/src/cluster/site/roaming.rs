@@ -1,5 +1,5 @@
-//! Tells the cluster state machine of a workstation when its peers may have changed. An idle workstation sends nothing,
-//! so it would not notice otherwise.
+//! Tells the cluster state machine when its peers may have changed, on a machine that sleeps or moves between networks.
+//! A node that is silent while it is idle would not notice otherwise.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,24 +14,24 @@ use crate::cluster::discovery::interface_speed;
 use crate::cluster::links::LinkByteCounts;
 use crate::os::clock::Clock;
 
-/// The interval of a workstation's periodic checks and reports. It is long, so that the CPU of an idle machine sleeps.
-pub(super) const WORKSTATION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval of the periodic checks. It is long, so that the CPU of an idle machine sleeps.
+const NETWORK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The machine has been suspended if the node's clock has advanced this much further than `Instant`.
 const SUSPENSION_MIN: Duration = Duration::from_secs(2);
 
-/// A download makes a workstation search for further peers by mDNS at most this often. Every peer responds to a search
+/// A download makes the node search for further peers by mDNS at most this often. Every peer responds to a search
 /// with a multicast packet, which wakes all machines on the network.
 const SEARCH_INTERVAL_WITH_PEERS: Duration = Duration::from_secs(3600);
 const SEARCH_INTERVAL_WITHOUT_PEERS: Duration = Duration::from_secs(30);
 
 impl Site {
-    /// Returns a watch that changes when this workstation has resumed from a suspension or has joined another network.
+    /// Returns a watch that changes when this machine has resumed from a suspension or has joined another network.
     pub fn watch_network_changes(&self) -> watch::Receiver<()> {
         self.0.network_changes.subscribe()
     }
 
-    /// Searches for peers that a workstation may have missed, unless it has done so recently. Does not wait for them.
+    /// Searches for peers that the node may have missed, unless it has done so recently. Does not wait for them.
     pub(super) fn search_for_peers_if_due(&self) {
         let interval = if self.has_no_peers() { SEARCH_INTERVAL_WITHOUT_PEERS } else { SEARCH_INTERVAL_WITH_PEERS };
         self.0.lock_discovery().iter().for_each(|discovery| discovery.search_again_after(interval));
@@ -44,7 +44,7 @@ impl Site {
             self.0.feed_state_machine(Input::InterfaceSpeed(interface_speed(self.0.announcement.listen)));
             let (clock_before, awake_since) = (clock.now(), Instant::now());
             let has_new_address = tokio::select! {
-                () = tokio::time::sleep(WORKSTATION_CHECK_INTERVAL) => false,
+                () = tokio::time::sleep(NETWORK_CHECK_INTERVAL) => false,
                 Ok(()) = addresses.changed() => true,
             };
             if has_new_address || clock.now().since(clock_before) >= awake_since.elapsed() + SUSPENSION_MIN {
