@@ -69,13 +69,25 @@ impl PeerQuery {
         })
     }
 
-    /// Returns the query to which a workstation responds instead of this one, or `None` if it declines.
+    /// Returns the query to which a node responds if it does not trust the sender, or `None` if the node declines.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(crate) fn restrict_for_untrusted_peer(self) -> Option<Self> {
         match self {
+            // These queries reveal the node's status and cached files, and change nothing.
+            Self::Status
+            | Self::TransferRates(_)
+            | Self::MatchingFiles(_)
+            | Self::FileHits(_)
+            | Self::Clients(_)
+            | Self::PackageRequestCounts
+            | Self::RequestedPackages(_) => Some(self),
+            // These queries can falsify only the status pages.
+            Self::TrafficTotals(_) | Self::RosterAndStatistics(_) => Some(self),
+            // The request log can contain private URLs.
             Self::FileHistory(name, _) => Some(Self::FileHistory(name, Audience::Visitor)),
+            Self::ClientActivity(_) => None,
             // A checksum query can make the node download metadata.
-            Self::Checksum(_) | Self::ClientActivity(_) => None,
-            other => Some(other),
+            Self::Checksum(_) => None,
         }
     }
 

@@ -92,9 +92,7 @@ impl Cluster {
         // draining. Peers with an earlier imirror version do not know about zones and can request such copies.
         let is_too_far =
             self.is_in_other_zone(source) && !self.statuses.get(source).is_some_and(|status| status.draining);
-        if self.config.is_workstation {
-            self.send(requester, Message::Copied(key, false));
-        } else if self.inventory.contains_hash(key.short_hash()) {
+        if self.inventory.contains_hash(key.short_hash()) {
             self.report_copy_to_lease_coordinator(key);
             self.send(requester, Message::Copied(key, true));
         } else if self.is_draining()

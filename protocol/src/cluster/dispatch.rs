@@ -1,4 +1,4 @@
-//! Decodes incoming messages and passes each to the component that handles it.
+//! Decodes incoming messages and passes each to the component that handles it, unless the sender is not trusted with it.
 
 use super::Cluster;
 use crate::identity::NodeId;
@@ -40,8 +40,8 @@ impl Cluster {
             if !is_within_limit {
                 continue;
             }
-            // Skip message kinds that this version does not know, or that this node's role does not accept.
-            let Some(message) = message.filter(|message| !self.ignores_as_workstation(message)) else { continue };
+            // Skip message kinds that this version does not know.
+            let Some(message) = message else { continue };
             // Ignore messages that arrive before the peer's `Hello`. A datagram can overtake the `Hello`, which is sent
             // on the control stream, and is then treated as lost.
             if matches!(message, Message::Hello(_)) || self.peers.has_sent_hello(from) {
@@ -52,6 +52,14 @@ impl Cluster {
     }
 
     fn dispatch_message(&mut self, from: NodeId, message: Message) {
+        // A workstation trusts none of its peers, and a server trusts all of them.
+        if self.config.is_workstation && !may_come_from_untrusted_peer(&message) {
+            // The sender would otherwise wait for a timeout before it offers the object to another node.
+            if let Message::Copy(key, _) = message {
+                self.send(from, Message::Copied(key, false));
+            }
+            return;
+        }
         let now = self.now;
         let scope = match message {
             Message::ZoneLeaseRequest(..)
@@ -130,6 +138,49 @@ impl Cluster {
                 self.popularity_reports.insert(from, (report, now));
             }
         }
+    }
+}
+
+/// Returns whether a node acts on `message` although it does not trust the sender. Each group states the harm that a
+/// false message can do.
+#[deny(clippy::wildcard_enum_match_arm)]
+const fn may_come_from_untrusted_peer(message: &Message) -> bool {
+    match message {
+        // These messages can add false members, and change which peers count as near.
+        Message::Hello(_)
+        | Message::Swim(_)
+        | Message::Members(_)
+        | Message::Goodbye(_)
+        | Message::StatusSummaries(_)
+        | Message::Zone(_)
+        | Message::Measured(..) => true,
+        // These messages reveal which files this node has.
+        Message::InventoryRequest(..) | Message::PageRequest(..) | Message::AuditRequest(_) => true,
+        // A false inventory costs a failed request, and makes this node evict the listed files first.
+        Message::InventoryDelta(_) | Message::Page(_) | Message::Audit(_) => true,
+        // Leases only choose the source of a download, whose content is verified and whose waits are limited.
+        Message::LeaseRequest(..)
+        | Message::LeaseResponse(..)
+        | Message::LeaseRenewal(_)
+        | Message::DownloadEnded(..)
+        | Message::ZoneLeaseRequest(..)
+        | Message::ZoneLeaseResponse(..)
+        | Message::ZoneLeaseRenewal(_)
+        | Message::ZoneDownloadEnded(..)
+        | Message::UrlLeaseRequest(..)
+        | Message::UrlLeaseResponse(..) => true,
+        // This node only coordinates these for others. It revalidates its own files upstream, and takes no replicas.
+        Message::FreshnessQuery(..) | Message::Freshness(..) | Message::Revalidated(..) | Message::RequestCounts(_) => {
+            true
+        }
+        // These responses count only if this node has sent the request.
+        Message::Copied(..) | Message::Purged(..) => true,
+        // These messages would let a peer remove or add files, delay downloads, or choose what is prefetched.
+        Message::Purge(_)
+        | Message::Copy(..)
+        | Message::BackOff(..)
+        | Message::UsesUplink(_)
+        | Message::PopularityReport(_) => false,
     }
 }
 

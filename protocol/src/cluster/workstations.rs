@@ -4,7 +4,6 @@
 
 use super::Cluster;
 use crate::identity::{Key, NodeId};
-use crate::message::Message;
 use crate::rendezvous::coordinator_for_key;
 use crate::zones::{DownloadRoute, LeaseRequestDetails};
 
@@ -21,16 +20,6 @@ impl Cluster {
     /// Returns whether `peer` is a workstation, or has an unknown role in a site that has workstations.
     pub(super) fn may_be_workstation(&self, peer: NodeId) -> bool {
         self.zones.is_workstation(peer).unwrap_or(self.site_has_workstations())
-    }
-
-    /// Returns whether this node ignores `message` because the message would let a peer remove its files, delay its
-    /// downloads, or choose what it prefetches.
-    pub(super) const fn ignores_as_workstation(&self, message: &Message) -> bool {
-        self.config.is_workstation
-            && matches!(
-                message,
-                Message::Purge(_) | Message::BackOff(..) | Message::UsesUplink(_) | Message::PopularityReport(_)
-            )
     }
 
     /// Returns whether this node sends its purges to `peer`. A purge on a workstation affects only that workstation.
