@@ -6,7 +6,7 @@ use imirror_tests::http::request;
 use imirror_tests::machine::Machine;
 use imirror_tests::namespace::Namespace;
 use imirror_tests::netns::Lan;
-use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
+use imirror_tests::node::{Node, flip_byte, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use sha2::{Digest, Sha256};
@@ -119,6 +119,26 @@ fn byte_range_of_a_forged_copy_is_never_served() {
     assert!(response.status == 206 && response.body == genuine[1000..2000], "{}", site[0].log());
     assert!(bytes_from_peers(&site[0]) > 0);
     site[0].wait_for_log("does not match the digest");
+}
+
+#[test]
+fn byte_range_of_a_damaged_file_is_not_replaced_with_forged_bytes() {
+    let origin = Origin::start();
+    let [genuine, forged] = [1, 2].map(|seed| pseudo_random_bytes(seed, 3_000_000));
+    publish_deb_repository(&origin, 3, &[("hello", &genuine)]);
+    let (mut site, url) = (start_site_with_roles(&origin, &["workstation"]), origin.url(&pool_path("hello")));
+    let node = &mut site[0];
+    fetch_metadata(node, &origin);
+    assert!(node.get(&url).body == genuine);
+    node.stop();
+    let is_package = |path: &std::path::PathBuf| path.metadata().unwrap().len() == genuine.len() as u64;
+    flip_byte(&node.cached_object_paths().into_iter().find(is_package).unwrap(), 2_500_500);
+    node.run();
+    let _liar = start_faulty_peer(node, &url, &forged, PeerBehaviour::default());
+    let response = node.get_with_headers(&url, &["Range: bytes=2500000-2500999"]);
+    assert!(response.status == 206 && response.body == genuine[2_500_000..2_501_000], "{}", node.log());
+    assert!(bytes_from_peers(node) > 0);
+    node.wait_for_log("a cached file is corrupt");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{DownloadReader, Fetcher};
+use super::{Fetcher, PeerReader};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::store::{Blob, CacheEntry, ObjectId};
@@ -11,7 +11,7 @@ use crate::store::{Blob, CacheEntry, ObjectId};
 pub enum ContentForPeer {
     Nothing,
     Stored(Arc<CacheEntry>, Arc<Blob>),
-    Partial(Box<DownloadReader>),
+    Partial(Box<PeerReader>),
 }
 
 impl Fetcher {
@@ -38,7 +38,7 @@ impl Fetcher {
             ContentForPeer::Nothing => return Ok(content),
             ContentForPeer::Stored(entry, _) => (&entry.url, &entry.digest),
             ContentForPeer::Partial(reader) => {
-                (&reader.download.object_metadata().url, &reader.download.object_metadata().digest)
+                (&reader.download().object_metadata().url, &reader.download().object_metadata().digest)
             }
         };
         // The peer requested the package by URL, so it needs the build that the current repository metadata lists. This
@@ -66,7 +66,7 @@ impl Fetcher {
         if let Some(download) = self.components().downloads.join_or_wait_for_commit(key).await
             && (known_object.is_none() || known_object == download.expected_object_id())
         {
-            return Ok(ContentForPeer::Partial(Box::new(download.reader())));
+            return Ok(ContentForPeer::Partial(Box::new(download.open_for_peer())));
         }
         let Some(entry) = self.components().store.lookup(*key).await? else { return Ok(ContentForPeer::Nothing) };
         if known_object.is_some_and(|known_object| known_object != entry.object) {

@@ -16,9 +16,7 @@ use super::download::OTHER_CLIENTS_MIRROR_TIMEOUT;
 use super::pending::SharedFetch;
 use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
 use crate::content::{Url, is_same_origin};
-use crate::family::ExpectedContent;
 use crate::fault::{Cause, Fault};
-use crate::rules::cross_server::{self, UnverifiedDownload};
 
 /// How long a client waits for upstream before it is served the stale cached version. The fetch continues in the
 /// background for the next client.
@@ -63,7 +61,7 @@ impl Fetcher {
         };
         let is_from_other_server = has_joined && joined.is_some_and(|joined| !is_same_origin(&joined.url, &fetch.url));
         match &outcome {
-            FetchOutcome::Downloading(download) if !self.may_join_download(download, &fetch.url, &fetch.expected) => {
+            FetchOutcome::Downloading(download) if !download.admits(fetch.as_reader()) => {
                 self.await_verified_or_fetch_separately(fetch, download).await
             }
             _ if is_from_other_server && outcome.is_forwarded_response() => {
@@ -91,36 +89,10 @@ impl Fetcher {
         found.is_some_and(|entry| Some(entry.object) != damaged)
     }
 
-    /// Returns whether a request for `requested` may receive the unverified bytes of a download that was started for
-    /// `url` and announces `total` bytes.
-    pub(super) fn may_stream_unverified(
-        &self,
-        url: &Url,
-        total: Option<u64>,
-        requested: &Url,
-        expected: &ExpectedContent,
-    ) -> bool {
-        let components = self.components();
-        let has_failed_before = components.upstreams.has_host_sent_wrong_content(url)
-            || expected.digest().is_some_and(|digest| components.checksum_mismatches.has_digest_failed(digest));
-        cross_server::may_stream_unverified(UnverifiedDownload { url, total, has_failed_before }, requested, expected)
-    }
-
-    /// Returns whether a request for `requested` may read `download` before that download has ended.
-    pub(crate) fn may_join_download(&self, download: &Download, requested: &Url, expected: &ExpectedContent) -> bool {
-        download.expected_object_id().is_some()
-            || self.may_stream_unverified(
-                download.originally_requested_url(),
-                download.object_metadata().total,
-                requested,
-                expected,
-            )
-    }
-
     /// Returns the running download of the content of `fetch`, if there is one that `fetch` may read.
     pub(super) fn find_download_to_join(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let download = self.components().downloads.find_joinable(&fetch.key)?;
-        self.may_join_download(&download, &fetch.url, &fetch.expected).then_some(download)
+        download.admits(fetch.as_reader()).then_some(download)
     }
 
     /// Waits briefly until `download`, whose unverified bytes `fetch` must not receive, is cached. Otherwise fetches

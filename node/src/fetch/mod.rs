@@ -12,6 +12,7 @@ mod joining;
 mod mirrors;
 mod mismatches;
 mod miss;
+mod offer;
 mod outcome;
 mod peer_copy;
 mod peers;
@@ -49,7 +50,7 @@ pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
 pub(crate) use download::is_caching_failure;
 pub use download::{
     ActiveDownloads, Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource,
-    PrefetchThrottle, Sources, WITHHELD_TAIL_BYTES,
+    OpenedDownload, PeerReader, PrefetchThrottle, Sources, WITHHELD_TAIL_BYTES,
 };
 pub use for_peers::ContentForPeer;
 pub(crate) use joining::FOREIGN_DOWNLOAD_TIMEOUT;
@@ -62,7 +63,7 @@ pub(crate) use request::{CachingPolicy, FetchRequest};
 pub(crate) use rfc9111::{Rfc9111FetchState, Rfc9111Outcome};
 pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_mark_revalidated};
 
-use download::DownloadEngine;
+use download::{DownloadEngine, EngineOptions};
 use pending::PendingFetches;
 use rfc9111::UNSHAREABLE_URLS_MAX;
 
@@ -132,7 +133,7 @@ pub struct SharedComponents {
     /// The files for which the node still serves the cached version although upstream has a different version, for
     /// example because a mirror is still synchronising.
     pub(crate) delayed_updates: DelayedUpdates,
-    pub(crate) checksum_mismatches: ChecksumMismatches,
+    pub(crate) checksum_mismatches: Arc<ChecksumMismatches>,
 }
 
 impl SharedComponents {
@@ -148,7 +149,7 @@ impl SharedComponents {
     ) -> Result<Self, Fault> {
         let hops = NodeHeaderIdentity::new(&options.name, &site.site_id().to_string())?;
         let (downloads, delayed_updates) = (ActiveDownloads::default(), DelayedUpdates::new());
-        let checksum_mismatches = ChecksumMismatches::new();
+        let checksum_mismatches = Arc::new(ChecksumMismatches::new());
         Ok(Self {
             options,
             store,
@@ -190,6 +191,7 @@ impl Fetcher {
     pub fn new(components: SharedComponents) -> Self {
         let SharedComponents { options, store, upstreams, site, telemetry, clock, downloads, .. } = &components;
         store.set_bytes_used_by_other_modules(options.generations.disk_usage_bytes());
+        let mismatches = components.checksum_mismatches.clone();
         let engine = DownloadEngine::new(
             store.clone(),
             upstreams.clone(),
@@ -197,7 +199,11 @@ impl Fetcher {
             telemetry.clone(),
             clock.clone(),
             downloads.clone(),
-            options.copy_rate,
+            EngineOptions {
+                replication_rate: options.copy_rate,
+                trusts_peers: options.trusts_peers,
+                has_digest_failed: Box::new(move |digest| mismatches.has_digest_failed(digest)),
+            },
         );
         Self(Arc::new(FetcherInner {
             components,

@@ -7,9 +7,9 @@ use http::{Method, StatusCode};
 
 use super::joining::WAIT_BEFORE_SERVING_STALE;
 use super::mirrors::MirrorResponse;
+use super::offer::AcceptedOffer;
 use super::response::MirrorResults;
 use super::{FetchRequest, Fetcher, SourceOutcome, Sources};
-use crate::cluster::source::PeerObjectInfo;
 use crate::family::ContentClass;
 use crate::rules::packages::{self, FreshnessState, RequestDirectives};
 use crate::rules::version::{
@@ -30,23 +30,21 @@ pub(super) enum PeerCopyRevalidation {
 
 impl Fetcher {
     /// Returns whether a package that a peer offers must be revalidated before it is served.
-    pub(super) fn peer_copy_needs_revalidation(&self, fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
+    pub(super) fn peer_copy_needs_revalidation(&self, fetch: &FetchRequest, offer: &AcceptedOffer) -> bool {
         // Content with a known digest needs no revalidation. Neither does a file that is still arriving from
         // upstream, because that file is current.
-        if fetch.expected.class != ContentClass::Package
-            || fetch.expected.digest().is_some()
-            || offer.is_arriving_from_upstream()
-        {
+        let Some(unconfirmed_for) = offer.confirmed_age else { return false };
+        if fetch.expected.class != ContentClass::Package || fetch.expected.digest().is_some() {
             return false;
         }
         // A package normally never changes under its name, and a rebuild is detected through the repository metadata.
         // This node cannot detect a rebuild if only the peer has that metadata, or if this node's disk cannot store
         // metadata.
-        let lacks_metadata = offer.metadata.digest.is_some() || self.components().store.has_disk_problem();
+        let lacks_metadata = offer.digest.is_some() || self.components().store.has_disk_problem();
         if !(fetch.expected.may_change() || fetch.conditions.force_revalidate || lacks_metadata) {
             return false;
         }
-        let freshness = FreshnessState { unconfirmed_for: offer.confirmed_age, immutable: false, lifetime: None };
+        let freshness = FreshnessState { unconfirmed_for, immutable: false, lifetime: None };
         let class = if fetch.expected.may_change() { ContentClass::MutableMetadata } else { ContentClass::Package };
         let directives =
             RequestDirectives { revalidate: fetch.conditions.force_revalidate, ..RequestDirectives::default() };
@@ -120,8 +118,10 @@ mod tests {
 
     use super::*;
     use crate::cluster::description::{decode_object_metadata, encode_object_metadata};
+    use crate::cluster::source::PeerObjectInfo;
     use crate::content::Url;
     use crate::family::classify_url;
+    use crate::fetch::offer::check_offer;
     use crate::fetch::tests::components_caching_in;
     use crate::os::clock::{Clock, Timestamp};
     use crate::rules::FetchPurpose;
@@ -141,7 +141,7 @@ mod tests {
         let needs_revalidation = |confirmed_age| {
             let metadata = decode_object_metadata(&url.key_hash(), &description).unwrap();
             let offer = PeerObjectInfo { metadata, total: Some(5), object: None, confirmed_age };
-            fetcher.peer_copy_needs_revalidation(&fetch, &offer)
+            fetcher.peer_copy_needs_revalidation(&fetch, &check_offer(&fetch, &fetch.key, &offer).unwrap())
         };
         assert!(!needs_revalidation(Duration::ZERO));
         assert!(needs_revalidation(Duration::from_secs(7 * 24 * 60 * 60)));

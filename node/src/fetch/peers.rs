@@ -14,29 +14,26 @@ use tokio::time::{Instant, timeout_at};
 
 use super::download::{PEER_FIRST_BYTE_TIMEOUT, PeerCandidate, PeerScope};
 use super::joining::WAIT_BEFORE_SERVING_STALE;
+use super::offer::{AcceptedOffer, check_offer};
 use super::peer_copy::PeerCopyRevalidation;
-use super::start::PeerCopyUse;
 use super::{
-    Download, FetchOutcome, FetchRequest, Fetcher, MetadataSource, NewTopLevelMetadata, SourceOutcome, Sources,
+    Destination, Download, DownloadParameters, FetchOutcome, FetchRequest, Fetcher, MetadataSource,
+    NewTopLevelMetadata, SourceOutcome, Sources,
 };
 use crate::cluster::site::{DownloadLease, RevalidationLease, RevalidationQueryOutcome};
 use crate::cluster::source::{PeerDownload, PeerObjectInfo};
 use crate::cluster::transfer::KnownContentHashes;
 use crate::config::FreshnessWindow;
-use crate::content::{Digest, KeyHash};
+use crate::content::KeyHash;
 use crate::family::{ContentClass, ExpectedContent, classify_url};
 use crate::repository::ResolvedUrl;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::{CacheDecision, FetchPurpose, FileVersion, cross_server};
+use crate::rules::{CacheDecision, FetchPurpose, FileVersion};
+use crate::store::WritePurpose;
 
 /// How long a revalidation may wait for other nodes in total, before this node contacts upstream itself. The rest of
 /// `WAIT_BEFORE_SERVING_STALE` is left for upstream, so that a failing peer does not cause a stale response.
 const REVALIDATION_VIA_PEERS_TIMEOUT: Duration = WAIT_BEFORE_SERVING_STALE.saturating_sub(Duration::from_secs(2));
-
-/// If it is uncertain whether a peer has the right build of a package, the package is copied and verified before the
-/// client gets the first byte. This is the largest package, in bytes, for which that is done. Copying that much takes a
-/// few seconds on a slow LAN.
-const VERIFY_BEFORE_SERVING_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// How the attempt to get a file from other nodes has ended.
 pub(super) enum PeerStageResult {
@@ -160,9 +157,9 @@ impl Fetcher {
             }
             let Some((body, mut offer)) = self.request_file_from_peer(fetch, &candidate).await else { continue };
             if self.peer_copy_needs_revalidation(fetch, &offer) {
-                let copy = FileVersion { headers: &offer.metadata.head.headers, total: offer.total, digest: None };
+                let copy = FileVersion { headers: &offer.head.headers, total: offer.total, digest: None };
                 match self.revalidate_peer_copy(fetch, sources, copy).await {
-                    PeerCopyRevalidation::Current => offer.confirmed_age = Duration::ZERO,
+                    PeerCopyRevalidation::Current => offer.confirmed_age = offer.object.map(|_| Duration::ZERO),
                     PeerCopyRevalidation::Unconfirmed => {}
                     PeerCopyRevalidation::Outdated(outcome) => return PeerStageResult::obtained_or_upstream(outcome),
                 }
@@ -225,8 +222,8 @@ impl Fetcher {
         let response = timeout_at(deadline, self.request_file_from_peer(fetch, &candidate)).await.ok()?;
         // A peer that could not store the new version still offers its old one.
         let response =
-            response.filter(|(_, offer)| version_id_from_validators(&offer.metadata.head.headers) == Some(version))?;
-        let download = self.peer_download_parameters(fetch, sources, &candidate, response, PeerCopyUse::ServeAtOnce);
+            response.filter(|(_, offer)| version_id_from_validators(&offer.head.headers) == Some(version))?;
+        let download = self.peer_download_parameters(fetch, sources, &candidate, response);
         if self.needs_staged_metadata_update(fetch).await {
             let (from, lease) = (MetadataSource::Peer(peer), UpstreamAccessLeases::default());
             return Some(SourceOutcome::NewTopLevel(Box::new(NewTopLevelMetadata { download, from, lease })));
@@ -241,7 +238,7 @@ impl Fetcher {
         let mut search = sources.search(&self.components().site, PeerScope::Anywhere, fetch.possible_cache_keys());
         while let Some(candidate) = search.next_peer().await {
             let started = self.download_from_candidate_peer(fetch, &sources, &candidate).await;
-            let started = started.filter(|download| self.may_join_download(download, &fetch.url, &fetch.expected));
+            let started = started.filter(|download| download.admits(fetch.as_reader()));
             // Another request may have started the download in the meantime.
             if let Some(download) = started.or_else(|| self.find_download_to_join(fetch)) {
                 return Some(download);
@@ -252,7 +249,7 @@ impl Fetcher {
 
     /// Returns the first peer that has the content, and the headers, size and age of its copy, without transferring the
     /// body.
-    pub(crate) async fn fetch_headers_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, PeerObjectInfo)> {
+    pub(crate) async fn fetch_headers_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, AcceptedOffer)> {
         if !fetch.plan.trusts_peers {
             return None;
         }
@@ -260,13 +257,8 @@ impl Fetcher {
         let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
         while let Some(candidate) = search.next_peer().await {
             let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
-            let is_length_reliable = |offer: &PeerObjectInfo| {
-                offer.object.is_some()
-                    || self.may_stream_unverified(&offer.metadata.url, offer.total, &fetch.url, &fetch.expected)
-            };
-            if let Some(offer) = offer
-                .filter(|offer| self.is_peer_copy_usable(fetch, &candidate.key, offer) && is_length_reliable(offer))
-            {
+            let offer = offer.and_then(|offer| self.accept_offer(fetch, &candidate.key, &offer));
+            if let Some(offer) = offer.filter(|offer| self.may_serve_unverified(fetch, offer)) {
                 return Some((candidate.peer, offer));
             }
         }
@@ -286,10 +278,8 @@ impl Fetcher {
             .request_object_from_peer(from, &key, KnownContentHashes::Nothing, 0..0, PEER_FIRST_BYTE_TIMEOUT)
             .await;
         let Some((source, offer)) = opened.filter(|(_, offer)| offer.object.is_some()) else { return false };
+        // No request describes a replica, so the peer names the file. The plan therefore requires a trusted peer.
         let url = offer.metadata.url.clone();
-        if self.is_peer_copy_purged(&url, key, &url, offer.confirmed_age) {
-            return false;
-        }
         let ResolvedUrl { sources, .. } = self.components().options.repos.resolve(&url);
         // The URL alone does not show that a Python source archive is a package.
         let expected = ExpectedContent { class: offer.metadata.class, ..classify_url(&url).expected_content() };
@@ -300,10 +290,11 @@ impl Fetcher {
         if !fetch.plan.may_accept_replica {
             return false;
         }
+        let Some(offer) = self.accept_offer(&fetch, &key, &offer) else { return false };
         let (sources, candidate) = (self.sources_for(&fetch), PeerCandidate::new(from, key));
-        let parameters =
-            self.peer_download_parameters(&fetch, &sources, &candidate, (source, offer), PeerCopyUse::Replicate);
-        match self.start_download(parameters) {
+        let parameters = self.peer_download_parameters(&fetch, &sources, &candidate, (source, offer));
+        let destination = Destination::Cache(WritePurpose::Replica);
+        match self.start_download(DownloadParameters { destination, ..parameters }) {
             Ok(download) => download.wait_until_stored().await.is_some(),
             Err(_) => false,
         }
@@ -327,17 +318,11 @@ impl Fetcher {
         fetch: &FetchRequest,
         sources: &Sources,
         candidate: &PeerCandidate,
-        response: (PeerDownload, PeerObjectInfo),
+        response: (PeerDownload, AcceptedOffer),
     ) -> Option<Arc<Download>> {
-        let offer = &response.1;
-        let usage = match peer_copy_certainly_matches(fetch, &candidate.key, offer) || offer.is_arriving_from_upstream()
-        {
-            true => PeerCopyUse::ServeAtOnce,
-            false => PeerCopyUse::VerifyFirst,
-        };
-        let download =
-            self.start_download(self.peer_download_parameters(fetch, sources, candidate, response, usage)).ok()?;
-        if usage == PeerCopyUse::VerifyFirst && !download.verify().await {
+        let must_verify_first = response.1.must_verify_first;
+        let download = self.start_download(self.peer_download_parameters(fetch, sources, candidate, response)).ok()?;
+        if must_verify_first && !download.verify().await {
             // The failed download may have recorded that upstream's file does not match the checksum. Remove that
             // record, because only a peer's copy was checked.
             if let Some(digest) = fetch.expected.digest() {
@@ -352,7 +337,7 @@ impl Fetcher {
         &self,
         fetch: &FetchRequest,
         candidate: &PeerCandidate,
-    ) -> Option<(PeerDownload, PeerObjectInfo)> {
+    ) -> Option<(PeerDownload, AcceptedOffer)> {
         let (site, PeerCandidate { peer, key: peer_key, timeout, .. }) = (&self.components().site, candidate);
         let response = match candidate.delegation.clone() {
             Some(delegation) => site.download_through_peer(*peer, peer_key, delegation, *timeout).await,
@@ -360,27 +345,16 @@ impl Fetcher {
                 site.request_object_from_peer(*peer, peer_key, KnownContentHashes::Nothing, 0..u64::MAX, *timeout).await
             }
         };
-        response.filter(|(_, offer)| self.is_peer_copy_usable(fetch, peer_key, offer))
+        response.and_then(|(body, offer)| Some((body, self.accept_offer(fetch, peer_key, &offer)?)))
     }
 
-    /// Returns whether a peer's copy may be the requested file. A copy of a purged file is rejected, because the purge
-    /// may not have reached the peer yet.
-    fn is_peer_copy_usable(&self, fetch: &FetchRequest, peer_key: &KeyHash, offer: &PeerObjectInfo) -> bool {
-        let peer_url = &offer.metadata.url;
-        let may_share = match (offer.object, fetch.expected.digest()) {
-            (Some(_), Some(digest)) => cross_server::may_share_verified_file(digest, peer_url, &fetch.url),
-            (Some(_), None) => true,
-            // A request under `/by-digest/` shares an unfinished download only with requests for the same URL.
-            // Whether a client may read the unverified bytes of any other download is decided when the client joins.
-            (None, _) => *peer_key == fetch.key || *peer_key == fetch.url.key_hash(),
-        };
-        // An invented size would make this node evict files, or announce the wrong length to its client.
-        let has_listed_size =
-            offer.total.is_some_and(|total| fetch.expected.size().is_none_or(|listed| total == listed));
-        (peer_copy_certainly_matches(fetch, peer_key, offer) || peer_copy_may_match(fetch, offer))
-            && may_share
-            && (has_listed_size || fetch.plan.trusts_peers)
-            && !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age)
+    /// Returns the claims that count in a peer's offer, or `None` if the offer is refused. A copy of a purged file is
+    /// refused too, because the purge may not have reached the peer yet.
+    fn accept_offer(&self, fetch: &FetchRequest, peer_key: &KeyHash, offer: &PeerObjectInfo) -> Option<AcceptedOffer> {
+        check_offer(fetch, peer_key, offer)
+            .inspect_err(|reason| tracing::debug!(url = %fetch.url, ?reason, "refused a peer's copy"))
+            .ok()
+            .filter(|_| !self.is_peer_copy_purged(&fetch.url, *peer_key, &offer.metadata.url, offer.confirmed_age))
     }
 }
 
@@ -389,25 +363,6 @@ fn is_possibly_outdated_metadata(fetch: &FetchRequest, download: &Download) -> b
     let may_be_outdated =
         fetch.expected.may_change() || fetch.conditions.force_revalidate && fetch.expected.digest().is_none();
     fetch.expected.class != ContentClass::Package && may_be_outdated && download.is_copy_of_cached_file()
-}
-
-/// Returns whether a peer's copy is certainly the requested file, because it has the same cache key or the peer has
-/// verified the same digest.
-fn peer_copy_certainly_matches(fetch: &FetchRequest, peer_key: &KeyHash, offer: &PeerObjectInfo) -> bool {
-    *peer_key == fetch.key || offer.metadata.digest.as_ref() == fetch.expected.digest()
-}
-
-/// Returns whether a peer's copy of a package has the right size and is worth downloading and verifying, although the
-/// digests cannot be compared. A peer that has not parsed the package index has no digest for the package, or a digest
-/// of a different algorithm.
-fn peer_copy_may_match(fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
-    let algorithm = |digest: &Digest| digest.algorithm();
-    fetch.expected.class == ContentClass::Package
-        && offer.metadata.digest.as_ref().map(algorithm) != fetch.expected.digest().map(algorithm)
-        && offer.total.is_some_and(|total| {
-            Some(total) == fetch.expected.size()
-                && (total <= VERIFY_BEFORE_SERVING_BYTES_MAX || offer.is_arriving_from_upstream())
-        })
 }
 
 /// Derives a version ID from upstream's `ETag` and `Last-Modified`, so that all nodes compute the same ID. Returns

@@ -10,6 +10,7 @@ use super::{PrefetchThrottle, Rfc9111FetchState, SharedComponents, matches_diges
 use crate::content::{KeyHash, Url};
 use crate::family::ExpectedContent;
 use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
+use crate::rules::reading::ReaderDescription;
 use crate::rules::version::has_reliable_etag;
 use crate::rules::{FetchConditions, FetchPlan, FetchPurpose};
 use crate::store::{CacheEntry, ObjectId};
@@ -112,6 +113,11 @@ impl SharedComponents {
 }
 
 impl FetchRequest {
+    /// Describes the requester as a reader of the whole file.
+    pub(crate) fn as_reader(&self) -> ReaderDescription<'_> {
+        ReaderDescription { url: &self.url, sources: &self.sources, expected: &self.expected, range_request: None }
+    }
+
     /// Returns this fetch with or without a forced revalidation.
     pub(crate) fn forcing_revalidation(self, force_revalidate: bool) -> Self {
         let conditions = FetchConditions { force_revalidate, ..self.conditions };

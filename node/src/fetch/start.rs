@@ -2,30 +2,18 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, StatusCode};
-
 use super::download::{PeerCandidate, PeerCopyFacts, StartFailure, WrongContentCallback};
+use super::offer::AcceptedOffer;
 use super::{
     Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource, FetchOutcome,
     FetchRequest, Fetcher, Sources,
 };
-use crate::cluster::source::{PeerDownload, PeerObjectInfo};
-use crate::content::{Url, is_same_origin};
+use crate::cluster::source::PeerDownload;
+use crate::content::Url;
 use crate::fault::Fault;
-use crate::rules::{CachedResponseHead, cross_server, packages};
+use crate::rules::{CachedResponseHead, Provenance, cross_server, packages};
 use crate::store::{NewObjectMetadata, WritePurpose};
 use crate::upstream::UpstreamResponse;
-
-/// Why this node takes a file from a peer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PeerCopyUse {
-    /// The file is served while it arrives.
-    ServeAtOnce,
-    /// The file may be another build with the same name and length, so it is verified before it is served.
-    VerifyFirst,
-    /// No client has requested the file.
-    Replicate,
-}
 
 impl Fetcher {
     /// Starts a download. If the cache cannot accept an upstream response, returns the error with the response, which
@@ -49,7 +37,8 @@ impl Fetcher {
         let mirror = sources.mirrors().iter().find(|mirror| **mirror == response.url).or(sources.mirrors().first());
         let parameters = self.upstream_download_parameters(fetch, &sources, mirror.unwrap_or(&fetch.url), response);
         let download = self.start_download(DownloadParameters { destination: Destination::Stream, ..parameters });
-        download.map(|download| download.reader()).map_err(|(fault, _)| fault)
+        let opened = download.map_err(|(fault, _)| fault)?.open(fetch.as_reader());
+        opened.map(|opened| opened.reader).ok_or_else(|| Fault::internal("a request was refused its own download"))
     }
 
     /// Starts a download from upstream. If the cache cannot accept the content, the response is passed through.
@@ -82,6 +71,7 @@ impl Fetcher {
             destination: Destination::Cache(WritePurpose::Needed),
             resumed: None,
             object: None,
+            provenance: Provenance::OwnServer,
             options: self.download_options(fetch),
         }
     }
@@ -92,40 +82,25 @@ impl Fetcher {
         fetch: &FetchRequest,
         sources: &Sources,
         candidate: &PeerCandidate,
-        (body, offer): (PeerDownload, PeerObjectInfo),
-        usage: PeerCopyUse,
+        (body, offer): (PeerDownload, AcceptedOffer),
     ) -> DownloadParameters {
         let (store, now) = (&self.components().store, self.components().clock.now());
-        let is_from_other_server = offer.object.is_none() && !is_same_origin(&offer.metadata.url, &fetch.url);
-        let must_verify_first = usage == PeerCopyUse::VerifyFirst
-            || is_from_other_server
-                && !self.may_stream_unverified(&offer.metadata.url, offer.total, &fetch.url, &fetch.expected);
-        let has_claimed_size = !fetch.plan.trusts_peers && fetch.expected.size().is_none();
+        let must_verify_first = offer.must_verify_first || !self.may_serve_unverified(fetch, &offer);
         let destination = Destination::for_peer_copy(PeerCopyFacts {
             class: fetch.expected.class,
-            is_replica: usage == PeerCopyUse::Replicate,
             is_worth_a_copy: candidate.is_worth_a_copy || must_verify_first || sources.has_lease(),
             claimed_percent_of_cache: offer
                 .total
-                .filter(|_| has_claimed_size)
+                .filter(|_| !offer.provenance.has_reliable_length(fetch.expected.size()))
                 .map_or(0, |size| size.saturating_mul(100) / store.usage().limit_bytes.max(1)),
-            needs_own_copy: !fetch.plan.trusts_peers
+            needs_own_copy: offer.provenance.is_untrusted_peer()
                 || sources.has_lease() && self.components().site.is_in_other_zone(candidate.peer),
         });
         // Content that is arriving from upstream gets no revalidation time, so that it also counts as current on the
         // nodes that join this download.
-        let age = (!offer.is_arriving_from_upstream()).then_some(offer.confirmed_age);
-        let head = match fetch.plan.trusts_peers {
-            true => cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &fetch.url).into_owned(),
-            // The digest covers only the body.
-            false => CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() },
-        };
-        let url_at_peer = is_from_other_server.then_some(offer.metadata.url);
-        // A copy that was requested by URL can be another build of the package.
-        let blames_peer = !fetch.plan.trusts_peers && candidate.key == fetch.key;
-        let mut metadata = object_metadata(fetch, head, offer.total);
-        metadata.digest = metadata.digest.or(offer.metadata.digest);
-        metadata.confirmed_at = age.map(|age| now.earlier_by(age));
+        let confirmed_at = offer.confirmed_age.map(|age| now.earlier_by(age));
+        let metadata =
+            NewObjectMetadata { digest: offer.digest, confirmed_at, ..object_metadata(fetch, offer.head, offer.total) };
         DownloadParameters {
             sources: sources.for_download_from_peer(candidate.peer, candidate.key, metadata.has_byte_exact_digest()),
             metadata,
@@ -133,25 +108,22 @@ impl Fetcher {
             destination,
             resumed: None,
             object: offer.object,
-            options: DownloadOptions {
-                url_at_peer,
-                has_claimed_size,
-                blames_peer,
-                holds_back: fetch.plan.holds_back_peer_copy,
-                ..self.download_options(fetch)
-            },
+            provenance: offer.provenance,
+            options: self.download_options(fetch),
         }
+    }
+
+    /// Returns whether the client of `fetch` may get the offered bytes, or their length, before they are verified.
+    pub(super) fn may_serve_unverified(&self, fetch: &FetchRequest, offer: &AcceptedOffer) -> bool {
+        let download =
+            self.0.engine.describe_unverified(&fetch.url, &offer.provenance, offer.total, fetch.expected.digest());
+        cross_server::may_stream_unverified(download, &fetch.url, &fetch.expected)
     }
 
     fn download_options(&self, fetch: &FetchRequest) -> DownloadOptions {
         DownloadOptions {
             headers: fetch.request_headers(&self.components().hops),
             requester: fetch.requester.clone(),
-            url_at_peer: None,
-            distrusts_peers: !fetch.plan.trusts_peers,
-            has_claimed_size: false,
-            blames_peer: false,
-            holds_back: false,
             listed_size: fetch.expected.size(),
             detects_truncation: fetch.plan.detects_truncation,
             withhold_tail: fetch.plan.withholds_tail,

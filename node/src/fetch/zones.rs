@@ -79,7 +79,7 @@ impl Fetcher {
                 None => self.fetch(fetch.clone()).await,
             };
             if let FetchOutcome::Downloading(download) = outcome {
-                return Ok(ContentForPeer::Partial(Box::new(download.reader())));
+                return Ok(ContentForPeer::Partial(Box::new(download.open_for_peer())));
             }
             entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
         }

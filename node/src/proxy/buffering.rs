@@ -10,6 +10,7 @@ use http::header::{
 };
 
 use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent};
+use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
 use crate::fetch::Download;
 use crate::telemetry::Outcome;
@@ -87,7 +88,11 @@ impl Proxy {
         outcome: Outcome,
         max: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let mut response = self.respond_from_running_download(&request.as_unconditional_get(), download, outcome);
+        let expected = classify_url(&request.key).expected_content();
+        let response =
+            self.respond_from_running_download(&request.as_unconditional_get(), &expected, download, outcome);
+        let mut response =
+            response.ok_or_else(|| Fault::internal("the only copy is an unverified download from another server"))?;
         self.buffer_body(&mut response, max).await?;
         Ok(response)
     }

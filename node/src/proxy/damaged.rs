@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use http::{Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 
 use super::Proxy;
-use crate::family::classify_url;
+use crate::family::{VersionSelector, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
-    CachingPolicy, DownloadReader, FetchOutcome, FetchRequest, Rfc9111FetchState, Rfc9111Outcome,
+    CachingPolicy, Download, DownloadReader, FetchOutcome, FetchRequest, Rfc9111FetchState, Rfc9111Outcome,
     default_request_headers,
 };
 use crate::repository::ResolvedUrl;
+use crate::rules::reading::ReaderDescription;
 use crate::rules::version::VersionOrder;
 use crate::rules::{FetchPurpose, FileVersion};
 use crate::store::CacheEntry;
@@ -25,9 +26,11 @@ impl Proxy {
         self.components()
             .store
             .remove_if_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
-        let reader = match self.components().downloads.find_joinable(&entry.key) {
-            Some(download) => download.reader(),
-            None => self.fetch_replacement_for_damaged(entry).await?,
+        let fetch = self.replacement_fetch_for(entry);
+        let running = self.components().downloads.find_joinable(&entry.key);
+        let reader = match running.and_then(|download| open_replacement(&download, &fetch)) {
+            Some(reader) => reader,
+            None => self.fetch_replacement(entry, fetch).await?,
         };
         let download = &reader.download;
         let new_version = FileVersion { total: download.total_len(), ..download.content_version() };
@@ -37,19 +40,29 @@ impl Proxy {
         if is_same { Ok(reader) } else { Err(changed()) }
     }
 
-    async fn fetch_replacement_for_damaged(&self, entry: &CacheEntry) -> Result<DownloadReader, Fault> {
-        let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
+    fn replacement_fetch_for(&self, entry: &CacheEntry) -> FetchRequest {
         let mut classification = classify_url(&entry.url);
         classification.digest = classification.digest.or_else(|| entry.digest.clone());
         let sources = self.components().options.repos.resolve(&entry.url).sources;
         let resolved = ResolvedUrl { key: entry.url.clone(), sources };
-        let fetch = self.components().new_fetch(resolved, classification.expected_content(), FetchPurpose::Client);
-        let mut fetch = FetchRequest { key: entry.key, ..fetch };
-        // There is no response if another request has stored the content again in the meantime.
-        let response = if classification.class.is_repository_content() {
+        let mut expected = classification.expected_content();
+        if let VersionSelector::Exact(checksum, _) = &mut expected.selector {
+            checksum.size = Some(entry.size);
+        }
+        FetchRequest { key: entry.key, ..self.components().new_fetch(resolved, expected, FetchPurpose::Client) }
+    }
+
+    async fn fetch_replacement(&self, entry: &CacheEntry, mut fetch: FetchRequest) -> Result<DownloadReader, Fault> {
+        let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
+        // There is no response if another request has stored the content again, or is downloading it from a source that
+        // this client must not read.
+        let response = if fetch.expected.class.is_repository_content() {
             fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
             match self.snapshots.fetch(fetch.clone()).await.0 {
-                FetchOutcome::Downloading(download) => return Ok(download.reader()),
+                FetchOutcome::Downloading(download) => match open_replacement(&download, &fetch) {
+                    Some(reader) => return Ok(reader),
+                    None => None,
+                },
                 FetchOutcome::Failed(fault) => return Err(fault),
                 FetchOutcome::Unshared(response, StatusCode::OK) => response.lock().take(),
                 FetchOutcome::AlreadyStored => None,
@@ -59,7 +72,9 @@ impl Proxy {
             (fetch.caching, fetch.headers) =
                 (CachingPolicy::Rfc9111(Rfc9111FetchState::default()), default_request_headers());
             match self.fetcher.fetch_non_repository_content(&fetch).await.0 {
-                Rfc9111Outcome::Downloading(download) => return Ok(download.reader()),
+                Rfc9111Outcome::Downloading(download) => {
+                    return open_replacement(&download, &fetch).ok_or_else(unavailable);
+                }
                 Rfc9111Outcome::Failed(fault) => return Err(fault),
                 Rfc9111Outcome::Unshared(response, StatusCode::OK) => response.lock().take(),
                 Rfc9111Outcome::StartAgain | Rfc9111Outcome::Bypass => None,
@@ -80,4 +95,11 @@ impl Proxy {
             Err(unavailable())
         }
     }
+}
+
+/// Opens `download` for a response that has already begun. Such a response reads only a part of the download, like a
+/// range request, and therefore needs a reliable length.
+fn open_replacement(download: &Arc<Download>, fetch: &FetchRequest) -> Option<DownloadReader> {
+    let opened = download.open(ReaderDescription { range_request: Some(&HeaderMap::new()), ..fetch.as_reader() })?;
+    opened.total.map(|_| opened.reader)
 }

@@ -303,7 +303,7 @@ impl Proxy {
             return Ok(response);
         }
         let checked_at = self.components().store.entry_insertion_count();
-        let download = self.running_download(&request.key, &expected).await;
+        let download = self.running_download(request, &expected).await;
         let cached = self.open_cached_entry(request, &expected).await;
         let is_get = request.method == Method::GET;
         match (
@@ -314,18 +314,21 @@ impl Proxy {
             (CacheDecision::Serve, Some((entry, blob)), _) => {
                 Ok(self.respond_from_cache(request, entry, blob, Outcome::Hit))
             }
-            (CacheDecision::NotCached, _, Some(download)) => {
-                Ok(self.respond_from_running_download(request, &download, Outcome::Collapsed))
-            }
             // `only-if-cached` rules out upstream, but a peer may have the content or be downloading it.
-            (CacheDecision::NotCached, ..) => {
-                match self.fetcher.fetch_only_from_peers(&self.fetch_for(request, &expected)).await {
-                    Some(download) => Ok(self.respond_from_running_download(request, &download, Outcome::PeerHit)),
-                    None => Ok(ProxyResponse::only_if_cached_miss(request)),
-                }
+            (CacheDecision::NotCached, _, download) => {
+                let (download, outcome) = match download {
+                    Some(download) => (Some(download), Outcome::Collapsed),
+                    None => (
+                        self.fetcher.fetch_only_from_peers(&self.fetch_for(request, &expected)).await,
+                        Outcome::PeerHit,
+                    ),
+                };
+                let response =
+                    download.and_then(|it| self.respond_from_running_download(request, &expected, &it, outcome));
+                Ok(response.unwrap_or_else(|| ProxyResponse::only_if_cached_miss(request)))
             }
             (_, _, Some(download)) if is_get => {
-                Ok(self.respond_from_running_download(request, &download, Outcome::Collapsed))
+                self.respond_from_download_or_upstream(request, &expected, &download, Outcome::Collapsed).await
             }
             (_, None, _) if !is_get => self.respond_to_head(request, &expected, directives).await,
             (_, cached, _) => {
@@ -403,11 +406,26 @@ impl Proxy {
         Some(response)
     }
 
+    /// Serves `download`, or else bypasses the cache. A download can have changed to a source that this client must not
+    /// read since it was chosen.
+    async fn respond_from_download_or_upstream(
+        &self,
+        request: &ClientRequest,
+        expected: &ExpectedContent,
+        download: &Arc<Download>,
+        outcome: Outcome,
+    ) -> Result<ProxyResponse, Fault> {
+        if let Some(response) = self.respond_from_running_download(request, expected, download, outcome) {
+            return Ok(response);
+        }
+        self.fetch_for_client_uncached(request, expected).await
+    }
+
     /// Returns the running download of the expected content, if any.
-    async fn running_download(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Download>> {
-        let (key, url_key) = (expected.cache_lookup_key(url), url.key_hash());
+    async fn running_download(&self, request: &ClientRequest, expected: &ExpectedContent) -> Option<Arc<Download>> {
+        let (key, url_key) = (expected.cache_lookup_key(&request.key), request.key.key_hash());
         let download = self.components().downloads.join_or_wait_for_commit(&key).await;
-        let download = download.filter(|download| self.fetcher.may_join_download(download, url, expected));
+        let download = download.filter(|download| download.admits(request.as_reader(expected)));
         if download.is_some() || key == url_key {
             return download;
         }
@@ -453,7 +471,7 @@ impl Proxy {
         match fetch_outcome {
             FetchOutcome::Downloading(download) => {
                 let outcome = outcome_of_download(&download, has_joined, was_cached);
-                Ok(self.respond_from_running_download(request, &download, outcome))
+                self.respond_from_download_or_upstream(request, expected, &download, outcome).await
             }
             FetchOutcome::Revalidated => respond_with_cached(request, cached, Outcome::RefreshUnmodified).await,
             FetchOutcome::UpstreamOlder => {

@@ -54,7 +54,10 @@ impl Proxy {
                 }
                 // A running download is newer than the cached response.
                 (_, _, Some(download)) if is_fresh(download) => {
-                    return Ok(self.respond_from_running_download(&request, download, Outcome::Collapsed));
+                    match self.respond_from_running_download(&request, &fetch.expected, download, Outcome::Collapsed) {
+                        Some(response) => return Ok(response),
+                        None => break,
+                    }
                 }
                 (CacheDecision::ServeAndValidate, Some((entry, blob)), _) => {
                     if !fetch.sources.is_empty() && !self.components().downloads.is_downloading(&fetch.key) {
@@ -184,11 +187,8 @@ impl Proxy {
                         return Ok(None);
                     }
                 }
-                self.respond_from_running_download(
-                    request,
-                    &download,
-                    outcome_of_download(&download, has_joined, cached.is_some()),
-                )
+                let outcome = outcome_of_download(&download, has_joined, cached.is_some());
+                return Ok(self.respond_from_running_download(request, &fetch.expected, &download, outcome));
             }
             Rfc9111Outcome::Unshared(response, _) => {
                 // The uncacheable response was requested without the client's `If-Match` or `If-Unmodified-Since`. If

@@ -9,10 +9,10 @@ use super::response::{response_headers_from_cached, set_content_length};
 use super::{ClientRequest, Proxy, ProxyResponse, RemainingBodySegments, ResponseContent, StoredContent, range};
 use crate::family::{ContentClass, ExpectedContent};
 use crate::fault::Fault;
-use crate::fetch::Download;
-use crate::os::tasks;
+use crate::fetch::{Download, OpenedDownload};
 use crate::rules::conditional::{self, PreconditionResult};
 use crate::rules::packages::RequestDirectives;
+use crate::rules::reading::ReaderDescription;
 use crate::rules::resume::ContentRange;
 use crate::rules::{self, cross_server};
 use crate::snapshots::ServedMetadata;
@@ -36,6 +36,14 @@ impl SelectedResponseParts {
     ) -> ProxyResponse {
         let content = self.segments.map_or(ResponseContent::Empty, content);
         ProxyResponse { status: self.status, headers: self.headers, content, outcome, from }
+    }
+}
+
+impl ClientRequest {
+    /// Describes this request's client as a reader of `expected`.
+    pub(super) fn as_reader<'a>(&'a self, expected: &'a ExpectedContent) -> ReaderDescription<'a> {
+        let range_request = self.headers.contains_key(RANGE).then_some(&self.headers);
+        ReaderDescription { url: &self.key, sources: &self.sources, expected, range_request }
     }
 }
 
@@ -68,14 +76,15 @@ impl Proxy {
             .into_response(outcome, None, |segments| ResponseContent::Stored(StoredContent { entry, blob }, segments))
     }
 
+    /// Serves a download while it arrives. Returns `None` if this client must not get the download's unverified bytes.
     pub(super) fn respond_from_running_download(
         &self,
         request: &ClientRequest,
+        expected: &ExpectedContent,
         download: &Arc<Download>,
         outcome: Outcome,
-    ) -> ProxyResponse {
-        let metadata = download.object_metadata();
-        let head = &cross_server::head_for_url(&metadata.head, &metadata.url, &request.key);
+    ) -> Option<ProxyResponse> {
+        let OpenedDownload { head, total, reader } = download.open(request.as_reader(expected))?;
         // Add the time since the download started to upstream's `Age`.
         let age = || rules::current_age(&head.headers, download.started, self.components().clock.now()).as_secs();
         let age = head.headers.contains_key(AGE).then(age);
@@ -91,24 +100,16 @@ impl Proxy {
             }
             None => self.components().hops.cache_status(outcome),
         };
-        let headers = response_headers_from_cached(head, &self.components().hops.via, age, cache_status);
-        let selected = apply_conditions_and_ranges(request, head, download.trusted_total_len(), headers);
+        let headers = response_headers_from_cached(&head, &self.components().hops.via, age, cache_status);
+        let selected = apply_conditions_and_ranges(request, &head, total, headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
         if selected.segments.is_none() && download.object_metadata().class != ContentClass::Package {
             // This client gets no body, for example after a 304, and some downloads pause while no client reads them.
-            // Hold a reader until the download ends. Otherwise a later client could resume the paused download and get
-            // a version that is outdated by then.
-            let (download, reader) = (download.clone(), download.reader());
-            tasks::spawn("finish an unread download", async move {
-                download.wait_for_completion().await;
-                drop(reader);
-            });
+            // A later client could resume the paused download, and get a version that is outdated by then.
+            download.keep_running();
         }
-        let reader = download.reader().with_fallback_urls(&request.sources);
-        let is_partial = selected.status == StatusCode::PARTIAL_CONTENT;
-        let reader = Box::new(if is_partial { reader.for_byte_ranges(&request.sources) } else { reader });
-        selected
-            .into_response(outcome, Some(download.source_name()), |segments| ResponseContent::Partial(reader, segments))
+        let content = |segments| ResponseContent::Partial(Box::new(reader), segments);
+        Some(selected.into_response(outcome, Some(download.source_name()), content))
     }
 
     /// Serves a HEAD request for an uncached file from a peer's or upstream's headers, without transferring the body.
@@ -140,12 +141,12 @@ impl Proxy {
     ) -> Option<ProxyResponse> {
         let (peer, offer) = self.fetcher.fetch_headers_from_peers(&self.fetch_for(request, expected)).await?;
         let peer = self.components().site.node_display_name(peer);
-        let head = &cross_server::head_for_url(&offer.metadata.head, &offer.metadata.url, &request.key);
-        let cache_status = self.components().hops.cache_status_via_peer(&peer, offer.object.is_some(), outcome, false);
+        let (head, is_cached) = (&offer.head, offer.provenance.is_cached_copy());
+        let cache_status = self.components().hops.cache_status_via_peer(&peer, is_cached, outcome, false);
         let headers = response_headers_from_cached(
             head,
             &self.components().hops.via,
-            Some(offer.confirmed_age.as_secs()),
+            Some(offer.confirmed_age.unwrap_or_default().as_secs()),
             cache_status,
         );
         let from = SquidHierarchy::Sibling(&peer).to_string();

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 
 use http::HeaderMap;
 
-use super::CachedResponseHead;
 use super::version::has_validators;
+use super::{CachedResponseHead, Provenance};
 use crate::content::{Digest, Url, is_same_origin};
 use crate::family::{DigestOrigin, ExpectedContent, classify_url};
 
@@ -40,8 +40,9 @@ pub fn may_share_verified_file(digest: &Digest, obtained_for: &Url, requested: &
 /// A running download, on this node or on a peer, whose bytes have not been verified yet.
 #[derive(Debug, Clone, Copy)]
 pub struct UnverifiedDownload<'a> {
-    /// The URL for which the download was started.
+    /// The URL for which this node downloads the file.
     pub url: &'a Url,
+    pub provenance: &'a Provenance,
     /// The length in bytes that the download's server has announced.
     pub total: Option<u64>,
     /// Whether an earlier download of the same digest, or from the same host, has delivered wrong content.
@@ -53,11 +54,13 @@ pub struct UnverifiedDownload<'a> {
 /// Mirrors of one repository share a download, because each package would otherwise cross the uplink once for each
 /// mirror. A client can set up such a mirror too, so the sharing ends for a digest once it has failed.
 pub fn may_stream_unverified(download: UnverifiedDownload<'_>, requested: &Url, expected: &ExpectedContent) -> bool {
+    let first_url = download.provenance.other_server().unwrap_or(download.url);
     let is_same_kind_of_file = || {
-        let (theirs, ours) = (classify_url(download.url), classify_url(requested));
+        let (theirs, ours) = (classify_url(first_url), classify_url(requested));
         (theirs.family, theirs.class) == (ours.family, ours.class)
     };
-    is_same_origin(download.url, requested)
+    download.provenance.is_cached_copy()
+        || is_same_origin(first_url, requested)
         || matches!(expected.digest_origin(), Some(DigestOrigin::Metadata | DigestOrigin::Peer))
             && !download.has_failed_before
             && download.total.zip(expected.size()).is_none_or(|(announced, listed)| announced == listed)
@@ -92,7 +95,12 @@ mod tests {
         ] {
             let expected = classify_url(&url(requested)).expected_content();
             let expected = if requested == PACKAGE { expected.with_checksum(&checksum) } else { expected };
-            let download = UnverifiedDownload { url: &url(downloading), total: Some(total), has_failed_before };
+            let download = UnverifiedDownload {
+                url: &url(downloading),
+                provenance: &Provenance::OwnServer,
+                total: Some(total),
+                has_failed_before,
+            };
             assert_eq!(
                 may_stream_unverified(download, &url(requested), &expected),
                 is_allowed,

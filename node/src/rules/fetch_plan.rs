@@ -38,8 +38,6 @@ pub struct FetchPlan {
     /// Whether other nodes may also supply the headers, confirm that a cached version is current, and have this node
     /// fetch the content for them.
     pub trusts_peers: bool,
-    /// Whether clients briefly wait for a peer's copy to be verified, so that they can use upstream if it is wrong.
-    pub holds_back_peer_copy: bool,
     /// Whether the node copies the content when another node offers it as a replica.
     pub may_accept_replica: bool,
     /// Whether a node in another zone may download the content on this node's behalf.
@@ -82,11 +80,6 @@ impl FetchPlan {
         Self {
             may_use_peers,
             trusts_peers: !distrusts_peers,
-            // Packages and image layers are requested by their digest through the local proxy, which verifies them and
-            // falls back by itself. It would take a delay for a failure of the node.
-            holds_back_peer_copy: distrusts_peers
-                && has_digest
-                && (expected.digest_origin() == Some(DigestOrigin::Metadata) || !is_package),
             may_accept_replica: is_shared_within_site && !distrusts_peers,
             may_delegate: may_use_other_zones && is_same_for_all_nodes,
             may_fall_back_to_other_zone: may_use_other_zones,
@@ -119,7 +112,6 @@ mod tests {
         let fields = [
             (plan.may_use_peers, "peers"),
             (!plan.trusts_peers, "distrust"),
-            (plan.holds_back_peer_copy, "hold"),
             (plan.may_accept_replica, "replica"),
             (plan.may_delegate, "delegate"),
             (plan.may_fall_back_to_other_zone, "zones"),
@@ -170,19 +162,19 @@ mod tests {
                 Package,
                 listed(),
                 distrusting,
-                "peers distrust hold delegate zones resume pass truncation tail blame url ends",
+                "peers distrust delegate zones resume pass truncation tail blame url ends",
             ),
             (Package, claimed(), distrusting, "peers distrust delegate zones resume pass truncation tail url ends"),
             (
                 ImmutableMetadata,
                 claimed(),
                 distrusting,
-                "peers distrust hold delegate zones resume pass truncation tail url",
+                "peers distrust delegate zones resume pass truncation tail url",
             ),
             (Package, from_peer, distrusting, "distrust resume pass truncation tail url ends"),
-            (Package, weak, distrusting, "distrust hold resume pass truncation tail blame url ends"),
+            (Package, weak, distrusting, "distrust resume pass truncation tail blame url ends"),
             (Package, Immutable, distrusting, "distrust resume pass url ends"),
-            (MutableMetadata, listed(), distrusting_top_level, "distrust hold resume pass truncation tail blame url"),
+            (MutableMetadata, listed(), distrusting_top_level, "distrust resume pass truncation tail blame url"),
         ] {
             let expected = ExpectedContent { class, selector };
             assert_eq!(summary(FetchPlan::new(&expected, conditions)), plan, "{expected:?}, {conditions:?}");

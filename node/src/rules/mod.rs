@@ -18,6 +18,8 @@
 //! In addition, [`FetchPlan`] states what a fetch is allowed to do, `version` compares versions of a file, `resume`
 //! continues interrupted downloads, and `cross_server` limits what clients share if they request the same digest from
 //! different servers.
+//!
+//! [`Provenance`] describes where the bytes of a download come from, and `reading` what a client may read of them.
 
 mod age;
 pub mod cache_control;
@@ -26,7 +28,9 @@ pub mod cross_server;
 mod fetch_plan;
 pub mod hops;
 pub mod packages;
+mod provenance;
 pub mod quirks;
+pub mod reading;
 pub mod resume;
 mod reuse;
 mod shared_request;
@@ -37,6 +41,7 @@ pub mod version;
 
 pub use age::{RequestResponseTimes, current_age, freshness_lifetime};
 pub use fetch_plan::{FetchConditions, FetchPlan, FetchPurpose};
+pub use provenance::Provenance;
 pub use reuse::{
     CacheDecision, RevalidationFailure, StoredResponse, age_if_servable_after_error, decide_cached_response_use,
 };

@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use super::upload_limit::{LIMITED_WRITE_BYTES_MAX, UploadLimit};
 use crate::cluster::description::encode_object_metadata;
 use crate::content::KeyHash;
-use crate::fetch::{ContentForPeer, DownloadReader, Fetcher};
+use crate::fetch::{ContentForPeer, Fetcher, PeerReader};
 use crate::os::clock::Clock;
 use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::telemetry::Telemetry;
@@ -237,16 +237,16 @@ impl PeerTransferService {
         &self,
         stream: &mut PeerRequestStream<'_, S>,
         request: &GetRequest,
-        mut reader: Box<DownloadReader>,
+        reader: Box<PeerReader>,
     ) -> io::Result<TransferOutcome> {
-        let metadata = reader.download.object_metadata();
-        let total = reader.download.total_len();
+        let metadata = reader.download().object_metadata();
+        let total = reader.download().total_len();
         let age = metadata.confirmed_at.map_or(Duration::ZERO, |confirmed_at| self.0.clock.now().since(confirmed_at));
         let confirmed_age = OptionalTrailingField(duration_to_millis(age));
         // A peer that has requested a digest must learn whose server the unverified bytes come from.
         let is_requested_by_url = KeyHash(request.key.0) == metadata.url.key_hash();
-        let url = if is_requested_by_url { &metadata.url } else { reader.download.originally_requested_url() };
-        let response = encode_object_metadata(url, &metadata.head, metadata.class, metadata.digest.as_ref())
+        let url = if is_requested_by_url { metadata.url.clone() } else { reader.download().originally_requested_url() };
+        let response = encode_object_metadata(&url, &metadata.head, metadata.class, metadata.digest.as_ref())
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total, confirmed_age }));
         let is_size_allowed = total.is_none_or(|total| total <= OBJECT_BYTES_MAX);
         let frame = response.filter(|_| is_size_allowed).and_then(|response| response.encode().ok());
@@ -259,7 +259,7 @@ impl PeerTransferService {
             request.spans.first().copied().unwrap_or(RequestedByteRange { start: 0, end: u64::MAX });
         while offset < end {
             let range = offset..end.min(offset.saturating_add(DATA_FRAME_BYTES_MAX as u64));
-            let mut next = pin!(reader.next_chunk_without_fallback(range));
+            let mut next = pin!(reader.next_chunk(range));
             let arrived = loop {
                 match timeout(KEEP_ALIVE_INTERVAL, next.as_mut()).await {
                     Ok(arrived) => break arrived,
@@ -281,7 +281,7 @@ impl PeerTransferService {
                 }
             }
         }
-        let complete = reader.download.committed_cache_entry().map(|entry| (entry.object.0, entry.size));
+        let complete = reader.download().committed_cache_entry().map(|entry| (entry.object.0, entry.size));
         stream.send_frame(&ResponseFrame::Complete(complete)).await.map(|()| TransferOutcome::Sent)
     }
 }

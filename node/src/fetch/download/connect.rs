@@ -10,14 +10,14 @@ use http::Method;
 use imirror_protocol::{LeaseRequestDetails, NodeId};
 
 use super::Download;
+use super::continuation::check_continuation;
 use super::sources::{Mirror, PeerCandidate, PeerScope, Source};
-use crate::cluster::source::{PeerDownload, PeerObjectInfo};
+use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::rules::FileVersion;
 use crate::rules::resume::{self, BodyPositionInFile, RangeRequest};
-use crate::rules::version::VersionOrder;
+use crate::rules::{FileVersion, Provenance};
 use crate::store::{BlockHashes, ObjectId};
 use crate::telemetry::{SquidHierarchy, Telemetry};
 use crate::upstream::{Request, UpstreamResponse};
@@ -53,6 +53,7 @@ impl DownloadSource {
 /// The peer or upstream server that has sent a response.
 #[derive(Debug, Clone)]
 pub(super) struct Supplier {
+    pub(super) provenance: Provenance,
     pub(super) peer: Option<NodeId>,
     /// The requested upstream URL, before any redirect.
     pub(super) mirror: Option<Url>,
@@ -63,8 +64,9 @@ pub(super) struct Supplier {
 }
 
 impl Supplier {
-    pub(super) fn peer(peer: NodeId, name: &str) -> Self {
+    pub(super) fn peer(peer: NodeId, name: &str, provenance: Provenance) -> Self {
         Self {
+            provenance,
             peer: Some(peer),
             mirror: None,
             host: name.into(),
@@ -83,10 +85,16 @@ pub(super) struct OpenResponse {
 
 impl OpenResponse {
     /// `mirror` is the requested URL if the body comes from upstream.
-    pub(super) fn new(body: DownloadSource, mirror: Option<&Url>, position: BodyPositionInFile) -> Self {
+    pub(super) fn new(
+        body: DownloadSource,
+        provenance: Provenance,
+        mirror: Option<&Url>,
+        position: BodyPositionInFile,
+    ) -> Self {
         let supplier = match &body {
-            DownloadSource::Peer(peer) => Supplier::peer(peer.peer(), peer.name()),
+            DownloadSource::Peer(peer) => Supplier::peer(peer.peer(), peer.name(), provenance),
             DownloadSource::Upstream(response) => Supplier {
+                provenance,
                 peer: None,
                 mirror: mirror.cloned(),
                 host: response.url.host().into(),
@@ -151,13 +159,17 @@ impl Download {
         let PeerCandidate { peer, key, timeout, .. } = candidate;
         let response =
             self.engine.site.request_object_from_peer(*peer, key, self.known_hashes(), range.clone(), *timeout).await;
-        let (body, offer) =
-            response.filter(|(_, offer)| self.is_same_version(offer)).ok_or_else(|| peer_unavailable_error(*peer))?;
+        let (body, offer) = response.ok_or_else(|| peer_unavailable_error(*peer))?;
+        let (url, version) = (&self.object_metadata().url, self.content_version());
+        let (provenance, object) =
+            check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
+                .ok_or_else(|| peer_unavailable_error(*peer))?;
         let mut hashes = self.reported_hashes.lock();
-        hashes.object = hashes.object.or(offer.object);
+        hashes.object = hashes.object.or(object);
         hashes.blocks = body.block_hashes().cloned().or(hashes.blocks.take());
         Ok(OpenResponse::new(
             DownloadSource::Peer(Box::new(body)),
+            provenance,
             None,
             BodyPositionInFile { at: range.start, total: None },
         ))
@@ -186,7 +198,7 @@ impl Download {
             headers,
             *sent_original_response,
         )?;
-        Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Some(url), position))
+        Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Provenance::OwnServer, Some(url), position))
     }
 
     /// Builds the request for `range` to `mirror`, which may start earlier so that the overlap can be compared.
@@ -207,20 +219,6 @@ impl Download {
             ReportedHashes { blocks: Some(blocks), .. } => KnownContentHashes::BlockHashes(blocks.clone()),
             ReportedHashes { object: Some(object), .. } => KnownContentHashes::Object(*object),
             _ => KnownContentHashes::Nothing,
-        }
-    }
-
-    /// Returns whether a peer offers the object that is being downloaded, or a copy that has the same validators and
-    /// length.
-    fn is_same_version(&self, offer: &PeerObjectInfo) -> bool {
-        match (self.expected_object_id(), offer.object) {
-            (Some(ours), Some(theirs)) => ours == theirs,
-            _ => {
-                let (headers, digest) = (&offer.metadata.head.headers, offer.metadata.digest.as_ref());
-                let theirs = FileVersion { headers, total: offer.total, digest };
-                self.content_version().compare(theirs, false) == VersionOrder::Same
-                    && self.content_version().total == offer.total
-            }
         }
     }
 }

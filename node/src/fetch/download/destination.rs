@@ -22,8 +22,6 @@ pub enum Destination {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PeerCopyFacts {
     pub(crate) class: ContentClass,
-    /// Whether no client has requested the file.
-    pub(crate) is_replica: bool,
     /// Whether another copy is worthwhile, because the file is popular on this node or has to be written anyway.
     pub(crate) is_worth_a_copy: bool,
     /// Whether this node cannot rely on the peer's copy, because it distrusts the peer or fetches for its whole zone.
@@ -34,13 +32,11 @@ pub(crate) struct PeerCopyFacts {
 }
 
 impl Destination {
-    /// Returns the destination of a file that comes from a peer.
+    /// Returns the destination of a requested file that comes from a peer.
     pub(crate) fn for_peer_copy(facts: PeerCopyFacts) -> Self {
         // Metadata is always cached, because it is small and every client requests it.
         let is_needed = facts.class != ContentClass::Package || facts.needs_own_copy;
-        if facts.is_replica {
-            Self::Cache(WritePurpose::Replica)
-        } else if is_needed && facts.claimed_percent_of_cache == 0 {
+        if is_needed && facts.claimed_percent_of_cache == 0 {
             Self::Cache(WritePurpose::Needed)
         } else if is_needed || facts.is_worth_a_copy {
             Self::Cache(WritePurpose::Duplicate)
@@ -79,28 +75,24 @@ pub(crate) fn is_caching_failure(fault: &Fault) -> bool {
 #[cfg(test)]
 mod tests {
     use super::Destination::{Cache, TemporaryFile};
-    use super::WritePurpose::{Duplicate, Needed, Replica};
+    use super::WritePurpose::{Duplicate, Needed};
     use super::*;
 
     #[test]
     fn duplicate_of_a_peers_package_never_displaces_a_sole_copy() {
         let popular = PeerCopyFacts {
             class: ContentClass::Package,
-            is_replica: false,
             is_worth_a_copy: true,
             needs_own_copy: false,
             claimed_percent_of_cache: 0,
         };
         let rare = PeerCopyFacts { is_worth_a_copy: false, ..popular };
-        let replica = PeerCopyFacts { is_replica: true, ..popular };
         for (facts, destination) in [
             (popular, Cache(Duplicate)),
             (rare, TemporaryFile),
             (PeerCopyFacts { needs_own_copy: true, ..rare }, Cache(Needed)),
             (PeerCopyFacts { class: ContentClass::MutableMetadata, ..rare }, Cache(Needed)),
             (PeerCopyFacts { needs_own_copy: true, claimed_percent_of_cache: 1, ..rare }, Cache(Duplicate)),
-            (replica, Cache(Replica)),
-            (PeerCopyFacts { class: ContentClass::MutableMetadata, ..replica }, Cache(Replica)),
         ] {
             assert_eq!(Destination::for_peer_copy(facts), destination, "{facts:?}");
         }

@@ -17,11 +17,14 @@ use super::{
     ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, Ending, Suppliers, is_caching_failure,
 };
 use crate::cluster::site::Site;
+use crate::content::{Digest, Url};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
 use crate::os::tasks;
 use crate::os::workers::WorkerPool;
+use crate::rules::Provenance;
+use crate::rules::cross_server::UnverifiedDownload;
 use crate::rules::resume::BodyPositionInFile;
 use crate::store::{CacheEntry, Store};
 use crate::telemetry::Telemetry;
@@ -43,6 +46,15 @@ pub(super) const CACHE_COMMIT_THREADS_MAX: usize = 16;
 /// The reason why a download could not start, and the upstream response if it can still be passed through.
 pub(crate) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
 
+/// The settings that apply to all downloads.
+pub(crate) struct EngineOptions {
+    /// The limit for all replicas together, in bytes per second. `None` means unlimited.
+    pub(crate) replication_rate: Option<u64>,
+    pub(crate) trusts_peers: bool,
+    /// Returns whether any server has delivered wrong content for a digest.
+    pub(crate) has_digest_failed: Box<dyn Fn(&Digest) -> bool + Send + Sync>,
+}
+
 /// The parts of the node that downloads use.
 pub(crate) struct DownloadEngine {
     pub(super) store: Store,
@@ -54,10 +66,11 @@ pub(crate) struct DownloadEngine {
     /// Threads that write small files to disk once they are complete in memory.
     commit_pool: WorkerPool,
     pub(super) replication_limiter: Arc<RateLimiter>,
+    pub(super) trusts_peers: bool,
+    has_digest_failed: Box<dyn Fn(&Digest) -> bool + Send + Sync>,
 }
 
 impl DownloadEngine {
-    /// `replication_rate` limits all replicas together, in bytes per second. `None` means unlimited.
     pub(crate) fn new(
         store: Store,
         upstreams: UpstreamClient,
@@ -65,11 +78,36 @@ impl DownloadEngine {
         telemetry: Arc<Telemetry>,
         clock: Clock,
         active: ActiveDownloads,
-        replication_rate: Option<u64>,
+        options: EngineOptions,
     ) -> Arc<Self> {
+        let EngineOptions { replication_rate, trusts_peers, has_digest_failed } = options;
         let (commit_pool, replication_limiter) =
             (WorkerPool::new(CACHE_COMMIT_THREADS_MAX), Arc::new(RateLimiter::new(replication_rate)));
-        Arc::new(Self { store, upstreams, site, telemetry, clock, active, commit_pool, replication_limiter })
+        Arc::new(Self {
+            store,
+            upstreams,
+            site,
+            telemetry,
+            clock,
+            active,
+            commit_pool,
+            replication_limiter,
+            trusts_peers,
+            has_digest_failed,
+        })
+    }
+
+    /// Describes a download for `url`, including whether its server or its `digest` has had wrong content before.
+    pub(crate) fn describe_unverified<'a>(
+        &self,
+        url: &'a Url,
+        provenance: &'a Provenance,
+        total: Option<u64>,
+        digest: Option<&Digest>,
+    ) -> UnverifiedDownload<'a> {
+        let has_failed_before = self.upstreams.has_host_sent_wrong_content(provenance.other_server().unwrap_or(url))
+            || digest.is_some_and(|digest| (self.has_digest_failed)(digest));
+        UnverifiedDownload { url, provenance, total, has_failed_before }
     }
 
     /// Starts a download. Bytes that arrived with the response headers are handled on this thread, so that the client
@@ -106,8 +144,16 @@ impl DownloadEngine {
         self: &Arc<Self>,
         parameters: DownloadParameters,
     ) -> Result<(Arc<Download>, OpenResponse), StartFailure> {
-        let DownloadParameters { metadata, mut source, sources, mut destination, resumed, object, mut options } =
-            parameters;
+        let DownloadParameters {
+            metadata,
+            mut source,
+            provenance,
+            sources,
+            mut destination,
+            resumed,
+            object,
+            mut options,
+        } = parameters;
         let partial = match resumed.map_or_else(|| destination.create_file(&self.store, metadata.clone()), Ok) {
             Ok(partial) => partial,
             Err(fault) => {
@@ -117,7 +163,7 @@ impl DownloadEngine {
                     return Err((fault, Some(response)));
                 }
                 // A stream cannot hold back an untrusted peer's bytes until they have been verified.
-                if destination.is_replica() || options.distrusts_peers || !is_caching_failure(&fault) {
+                if destination.is_replica() || provenance.is_untrusted_peer() || !is_caching_failure(&fault) {
                     return Err((fault, None));
                 }
                 destination = Destination::Stream;
@@ -135,12 +181,13 @@ impl DownloadEngine {
         options.withhold_tail |=
             partial.metadata().digest.is_some() || self.active.count() >= BACKPRESSURE_DOWNLOAD_COUNT;
         let position = BodyPositionInFile { at: partial.end_of_received_data_at(0), total: None };
-        let response = OpenResponse::new(source, sources.mirrors().first(), position);
+        let response = OpenResponse::new(source, provenance.clone(), sources.mirrors().first(), position);
         let download = Download {
             engine: self.clone(),
             partial,
             sources,
             destination,
+            has_reliable_length: provenance.has_reliable_length(options.listed_size),
             options,
             started: self.clock.now(),
             ending: OnceLock::new(),
@@ -149,7 +196,8 @@ impl DownloadEngine {
             suppliers: Mutex::new(Suppliers {
                 current: response.supplier.clone(),
                 are_several: position.at > 0,
-                peers: BTreeMap::new(),
+                untrusted_peers: BTreeMap::new(),
+                provenance,
             }),
             reported_hashes: Mutex::new(ReportedHashes { object, blocks }),
             updates: Notify::new(),

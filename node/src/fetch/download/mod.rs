@@ -2,16 +2,18 @@
 //! [`Destination`] for the bytes, and knows nothing about repositories.
 //!
 //! A [`Download`] writes to a file at the speed of its source, while any number of readers (responses to clients or
-//! peers) read that file at their own speed. `engine.rs` starts a download, `pump.rs` drives it, and `reader.rs` reads
-//! it. A reader that the file cannot serve continues in `stream.rs`.
+//! peers) read that file at their own speed. `engine.rs` starts a download, `pump.rs` drives it, `open.rs` admits its
+//! readers, and `reader.rs` reads it. A reader that the file cannot serve continues in `stream.rs`.
 
 mod active;
 mod connect;
+mod continuation;
 mod destination;
 mod engine;
 mod gaps;
 mod hasher;
 mod multi_peer;
+mod open;
 mod parameters;
 mod pump;
 mod reader;
@@ -37,24 +39,26 @@ use tokio::sync::Notify;
 
 pub use active::ActiveDownloads;
 pub use connect::DownloadSource;
+pub(crate) use continuation::provenance_of;
 pub use destination::Destination;
 pub(crate) use destination::{PeerCopyFacts, is_caching_failure};
-pub(crate) use engine::{DownloadEngine, StartFailure};
+pub(crate) use engine::{DownloadEngine, EngineOptions, StartFailure};
+pub use open::OpenedDownload;
 pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
 pub use parameters::{DownloadOptions, DownloadParameters};
-pub use reader::DownloadReader;
+pub use reader::{DownloadReader, PeerReader};
 pub use sources::Sources;
 pub(crate) use sources::{PeerCandidate, PeerScope};
 pub use throttle::PrefetchThrottle;
 pub(crate) use timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, PEER_FIRST_BYTE_TIMEOUT, silent_peer_timeout};
 
 use crate::cluster::site::DownloadLease;
-use crate::content::{KeyHash, Url, is_same_origin};
+use crate::content::{KeyHash, Url};
 use crate::family::ContentClass;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::rules::FileVersion;
+use crate::rules::{FileVersion, Provenance};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::status;
 use connect::{OpenResponse, ReportedHashes, Supplier};
@@ -79,6 +83,8 @@ pub struct Download {
     partial: Arc<PartialObject>,
     sources: Sources,
     destination: Destination,
+    /// Whether anybody but an untrusted peer vouches for the length with which the download has started.
+    has_reliable_length: bool,
     options: DownloadOptions,
     pub started: Timestamp,
     ending: OnceLock<Ending>,
@@ -115,8 +121,10 @@ struct Suppliers {
     current: Supplier,
     /// Whether there has been more than one, so that wrong content cannot be attributed.
     are_several: bool,
-    /// The peers among the suppliers, with their names.
-    peers: BTreeMap<NodeId, Arc<str>>,
+    /// The untrusted peers among the suppliers, with their names.
+    untrusted_peers: BTreeMap<NodeId, Arc<str>>,
+    /// The provenance of the least trusted supplier.
+    provenance: Provenance,
 }
 
 impl Download {
@@ -143,19 +151,14 @@ impl Download {
         self.partial.version_identifiers()
     }
 
-    /// Returns the total length in bytes, once it is known.
+    /// Returns the total length in bytes, once it is known. The length can be an untrusted peer's claim.
     pub fn total_len(&self) -> Option<u64> {
         self.committed_cache_entry().map(|entry| entry.size).or_else(|| self.partial.total_length())
     }
 
     /// Returns the total length in bytes, unless it is unknown or only an untrusted peer has stated it.
-    pub fn trusted_total_len(&self) -> Option<u64> {
-        self.total_len().filter(|_| !self.options.has_claimed_size || self.committed_cache_entry().is_some())
-    }
-
-    /// Creates a new reader of the content.
-    pub fn reader(self: &Arc<Self>) -> DownloadReader {
-        DownloadReader::new(self.clone())
+    fn trusted_total_len(&self) -> Option<u64> {
+        self.total_len().filter(|_| self.has_reliable_length || self.committed_cache_entry().is_some())
     }
 
     /// Describes the upstream server or peer that currently supplies the download's bytes.
@@ -175,8 +178,10 @@ impl Download {
 
     /// Records that `supplier` is about to write to the file.
     fn add_supplier(&self, supplier: &Supplier) {
-        let Suppliers { current, are_several, peers } = &mut *self.suppliers.lock();
-        peers.extend(supplier.peer.map(|peer| (peer, supplier.host.clone())));
+        let Suppliers { current, are_several, untrusted_peers, provenance } = &mut *self.suppliers.lock();
+        provenance.add_source(&supplier.provenance);
+        let untrusted_peer = supplier.peer.filter(|_| supplier.provenance.is_untrusted_peer());
+        untrusted_peers.extend(untrusted_peer.map(|peer| (peer, supplier.host.clone())));
         *are_several |= (current.peer, &current.mirror) != (supplier.peer, &supplier.mirror);
     }
 
@@ -203,16 +208,15 @@ impl Download {
 
     /// Returns the peers that have supplied bytes and may have forged them, with their names.
     fn untrusted_suppliers(&self) -> Vec<(NodeId, Arc<str>)> {
-        match self.options.distrusts_peers {
-            true => self.suppliers.lock().peers.clone().into_iter().collect(),
-            false => Vec::new(),
-        }
+        self.suppliers.lock().untrusted_peers.clone().into_iter().collect()
     }
 
     /// Excludes the untrusted peer that has contributed to wrong content, if there is only one.
     fn blame_untrusted_peer(&self) {
+        // A copy that was requested by URL can be another build of the package, and a mirror that has sent the first
+        // bytes can be the culprit itself.
         if let [(peer, _)] = self.untrusted_suppliers()[..]
-            && self.options.blames_peer
+            && self.sources.key_at_original_peer() == Some(self.cache_key())
         {
             self.engine.site.record_wrong_content_from_peer(peer);
         }
@@ -220,9 +224,7 @@ impl Download {
 
     /// Returns whether the download's file can have bytes from an untrusted peer that have not been verified.
     fn may_serve_forged_bytes(&self) -> bool {
-        self.options.distrusts_peers
-            && self.committed_cache_entry().is_none()
-            && (self.source_peer().is_some() || !self.untrusted_suppliers().is_empty())
+        self.suppliers.lock().provenance.is_untrusted_peer() && self.committed_cache_entry().is_none()
     }
 
     /// Returns the BLAKE3 hash (object ID) that the content must have, if a peer that has the complete file has
@@ -238,15 +240,8 @@ impl Download {
     }
 
     /// Returns the URL for which the unverified bytes were first requested, on this node or on a peer.
-    pub(crate) fn originally_requested_url(&self) -> &Url {
-        self.options.url_at_peer.as_ref().unwrap_or(&self.object_metadata().url)
-    }
-
-    /// Returns whether the bytes come unverified from a server that none of `urls` names.
-    fn is_from_other_server(&self, urls: &[Url]) -> bool {
-        let mirror = self.suppliers.lock().current.mirror.clone();
-        let server = mirror.as_ref().or(self.options.url_at_peer.as_ref());
-        server.is_some_and(|server| !urls.iter().any(|url| is_same_origin(url, server)))
+    pub(crate) fn originally_requested_url(&self) -> Url {
+        self.suppliers.lock().provenance.other_server().unwrap_or(&self.object_metadata().url).clone()
     }
 
     /// Gives this download from a peer the download lease that was granted for it, unless the download has ended.
@@ -357,22 +352,6 @@ impl Download {
     pub async fn wait_until_stored(&self) -> Option<Arc<CacheEntry>> {
         self.wait_for_completion().await;
         self.committed_cache_entry()
-    }
-
-    /// Waits until all content has arrived, and returns whether it matches its digest. Content that cannot be cached is
-    /// read and discarded, so the next reader transfers it again.
-    pub(super) async fn verify(self: &Arc<Self>) -> bool {
-        self.wait_for_completion().await;
-        if !self.could_not_be_cached() {
-            return self.committed_cache_entry().is_some();
-        }
-        let (mut reader, mut at) = (self.reader(), 0);
-        loop {
-            match reader.next_chunk(at..u64::MAX).await {
-                Ok(Some(chunk)) => at += chunk.len() as u64,
-                end => return end.is_ok(),
-            }
-        }
     }
 
     /// Waits at most `limit` for the download to end, and returns whether its content is now in the cache.

@@ -17,11 +17,13 @@ use tokio::time::Instant;
 
 use super::Download;
 use super::connect::{Supplier, peer_unavailable_error};
+use super::continuation::is_copy_of;
 use super::hasher::DownloadHasher;
 use super::timeouts::PEER_FIRST_BYTE_TIMEOUT;
 use crate::cluster::source::PeerDownload;
 use crate::fault::Fault;
 use crate::os::rate::RateLimiter;
+use crate::rules::Provenance;
 
 /// How often to look for more peers with the object while there are too few usable peers.
 const PEER_SEARCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -143,7 +145,8 @@ impl<'a> MultiPeerDownload<'a> {
     fn request_range(&mut self, id: RequestId, peer: NodeId, bytes: Range<u64>) {
         let site = &self.download.engine.site;
         if self.requests.is_empty() {
-            self.download.change_supplier(Supplier::peer(peer, &site.node_display_name(peer)));
+            let provenance = Provenance::of_peer_copy(self.download.engine.trusts_peers);
+            self.download.change_supplier(Supplier::peer(peer, &site.node_display_name(peer), provenance));
         }
         let at = bytes.start;
         let initial_response =
@@ -164,9 +167,7 @@ impl<'a> MultiPeerDownload<'a> {
                         let response = site
                             .request_object_from_peer(peer, &key, known_hashes, slice, PEER_FIRST_BYTE_TIMEOUT)
                             .await;
-                        // Accept only an object that the peer has completely, because a partial object cannot be
-                        // verified as it arrives.
-                        let complete = response.filter(|(_, info)| info.object.is_some() && info.object == expected);
+                        let complete = response.filter(|(_, offer)| is_copy_of(expected, offer));
                         complete.map(|(source, _)| source).ok_or_else(|| peer_unavailable_error(peer))
                     };
                     opened.map_ok(peer_chunk_stream)

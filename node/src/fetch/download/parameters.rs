@@ -7,6 +7,7 @@ use http::HeaderMap;
 use super::{Destination, DownloadSource, PrefetchThrottle, Sources};
 use crate::content::Url;
 use crate::fault::Fault;
+use crate::rules::Provenance;
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, WritePurpose};
 use crate::upstream::Requester;
 
@@ -16,6 +17,8 @@ pub struct DownloadParameters {
     /// The response that supplies the content, or only the missing rest if `resumed` is set. An upstream response must
     /// come from the first mirror in `sources`.
     pub source: DownloadSource,
+    /// Where the bytes of that response come from.
+    pub provenance: Provenance,
     /// Where to continue if that response ends early.
     pub sources: Sources,
     pub destination: Destination,
@@ -34,16 +37,6 @@ pub struct DownloadOptions {
     pub headers: HeaderMap,
     /// The client, or the node itself, against whose connection limit requests for missing ranges count.
     pub requester: Requester,
-    /// The URL for which the peer is downloading the content, if that URL names another server than this download's.
-    pub url_at_peer: Option<Url>,
-    /// Whether any bytes that a peer supplies may be forged.
-    pub distrusts_peers: bool,
-    /// Whether only an untrusted peer has stated the file's size.
-    pub has_claimed_size: bool,
-    /// Whether a peer is excluded as a source if it is the only peer that has contributed to wrong content.
-    pub blames_peer: bool,
-    /// Whether clients get no bytes for a few seconds, unless the content has been verified by then.
-    pub holds_back: bool,
     /// The size that the repository's metadata lists for the file, if any.
     pub listed_size: Option<u64>,
     /// Whether a later check reveals a truncated body, so that the end of the connection may end the body.
@@ -71,6 +64,15 @@ impl DownloadParameters {
     pub fn new(metadata: NewObjectMetadata, source: DownloadSource, mirrors: Vec<Url>, headers: HeaderMap) -> Self {
         let (sources, destination) = (Sources::new(mirrors, false), Destination::Cache(WritePurpose::Needed));
         let options = DownloadOptions { headers, ..DownloadOptions::default() };
-        Self { metadata, source, sources, destination, resumed: None, object: None, options }
+        Self {
+            metadata,
+            source,
+            provenance: Provenance::OwnServer,
+            sources,
+            destination,
+            resumed: None,
+            object: None,
+            options,
+        }
     }
 }

@@ -14,6 +14,7 @@ use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
+use crate::rules::reading::{FallbackTrigger, ReaderProtections};
 use crate::store::run_blocking;
 
 /// A server that a client has not named must deliver this many bytes within each `OTHER_CLIENTS_MIRROR_TIMEOUT`.
@@ -80,53 +81,36 @@ impl ClientFallbackSources {
 }
 
 impl DownloadReader {
-    pub(super) fn new(download: Arc<Download>) -> Self {
+    /// Creates a reader with `protections`. `urls` are the upstream URLs from the client's request.
+    pub(super) fn new(download: Arc<Download>, protections: ReaderProtections, urls: &[Url]) -> Self {
         download.readers.fetch_add(1, Ordering::Relaxed);
         download.had_readers.store(true, Ordering::Relaxed);
         // Wake the download, because some downloads pause while no client reads them.
         download.updates.notify_waiters();
         let response = download.unread_response.lock().take();
         let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
+        let fallback_sources = protections.fallback.zip(urls.first()).map(|(trigger, url)| {
+            let (timeout, progress_min) = match trigger {
+                FallbackTrigger::SlowServer => (OTHER_CLIENTS_MIRROR_TIMEOUT, OTHER_SERVERS_PROGRESS_BYTES_MIN),
+                FallbackTrigger::SilentServer => (OTHER_CLIENTS_MIRROR_TIMEOUT, 1),
+                FallbackTrigger::SilentPeer => (silent_peer_timeout(url), 1),
+            };
+            let checkpoint = (download.partial.received_byte_count(), Instant::now());
+            ClientFallbackSources { urls: urls.to_vec(), timeout, progress_min, checkpoint }
+        });
+        let held_back_until = protections.holds_back.then(|| {
+            let age = download.engine.clock.now().since(download.started);
+            Instant::now() + UNTRUSTED_COPY_HOLD_BACK_MAX.saturating_sub(age)
+        });
+        let urls_for_partial_read = protections.needs_verified_peer_bytes.then(|| urls.to_vec());
         Self {
             download,
             direct_stream,
-            fallback_sources: None,
+            fallback_sources,
             accepts_mismatch: false,
-            held_back_until: None,
-            urls_for_partial_read: None,
+            held_back_until,
+            urls_for_partial_read,
         }
-    }
-
-    /// Sets `urls` as this reader's fallback, in case the shared download comes from another client's server or from a
-    /// peer and fails or stalls. This has an effect only if the digest is known, because nothing else shows that two
-    /// servers have the same content.
-    pub fn with_fallback_urls(mut self, urls: &[Url]) -> Self {
-        let download = &self.download;
-        let (timeout, progress_min) = match urls.first().filter(|_| download.object_metadata().has_byte_exact_digest())
-        {
-            Some(_) if download.is_from_other_server(urls) => {
-                (OTHER_CLIENTS_MIRROR_TIMEOUT, OTHER_SERVERS_PROGRESS_BYTES_MIN)
-            }
-            Some(url) if !download.sources.mirrors().contains(url) => (OTHER_CLIENTS_MIRROR_TIMEOUT, 1),
-            Some(url) if download.options.holds_back => (silent_peer_timeout(url), 1),
-            Some(url) if download.source_peer().is_some() && download.expected_object_id().is_none() => {
-                (silent_peer_timeout(url), 1)
-            }
-            _ => return self,
-        };
-        let is_held_back = download.options.holds_back && self.direct_stream.is_none();
-        let age = download.engine.clock.now().since(download.started);
-        self.held_back_until = is_held_back.then(|| Instant::now() + UNTRUSTED_COPY_HOLD_BACK_MAX.saturating_sub(age));
-        let checkpoint = (download.partial.received_byte_count(), Instant::now());
-        self.fallback_sources = Some(ClientFallbackSources { urls: urls.to_vec(), timeout, progress_min, checkpoint });
-        self
-    }
-
-    /// Keeps unverified bytes of an untrusted peer from a client that has requested byte ranges. The client waits for the
-    /// whole file to be verified, and gets its ranges from `urls` if the file is wrong or cannot be cached.
-    pub(crate) fn for_byte_ranges(mut self, urls: &[Url]) -> Self {
-        self.urls_for_partial_read = self.download.options.distrusts_peers.then(|| urls.to_vec());
-        self
     }
 
     fn must_withhold_all_bytes(&self) -> bool {
@@ -263,11 +247,23 @@ impl DownloadReader {
         };
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
     }
+}
 
-    /// Waits for the next bytes of `range` from the shared download and returns them in memory. Unlike
-    /// `next_chunk_in_memory`, this never falls back to a direct stream from a peer or upstream.
-    pub async fn next_chunk_without_fallback(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        wait_for_bytes_and_read(&self.download, range, true).await
+/// A cursor with which a download is relayed to another node. It lacks the protections that a client needs.
+pub struct PeerReader(pub(super) DownloadReader);
+
+impl PeerReader {
+    /// Returns the download that is being relayed.
+    pub fn download(&self) -> &Download {
+        &self.0.download
+    }
+
+    /// Waits for the next bytes of `range`, and returns them in memory. Returns `None` at the end of the content.
+    ///
+    /// # Errors
+    /// Fails if the download fails. Unlike a client's reader, this reader never falls back to another source.
+    pub fn next_chunk(&self, range: Range<u64>) -> impl Future<Output = Result<Option<Bytes>, Fault>> {
+        wait_for_bytes_and_read(self.download(), range, true)
     }
 }
 

@@ -183,6 +183,11 @@ impl Sources {
         self.original_peer.filter(|(original, _)| *original == peer).map_or(key, |(_, key)| key)
     }
 
+    /// Returns the cache key for which a peer has sent the original response, or `None` if upstream has sent it.
+    pub(super) fn key_at_original_peer(&self) -> Option<KeyHash> {
+        self.original_peer.map(|(_, key)| key)
+    }
+
     /// Returns `first`, followed by the untried peers in this node's zone that have the complete file, best first.
     /// Peers in other zones would only compete for the same link.
     pub(super) fn peers_for_parallel_transfer(&self, site: &Site, key: KeyHash, first: NodeId) -> Vec<SourcePeer> {

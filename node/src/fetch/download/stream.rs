@@ -225,7 +225,7 @@ impl UncachedStream {
         let usable_mirrors = resumable_upstream_count(version, rest.start, self.sources.mirrors().len());
         // If the digest will not be checked and is not part of the URL, the validators must identify the version.
         let is_identified = self.verifier.is_some() || classify_url(url).digest.is_some();
-        let total = version.total.filter(|_| !download.options.has_claimed_size);
+        let total = version.total.filter(|_| download.has_reliable_length);
         let version = FileVersion { digest: version.digest.filter(|_| is_identified), total, ..version };
         // Try the peer that supplies the download first, because gossip may not have reported its copy yet.
         let search =
@@ -272,9 +272,9 @@ impl UncachedStream {
 
 /// Returns the download's sources without untrusted peers, whose bytes a stream cannot hold back until they are verified.
 fn sources_for_stream(download: &Download) -> Sources {
-    match download.options.distrusts_peers {
-        true => Sources::for_stream_from_mirrors(download.sources.mirrors().to_vec(), has_digest(download)),
-        false => download.sources.for_stream(has_digest(download)),
+    match download.engine.trusts_peers {
+        false => Sources::for_stream_from_mirrors(download.sources.mirrors().to_vec(), has_digest(download)),
+        true => download.sources.for_stream(has_digest(download)),
     }
 }
 

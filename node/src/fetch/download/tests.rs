@@ -72,7 +72,8 @@ fn bytes_received_with_headers_are_readable_immediately() {
             HeaderMap::new(),
         );
         let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
-        let first = download.reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
+        let first =
+            download.unprotected_reader().bytes_without_waiting(0..u64::MAX).expect("the first chunk is readable");
         assert!(
             first == content[..first.len()] && first.len() < content.len(),
             "{}: only the first chunk is readable so far",
@@ -82,7 +83,7 @@ fn bytes_received_with_headers_are_readable_immediately() {
         assert!(blocker.await.unwrap().is_err());
         download.wait_for_completion().await;
         assert_eq!(download.committed_cache_entry().unwrap().size, 300_000);
-        assert_eq!(download.reader().bytes_without_waiting(0..300_000).unwrap(), content);
+        assert_eq!(download.unprotected_reader().bytes_without_waiting(0..300_000).unwrap(), content);
     };
     runtime.block_on(async { tasks::spawn("test", download).await }).unwrap();
 }
@@ -133,7 +134,7 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
         DownloadParameters::new(metadata, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
     let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
     // Reading far beyond the received bytes triggers a parallel range request, to which the server responds late.
-    let mut reader = download.reader();
+    let mut reader = download.unprotected_reader();
     let far = SECOND_READER_OFFSET as u64..TOTAL_BYTES as u64;
     let reading = tasks::spawn("read", async move { reader.next_chunk(far).await.unwrap().unwrap() });
     let (mut parallel, _) = server.accept().await.unwrap();
@@ -157,7 +158,12 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
     download.wait_for_completion().await;
     assert!(download.committed_cache_entry().is_some());
     assert!(
-        download.reader().bytes_without_waiting(0..TOTAL_BYTES as u64).unwrap().iter().all(|byte| *byte == 1),
+        download
+            .unprotected_reader()
+            .bytes_without_waiting(0..TOTAL_BYTES as u64)
+            .unwrap()
+            .iter()
+            .all(|byte| *byte == 1),
         "hashed bytes are never overwritten"
     );
 }
@@ -221,7 +227,8 @@ async fn slow_disk_limits_thread_count_and_delays_small_file_responses() {
         wait_until(&download, || download.has_all_bytes()).await;
         downloads.push(download);
     }
-    let readable = downloads.iter().filter(|download| download.reader().bytes_without_waiting(0..4).is_some()).count();
+    let readable =
+        downloads.iter().filter(|download| download.unprotected_reader().bytes_without_waiting(0..4).is_some()).count();
     assert_eq!(readable, BACKPRESSURE_DOWNLOAD_COUNT, "the other downloads are readable only after their commit");
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let threads =

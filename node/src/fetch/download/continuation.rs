@@ -1,0 +1,40 @@
+//! Decides whether a peer's offer can continue a running download, whose headers, length and digest are already fixed.
+
+use crate::cluster::source::PeerObjectInfo;
+use crate::content::Url;
+use crate::rules::version::VersionOrder;
+use crate::rules::{FileVersion, Provenance};
+use crate::store::ObjectId;
+
+/// Checks whether `offer` can continue a download for `url`, which has `version` and possibly the hash `object`. Of the
+/// peer's claims, only the provenance and the hash count, and they are returned.
+pub(super) fn check_continuation(
+    url: &Url,
+    version: FileVersion<'_>,
+    object: Option<ObjectId>,
+    trusts_peer: bool,
+    offer: &PeerObjectInfo,
+) -> Option<(Provenance, Option<ObjectId>)> {
+    let is_same_version = match object.zip(offer.object) {
+        Some((ours, theirs)) => ours == theirs,
+        None => {
+            let (headers, digest) = (&offer.metadata.head.headers, offer.metadata.digest.as_ref());
+            let theirs = FileVersion { headers, total: offer.total, digest };
+            version.compare(theirs, false) == VersionOrder::Same && version.total == offer.total
+        }
+    };
+    is_same_version.then(|| (provenance_of(offer, url, trusts_peer), offer.object))
+}
+
+/// Returns whether the peer has cached exactly `object`, so that any range of it can be verified as it arrives.
+pub(super) fn is_copy_of(object: Option<ObjectId>, offer: &PeerObjectInfo) -> bool {
+    object.is_some() && offer.object == object
+}
+
+/// Returns the provenance of the offered bytes for a download of `own_url`.
+pub(crate) fn provenance_of(offer: &PeerObjectInfo, own_url: &Url, trusts_peer: bool) -> Provenance {
+    match offer.object {
+        Some(_) => Provenance::of_peer_copy(trusts_peer),
+        None => Provenance::of_peer_download(trusts_peer, &offer.metadata.url, own_url),
+    }
+}

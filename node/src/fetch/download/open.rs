@@ -1,0 +1,89 @@
+//! Creates the readers of a download. A reader for a client comes only from [`Download::open`], which applies the
+//! decision of `rules/reading.rs`.
+
+use std::sync::Arc;
+
+use super::{Download, DownloadReader, PeerReader};
+use crate::os::tasks;
+use crate::rules::CachedResponseHead;
+use crate::rules::reading::{DownloadFacts, ReadPermission, ReaderDescription, ReaderProtections, permit_reading};
+
+/// Everything that one client may get from a download.
+pub struct OpenedDownload {
+    pub head: CachedResponseHead,
+    /// The length in bytes, unless it is unknown or only an untrusted peer has stated it.
+    pub total: Option<u64>,
+    pub reader: DownloadReader,
+}
+
+impl Download {
+    /// Opens the download for a client. Returns `None` if the client must not get the download's unverified bytes. The
+    /// caller must then wait until the file is cached, or fetch it separately.
+    pub fn open(self: &Arc<Self>, client: ReaderDescription<'_>) -> Option<OpenedDownload> {
+        self.with_permission(client, |ReadPermission { head, total, protections }| OpenedDownload {
+            head: head.into_owned(),
+            total,
+            reader: DownloadReader::new(self.clone(), protections, client.sources),
+        })
+    }
+
+    /// Returns whether [`Self::open`] would succeed now, so that a fetch can look for another download in time.
+    pub(crate) fn admits(&self, client: ReaderDescription<'_>) -> bool {
+        self.with_permission(client, |_| ()).is_some()
+    }
+
+    fn with_permission<T>(
+        &self,
+        client: ReaderDescription<'_>,
+        then: impl FnOnce(ReadPermission<'_>) -> T,
+    ) -> Option<T> {
+        let (provenance, current_mirror) = {
+            let suppliers = self.suppliers.lock();
+            (suppliers.provenance.clone(), suppliers.current.mirror.clone())
+        };
+        let (metadata, digest) = (self.object_metadata(), client.expected.digest());
+        let facts = DownloadFacts {
+            unverified: self.engine.describe_unverified(&metadata.url, &provenance, metadata.total, digest),
+            head: &metadata.head,
+            trusted_total: self.trusted_total_len(),
+            has_exact_digest: metadata.has_byte_exact_digest(),
+            mirrors: self.sources.mirrors(),
+            current_mirror: current_mirror.as_ref(),
+        };
+        permit_reading(client, facts).map(then)
+    }
+
+    /// Opens the download for another node, which protects its own clients and finds its own fallback.
+    pub fn open_for_peer(self: &Arc<Self>) -> PeerReader {
+        PeerReader(self.unprotected_reader())
+    }
+
+    /// Keeps the download from pausing although nobody reads it.
+    pub(crate) fn keep_running(self: &Arc<Self>) {
+        let reader = self.unprotected_reader();
+        tasks::spawn("finish an unread download", async move {
+            reader.download.wait_for_completion().await;
+            drop(reader);
+        });
+    }
+
+    /// Waits until all content has arrived, and returns whether it matches its digest. Content that cannot be cached is
+    /// read and discarded, so the next reader transfers it again.
+    pub(crate) async fn verify(self: &Arc<Self>) -> bool {
+        self.wait_for_completion().await;
+        if !self.could_not_be_cached() {
+            return self.committed_cache_entry().is_some();
+        }
+        let (mut reader, mut at) = (self.unprotected_reader(), 0);
+        loop {
+            match reader.next_chunk(at..u64::MAX).await {
+                Ok(Some(chunk)) => at += chunk.len() as u64,
+                end => return end.is_ok(),
+            }
+        }
+    }
+
+    pub(super) fn unprotected_reader(self: &Arc<Self>) -> DownloadReader {
+        DownloadReader::new(self.clone(), ReaderProtections::default(), &[])
+    }
+}

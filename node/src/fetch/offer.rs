@@ -1,0 +1,155 @@
+//! Decides which of a peer's claims about a file count, before a download starts from that peer. A download that is
+//! already running takes even fewer claims from further peers (`download/continuation.rs`).
+
+use std::time::Duration;
+
+use http::{HeaderMap, StatusCode};
+
+use super::FetchRequest;
+use super::download::provenance_of;
+use crate::cluster::source::PeerObjectInfo;
+use crate::content::{Digest, KeyHash};
+use crate::family::ContentClass;
+use crate::rules::{CachedResponseHead, Provenance, cross_server};
+use crate::store::ObjectId;
+
+/// If it is uncertain whether a peer has the right build of a package, the package is copied and verified before the
+/// client gets the first byte. This is the largest package, in bytes, for which that is done. Copying that much takes a
+/// few seconds on a slow LAN.
+const VERIFY_BEFORE_SERVING_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// The claims that count in a peer's offer.
+#[derive(Debug)]
+pub(crate) struct AcceptedOffer {
+    pub(crate) provenance: Provenance,
+    /// The status and headers for the requested URL. There are no headers if the peer is untrusted, or has obtained the
+    /// file from another server.
+    pub(crate) head: CachedResponseHead,
+    /// The length in bytes. See [`Provenance::has_reliable_length`].
+    pub(crate) total: Option<u64>,
+    /// The digest that this node expects, or else the digest that a trusted peer knows.
+    pub(super) digest: Option<Digest>,
+    /// The BLAKE3 hash of the peer's cached copy. It reveals damage, but not forgery, because the peer chooses it.
+    pub(super) object: Option<ObjectId>,
+    /// The time since the file was last revalidated, or `None` if the file is arriving from upstream now.
+    pub(crate) confirmed_age: Option<Duration>,
+    /// Whether the file may be another build with the same name and length, and is verified before it is served.
+    pub(super) must_verify_first: bool,
+}
+
+/// Why a peer's offer is not used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OfferRefusal {
+    /// The peer is untrusted, and no digest could expose a forgery.
+    Unverifiable,
+    /// The peer has another version of the file, or finding out would take too long.
+    OtherContent,
+    /// The file was requested from another server, which may have chosen bytes that no digest has confirmed.
+    OtherServer,
+    /// The peer is untrusted, and states no size or contradicts the repository's metadata.
+    WrongSize,
+}
+
+/// Checks the `offer` with which a peer has responded to a request for `peer_key`, before a download starts.
+pub(super) fn check_offer(
+    fetch: &FetchRequest,
+    peer_key: &KeyHash,
+    offer: &PeerObjectInfo,
+) -> Result<AcceptedOffer, OfferRefusal> {
+    let (theirs, expected, trusts_peer) = (&offer.metadata, &fetch.expected, fetch.plan.trusts_peers);
+    if !trusts_peer && !fetch.plan.may_use_peers {
+        return Err(OfferRefusal::Unverifiable);
+    }
+    let claims_same_content = *peer_key == fetch.key || theirs.digest.as_ref() == expected.digest();
+    if !claims_same_content && !is_worth_verifying(fetch, offer) {
+        return Err(OfferRefusal::OtherContent);
+    }
+    let may_share = match (offer.object, expected.digest()) {
+        (Some(_), Some(digest)) => cross_server::may_share_verified_file(digest, &theirs.url, &fetch.url),
+        (Some(_), None) => true,
+        // A request under `/by-digest/` shares an unfinished download only with requests for the same URL.
+        // Whether a client may read the unverified bytes of any other download is decided when the client opens it.
+        (None, _) => *peer_key == fetch.key || *peer_key == fetch.url.key_hash(),
+    };
+    if !may_share {
+        return Err(OfferRefusal::OtherServer);
+    }
+    // An invented size would make this node evict files, or announce the wrong length to its client.
+    let has_listed_size = offer.total.is_some_and(|total| expected.size().is_none_or(|listed| total == listed));
+    if !trusts_peer && !has_listed_size {
+        return Err(OfferRefusal::WrongSize);
+    }
+    Ok(AcceptedOffer {
+        provenance: provenance_of(offer, &fetch.url, trusts_peer),
+        head: match trusts_peer {
+            true => cross_server::head_for_url(&theirs.head, &theirs.url, &fetch.url).into_owned(),
+            // The digest covers only the body.
+            false => CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() },
+        },
+        total: offer.total,
+        digest: expected.digest().or(theirs.digest.as_ref()).cloned(),
+        object: offer.object,
+        confirmed_age: (!offer.is_arriving_from_upstream()).then_some(offer.confirmed_age),
+        must_verify_first: !claims_same_content && !offer.is_arriving_from_upstream(),
+    })
+}
+
+/// Returns whether a peer's copy of a package has the right size and is worth downloading and verifying, although the
+/// digests cannot be compared. A peer that has not parsed the package index has no digest for the package, or a digest
+/// of a different algorithm.
+fn is_worth_verifying(fetch: &FetchRequest, offer: &PeerObjectInfo) -> bool {
+    let algorithm = |digest: &Digest| digest.algorithm();
+    fetch.expected.class == ContentClass::Package
+        && offer.metadata.digest.as_ref().map(algorithm) != fetch.expected.digest().map(algorithm)
+        && offer.total.is_some_and(|total| {
+            Some(total) == fetch.expected.size()
+                && (total <= VERIFY_BEFORE_SERVING_BYTES_MAX || offer.is_arriving_from_upstream())
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::description::ObjectMetadata;
+    use crate::content::{Algorithm, Url};
+    use crate::family::{ExpectedChecksum, classify_url};
+    use crate::fetch::tests::components_caching_in;
+    use crate::os::clock::{Clock, Timestamp};
+    use crate::rules::FetchPurpose;
+
+    #[tokio::test]
+    async fn only_verifiable_claims_of_an_untrusted_peer_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut components = components_caching_in(&dir, &Clock::manual(Timestamp(0)));
+        let url = Url::parse("http://example.org/pool/p_1_all.deb").unwrap();
+        let [right, wrong] = [1, 2].map(|byte| Digest::new(Algorithm::Sha256, &[byte; 32]).unwrap());
+        let unlisted = classify_url(&url).expected_content();
+        let listed = unlisted.clone().with_checksum(&ExpectedChecksum { digest: right.clone(), size: Some(9) });
+        // An accepted offer is described by its provenance, its number of headers, and whether it is verified first.
+        for (trusts_peers, expected, digest, total, result) in [
+            (true, &listed, Some(&right), 9, Ok((Provenance::TrustedCopy, 1, false))),
+            (true, &unlisted, None, 9, Ok((Provenance::TrustedCopy, 1, false))),
+            (true, &listed, None, 9, Ok((Provenance::TrustedCopy, 1, true))),
+            (true, &listed, None, 8, Err(OfferRefusal::OtherContent)),
+            (true, &listed, Some(&wrong), 9, Err(OfferRefusal::OtherContent)),
+            (false, &listed, Some(&right), 9, Ok((Provenance::UntrustedCopy, 0, false))),
+            (false, &listed, Some(&right), 8, Err(OfferRefusal::WrongSize)),
+            (false, &unlisted, Some(&right), 9, Err(OfferRefusal::Unverifiable)),
+        ] {
+            components.options.trusts_peers = trusts_peers;
+            let fetch =
+                components.new_fetch(components.options.repos.resolve(&url), expected.clone(), FetchPurpose::Client);
+            let headers = HeaderMap::from_iter([(http::header::AGE, 1.into())]);
+            let head = CachedResponseHead { status: StatusCode::OK, headers };
+            let metadata = ObjectMetadata { url: url.clone(), head, class: expected.class, digest: digest.cloned() };
+            let (object, confirmed_age) = (Some(ObjectId([0; 32])), Duration::ZERO);
+            let offer = PeerObjectInfo { metadata, total: Some(total), object, confirmed_age };
+            let accepted = check_offer(&fetch, &url.key_hash(), &offer);
+            assert_eq!(
+                accepted.map(|it| (it.provenance, it.head.headers.len(), it.must_verify_first)),
+                result,
+                "{offer:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Decides what a client may read from a running download, and how the client is protected from the download's sources.
+
+use std::borrow::Cow;
+
+use http::HeaderMap;
+
+use super::conditional::if_range_allows_range;
+use super::cross_server::{self, UnverifiedDownload};
+use super::{CachedResponseHead, Provenance};
+use crate::content::{Url, is_same_origin};
+use crate::family::{ContentClass, DigestOrigin, ExpectedContent};
+
+/// A client that is about to read a download.
+#[derive(Debug, Clone, Copy)]
+pub struct ReaderDescription<'a> {
+    /// The URL under which the client's request is cached.
+    pub url: &'a Url,
+    /// The upstream URLs that the request or the node's configuration names, in order of preference.
+    pub sources: &'a [Url],
+    pub expected: &'a ExpectedContent,
+    /// The request's headers if the client has requested byte ranges. Their `If-Range` decides whether it gets them.
+    pub range_request: Option<&'a HeaderMap>,
+}
+
+/// The state of a download when a client is about to read it.
+#[derive(Debug, Clone, Copy)]
+pub struct DownloadFacts<'a> {
+    pub unverified: UnverifiedDownload<'a>,
+    pub head: &'a CachedResponseHead,
+    /// The length in bytes, unless it is unknown or only an untrusted peer has stated it.
+    pub trusted_total: Option<u64>,
+    /// Whether the download has a digest that only one sequence of bytes matches.
+    pub has_exact_digest: bool,
+    /// The upstream URLs that the download tries if its source fails.
+    pub mirrors: &'a [Url],
+    /// The upstream URL that supplies the bytes now, or `None` if a peer does.
+    pub current_mirror: Option<&'a Url>,
+}
+
+/// What a client gets from a download.
+#[derive(Debug)]
+pub struct ReadPermission<'a> {
+    pub head: Cow<'a, CachedResponseHead>,
+    /// The length in bytes that may be announced to the client.
+    pub total: Option<u64>,
+    pub protections: ReaderProtections,
+}
+
+/// The protections of one reader, apart from the withheld end of the file that protects all readers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReaderProtections {
+    /// If this is set, the reader turns to its own servers in that event, and also if the download fails.
+    pub fallback: Option<FallbackTrigger>,
+    /// Whether the reader briefly waits for the file to be verified, so that it can use upstream if the file is wrong.
+    pub holds_back: bool,
+    /// Whether the reader gets no unverified bytes at all once an untrusted peer has supplied any. Withholding the end of
+    /// the file does not protect a client that reads only a part.
+    pub needs_verified_peer_bytes: bool,
+}
+
+/// The event that makes a reader leave a shared download.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FallbackTrigger {
+    /// A server that the client has not named is slow.
+    SlowServer,
+    /// The download has stalled, and will not try the client's preferred URL.
+    SilentServer,
+    /// A peer that is untrusted, or is itself still downloading, has stalled.
+    SilentPeer,
+}
+
+/// Returns what `reader` gets from `download`. Returns `None` if the reader must wait until the download has been
+/// verified, or fetch the file separately.
+pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts<'a>) -> Option<ReadPermission<'a>> {
+    if !cross_server::may_stream_unverified(download.unverified, reader.url, reader.expected) {
+        return None;
+    }
+    let (provenance, total) = (download.unverified.provenance, download.trusted_total);
+    let head = cross_server::head_for_url(download.head, download.unverified.url, reader.url);
+    // Only a digest shows that the client's own server has the same content.
+    let own_url = reader.sources.first().filter(|_| download.has_exact_digest);
+    let holds_back = own_url.is_some() && should_hold_back(provenance, reader.expected);
+    let is_unnamed = |server| !reader.sources.iter().any(|url| is_same_origin(url, server));
+    let fallback = own_url.and_then(|own_url| {
+        if download.current_mirror.or(provenance.other_server()).is_some_and(is_unnamed) {
+            Some(FallbackTrigger::SlowServer)
+        } else if !download.mirrors.contains(own_url) {
+            Some(FallbackTrigger::SilentServer)
+        } else {
+            let is_relayed = download.current_mirror.is_none() && !provenance.is_cached_copy();
+            (holds_back || is_relayed).then_some(FallbackTrigger::SilentPeer)
+        }
+    });
+    // The client gets the whole file instead of ranges if the length is unknown.
+    let needs_verified_peer_bytes =
+        total.is_some() && reader.range_request.is_some_and(|request| if_range_allows_range(request, &head.headers));
+    Some(ReadPermission {
+        head,
+        total,
+        protections: ReaderProtections { fallback, holds_back, needs_verified_peer_bytes },
+    })
+}
+
+fn should_hold_back(provenance: &Provenance, expected: &ExpectedContent) -> bool {
+    // Other packages and image layers are requested by their digest through the local proxy, which verifies them and
+    // falls back by itself. It would take a delay for a failure of the node.
+    provenance.is_untrusted_peer()
+        && (expected.digest_origin() == Some(DigestOrigin::Metadata) || expected.class != ContentClass::Package)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::FallbackTrigger::{SilentPeer, SilentServer, SlowServer};
+    use super::Provenance::{OtherServer, OwnServer, TrustedCopy, UntrustedCopy};
+    use super::*;
+    use crate::content::{Algorithm, Digest};
+    use crate::family::{ExpectedChecksum, VersionSelector};
+    use crate::rules::header_map;
+
+    #[test]
+    fn protections_follow_from_the_reader_and_the_download() {
+        let [own, other] =
+            ["a", "b"].map(|host| [Url::parse(&format!("http://{host}.example.org/pool/p_1_all.deb")).unwrap()]);
+        let [listed, claimed] = [DigestOrigin::Metadata, DigestOrigin::Request].map(|origin| {
+            let checksum = ExpectedChecksum { digest: Digest::new(Algorithm::Sha256, &[1; 32]).unwrap(), size: None };
+            ExpectedContent { class: ContentClass::Package, selector: VersionSelector::Exact(checksum, origin) }
+        });
+        let (no_condition, old_version) = (HeaderMap::new(), header_map(&[("if-range", "\"old\"")]));
+        let apt = ReaderDescription { url: &own[0], sources: &own, expected: &listed, range_request: None };
+        let by_digest = ReaderDescription { expected: &claimed, ..apt };
+        let ranges = ReaderDescription { range_request: Some(&no_condition), ..apt };
+        let outdated_ranges = ReaderDescription { range_request: Some(&old_version), ..apt };
+        let elsewhere = ReaderDescription { url: &other[0], sources: &other, ..apt };
+
+        let head = CachedResponseHead { status: http::StatusCode::OK, headers: header_map(&[("etag", "\"new\"")]) };
+        let from_peer = |provenance| DownloadFacts {
+            unverified: UnverifiedDownload { url: &own[0], provenance, total: Some(9), has_failed_before: false },
+            head: &head,
+            trusted_total: Some(9),
+            has_exact_digest: true,
+            mirrors: &own,
+            current_mirror: None,
+        };
+        let provenances = [TrustedCopy, OwnServer, OtherServer(other[0].clone()), UntrustedCopy];
+        let [copy, relayed, foreign, untrusted] = provenances.each_ref().map(from_peer);
+        let upstream = DownloadFacts { current_mirror: Some(&own[0]), ..relayed };
+        // The results are the fallback, whether bytes are held back, and whether a peer's bytes must be verified.
+        for (reader, download, expected) in [
+            (apt, upstream, Some((None, false, false))),
+            (apt, copy, Some((None, false, false))),
+            (apt, relayed, Some((Some(SilentPeer), false, false))),
+            (apt, DownloadFacts { has_exact_digest: false, ..relayed }, Some((None, false, false))),
+            (apt, foreign, Some((Some(SlowServer), false, false))),
+            (by_digest, foreign, None),
+            (elsewhere, upstream, Some((Some(SlowServer), false, false))),
+            (elsewhere, copy, Some((Some(SilentServer), false, false))),
+            (apt, untrusted, Some((Some(SilentPeer), true, false))),
+            (by_digest, untrusted, Some((None, false, false))),
+            (ranges, untrusted, Some((Some(SilentPeer), true, true))),
+            (ranges, upstream, Some((None, false, true))),
+            (ranges, DownloadFacts { trusted_total: None, ..untrusted }, Some((Some(SilentPeer), true, false))),
+            (outdated_ranges, untrusted, Some((Some(SilentPeer), true, false))),
+        ] {
+            let protections = permit_reading(reader, download).map(|it| it.protections);
+            let found = protections.map(|it| (it.fallback, it.holds_back, it.needs_verified_peer_bytes));
+            assert_eq!(found, expected, "{reader:?}, {download:?}");
+        }
+        assert_eq!([apt, elsewhere].map(|reader| permit_reading(reader, upstream).unwrap().head.headers.len()), [1, 0]);
+    }
+}
