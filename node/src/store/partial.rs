@@ -60,6 +60,7 @@ pub struct PartialObject {
     hashing: Mutex<ContentHasher>,
     verified: Mutex<Option<(ObjectId, u64)>>,
     ended: AtomicBool,
+    is_journal_frozen: AtomicBool,
     /// When upstream confirmed that the version being downloaded is current.
     confirmed_at: Timestamp,
     /// This field must be dropped last. Once the guard is dropped, the partial file counts as an interrupted download
@@ -187,6 +188,7 @@ impl PartialObject {
             hashing: Mutex::new(hashing),
             verified: Mutex::new(None),
             ended: AtomicBool::new(false),
+            is_journal_frozen: AtomicBool::new(false),
             confirmed_at: metadata.confirmed_at.unwrap_or_else(|| store.clock().now()),
             metadata,
             purpose,

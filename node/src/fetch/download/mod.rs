@@ -180,8 +180,11 @@ impl Download {
     fn add_supplier(&self, supplier: &Supplier) {
         let Suppliers { current, are_several, untrusted_peers, provenance } = &mut *self.suppliers.lock();
         provenance.add_source(&supplier.provenance);
-        let untrusted_peer = supplier.peer.filter(|_| supplier.provenance.is_untrusted_peer());
-        untrusted_peers.extend(untrusted_peer.map(|peer| (peer, supplier.host.clone())));
+        if let Some(peer) = supplier.peer.filter(|_| supplier.provenance.is_untrusted_peer()) {
+            untrusted_peers.insert(peer, supplier.host.clone());
+            // A later download would take the resumed bytes for upstream's.
+            self.partial.freeze_journal();
+        }
         *are_several |= (current.peer, &current.mirror) != (supplier.peer, &supplier.mirror);
     }
 

@@ -109,10 +109,16 @@ impl PartialObject {
         Some(Self::new(store, metadata, WritePurpose::Needed, open_file.into(), journal.present, key_guard))
     }
 
+    /// Stops recording received bytes, so that a later download never resumes from bytes that arrive after this call.
+    pub fn freeze_journal(&self) {
+        self.is_journal_frozen.store(true, Ordering::Relaxed);
+    }
+
     /// Returns whether enough data has arrived, and enough time has passed, to justify updating the download's journal.
     pub fn is_journal_update_due(&self) -> bool {
         let last = Timestamp(self.journalled_at.load(Ordering::Relaxed));
-        self.received_byte_count() >= self.journalled.load(Ordering::Relaxed) + BYTES_BETWEEN_JOURNAL_UPDATES_MIN
+        !self.is_journal_frozen.load(Ordering::Relaxed)
+            && self.received_byte_count() >= self.journalled.load(Ordering::Relaxed) + BYTES_BETWEEN_JOURNAL_UPDATES_MIN
             && self.store.clock().now().since(last) >= JOURNAL_UPDATE_INTERVAL_MIN
     }
 
@@ -134,7 +140,11 @@ impl PartialObject {
         // Reject all further writes through this handle. Only a later download that resumes the partial file may write
         // to it.
         *self.writable.lock() = Err(Fault::internal("received data after the end of the download"));
-        if self.received_byte_count() == 0 || self.ended.load(Ordering::Relaxed) {
+        let resumable_bytes = match self.is_journal_frozen.load(Ordering::Relaxed) {
+            true => self.journalled.load(Ordering::Relaxed),
+            false => self.received_byte_count(),
+        };
+        if resumable_bytes == 0 || self.ended.load(Ordering::Relaxed) {
             self.discard();
             return Ok(());
         }
@@ -155,6 +165,9 @@ impl PartialObject {
     /// Writes the journal, which records that the ranges in `present` have been received. The hashing thread and the
     /// code that ends the download can call this concurrently. The journal that covers more bytes is then kept.
     pub(super) fn write_journal(&self, present: RangeSet) -> Result<(), Fault> {
+        if self.is_journal_frozen.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let bytes_present = present.total_bytes();
         let error = |e: io::Error| Fault::from_disk_error("writing the resume journal of a download", &e);
         let checksum = {

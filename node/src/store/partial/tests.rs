@@ -403,3 +403,16 @@ fn corrupted_partial_file_is_not_resumed() {
     fs::write(store.files().download_journal_path(&key), older).unwrap();
     assert!(store.resume_download(key).is_some());
 }
+
+#[test]
+fn bytes_that_arrive_after_the_journal_is_frozen_are_not_resumed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open_store_in(&dir);
+    let partial = store.begin_download(example_metadata(EXAMPLE_URL, Some(30)), WritePurpose::Needed).unwrap();
+    partial.write_at(0, &[1; 10]).unwrap();
+    partial.update_journal().unwrap();
+    partial.freeze_journal();
+    partial.write_at(10, &[2; 10]).unwrap();
+    partial.suspend().unwrap();
+    assert_eq!(store.resume_download(partial.metadata().key).unwrap().received_byte_count(), 10);
+}
