@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http::header::{ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName};
 use imirror_protocol::{self as protocol, NodeId};
@@ -233,36 +234,43 @@ impl Fetcher {
 
     /// Starts a download from a peer that has the content or is downloading it. Returns `None` instead of going
     /// upstream.
-    pub(crate) async fn fetch_only_from_peers(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
-        let sources = self.sources_for(fetch);
-        let mut search = sources.search(&self.components().site, PeerScope::Anywhere, fetch.possible_cache_keys());
-        while let Some(candidate) = search.next_peer().await {
-            let started = self.download_from_candidate_peer(fetch, &sources, &candidate).await;
-            let started = started.filter(|download| download.admits(fetch.as_reader()));
-            // Another request may have started the download in the meantime.
-            if let Some(download) = started.or_else(|| self.find_download_to_join(fetch)) {
-                return Some(download);
+    pub(crate) fn fetch_only_from_peers<'a>(&'a self, fetch: &'a FetchRequest) -> BoxFuture<'a, Option<Arc<Download>>> {
+        Box::pin(async move {
+            let sources = self.sources_for(fetch);
+            let mut search = sources.search(&self.components().site, PeerScope::Anywhere, fetch.possible_cache_keys());
+            while let Some(candidate) = search.next_peer().await {
+                let started = self.download_from_candidate_peer(fetch, &sources, &candidate).await;
+                let started = started.filter(|download| download.admits(fetch.as_reader()));
+                // Another request may have started the download in the meantime.
+                if let Some(download) = started.or_else(|| self.find_download_to_join(fetch)) {
+                    return Some(download);
+                }
             }
-        }
-        None
+            None
+        })
     }
 
     /// Returns the first peer that has the content, and the headers, size and age of its copy, without transferring the
     /// body.
-    pub(crate) async fn fetch_headers_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, AcceptedOffer)> {
-        if !fetch.plan.trusts_peers {
-            return None;
-        }
-        let (site, sources) = (&self.components().site, self.sources_for(fetch));
-        let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
-        while let Some(candidate) = search.next_peer().await {
-            let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
-            let offer = offer.and_then(|offer| self.accept_offer(fetch, &candidate.key, &offer));
-            if let Some(offer) = offer.filter(|offer| self.may_serve_unverified(fetch, offer)) {
-                return Some((candidate.peer, offer));
+    pub(crate) fn fetch_headers_from_peers<'a>(
+        &'a self,
+        fetch: &'a FetchRequest,
+    ) -> BoxFuture<'a, Option<(NodeId, AcceptedOffer)>> {
+        Box::pin(async move {
+            if !fetch.plan.trusts_peers {
+                return None;
             }
-        }
-        None
+            let (site, sources) = (&self.components().site, self.sources_for(fetch));
+            let mut search = sources.search(site, PeerScope::Anywhere, fetch.possible_cache_keys());
+            while let Some(candidate) = search.next_peer().await {
+                let offer = site.request_metadata_from_peer(candidate.peer, &candidate.key, candidate.timeout).await;
+                let offer = offer.and_then(|offer| self.accept_offer(fetch, &candidate.key, &offer));
+                if let Some(offer) = offer.filter(|offer| self.may_serve_unverified(fetch, offer)) {
+                    return Some((candidate.peer, offer));
+                }
+            }
+            None
+        })
     }
 
     /// Replicates the object with this key from a peer. Returns whether it is now cached locally.
@@ -322,7 +330,7 @@ impl Fetcher {
     ) -> Option<Arc<Download>> {
         let must_verify_first = response.1.must_verify_first;
         let download = self.start_download(self.peer_download_parameters(fetch, sources, candidate, response)).ok()?;
-        if must_verify_first && !download.verify().await {
+        if must_verify_first && !Box::pin(download.verify()).await {
             // The failed download may have recorded that upstream's file does not match the checksum. Remove that
             // record, because only a peer's copy was checked.
             if let Some(digest) = fetch.expected.digest() {
