@@ -326,7 +326,8 @@ impl Fetcher {
             // they use instead (`Release`) is cached. Respond with 404, so that they fall back to that file instead of
             // giving up.
             (_, None, Some(fault))
-                if is_url_cached(&self.components().store, root::fallback_metadata_url(&fetch.url)).await =>
+                if fault.http_status() != StatusCode::NETWORK_AUTHENTICATION_REQUIRED
+                    && is_url_cached(&self.components().store, root::fallback_metadata_url(&fetch.url)).await =>
             {
                 tracing::debug!(url = %fetch.url, %fault, "upstream failed for an optional metadata file; responding with 404 so that the client uses the cached alternative");
                 let (status, headers) = (StatusCode::NOT_FOUND, HeaderMap::new());
