@@ -170,3 +170,13 @@ fn copy_of_the_cache_directory_serves_apt_without_an_uplink() {
     isolated.run();
     assert!(download(&isolated, "isolated") == package);
 }
+
+#[test]
+fn truncated_deb_is_rejected() {
+    let tree = TempDir::new().unwrap();
+    let deb = std::fs::read(crate::clients::create_deb_repository(tree.path())).unwrap();
+    let dir =
+        directory_with(&[("a_1_all.deb", &deb), ("b_1_all.deb", &deb[..deb.len() - 9]), ("c_1_all.deb", &deb[..99])]);
+    let (_, text) = import(&Node::start(&[], ""), dir.path());
+    assert!(text.contains("1 imported") && text.contains("2 rejected"), "{text}");
+}

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -136,6 +136,20 @@ fn write_content(out: &mut impl Write, mut file: File, size: u64, buffer: &mut [
     Ok(())
 }
 
+/// Returns whether `file` starts like a deb package, but ends before the last of the three `ar` members that deb(5)
+/// requires. apt-cacher-ng keeps interrupted downloads under their final names.
+fn is_truncated_deb(file: &File, size: u64) -> bool {
+    let mut start = [0; 21];
+    let end_of_member = |previous_end: u64, _| {
+        let (mut header, at) = ([0; 60], previous_end.next_multiple_of(2));
+        file.read_exact_at(&mut header, at).ok()?;
+        Some(at + 60 + std::str::from_utf8(&header[48..58]).ok()?.trim().parse::<u64>().ok()?)
+    };
+    file.read_exact_at(&mut start, 0).is_ok()
+        && start == *b"!<arch>\ndebian-binary"
+        && (0..3).try_fold(8, end_of_member).is_none_or(|end| end > size)
+}
+
 /// Returns the open file, positioned at its start, with its size and its SHA-256 digest.
 fn open_and_hash(path: &Path, buffer: &mut [u8]) -> io::Result<(File, u64, Digest)> {
     // Root may be reading a directory of another user, who can replace a file with a link or a FIFO after the scan.
@@ -143,6 +157,9 @@ fn open_and_hash(path: &Path, buffer: &mut [u8]) -> io::Result<(File, u64, Diges
     let metadata = file.metadata()?;
     if !metadata.is_file() || metadata.len() == 0 {
         return Err(io::Error::other("the file is empty, or is not a regular file"));
+    }
+    if is_truncated_deb(&file, metadata.len()) {
+        return Err(io::Error::other("the package is incomplete"));
     }
     let (mut hasher, mut content) = (Sha256::new(), (&file).take(metadata.len()));
     while let read @ 1.. = content.read(buffer)? {
