@@ -54,6 +54,10 @@ fn packages_imported_without_metadata_are_served_only_if_later_metadata_lists_th
         assert!(get(&node, &origin, name, 1) == package.body, "{name}");
     }
     assert_eq!(origin.body_bytes_sent(".deb"), 500);
+    assert!(node.command(&["purge", "--repo", &origin.url("/")]).output().unwrap().status.success());
+    fetch_metadata(&node, &origin);
+    get(&node, &origin, "g++", 1);
+    assert_eq!(origin.body_bytes_sent(".deb"), 1500, "the purge covers imported packages");
 }
 
 #[test]
@@ -174,7 +178,7 @@ fn copy_of_the_cache_directory_serves_apt_without_an_uplink() {
 #[test]
 fn truncated_deb_is_rejected() {
     let tree = TempDir::new().unwrap();
-    let deb = std::fs::read(crate::clients::create_deb_repository(tree.path())).unwrap();
+    let deb = std::fs::read(create_deb_repository(tree.path())).unwrap();
     let dir =
         directory_with(&[("a_1_all.deb", &deb), ("b_1_all.deb", &deb[..deb.len() - 9]), ("c_1_all.deb", &deb[..99])]);
     let (_, text) = import(&Node::start(&[], ""), dir.path());

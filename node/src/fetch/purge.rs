@@ -5,15 +5,17 @@
 //! metadata still lists it. A node that is down receives the message when it is up again. Until then, its peers refuse
 //! its copies of the purged files.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use imirror_protocol::message::{self, PurgeTarget};
 
 use super::Fetcher;
 use crate::cluster::site::PeerPurgeRequest;
-use crate::content::{KeyHash, Url};
+use crate::content::{Digest, KeyHash, Url};
 use crate::fault::Fault;
 use crate::os::tasks;
+use crate::repository::{IMPORTED_PACKAGES_BASE, RepositoryView};
 use crate::store::CacheEntry;
 
 impl Fetcher {
@@ -79,11 +81,39 @@ impl Fetcher {
             }
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
+                let (store, mut imported) = (&self.components().store, 0);
                 if cause == message::PurgeCause::Purged {
                     self.components().downloads.stop_caching_url_prefix(prefix);
+                    // An imported package has no URL in the repository, so only its digest shows that it belongs there.
+                    let (views, prefix) = (self.components().options.generations.repository_views(), prefix.to_owned());
+                    let listed =
+                        tasks::run_blocking("list purged packages", move || digests_under(&prefix, &views)).await;
+                    if let Some(listed) = listed.ok().filter(|listed| !listed.is_empty()) {
+                        let is_listed = move |entry: &CacheEntry| {
+                            entry.revalidated_at() <= cutoff
+                                && entry.digest.as_ref().is_some_and(|it| listed.contains(it))
+                        };
+                        imported = store.remove_by_url_prefix(IMPORTED_PACKAGES_BASE.into(), is_listed).await?;
+                    }
                 }
-                self.components().store.remove_by_url_prefix(prefix.to_owned(), should_remove).await
+                Ok(imported + store.remove_by_url_prefix(prefix.to_owned(), should_remove).await?)
             }
         }
     }
+}
+
+/// Returns the digests of the packages that the repositories in `views` list at URLs that start with `prefix`.
+fn digests_under(prefix: &str, views: &[RepositoryView]) -> HashSet<Digest> {
+    let mut digests = HashSet::new();
+    for view in views {
+        let Some(path) = prefix.strip_prefix(&view.base).or(view.base.starts_with(prefix).then_some("")) else {
+            continue;
+        };
+        for catalogue in view.catalogues.iter().chain(&view.earlier) {
+            let is_under = |at: &usize| catalogue.package_summary(*at).is_some_and(|it| it.path.starts_with(path));
+            digests
+                .extend((0..catalogue.len()).filter(is_under).filter_map(|at| catalogue.package_at_index(at)?.digest));
+        }
+    }
+    digests
 }

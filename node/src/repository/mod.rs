@@ -30,3 +30,6 @@ pub struct ResolvedUrl {
     /// The upstream URLs in order of preference. Never empty.
     pub sources: Vec<Url>,
 }
+
+/// The directory in the URLs of imported packages. RFC 2606 reserves the domain, so no repository can have these URLs.
+pub const IMPORTED_PACKAGES_BASE: &str = "http://imported.invalid/pool/";

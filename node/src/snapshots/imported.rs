@@ -12,11 +12,8 @@ use percent_encoding::percent_decode_str;
 use super::RepositorySnapshots;
 use crate::content::{Algorithm, Url};
 use crate::family::{ContentClass, UrlClassification, classify_url};
-use crate::repository::{ExpectedChecksum, package_request_url};
+use crate::repository::{ExpectedChecksum, IMPORTED_PACKAGES_BASE, package_request_url};
 use crate::store::CacheEntry;
-
-/// The directory in the URLs of imported packages. RFC 2606 reserves the domain, so no repository can have these URLs.
-const IMPORTED_PACKAGES_BASE: &str = "http://imported.invalid/pool/";
 
 /// Returns the URL under which an imported file with this name is cached, in addition to its digest. Returns `None` if
 /// the file is not a package whose digest a repository would list.
