@@ -9,6 +9,7 @@ use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::net;
 use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
+use crate::telemetry::text::quote_for_shell;
 
 impl FileSearch {
     /// Parses a URL that an administrator entered, and returns the upstream URL that it refers to. For example,
@@ -17,7 +18,8 @@ impl FileSearch {
         let bad_request = |reason: String| Fault::bad_request(format!("{text}: {reason}"));
         if !text.contains("://") {
             return Err(bad_request(format!(
-                "a URL must start with http:// or https://. To search by name, run `imirror why {text}`."
+                "a URL must start with http:// or https://. To search by name, run `imirror why {}`.",
+                quote_for_shell(text)
             )));
         }
         Url::parse(text).map_err(|e| bad_request(e.to_string()))?;

@@ -8,6 +8,7 @@ use super::binary::{self, BinaryInfo};
 use super::endpoint::Endpoint;
 use super::response::text_response;
 use crate::family::PackageManagerInfo;
+use crate::telemetry::text::quote_for_shell;
 
 /// Returns instructions for configuring a package manager manually to use the node as its proxy. They end by
 /// recommending the setup command, which also caches HTTPS repositories and falls back to upstream.
@@ -26,13 +27,7 @@ pub fn setup_command(node: &str) -> String {
 
 /// Returns the URL of the setup script on the node at this `HOST:PORT`, as one word of a shell command.
 pub(super) fn setup_url_for_shell(node: &str) -> String {
-    quote_if_ipv6(&format!("http://{node}{}", Endpoint::SetupScript.path()))
-}
-
-/// Quotes a word that contains an IPv6 address. A shell reads its brackets as a file name pattern, and zsh refuses to
-/// run a command if a pattern matches no file.
-fn quote_if_ipv6(word: &str) -> String {
-    if word.contains('[') { format!("'{word}'") } else { word.to_owned() }
+    quote_for_shell(&format!("http://{node}{}", Endpoint::SetupScript.path()))
 }
 
 /// Returns a setup command for untrusted networks. It verifies the SHA-256 of the script, which contains the checksums
@@ -41,9 +36,9 @@ pub fn command_with_checksum_check(node: &str, binaries: Option<&BinaryInfo>, si
     format!(
         "curl -fsS --connect-timeout 5 {} -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
          sudo sh setup.sh --site {} --site-key {site_key}",
-        quote_if_ipv6(&format!("http://{node}{}", Endpoint::BareSetupScript.path())),
+        quote_for_shell(&format!("http://{node}{}", Endpoint::BareSetupScript.path())),
         binary::sha256_hex(script_with_checksums(binaries).as_bytes()),
-        quote_if_ipv6(node)
+        quote_for_shell(node)
     )
 }
 

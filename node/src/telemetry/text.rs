@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+/// Returns `word` as one argument of a shell command that is printed for pasting.
+pub fn quote_for_shell(word: &str) -> String {
+    // Quoting fails only for a null byte, which is a control character.
+    shlex::try_quote(&replace_control_characters(word)).unwrap_or_default().into_owned()
+}
+
 /// A run of at least this many hexadecimal digits counts as a digest. MD5, the shortest in use, has 32.
 const DIGEST_DIGITS_MIN: usize = 32;
 
