@@ -243,7 +243,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let loaded = load()?;
             print_config_warnings(&loaded);
             let findings = doctor::run_checks_as_caller(&loaded);
-            print_text_or_json(&findings, output, |findings| doctor::format_findings(findings))?;
+            print_text_or_json(&findings, output, |findings| {
+                tables::wrap_lines(&doctor::format_findings(findings), terminal_width(), doctor::TEXT_COLUMN)
+            })?;
             let has_warning =
                 !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.describe_problem().is_some());
             return Ok(ExitCode::from(if !doctor::has_no_failed_check(&findings) || strict && has_warning {

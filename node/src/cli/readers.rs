@@ -8,7 +8,9 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 
-use super::{OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_node_api, screen, tables};
+use super::{
+    OutputFormat, control, print_curly_quote_hint, print_text_or_json, request_node_api, screen, tables, terminal_width,
+};
 use crate::config::public_socket_path;
 use crate::os::clock::Clock;
 use crate::server::endpoint::Endpoint;
@@ -73,7 +75,7 @@ pub(super) fn socket_for_read_only_command(
 
 pub(super) fn show_nodes(socket: &Path, output: OutputFormat) -> anyhow::Result<()> {
     let status: Status = request_node_api(socket, "GET", Endpoint::Status.path())?;
-    print_text_or_json(&status.site, output, tables::format_nodes)
+    print_text_or_json(&status.site, output, |site| tables::format_nodes(site, terminal_width()))
 }
 
 pub(super) fn show_clients(socket: &Path, query: &ClientQuery, output: OutputFormat) -> anyhow::Result<()> {
@@ -83,7 +85,7 @@ pub(super) fn show_clients(socket: &Path, query: &ClientQuery, output: OutputFor
     if let Some(client) = query.only_match(&found) {
         found.activity = request_node_api(socket, "GET", &Endpoint::ClientActivity.with_query(&client.to_string()))?;
     }
-    print_text_or_json(&found, output, |found| tables::format_clients(found, now))
+    print_text_or_json(&found, output, |found| tables::format_clients(found, now, terminal_width()))
 }
 
 pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<()> {
@@ -92,7 +94,7 @@ pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<(
     let listing: FileListing =
         request_node_api(socket, "GET", &Endpoint::FileList.with_query(&file_list_query_string(&query)))?;
     print_text_or_json(&listing, output, |listing| {
-        tables::format_cached_files(listing, &query.pattern, Clock::system().now())
+        tables::format_cached_files(listing, &query.pattern, Clock::system().now(), terminal_width())
     })
 }
 

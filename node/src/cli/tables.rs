@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use super::screen::{format_bytes, format_percent, truncate};
 use crate::os::clock::Timestamp;
+use crate::repository::IMPORTED_PACKAGES_BASE;
 use crate::telemetry::status::{
     CachedFile, ClientActivity, ClientError, ClientWithLastNode, ClientsCommandOutput, DownNode, FileListing,
     RequestsInMinute, SiteMemberStatus, SiteStatus,
@@ -13,7 +14,7 @@ use crate::telemetry::status::{
 use crate::telemetry::text::{format_link_speed, format_rough_duration, replace_control_characters};
 
 /// Formats the site's nodes, including those that are down, followed by the zones and any other sites on the network.
-pub(super) fn format_nodes(site: &SiteStatus) -> String {
+pub(super) fn format_nodes(site: &SiteStatus, width: usize) -> String {
     let headings = [
         "NODE",
         "ADDRESS",
@@ -49,7 +50,9 @@ pub(super) fn format_nodes(site: &SiteStatus) -> String {
         let (version, zone) = (details.version_label(), details.zone.as_str());
         [node.name.as_str(), &node.address, &state, version, zone, "", "", "", "", "", "", &node.id].map(str::to_owned)
     };
-    let table = format_table(headings, site.nodes.iter().map(running).chain(site.down.iter().map(down)));
+    let optional = ["ID", "INTERFACE", "WEIGHT", "OBJECTS", "RTT", "LOAD", "ZONE", "VERSION"];
+    let table =
+        format_table(headings, site.nodes.iter().map(running).chain(site.down.iter().map(down)), width, &optional);
     let zones: BTreeMap<&str, Vec<String>> = (site.nodes.iter())
         .map(|node| (node.details.zone.as_str(), node.details.describe_zone_link_speeds(site.own_zone())))
         .filter(|(_, links)| !links.is_empty())
@@ -57,17 +60,17 @@ pub(super) fn format_nodes(site: &SiteStatus) -> String {
     let mut notes: Vec<String> =
         zones.iter().map(|(zone, links)| format!("Zone {zone}: {}", links.join(", "))).collect();
     if !site.down.is_empty() {
-        notes.push("If a node is gone for good, run `imirror nodes remove NODE`.".into());
+        notes.push("If a node is gone for good, run `sudo imirror nodes remove NODE`.".into());
     }
     notes.extend(site.describe_other_discovered_sites());
-    format!("site {}\n\n{table}{}", site.id, format_table_footnotes(&notes))
+    format!("site {}\n\n{table}{}", site.id, wrap_lines(&format_table_footnotes(&notes), width, 0))
 }
 
 /// The width of the column of host names, in characters. One long name would otherwise widen every row.
 const HOST_NAME_COLUMN_MAX: usize = 40;
 
 /// Formats the site's clients, the refused clients, and the configuration that would allow the refused ones.
-pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> String {
+pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp, width: usize) -> String {
     let row = |ClientWithLastNode { client, node }: &ClientWithLastNode| {
         [
             client.name.clone(),
@@ -87,17 +90,22 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> 
     let mut screen = match clients.clients.is_empty() {
         true if clients.known > 0 => format!("None of the {} known clients matches.\n", clients.known),
         true => "No clients have used this node yet.\n".to_owned(),
-        false => format_table(headings, clients.clients.iter().map(row)),
+        false => format_table(
+            headings,
+            clients.clients.iter().map(row),
+            width,
+            &["REQUESTS", "NODE", "VERSION", "SETUP", "SAVED", "SYSTEM"],
+        ),
     };
-    screen.extend(clients.activity.as_ref().map(|activity| format_client_activity(activity, now)));
+    screen.extend(clients.activity.as_ref().map(|activity| format_client_activity(activity, now, width)));
     // A workstation's own machine is listed by name instead of by address, and is meant to have a fixed list.
     if clients
         .clients
         .iter()
         .any(|it| it.client.follows_site == Some(false) && it.client.name.parse::<IpAddr>().is_ok())
     {
-        screen += "\nA client with a fixed list does not find new nodes. Run the setup command on that client again, \
-            so that it updates its list of nodes automatically.\n";
+        screen += "\nA client with a fixed list does not find new nodes. Run the setup command on\n\
+            that client again, so that it updates its list of nodes automatically.\n";
     }
     if !clients.refused.is_empty() {
         screen += "\nThese clients were refused because they are not in `[clients] allow`:\n";
@@ -117,7 +125,7 @@ pub(super) fn format_clients(clients: &ClientsCommandOutput, now: Timestamp) -> 
     screen
 }
 
-fn format_client_activity(activity: &ClientActivity, now: Timestamp) -> String {
+fn format_client_activity(activity: &ClientActivity, now: Timestamp, width: usize) -> String {
     let requests = |it: &RequestsInMinute| {
         [it.at.format_local("%F %H:%M"), it.from_cache.to_string(), it.from_upstream.to_string(), it.failed.to_string()]
     };
@@ -127,21 +135,28 @@ fn format_client_activity(activity: &ClientActivity, now: Timestamp) -> String {
     let mut screen = match activity.requests.is_empty() {
         true => "\nThis client has made no request since the nodes were started.\n".to_owned(),
         false => {
-            let table = format_table(["MINUTE", "CACHE", "UPSTREAM", "FAILED"], activity.requests.iter().map(requests));
+            let table = format_table(
+                ["MINUTE", "CACHE", "UPSTREAM", "FAILED"],
+                activity.requests.iter().map(requests),
+                width,
+                &[],
+            );
             format!("\nRecent requests:\n{table}")
         }
     };
     if !activity.errors.is_empty() {
         screen += "\nRecent errors:\n";
-        screen += &format_table(["LAST", "TIMES", "SERVER", "ERROR"], activity.errors.iter().map(error));
+        screen +=
+            &format_table(["LAST", "TIMES", "SERVER", "ERROR"], activity.errors.iter().map(error), width, &["TIMES"]);
     }
     screen
 }
 
 /// Formats the cached files. The name comes last, because its length varies most.
-pub(super) fn format_cached_files(listing: &FileListing, pattern: &str, now: Timestamp) -> String {
+pub(super) fn format_cached_files(listing: &FileListing, pattern: &str, now: Timestamp, width: usize) -> String {
     let row = |file: &CachedFile| {
-        let server = file.url.split('/').nth(2).unwrap_or_default().to_owned();
+        let is_imported = file.url.starts_with(IMPORTED_PACKAGES_BASE);
+        let server = if is_imported { "(imported)" } else { file.url.split('/').nth(2).unwrap_or_default() }.to_owned();
         let (copies, hits) = (file.copies.to_string(), file.hits.to_string());
         [format_bytes(file.bytes), copies, hits, format_age(file.last_used, now), server, file.name.clone()]
     };
@@ -151,7 +166,12 @@ pub(super) fn format_cached_files(listing: &FileListing, pattern: &str, now: Tim
             "No cached file matches {}. Run `imirror why NAME` to see why a file was not cached.\n",
             replace_control_characters(pattern)
         ),
-        _ => format_table(["SIZE", "COPIES", "HITS", "LAST USED", "SERVER", "FILE"], listing.files.iter().map(row)),
+        _ => format_table(
+            ["SIZE", "COPIES", "HITS", "LAST USED", "SERVER", "FILE"],
+            listing.files.iter().map(row),
+            width,
+            &["SERVER", "LAST USED", "HITS"],
+        ),
     };
     table + &format_table_footnotes(&listing.describe_omitted_files())
 }
@@ -165,24 +185,68 @@ fn format_table_footnotes(notes: &[String]) -> String {
     if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
-/// Formats a table in which each column is as wide as its widest cell. An empty cell is shown as `-`.
-fn format_table<const N: usize>(headings: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+/// Formats a table in which each column is as wide as its widest cell. An empty cell is shown as `-`. A table that is
+/// wider than `width` loses its `optional` columns, in that order, and then the ends of its longest cells.
+fn format_table<const N: usize>(
+    headings: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+    width: usize,
+    optional: &[&str],
+) -> String {
     let rows =
         rows.map(|row| row.map(|cell| if cell.is_empty() { "-".into() } else { replace_control_characters(&cell) }));
     let rows: Vec<[String; N]> = std::iter::once(headings.map(str::to_owned)).chain(rows).collect();
-    let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    let mut widths: BTreeMap<usize, usize> =
+        (0..N).map(|column| (column, rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0))).collect();
+    let mut optional = optional.iter();
+    while widths.values().map(|width| width + 2).sum::<usize>() > width.saturating_add(2) {
+        match (optional.next(), widths.values_mut().max()) {
+            (Some(heading), _) => widths.retain(|column, _| headings[*column] != *heading),
+            (None, Some(widest)) if *widest > 1 => *widest -= 1,
+            _ => break,
+        }
+    }
     let line = |row: &[String; N]| {
-        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        format!("{}\n", cells.join("  ").trim_end())
+        let cell = |(column, width): (&usize, &usize)| format!("{:<width$}", truncate(&row[*column], *width));
+        format!("{}\n", widths.iter().map(cell).collect::<Vec<_>>().join("  ").trim_end())
     };
-    rows.iter().map(line).collect()
+    let hint = if widths.len() < N { "(For all columns, add `| cat`.)\n" } else { "" };
+    rows.iter().map(line).collect::<String>() + hint
+}
+
+/// Wraps each line at `width`, and indents the continuation lines. A command in backticks stays on one line.
+pub(super) fn wrap_lines(text: &str, width: usize, indent: usize) -> String {
+    let mut wrapped = String::new();
+    for line in text.lines() {
+        let (mut column, mut is_in_command) = (0, false);
+        let ends_word = |c: char| {
+            is_in_command ^= c == '`';
+            c == ' ' && !is_in_command
+        };
+        for word in line.split_inclusive(ends_word) {
+            if column > indent && column + word.trim_end().chars().count() > width {
+                wrapped = format!("{}\n{:indent$}", wrapped.trim_end(), "");
+                column = indent;
+            }
+            wrapped += word;
+            column += word.chars().count();
+        }
+        wrapped.push('\n');
+    }
+    wrapped
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::telemetry::status::{ClientStatistics, NodeVersionAndNetwork, Status};
+
+    #[test]
+    fn long_cells_are_truncated_and_long_lines_are_wrapped_between_commands() {
+        let table = format_table(["A", "B"], [["x".repeat(99), "y".into()]].into_iter(), 8, &[]);
+        assert_eq!(table, "A      B\nxxx..  y\n");
+        assert_eq!(wrap_lines("Run `imirror top` now.", 14, 1), "Run\n `imirror top`\n now.\n");
+    }
 
     #[test]
     fn nodes_are_shown_with_version_zone_weight_and_link_speeds() {
@@ -197,7 +261,9 @@ mod tests {
             ..NodeVersionAndNetwork::default()
         };
         site.nodes.push(SiteMemberStatus { name: "lab2".into(), details, ..site.nodes[0].clone() });
-        let text = format_nodes(&site);
+        let narrow = format_nodes(&site, 80);
+        assert!(narrow.lines().all(|line| line.len() <= 80) && narrow.contains("0.2.0"), "{narrow}");
+        let text = format_nodes(&site, usize::MAX);
         assert!(text.contains("alive  0.2.0    annex  940     1 Gbit/s"), "{text}");
         assert!(text.contains("alive  older    main") && text.ends_with("\nZone annex: 10 Mbit/s to main\n"), "{text}");
     }
@@ -215,7 +281,7 @@ mod tests {
             clients: vec![ClientWithLastNode { client, node: "lab1".into() }],
             ..ClientsCommandOutput::default()
         };
-        let text = format_clients(&clients, Timestamp(0));
+        let text = format_clients(&clients, Timestamp(0), usize::MAX);
         assert!(
             text.contains("  fixed list  1\u{fffd}forged\u{fffd}[2J") && text.contains("does not find new"),
             "{text}"

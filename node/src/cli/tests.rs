@@ -215,7 +215,7 @@ fn node_table_aligns_its_columns() {
     other.state = "draining".into();
     other.round_trip_ms = Some(0.42);
     site.nodes.push(other);
-    insta::assert_snapshot!(tables::format_nodes(&site), @r##"
+    insta::assert_snapshot!(tables::format_nodes(&site, usize::MAX), @r##"
 site b1946ac92492d234
 
 NODE           ADDRESS             STATE     VERSION  ZONE  WEIGHT  INTERFACE  OBJECTS  STORED    LOAD  RTT     ID

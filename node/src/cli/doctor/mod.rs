@@ -40,6 +40,9 @@ const UDP_PROBE_ATTEMPTS: usize = 2;
 /// How long `imirror doctor` waits for the parent proxy to respond.
 const PARENT_PROXY_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The column in which the text and the advice of a finding start.
+pub(super) const TEXT_COLUMN: usize = 22;
+
 /// The start of 2026 as a Unix time. A clock that shows an earlier date is wrong.
 const PLAUSIBLE_UNIX_TIME_MIN: u64 = 1_767_225_600;
 
@@ -181,7 +184,7 @@ pub(super) fn format_findings(findings: &[Finding]) -> String {
         };
         let advice = match finding.advice {
             "" => String::new(),
-            advice => format!("{:22}{advice}\n", ""),
+            advice => format!("{:TEXT_COLUMN$}{advice}\n", ""),
         };
         format!("{mark}  {:<15} {}\n{advice}", finding.what, replace_control_characters(&finding.found))
     });
