@@ -18,6 +18,11 @@ use crate::os::tasks;
 /// The maximum number of nodes remembered as having announced their shutdown.
 const REMEMBERED_NODE_SHUTDOWNS_MAX: usize = 1024;
 
+/// Returns a peer's name, or its ID while the name is unknown.
+fn name_for_log(state: &SiteState, peer: NodeId) -> String {
+    state.cluster.name_of(peer).map_or_else(|| peer.to_string(), super::sanitise_node_name)
+}
+
 /// Slow work that the cluster state machine has requested and that runs in its own task. The state machine limits the
 /// number of concurrent jobs.
 pub(super) enum BackgroundJob {
@@ -142,12 +147,12 @@ impl SiteInner {
                 }
             }
             Output::MemberUp { peer, address } => {
-                tracing::info!(node = %peer, address = address.map(tracing::field::display), "a node has joined");
+                tracing::info!(node = %name_for_log(state, peer), address = address.map(tracing::field::display), "a node has joined");
                 state.left.remove(&peer);
                 self.publish_membership_change(state);
             }
             Output::MemberDown(peer) => {
-                tracing::info!(node = %peer, "a node has left");
+                tracing::info!(node = %name_for_log(state, peer), "a node has left");
                 self.publish_membership_change(state);
             }
             Output::ZonesChanged { zones: 1, .. } => tracing::info!("all nodes of the site are now in one zone"),
@@ -170,7 +175,7 @@ impl SiteInner {
                 self.counters.misbehaved.fetch_add(1, Ordering::Relaxed);
                 self.warn_rate_limited(
                     PeerWarning::ProtocolViolation(peer, why),
-                    || tracing::warn!(node = %peer, "a peer violated the protocol: {why}"),
+                    || tracing::warn!(node = %name_for_log(state, peer), "a peer violated the protocol: {why}"),
                 );
             }
             other => tracing::debug!(?other, "ignoring an unknown output of the cluster state machine"),
