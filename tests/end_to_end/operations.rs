@@ -377,3 +377,12 @@ fn join_command_takes_effect_when_a_manually_started_node_is_restarted() {
         assert_eq!(output_of(&second, &["site", "show"]).contains(token), has_joined);
     }
 }
+
+#[test]
+fn join_command_of_a_workstation_works_with_a_copied_binary_and_without_multicast() {
+    let node = Node::new("[2001:db8::1]:3142".parse().unwrap(), &[], "").with_env_var("IMIRROR_ROLE", "workstation");
+    output_of(&node, &["site", "new"]);
+    let shown = output_of(&node, &["site", "show"]);
+    assert!(shown.contains("\nsudo ./imirror install --workstation --join im1"), "{shown}");
+    assert!(shown.contains(" --node '[2001:db8::1]:3142'\n"), "{shown}");
+}

@@ -12,12 +12,14 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::{UsageError, control, install, prompt, request_node_api};
+use crate::cluster::discovery::addresses_to_advertise;
 use crate::cluster::{identity, site_keys};
 use crate::config::{Config, ConfigError, LoadedConfig};
 use crate::server::binary::{self, BinaryInfo};
 use crate::server::endpoint::Endpoint;
 use crate::server::setup;
 use crate::telemetry::status::Status;
+use crate::telemetry::text::quote_for_shell;
 
 /// The maximum number of bytes to read from standard input for a site token. A valid token has 43 characters.
 const TOKEN_INPUT_BYTES_MAX: u64 = 4096;
@@ -40,6 +42,8 @@ pub(super) struct SiteInfo {
     /// so they are available only while that node is running.
     #[serde(flatten)]
     lines: InstallAndSetupCommands,
+    #[serde(skip)]
+    is_workstation: bool,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -64,12 +68,20 @@ impl SiteInfo {
             join,
             token: token_text,
             lines: InstallAndSetupCommands::default(),
+            is_workstation: false,
         })
     }
 }
 
 pub(super) fn format_site_info(info: &SiteInfo) -> String {
-    let SiteInfo { id, key, token, join, lines } = info;
+    let SiteInfo { id, key, token, join, lines, is_workstation } = info;
+    let join = match is_workstation {
+        true => format!(
+            "To add a machine, copy the imirror binary to it, and run this in the binary's directory:\n\n\
+            sudo ./{join}\n\nIf the machine has the imirror package, leave out `./`."
+        ),
+        false => format!("To add another machine, run this on it: {join}"),
+    };
     let instructions = [
         ("To set up a client, run this on it", &lines.client),
         ("To set up a client and verify the script first, run this instead", &lines.client_checked),
@@ -79,7 +91,7 @@ pub(super) fn format_site_info(info: &SiteInfo) -> String {
         instructions.iter().filter_map(|(label, line)| Some(format!("\n{label}:\n\n{}\n", line.as_ref()?)));
     format!(
         "site    {id}\nkey     {key}\ntoken   {token}\n\nAnyone who has the token can join the site, so treat it like a password.\n\
-         To add another machine, run this on it: {join}\n{}",
+         {join}\n{}",
         instructions.collect::<String>()
     )
 }
@@ -104,8 +116,12 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
             if is_workstation {
                 // A workstation serves neither the setup script nor its binary to other machines.
                 info.join = format!("imirror install --workstation --join {}", info.token);
+                let address =
+                    addresses_to_advertise(loaded.config.listen).into_iter().find(|it| !it.ip().is_loopback());
+                info.join.extend(address.map(node_option));
+                info.is_workstation = true;
             } else if let Some((node, lines)) = install_and_setup_commands(&loaded.config.socket, &token) {
-                info.join = format!("{} --node {node}", info.join);
+                info.join += &node_option(node);
                 info.lines = lines;
             }
             Ok(info)
@@ -116,6 +132,11 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
             )
         }
     }
+}
+
+/// Returns the option with which a new node finds `node` on a network without multicast.
+fn node_option(node: SocketAddr) -> String {
+    format!(" --node {}", quote_for_shell(&node.to_string()))
 }
 
 /// Deletes the keys that were derived from earlier site tokens. After a token change, the node keeps signing its node

@@ -59,7 +59,7 @@ fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
             NodeDownReason::Missing => ("has been ", "Check that the node's machine is up and reachable"),
         };
         html!(
-            "<strong>{name} {verb}{state}.</strong> {advice}, or run <code>imirror nodes remove {name}</code>.",
+            "<strong>{name} {verb}{state}.</strong> {advice}, or run <code>sudo imirror nodes remove {name}</code>.",
             name = node.name,
             verb = verb,
             state = node.describe_state(),
@@ -134,7 +134,7 @@ pub(super) fn render_initial_setup_instructions(snapshot: &SiteSnapshot<'_>) -> 
         render_copyable_command(&setup::setup_command(address)),
         loopback_address_warning(address),
         render_small_print(html!(
-            "To add another node, run <code>imirror site show</code> on this machine and follow the instructions."
+            "To add another node, run <code>sudo imirror site show</code> on this machine and follow the instructions."
         )),
     )
 }

@@ -65,7 +65,7 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
          undo the setup. Without <code>curl</code>, use <code>wget -qO- {}</code> instead. On a machine \
          that has only apt, run:</p>{}\
          <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which \
-         checks the script first. Copy the command from <code>imirror site show</code> on the node itself:</p>{}\
+         checks the script first. Copy the command from <code>sudo imirror site show</code> on the node itself:</p>{}\
          <p>Other tools are set up only on request, because their settings apply to every user and job. The group \
          <code>default</code> is what the commands above set up, <code>containers</code> is podman, containerd and \
          Docker, and <code>all</code> also includes pip, uv, conda, pixi, Go and Hugging Face. To cache container \
