@@ -161,6 +161,7 @@ fn server_that_has_never_worked_is_a_note_and_one_that_stops_working_is_an_alarm
 
     assert_eq!(node.get(&format!("http://{address}/a_1_all.deb")).status, 502);
     node.wait_for(|| page_text(&node, "/-/").contains(&format!("cannot reach {address}")));
+    assert!(page_text(&node, "/-/").contains("</div><ul class=notes>"), "notes are outside the alarm's box");
     assert!(!output_of(&node, &["status"]).contains(&format!("requested {address}")));
 }
 

@@ -25,28 +25,32 @@ pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
         (1, all) => format!("1 of {all} nodes is running."),
         (running, all) => format!("{running} of {all} nodes are running."),
     };
-    let mut items = problem_messages(snapshot);
+    let items = problem_messages(snapshot);
     let (class, icon, verdict) = match items.is_empty() {
         true => {
             ("healthy", html!("<circle cx=12 cy=12 r=10></circle><path d=\"M7.5 12.5l3 3 6-7\"></path>"), "Healthy")
         }
         false => ("attention", html!("<path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path>"), "Needs attention"),
     };
-    items.extend(informational_messages(snapshot));
+    html!(
+        "<div class=\"verdict {class}\"><p><strong><svg viewBox=\"0 0 24 24\" aria-hidden=true>{icon}</svg>{verdict}\
+         </strong><span>{summary}</span></p>{list}</div>{notes}",
+        class = class,
+        icon = icon,
+        verdict = verdict,
+        summary = summary,
+        list = render_messages("problems", items),
+        notes = render_messages("notes", informational_messages(snapshot)),
+    )
+}
+
+fn render_messages(class: &str, mut items: Vec<Markup>) -> Option<Markup> {
     if items.len() > LISTED_PROBLEMS_MAX {
         let more = items.drain(LISTED_PROBLEMS_MAX..).count();
         items.push(html!("And {} more. Run <code>sudo imirror doctor</code> on a node to see them.", more));
     }
     let items: Markup = items.iter().map(|item| html!("<li>{}</li>", item)).collect();
-    html!(
-        "<div class=\"verdict {class}\"><p><strong><svg viewBox=\"0 0 24 24\" aria-hidden=true>{icon}</svg>{verdict}\
-         </strong><span>{summary}</span></p>{list}</div>",
-        class = class,
-        icon = icon,
-        verdict = verdict,
-        summary = summary,
-        list = (!items.is_empty()).then(|| html!("<ul>{}</ul>", items)),
-    )
+    (!items.is_empty()).then(|| html!("<ul class={}>{}</ul>", class, items))
 }
 
 /// Returns a message for each problem that an administrator should fix, such as a stopped node or an unreachable
