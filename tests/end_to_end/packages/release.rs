@@ -222,3 +222,12 @@ fn package_of_a_static_binary_does_not_depend_on_libc() {
     let package = package_stand_in(Path::new("/sbin/ldconfig"), out.path(), &["--fast", "--only", "imirror", "deb"]);
     assert_eq!(run_command(Command::new("dpkg-deb").args(["--field", package.trim(), "Depends"])), "adduser\n");
 }
+
+#[test]
+fn manual_of_a_release_has_the_url_of_that_release() {
+    let out = TempDir::new().unwrap();
+    run_command(Command::new(source_tree_path("deploy/manual-sources")).arg("https://example.net/r").arg(out.path()));
+    let page = std::fs::read_to_string(out.path().join("install.md")).unwrap();
+    assert!(page.contains("https://example.net/r/imirror.sources"), "{page}");
+    assert!(!page.contains(EXAMPLE_URL) && !page.contains("no public repository"), "{page}");
+}

@@ -36,7 +36,7 @@ const INSTALLED_TEXT_FILES: [(&str, &str); 13] = [
     ("/usr/lib/systemd/system/imirror.socket", source!("deploy/systemd/imirror.socket")),
     ("/usr/lib/sysusers.d/imirror.conf", source!("deploy/sysusers.d/imirror.conf")),
     ("/usr/lib/tmpfiles.d/imirror.conf", source!("deploy/tmpfiles.d/imirror.conf")),
-    ("/usr/share/doc/imirror/README.md", source!("README.md")),
+    ("/usr/share/doc/imirror/README.md", source!("deploy/installed-README.md")),
     ("/usr/share/doc/imirror/copyright", source!("deploy/deb/copyright")),
     ("/usr/share/doc/imirror/examples/grafana/imirror.json", source!("deploy/grafana/imirror.json")),
     ("/usr/share/doc/imirror/examples/prometheus/alerts.yml", source!("deploy/prometheus/alerts.yml")),
