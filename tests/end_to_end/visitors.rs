@@ -1,11 +1,17 @@
 //! Tests what the visitors of the web UI can find, and that the operator's commands find a file in any spelling.
 
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+use imirror_tests::nginx::Nginx;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::tls::CertificateAuthority;
 use serde_json::Value;
 
 use crate::site::{send_get_without_reading, start_site, start_site_with_config};
+use crate::source_checks::read_source;
 
 const PASSWORD_HEADER: &str = "Authorization: Basic dXNlcjpwYXNzd29yZA==";
 const CACHE_OTHER_CONTENT: &str = "[freshness]\nother = \"rfc9111\"\n";
@@ -80,4 +86,29 @@ fn why_lookup_and_purge_find_a_file_in_the_spelling_of_any_client() {
         assert_eq!(run_with_json(&site[0], arguments)["forgotten"], 2, "{arguments:?}");
         site.iter().for_each(|node| node.wait_for_objects(0));
     }
+}
+
+#[test]
+fn documented_nginx_recipe_puts_the_web_ui_behind_https_and_a_login() {
+    let (node, authority) = (Node::start(&[], ""), CertificateAuthority::default());
+    let (passwords, certificate) = (node.dir().join("passwords"), node.dir().join("ca.pem"));
+    std::fs::write(&passwords, "user:{PLAIN}password\n").unwrap();
+    std::fs::write(&certificate, authority.pem()).unwrap();
+    let manual = read_source("docs/monitoring.md");
+    let recipe = manual.split("```").find_map(|block| block.strip_prefix("nginx")).unwrap();
+    let recipe = recipe.replace("/etc/nginx/imirror.htpasswd", passwords.to_str().unwrap());
+    let nginx = Nginx::start_http2_mirror(&authority, "", &recipe.replace("127.0.0.1:3142", &node.address()));
+    let first_line_with = |text: &str, path: &str, header: &str| {
+        let mut curl = Command::new("curl");
+        curl.args(["-siN", "-m", "60", "--noproxy", "*", "-H", "Host: cache.example.org", "-H", header, "--cacert"])
+            .arg(&certificate);
+        let mut curl = curl.arg(format!("https://{}{path}", nginx.address())).stdout(Stdio::piped()).spawn().unwrap();
+        let line =
+            BufReader::new(curl.stdout.take().unwrap()).lines().map(Result::unwrap).find(|line| line.contains(text));
+        curl.kill().and_then(|()| curl.wait()).unwrap();
+        line.unwrap_or_default()
+    };
+    assert!(first_line_with("HTTP/", "/-/", "Accept: */*").contains("401"));
+    assert!(first_line_with("HTTP/", "/-/", PASSWORD_HEADER).contains("200"));
+    assert!(first_line_with("data:", "/-/api/events", PASSWORD_HEADER).contains("Healthy"));
 }
