@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use imirror_tests::http::Connection;
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, reserve_loopback_port};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
 use imirror_tests::requirements::without_capabilities;
@@ -385,4 +385,21 @@ fn join_command_of_a_workstation_works_with_a_copied_binary_and_without_multicas
     let shown = output_of(&node, &["site", "show"]);
     assert!(shown.contains("\nsudo ./imirror install --workstation --join im1"), "{shown}");
     assert!(shown.contains(" --node '[2001:db8::1]:3142'\n"), "{shown}");
+}
+
+#[test]
+fn demo_ignores_the_environment_shows_its_web_ui_and_leaves_nothing_behind() {
+    let dir = tempfile::Builder::new().prefix(&"long 'name' ".repeat(10)).tempdir().unwrap();
+    let mut demo = Command::new(imirror_binary());
+    demo.arg("demo").env("TMPDIR", dir.path()).env("HOME", dir.path()).env("IMIRROR_ROLE", "invalid");
+    let mut terminal = imirror_tests::terminal::Terminal::start(&demo, 80, 40);
+    ["2. They use", "3. Node gamma stops", "Press Ctrl-C"].iter().for_each(|step| terminal.wait_for(step));
+    let screen = terminal.screen_text();
+    assert!(screen.contains("MIRROR") && screen.contains("was verified"), "{screen}");
+    let address = screen.split("http://").nth(1).and_then(|url| url.split('/').next()).unwrap();
+    let page = imirror_tests::http::request(address, "GET", "/-/", address, &[]).body;
+    assert!(String::from_utf8(page).unwrap().contains("2 of 3 nodes are running"));
+    terminal.press_keys("\x03");
+    assert_eq!(terminal.wait_for_exit(), Some(0));
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

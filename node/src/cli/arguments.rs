@@ -77,6 +77,17 @@ pub(super) enum Command {
     /// runs until you press Ctrl-C. To run it as a service, use `imirror install`.
     #[command(after_help = "Example:\n  imirror run --cache-size 20GiB")]
     Run,
+    /// Try a site of three nodes on this machine.
+    ///
+    /// Starts three nodes and a slow mirror on loopback, and compares an upgrade of six clients with and without the
+    /// nodes. It needs no root access, network or configuration, and leaves nothing behind. In a terminal, the nodes
+    /// keep running until you press Ctrl-C, so that you can open their web UI.
+    #[command(after_help = "Example:\n  imirror demo")]
+    Demo {
+        /// Run one of the demo's nodes, which stops when the demo is killed.
+        #[arg(long, hide = true)]
+        node: bool,
+    },
     /// Show cache usage, hit rates and current problems.
     ///
     /// Problems are listed first, followed by the size of the cache, the traffic saved, downloads in progress and

@@ -94,7 +94,11 @@ mod tests {
 
     #[test]
     fn node_with_degraded_health_is_still_a_usable_proxy() {
-        assert!(is_health_response(&NodeResponse { status: 503, body: b"degraded\nread-only\n".into() }));
-        assert!(!is_health_response(&NodeResponse { status: 503, body: b"busy\n".into() }));
+        assert!(is_health_response(&NodeResponse {
+            status: 503,
+            body: b"degraded\nread-only\n".into(),
+            ..Default::default()
+        }));
+        assert!(!is_health_response(&NodeResponse { status: 503, body: b"busy\n".into(), ..Default::default() }));
     }
 }

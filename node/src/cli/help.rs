@@ -8,7 +8,10 @@ use clap::{Command, Subcommand};
 /// The headings of `imirror --help`, each with the subcommands listed under it, in display order.
 const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
     ("Everyday commands", &["status", "top", "list", "why", "doctor", "nodes", "clients"]),
-    ("Set up nodes and clients", &["run", "install", "uninstall", "site", "join", "config", "client-config", "client"]),
+    (
+        "Set up nodes and clients",
+        &["demo", "run", "install", "uninstall", "site", "join", "config", "client-config", "client"],
+    ),
     ("Manage the cache", &["lookup", "purge", "verify", "prefetch", "drain"]),
     ("Integrate with Squid and apt", &["squid-config", "squid-rewrite", "squid-store-id", "apt-proxy-detect"]),
     ("Generate documentation and completions", &["man", "completions"]),

@@ -12,9 +12,11 @@ const RESPONSE_HEADER_COUNT_MAX: usize = 64;
 /// The maximum size of a response body, in bytes.
 const RESPONSE_BODY_BYTES_MAX: u64 = 64 << 20;
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct NodeResponse {
     pub(super) status: u16,
+    /// The `Cache-Status` header, or an empty string.
+    pub(super) cache_status: String,
     pub(super) body: Vec<u8>,
 }
 
@@ -65,24 +67,28 @@ impl<W: Write> Write for ChunkedWriter<W> {
 }
 
 fn read_response(stream: &mut impl BufRead) -> io::Result<NodeResponse> {
-    let (status, length) = read_status_and_length(&mut stream.by_ref().take(RESPONSE_HEADERS_BYTES_MAX))?;
+    let (response, length) = read_headers_and_length(&mut stream.by_ref().take(RESPONSE_HEADERS_BYTES_MAX))?;
     let mut body = Vec::new();
     if stream.take(length).read_to_end(&mut body)? as u64 != length {
         return Err(ErrorKind::UnexpectedEof.into());
     }
-    Ok(NodeResponse { status, body })
+    Ok(NodeResponse { body, ..response })
 }
 
-fn read_status_and_length(stream: &mut impl BufRead) -> io::Result<(u16, u64)> {
+fn read_headers_and_length(stream: &mut impl BufRead) -> io::Result<(NodeResponse, u64)> {
     let mut received = Vec::new();
     while stream.read_until(b'\n', &mut received)? > 0 {
         let mut headers = [httparse::EMPTY_HEADER; RESPONSE_HEADER_COUNT_MAX];
         let mut response = httparse::Response::new(&mut headers);
         if response.parse(&received).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?.is_complete() {
-            let length = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
-            let length = length.and_then(|header| str::from_utf8(header.value).ok()?.parse().ok());
+            let header = |name: &str| {
+                str::from_utf8(response.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?.value).ok()
+            };
+            let length = header("content-length").and_then(|length| length.parse().ok());
             let length = length.filter(|length| *length <= RESPONSE_BODY_BYTES_MAX);
-            return response.code.zip(length).ok_or_else(|| ErrorKind::InvalidData.into());
+            let cache_status = header("cache-status").unwrap_or_default().to_owned();
+            let response = response.code.map(|status| NodeResponse { status, cache_status, body: Vec::new() });
+            return response.zip(length).ok_or_else(|| ErrorKind::InvalidData.into());
         }
     }
     Err(ErrorKind::UnexpectedEof.into())
@@ -96,8 +102,14 @@ mod tests {
     fn consecutive_responses_are_read_from_one_stream() {
         let mut stream: &[u8] =
             b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nokHTTP/1.1 404 No\r\nContent-Length: 0\r\n\r\n";
-        assert_eq!(read_response(&mut stream).unwrap(), NodeResponse { status: 200, body: b"ok".into() });
-        assert_eq!(read_response(&mut stream).unwrap(), NodeResponse { status: 404, body: Vec::new() });
+        assert_eq!(
+            read_response(&mut stream).unwrap(),
+            NodeResponse { status: 200, body: b"ok".into(), ..Default::default() }
+        );
+        assert_eq!(
+            read_response(&mut stream).unwrap(),
+            NodeResponse { status: 404, body: Vec::new(), ..Default::default() }
+        );
     }
 
     #[test]

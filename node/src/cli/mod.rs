@@ -4,6 +4,7 @@
 mod arguments;
 mod client_config;
 mod control;
+mod demo;
 mod detect;
 mod doctor;
 mod help;
@@ -130,6 +131,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         readers::socket_for_read_only_command(load().map(|loaded| loaded.config.socket), !names_node)
     };
     match arguments.command {
+        Command::Demo { node: false } => demo::run()?,
+        Command::Demo { node: true } => demo::run_node(load()?.config)?,
         Command::Run => {
             log::init_logging(arguments.log.as_deref())?;
             let loaded = load()?;

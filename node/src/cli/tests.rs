@@ -34,6 +34,7 @@ Everyday commands:
   clients           List the clients that were served or refused
 
 Set up nodes and clients:
+  demo              Try a site of three nodes on this machine
   run               Run a node in the foreground
   install           Install or upgrade imirror as a systemd service
   uninstall         Remove the service and its data
