@@ -236,7 +236,7 @@ impl Cluster {
         let mut random = Random::seeded(seed);
         let identity = SwimIdentity { node: own, incarnation, address: config.addresses.first().copied() };
         let mut membership = Membership::new(identity, Random::seeded(random.next()));
-        membership.set_probing(now, !config.is_workstation);
+        membership.is_workstation = config.is_workstation;
         let mut dialler = if config.is_workstation { Dialler::for_workstation() } else { Dialler::default() };
         let mut replicas = InventoryReplicas::new(config.mirrors_bytes_max);
         replicas.verifies_periodically = !config.is_workstation;

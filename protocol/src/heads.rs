@@ -20,6 +20,9 @@ const GOSSIP_ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of members to which status summaries are sent in each gossip round.
 const GOSSIP_FANOUT: usize = 3;
 
+/// The minimum interval at which a node sends its summary directly to the peers that take no part in gossip.
+pub(crate) const DIRECT_UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(500);
+
 /// The newest status summary of each node, and the updated summaries that still have to be gossiped.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeStatusTable {
@@ -28,6 +31,9 @@ pub(crate) struct NodeStatusTable {
     /// sent.
     gossip_rounds_left: BTreeMap<NodeId, u8>,
     next_round: Instant,
+    /// Whether the peers that take no part in gossip lack this node's newest summary.
+    is_direct_update_pending: bool,
+    next_direct_update: Instant,
 }
 
 impl NodeStatusTable {
@@ -62,8 +68,28 @@ impl NodeStatusTable {
         self.gossip_rounds_left.remove(&node);
     }
 
+    /// Keeps the newest summary of `node` from being gossiped.
+    pub(crate) fn cancel_gossip(&mut self, node: NodeId) {
+        self.gossip_rounds_left.remove(&node);
+    }
+
+    /// Records that this node's summary must be sent to the peers that take no part in gossip.
+    pub(crate) const fn schedule_direct_update(&mut self) {
+        self.is_direct_update_pending = true;
+    }
+
+    /// Returns whether the scheduled direct update is due. The caller must then send it.
+    pub(crate) fn take_due_direct_update(&mut self, now: Instant) -> bool {
+        let is_due = self.is_direct_update_pending && self.next_direct_update <= now;
+        if is_due {
+            (self.is_direct_update_pending, self.next_direct_update) = (false, now + DIRECT_UPDATE_INTERVAL_MIN);
+        }
+        is_due
+    }
+
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        (!self.gossip_rounds_left.is_empty()).then_some(self.next_round)
+        let round = (!self.gossip_rounds_left.is_empty()).then_some(self.next_round);
+        round.into_iter().chain(self.is_direct_update_pending.then_some(self.next_direct_update)).min()
     }
 
     /// If a gossip round is due, sends the most recently updated status summaries to a few random peers.

@@ -5,7 +5,7 @@
 //! declares any of them dead. The timers grow with the round trip to the member in question. A member is not declared
 //! dead while it responds to this node (see [`suspects`]).
 //!
-//! The caller can turn probing and gossip off. This node then only responds to the probes of others.
+//! SWIM runs only between servers. [`unprobed`] has the rules for all pairs of nodes that include a workstation.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -24,6 +24,7 @@ use crate::schedule::TimerQueue;
 use crate::time::Instant;
 
 mod suspects;
+mod unprobed;
 
 use suspects::{SuspectAction, SuspectedMembers};
 
@@ -43,8 +44,6 @@ const SUSPICION_TIMEOUT_MULTIPLIER: u32 = 4;
 const SUSPEND_TIMER_LAG_MIN: Duration = Duration::from_millis(700);
 /// The maximum number of SWIM timers that are fired in one call, which bounds the time that the call takes.
 const TIMERS_FIRED_PER_CALL_MAX: usize = 64;
-/// The maximum number of timers that are kept while probing is off. Each rejoin replaces the two that are valid.
-const PAUSED_TIMERS_MAX: usize = 8;
 
 /// Identifies a node in the SWIM membership protocol by its ID, its incarnation (run number) and its address.
 #[derive(Clone, Copy, Debug)]
@@ -89,11 +88,13 @@ pub(crate) struct Membership {
     joining_peers: BTreeMap<NodeId, SwimIdentity>,
     /// When to send the next SWIM announcement to each connected peer that is not a member yet.
     announcements: TimerQueue<NodeId>,
-    /// The live members, ordered by ID. This is a copy of the member list of the `foca` library.
+    /// The live members, ordered by ID. These are the members of the `foca` library and the unprobed members.
     live: BTreeMap<NodeId, SwimIdentity>,
     live_checksum: u64,
-    /// While probing is off, the timers for probes and gossip that have become due. `None` while probing is on.
-    paused_timers: Option<Vec<Timer<SwimIdentity>>>,
+    /// Whether this node is a workstation, and therefore probes nobody.
+    pub(crate) is_workstation: bool,
+    /// The nodes that SWIM does not watch, each with the last incarnation in which it has announced its shutdown.
+    unprobed: BTreeMap<NodeId, Option<Incarnation>>,
 }
 
 /// The runtime for `foca`, the SWIM library. It queues the library's packets and notifications in order, and holds its
@@ -133,44 +134,9 @@ impl Membership {
             announcements: TimerQueue::default(),
             live: BTreeMap::new(),
             live_checksum: 0,
-            paused_timers: None,
+            is_workstation: false,
+            unprobed: BTreeMap::new(),
         }
-    }
-
-    pub(crate) const fn is_probing(&self) -> bool {
-        self.paused_timers.is_none()
-    }
-
-    /// Turns probing and gossip on or off.
-    pub(crate) fn set_probing(&mut self, now: Instant, is_probing: bool) {
-        match is_probing {
-            true => self.paused_timers.take().into_iter().flatten().for_each(|it| self.runtime.set_timer(it, now)),
-            false => drop(self.paused_timers.get_or_insert_default()),
-        }
-    }
-
-    /// Pings `member` outside the cycle of SWIM probes. The `foca` library ignores the response.
-    pub(crate) fn ping(&mut self, member: SwimIdentity) -> Vec<MembershipEvent> {
-        let (src, message) = (*self.own_swim_identity(), foca::Message::Ping(0));
-        let mut packet = Vec::new();
-        if PacketCodec
-            .encode_header(&foca::Header { src, src_incarnation: 0, dst: member, message }, &mut packet)
-            .is_ok()
-        {
-            self.runtime.send_to(member, &packet);
-        }
-        self.take_events()
-    }
-
-    /// Removes a member without recording its death, so that it can return with the same incarnation.
-    pub(crate) fn forget_member(&mut self, now: Instant, node: NodeId) -> Vec<MembershipEvent> {
-        if let Some(identity) = self.live.get(&node).copied() {
-            self.runtime.now = now;
-            let _ = self.foca.apply_many(core::iter::once(foca::Member::down(identity)), false, &mut self.runtime);
-            self.runtime.timers.retain(|_, timer| *timer != Timer::RemoveDown(identity));
-            let _ = self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.runtime);
-        }
-        self.take_events()
     }
 
     pub(crate) fn own_swim_identity(&self) -> &SwimIdentity {
@@ -184,12 +150,12 @@ impl Membership {
 
     /// Returns the number of known nodes, including dead ones.
     pub(crate) fn known_node_count(&self) -> usize {
-        self.foca.iter_membership_state().len()
+        self.foca.iter_membership_state().len() + self.unprobed.len()
     }
 
-    /// Returns the state of every known node other than this one, including dead nodes.
+    /// Returns the state of every known node other than this one, including the dead nodes that SWIM has watched.
     pub(crate) fn liveness_of_members(&self) -> impl Iterator<Item = MemberLiveness> {
-        self.foca.iter_membership_state().map(|member| MemberLiveness {
+        let probed = self.foca.iter_membership_state().map(|member| MemberLiveness {
             identity: *member.id(),
             refutations: member.incarnation(),
             state: match member.state() {
@@ -197,7 +163,9 @@ impl Membership {
                 foca::State::Suspect => MemberState::Suspect,
                 foca::State::Down => MemberState::Down,
             },
-        })
+        });
+        let unprobed = self.unprobed.keys().filter_map(|node| self.live.get(node).copied());
+        probed.chain(unprobed.map(|identity| MemberLiveness { identity, refutations: 0, state: MemberState::Alive }))
     }
 
     /// Returns a checksum of the IDs and incarnations (run numbers) of the live members, including this node. Two nodes
@@ -209,7 +177,7 @@ impl Membership {
     /// Returns the last known incarnation (run number) of a node, whether the node is alive or dead.
     pub(crate) fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
         let live = self.live.get(&node).map(|identity| identity.incarnation);
-        live.or_else(|| {
+        live.or_else(|| *self.unprobed.get(&node)?).or_else(|| {
             self.foca.iter_membership_state().map(foca::Member::id).find(|id| id.node == node).map(|id| id.incarnation)
         })
     }
@@ -273,6 +241,13 @@ impl Membership {
         let mut updates = Vec::new();
         for liveness in entries {
             let node = liveness.identity.node;
+            if node != own && !self.probes(node) {
+                match liveness.state {
+                    MemberState::Down => self.record_unprobed_shutdown(liveness.identity),
+                    MemberState::Alive | MemberState::Suspect => self.record_unprobed_alive(liveness.identity),
+                }
+                continue;
+            }
             // Skip members that are already known to be alive. They make up most of a member list, and the `foca`
             // library does a linear search for each entry.
             let alive = liveness.state == MemberState::Alive && liveness.refutations == 0;
@@ -315,8 +290,11 @@ impl Membership {
         full_packet.extend_from_slice(&from.0);
         full_packet.extend_from_slice(&self.own_swim_identity().node.0);
         full_packet.extend_from_slice(packet);
-        if !self.is_probing() {
-            remove_gossip(&mut full_packet);
+        if !self.probes(from) {
+            return self.handle_unprobed_packet(&full_packet);
+        }
+        if self.has_workstations() {
+            full_packet = self.without_gossip_about_workstations(&full_packet).unwrap_or(full_packet);
         }
         for (identity, end) in suspects::members_reported_down(&full_packet) {
             if !is_credible(identity.node) && self.verify_failure_report(now, identity) {
@@ -329,7 +307,9 @@ impl Membership {
                 self.foca.handle_data(&full_packet, &mut self.runtime),
                 Err(foca::Error::Decode(_) | foca::Error::MalformedPacket)
             );
-        let events = self.take_events();
+        let mut events = self.take_events();
+        // A server that cannot reach a workstation would otherwise keep probing it through this node.
+        events.retain(|event| !matches!(event, MembershipEvent::Send(to, _) if !self.probes(*to)));
         is_well_formed.then_some(events)
     }
 
@@ -386,12 +366,6 @@ impl Membership {
     }
 
     fn fire_timer(&mut self, lateness: Duration, timer: Timer<SwimIdentity>) {
-        if let (Some(paused), Timer::ProbeRandomMember(_) | Timer::PeriodicGossip(_)) =
-            (&mut self.paused_timers, &timer)
-        {
-            paused.insert(0, timer);
-            return paused.truncate(PAUSED_TIMERS_MAX);
-        }
         if let Timer::ChangeSuspectToDown { member_id: SwimIdentity { node, .. }, .. } = timer {
             let Some(since) = self.runtime.suspects.silent_since(node) else { return };
             let since = if lateness > SUSPEND_TIMER_LAG_MIN { self.runtime.now } else { since };
@@ -488,16 +462,6 @@ fn swim_library_config() -> foca::Config {
     settings.periodic_gossip = NonZeroUsize::new(3)
         .map(|num_members| foca::PeriodicParams { frequency: Duration::from_millis(200), num_members });
     settings
-}
-
-/// Removes the reports about other members from a SWIM packet. A node that does not probe could not tell whether they are
-/// outdated, and would keep passing them on.
-fn remove_gossip(packet: &mut Vec<u8>) {
-    let mut gossip = &packet[..];
-    if PacketCodec.decode_header(&mut gossip).is_ok() {
-        let header_length = packet.len() - gossip.len();
-        packet.truncate(header_length);
-    }
 }
 
 fn checksum_contribution(identity: &SwimIdentity) -> u64 {

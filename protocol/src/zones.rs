@@ -168,10 +168,6 @@ impl Zones {
         self.peers.get(&node).map(|peer| peer.is_workstation)
     }
 
-    pub(crate) fn has_workstations(&self) -> bool {
-        self.peers.values().any(|peer| peer.is_workstation)
-    }
-
     /// Drops the zone name and rates that a disconnected peer has reported, because the peer may return with an imirror
     /// version without zones. The download rate that was measured from the peer is kept.
     pub(crate) fn drop_zone_report(&mut self, node: NodeId) {

@@ -14,11 +14,14 @@ pub fn member_lists_are_correct(world: &World) -> bool {
     for number in world.running_nodes() {
         partitions.entry(world.nodes[number].partition).or_default().insert(world.nodes[number].id);
     }
+    let bystanders: Vec<NodeId> = world.nodes.iter().filter(|node| node.is_bystander).map(|node| node.id).collect();
+    let counts = |id: &NodeId| !bystanders.contains(id);
     world.running_nodes().iter().all(|number| {
         let node = &world.nodes[*number];
         let Some(cluster) = &node.cluster else { return false };
         let expected = partitions[&node.partition].iter().filter(|id| **id != node.id);
-        cluster.members().eq(expected.copied()) && cluster.reachable_members().count() == cluster.members().len()
+        cluster.members().filter(counts).eq(expected.clone().copied())
+            && cluster.reachable_members().filter(counts).count() == expected.count()
     })
 }
 

@@ -43,6 +43,21 @@ pub struct ScenarioOutcome {
     pub wrongs: Vec<String>,
 }
 
+/// The nodes of a scenario. A plain number converts to that many servers.
+#[derive(Clone, Copy, Debug)]
+pub struct SiteSize {
+    /// The number of servers, which get the scenario's clients and faults.
+    pub servers: usize,
+    /// The number of additional workstations without clients.
+    pub idle_workstations: usize,
+}
+
+impl From<usize> for SiteSize {
+    fn from(servers: usize) -> Self {
+        Self { servers, idle_workstations: 0 }
+    }
+}
+
 /// A function that runs one scenario, given the number of nodes and a random seed.
 pub type Scenario = fn(usize, u64) -> ScenarioOutcome;
 
@@ -74,7 +89,8 @@ struct ScenarioRun {
 }
 
 impl ScenarioRun {
-    fn new(scenario: &'static str, nodes: usize, seed: u64, network: NetworkModel) -> Self {
+    fn new(scenario: &'static str, site: impl Into<SiteSize>, seed: u64, network: NetworkModel) -> Self {
+        let SiteSize { servers: nodes, idle_workstations } = site.into();
         let outcome = ScenarioOutcome {
             scenario: scenario.into(),
             nodes,
@@ -84,12 +100,18 @@ impl ScenarioRun {
             series: Vec::new(),
             wrongs: Vec::new(),
         };
-        Self { outcome, world: World::new(network, nodes, seed), rng: Rng::seeded(!seed) }
+        let mut world = World::new(network, nodes + idle_workstations, seed);
+        for node in nodes..nodes + idle_workstations {
+            world.nodes[node].is_bystander = true;
+            world.configure_node(node, |config| (config.is_workstation, config.seeds) = (true, vec![node_address(0)]));
+            world.start_node(node);
+        }
+        Self { outcome, world, rng: Rng::seeded(!seed) }
     }
 
     /// Starts all nodes within 100 ms and waits until they agree on the members.
-    fn with_running_site(scenario: &'static str, nodes: usize, seed: u64, network: NetworkModel) -> Self {
-        let mut run = Self::new(scenario, nodes, seed, network);
+    fn with_running_site(scenario: &'static str, site: impl Into<SiteSize>, seed: u64, network: NetworkModel) -> Self {
+        let mut run = Self::new(scenario, site, seed, network);
         run.start_all_nodes();
         run.expect_condition_within(
             "all nodes to discover each other",
@@ -210,8 +232,9 @@ impl ScenarioRun {
 
 /// Starts all nodes at once, then measures how fast all nodes learn of a cached object and how much an idle site
 /// gossips.
-pub fn cold_start(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::new("cold start", nodes, seed, NetworkModel::default());
+pub fn cold_start(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::new("cold start", site, seed, NetworkModel::default());
     run.start_all_nodes();
     let mut points = Vec::new();
     let start = run.world.now;
@@ -244,8 +267,9 @@ pub fn cold_start(nodes: usize, seed: u64) -> ScenarioOutcome {
 }
 
 /// Starts all nodes at once without mDNS. Each node is configured only with the address of the first node.
-pub fn cold_start_from_one_address(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::new("cold start by one address", nodes, seed, NetworkModel::default());
+pub fn cold_start_from_one_address(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::new("cold start by one address", site, seed, NetworkModel::default());
     for node in 0..nodes {
         run.world.configure_node(node, |config| config.seeds = vec![node_address(0)]);
         run.world.start_node(node);
@@ -260,14 +284,15 @@ pub fn cold_start_from_one_address(nodes: usize, seed: u64) -> ScenarioOutcome {
 }
 
 /// Crashes, freezes and restarts nodes while clients send requests.
-pub fn churn(nodes: usize, seed: u64) -> ScenarioOutcome {
+pub fn churn(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
     let mut network_rng = Rng::seeded(seed ^ 0xc4);
     let network = NetworkModel {
         latency: (100, 200 + network_rng.next_below(4 * MILLISECOND)),
         loss: (network_rng.next_below(3) * 10_000) as u32,
         ..NetworkModel::default()
     };
-    let mut run = ScenarioRun::with_running_site("churn", nodes, seed, network);
+    let mut run = ScenarioRun::with_running_site("churn", site, seed, network);
     let seeds = vec![node_address(0), node_address(nodes - 1)];
     (0..nodes).for_each(|node| run.world.configure_node(node, |config| config.seeds = seeds.clone()));
     let keys: Vec<Key> = (0..30).map(key_from_number).collect();
@@ -316,8 +341,9 @@ pub fn churn(nodes: usize, seed: u64) -> ScenarioOutcome {
 }
 
 /// Partitions the site into two halves that keep serving, and then heals the partition.
-pub fn split_and_heal(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::with_running_site("split and heal", nodes, seed, NetworkModel::default());
+pub fn split_and_heal(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::with_running_site("split and heal", site, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     for round in 0..2 {
@@ -355,13 +381,15 @@ pub fn split_and_heal(nodes: usize, seed: u64) -> ScenarioOutcome {
 }
 
 /// Runs the release day scenario, in which twenty clients per node request the same uncached 500 MB object at once.
-pub fn release_day(nodes: usize, seed: u64) -> ScenarioOutcome {
-    release_day_with_load(nodes, 20 * nodes, 500 * MB, seed)
+pub fn release_day(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    release_day_with_load(site, 20 * nodes, 500 * MB, seed)
 }
 
 /// Simulates the day of a new release: `clients` clients request the same uncached object of `size` bytes at once.
-pub fn release_day_with_load(nodes: usize, clients: usize, size: u64, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::with_running_site("release day", nodes, seed, NetworkModel::default());
+pub fn release_day_with_load(site: impl Into<SiteSize>, clients: usize, size: u64, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::with_running_site("release day", site, seed, NetworkModel::default());
     let key = key_from_number(1);
     run.world.add_upstream_object(key, size);
     // Every client has a random address and is set up through the same node, which assigns each client the node that it
@@ -420,8 +448,9 @@ pub fn release_day_with_load(nodes: usize, clients: usize, size: u64, seed: u64)
 }
 
 /// Restarts each node with a newer protocol version, one at a time and under load.
-pub fn rolling_upgrade(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::with_running_site("rolling upgrade", nodes, seed, NetworkModel::default());
+pub fn rolling_upgrade(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::with_running_site("rolling upgrade", site, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     let seeds = vec![node_address(0), node_address(nodes - 1)];
@@ -457,8 +486,9 @@ pub fn rolling_upgrade(nodes: usize, seed: u64) -> ScenarioOutcome {
 
 /// Makes one node in five dishonest. These nodes advertise objects falsely, serve corrupt bytes, ignore their download
 /// leases and send invalid messages.
-pub fn dishonest_nodes(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::with_running_site("lies", nodes, seed, NetworkModel::default());
+pub fn dishonest_nodes(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::with_running_site("lies", site, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..20).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     let dishonest_count = (nodes / 5).max(1);
@@ -485,8 +515,9 @@ pub fn dishonest_nodes(nodes: usize, seed: u64) -> ScenarioOutcome {
 }
 
 /// Makes clocks jump forward, and restarts nodes with clocks that have gone back.
-pub fn clock_jumps(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::with_running_site("clock jumps", nodes, seed, NetworkModel::default());
+pub fn clock_jumps(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::with_running_site("clock jumps", site, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..10).map(key_from_number).collect();
     keys.iter().for_each(|key| run.world.add_upstream_object(*key, MB));
     for key in &keys {
@@ -511,8 +542,9 @@ pub fn clock_jumps(nodes: usize, seed: u64) -> ScenarioOutcome {
 }
 
 /// Gives one node in five a disk that stalls every other second. Healthy nodes have copies of the same objects.
-pub fn slow_disk(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::with_running_site("slow disk", nodes, seed, NetworkModel::default());
+pub fn slow_disk(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::with_running_site("slow disk", site, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..20).map(key_from_number).collect();
     let slow = (nodes / 5).max(1);
     let random_healthy_node = |rng: &mut Rng| slow + rng.next_below((nodes - slow) as u64) as usize;

@@ -104,6 +104,8 @@ pub struct Node {
     pub is_dishonest: bool,
     /// Whether the node's disk stalls every other second.
     pub slow_disk: bool,
+    /// Whether the node only takes part in the protocol. Scenarios give it no clients or faults, and checks ignore it.
+    pub is_bystander: bool,
 }
 
 struct Connection {
@@ -150,6 +152,7 @@ pub struct World {
     next_event: u64,
     connections: BTreeMap<u64, Connection>,
     next_connection: u64,
+    blocked_links: BTreeSet<(usize, usize)>,
     indices: BTreeMap<NodeId, usize>,
     is_download_step_scheduled: bool,
     /// The number of messages delivered.
@@ -188,6 +191,7 @@ impl World {
             needs_new_key: false,
             is_dishonest: false,
             slow_disk: false,
+            is_bystander: false,
         };
         let nodes: Vec<Node> = (0..count).map(node).collect();
         let indices = nodes.iter().enumerate().map(|(number, node)| (node.id, number)).collect();
@@ -204,6 +208,7 @@ impl World {
             next_event: 0,
             connections: BTreeMap::new(),
             next_connection: 0,
+            blocked_links: BTreeSet::new(),
             indices,
             is_download_step_scheduled: false,
             delivered: 0,
@@ -350,10 +355,17 @@ impl World {
         self.cut_or_restore_connections();
     }
 
+    /// Drops all packets between two nodes, as a firewall would. Both nodes still reach all others.
+    pub fn block_link(&mut self, first: usize, second: usize) {
+        self.blocked_links.extend([(first, second), (second, first)]);
+        self.cut_or_restore_connections();
+    }
+
     /// Returns whether packets from node `from` reach node `to`.
     pub fn can_reach(&self, from: usize, to: usize) -> bool {
+        let is_blocked = self.blocked_links.contains(&(from, to));
         let (from, to) = (&self.nodes[from], &self.nodes[to]);
-        from.partition == to.partition && from.cluster.is_some() && to.cluster.is_some()
+        !is_blocked && from.partition == to.partition && from.cluster.is_some() && to.cluster.is_some()
     }
 
     /// Returns whether a node is running and not frozen.
@@ -372,9 +384,11 @@ impl World {
         node.cluster.is_some() && node.frozen_until.max(node.started) + micros <= self.now
     }
 
-    /// Returns the indices of all running nodes.
+    /// Returns the indices of all running nodes, except bystanders.
     pub fn running_nodes(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|number| self.nodes[*number].cluster.is_some()).collect()
+        (0..self.nodes.len())
+            .filter(|number| self.nodes[*number].cluster.is_some() && !self.nodes[*number].is_bystander)
+            .collect()
     }
 
     /// Returns the index of the node with this ID.

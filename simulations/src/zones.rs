@@ -60,7 +60,7 @@ impl World {
 
     /// Reports to every node its current round-trip times to all other nodes.
     pub fn report_round_trip_times(&mut self) {
-        let running = self.running_nodes();
+        let running: Vec<usize> = (0..self.nodes.len()).filter(|node| self.nodes[*node].cluster.is_some()).collect();
         for node in &running {
             let paths =
                 running.iter().map(|peer| (self.nodes[*peer].id, self.path_stats_between(*node, *peer))).collect();

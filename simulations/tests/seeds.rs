@@ -1,15 +1,24 @@
 //! Runs the scenarios with several hundred seeds in total. A failure prints the scenario, node count and seed.
-//! Reproduce it with `cargo run -p imirror-simulations -- --scenario NAME --nodes COUNT --seeds FROM..TO`.
+//! Reproduce it with `cargo run -p imirror-simulations -- --scenario NAME --nodes COUNT --seeds FROM..TO`. A failure
+//! with an idle workstation is reproduced by running the test again.
 
 use imirror_simulations::scenarios::{
-    Scenario, ScenarioOutcome, churn, clock_jumps, cold_start, cold_start_from_one_address, dishonest_nodes, drain,
-    node_loss_and_repair, release_day_with_load, rolling_upgrade, slow_disk, split_and_heal,
+    ScenarioOutcome, SiteSize, churn, clock_jumps, cold_start, cold_start_from_one_address, dishonest_nodes, drain,
+    node_loss_and_repair, release_day_with_load, rolling_upgrade, slow_disk, split_and_heal, zones,
 };
 
-/// Runs `scenario` for each seed, with three to eight nodes, and asserts that every run passes.
+/// Runs `scenario` for each seed, with three to eight servers, and asserts that every run passes. Every fifth seed is
+/// repeated with an idle workstation, which must not change any result.
 #[track_caller]
-fn assert_no_violations(scenario: Scenario, seeds: std::ops::Range<u64>) -> Vec<ScenarioOutcome> {
-    let outcomes: Vec<ScenarioOutcome> = seeds.map(|seed| scenario(3 + seed as usize % 6, seed)).collect();
+fn assert_no_violations(
+    scenario: fn(SiteSize, u64) -> ScenarioOutcome,
+    seeds: std::ops::Range<u64>,
+) -> Vec<ScenarioOutcome> {
+    let run = |seed, idle_workstations| scenario(SiteSize { servers: 3 + seed as usize % 6, idle_workstations }, seed);
+    let mut outcomes: Vec<ScenarioOutcome> = seeds.clone().map(|seed| run(seed, 0)).collect();
+    for outcome in seeds.step_by(5).map(|seed| run(seed, 1)) {
+        outcomes.push(ScenarioOutcome { scenario: format!("{} with a workstation", outcome.scenario), ..outcome });
+    }
     assert_all_runs_passed(&outcomes);
     outcomes
 }
@@ -97,19 +106,14 @@ fn site_tolerates_clock_jumps() {
 
 #[test]
 fn new_release_is_downloaded_from_upstream_once() {
-    let outcomes: Vec<ScenarioOutcome> =
-        (0..12).map(|seed| release_day_with_load(3 + seed as usize % 6, 60, 20 << 20, seed)).collect();
-    assert_all_runs_passed(&outcomes);
-    for outcome in outcomes {
+    for outcome in assert_no_violations(|site, seed| release_day_with_load(site, 60, 20 << 20, seed), 0..12) {
         assert_measurement_at_most(&outcome, "bytes from upstream / object size", 1.0);
     }
 }
 
 #[test]
 fn ten_nodes_converge_quickly_with_little_gossip() {
-    let outcomes: Vec<ScenarioOutcome> = (0..8).map(|seed| cold_start(10, seed)).collect();
-    assert_all_runs_passed(&outcomes);
-    for outcome in outcomes {
+    for outcome in assert_no_violations(|site, seed| cold_start(SiteSize { servers: 10, ..site }, seed), 0..8) {
         assert_measurement_at_most(&outcome, "time to discover all nodes (s)", 5.0);
         assert_measurement_at_most(&outcome, "time to advertise a cached object (s)", 2.0);
         assert_measurement_at_most(&outcome, "steady-state gossip (B/s per node)", 850.0);
@@ -117,6 +121,11 @@ fn ten_nodes_converge_quickly_with_little_gossip() {
     for outcome in assert_no_violations(cold_start_from_one_address, 0..20) {
         assert_measurement_at_most(&outcome, "time to discover all nodes (s)", 5.0);
     }
+}
+
+#[test]
+fn zones_share_each_download() {
+    assert_no_violations(|site, seed| zones(SiteSize { servers: 9, ..site }, seed), 0..6);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use imirror_protocol::message::Message;
 use imirror_protocol::{Cluster, Input, Key};
-use imirror_simulations::checks::member_lists_are_correct;
+use imirror_simulations::checks::{inventory_copies_are_current, member_lists_are_correct};
 use imirror_simulations::scenarios::school_week;
 use imirror_simulations::{NetworkModel, World};
 
@@ -151,14 +151,45 @@ fn servers_notice_each_others_failure_and_let_the_workstations_rest() {
     assert!(world.nodes[2].packets_sent - before < 50);
     world.crash_node(1);
     let has_noticed = |world: &World| state_machine_of(world, 0).members().len() == 3;
-    assert!(world.run_until(Duration::from_secs(6), has_noticed).is_some());
+    assert!(world.run_until(Duration::from_millis(2200), has_noticed).is_some());
 }
 
 #[test]
-fn servers_resume_probing_after_the_last_workstation_has_left() {
-    let mut world = site(2, 1, 1);
-    world.shut_down_node(2);
-    world.run(Duration::from_secs(700));
-    world.crash_node(1);
-    assert!(world.run_until(Duration::from_millis(2200), member_lists_are_correct).is_some());
+fn blocked_link_between_two_servers_removes_no_member_and_wakes_no_workstation() {
+    for workstations in [0, 1, 12] {
+        let mut world = site(4, workstations, 1);
+        world.run(Duration::from_secs(30));
+        let sent_by_workstations = |world: &World| world.nodes[4..].iter().map(|node| node.packets_sent).sum::<u64>();
+        let before = sent_by_workstations(&world);
+        world.block_link(0, 1);
+        let lacks_member =
+            |world: &World| (0..4).any(|node| state_machine_of(world, node).members().len() < 3 + workstations);
+        assert_eq!(world.run_until(Duration::from_secs(60), lacks_member), None, "{workstations} workstations");
+        assert_eq!(sent_by_workstations(&world), before);
+    }
+}
+
+#[test]
+fn node_rejoins_in_another_role_and_with_its_clock_set_back() {
+    for says_goodbye in [false, true] {
+        let mut world = site(2, 2, 1);
+        for (number, is_workstation) in (0..).zip([true, false, true, false]) {
+            if says_goodbye {
+                world.shut_down_node(3)
+            } else {
+                world.crash_node(3)
+            }
+            world.run(Duration::from_secs(1));
+            world.configure_node(3, |config| config.is_workstation = is_workstation);
+            world.start_with_clock_set_back(3);
+            world.put_in_cache(3, Key([number; 16]));
+            world.run(Duration::from_secs(30));
+            assert!(
+                member_lists_are_correct(&world) && inventory_copies_are_current(&world),
+                "{says_goodbye}, {number}"
+            );
+        }
+        world.crash_node(3);
+        assert!(world.run_until(Duration::from_secs(3), |it| state_machine_of(it, 0).members().len() == 2).is_some());
+    }
 }

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::{Cluster, PEER_SCAN_BATCH_DELAY, PEER_SCAN_INTERVAL_MIN};
+use crate::heads::DIRECT_UPDATE_INTERVAL_MIN;
 use crate::identity::{Key, NodeId};
 use crate::message::{
     Message, NodeStatusSummary, ObjectRequestCount, PACKAGE_NAME_BYTES_MAX, POPULARITY_REPORT_ENTRIES_MAX,
@@ -16,8 +17,6 @@ use crate::wire::{BoundedBytes, BoundedVec, VecWithAppendedFields};
 /// The minimum interval between two status summaries, in which this node tells its peers about its load, free space and
 /// cache contents.
 const STATUS_PUBLISH_INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// The same interval in a site with workstations, where each summary is sent to every peer.
-const STATUS_BROADCAST_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The interval in seconds at which this node resends a recently changed status summary directly to each peer, in case
 /// gossip has lost the summary.
 const CHANGED_STATUS_RESEND_SECONDS: usize = 30;
@@ -71,19 +70,24 @@ impl Cluster {
     /// Publishes this node's status summary if an update is due, and forwards recent summaries to a few peers if a
     /// gossip round is due.
     pub(super) fn gossip_status_if_due(&mut self) {
-        // Gossip is unreliable if many peers can be off without anybody having noticed.
-        let (now, uses_gossip) = (self.now, !self.site_has_workstations());
+        let now = self.now;
         if self.status_due_at.is_some_and(|at| at <= now) {
-            let interval = if uses_gossip { STATUS_PUBLISH_INTERVAL_MIN } else { STATUS_BROADCAST_INTERVAL_MIN };
+            let interval =
+                if self.config.is_workstation { DIRECT_UPDATE_INTERVAL_MIN } else { STATUS_PUBLISH_INTERVAL_MIN };
             match self.status_sent_at + interval {
                 next if next > now => self.status_due_at = Some(next),
-                _ if uses_gossip => self.update_own_status(),
-                _ => self.broadcast_status(),
+                _ => {
+                    self.update_own_status();
+                    self.statuses.schedule_direct_update();
+                }
             }
         }
         if self.statuses.deadline().is_some_and(|at| at <= now) {
-            let connected: Vec<NodeId> = self.peers.handshaken_peers().filter(|_| uses_gossip).collect();
-            self.statuses.gossip_if_due(now, &connected, &mut self.random, &mut self.out);
+            // Only servers gossip, because gossip is unreliable among peers that can be off without anybody noticing.
+            self.statuses.gossip_if_due(now, &self.probed_peers(), &mut self.random, &mut self.out);
+            if self.statuses.take_due_direct_update(now) {
+                self.unprobed_peers().into_iter().for_each(|peer| self.send_own_status(peer));
+            }
         }
     }
 
@@ -128,6 +132,9 @@ impl Cluster {
         let is_plausible = incarnation.map_or(status.node == from, |incarnation| status.epoch <= incarnation);
         if !is_plausible || !self.statuses.record_if_newer(now, status, self.membership.live_members().len()) {
             return;
+        }
+        if !self.membership.probes(status.node) {
+            self.statuses.cancel_gossip(status.node);
         }
         self.replicas.record_peer_inventory_state(
             now,

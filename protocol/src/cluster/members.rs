@@ -150,7 +150,8 @@ impl Cluster {
         }
         self.profiles.insert(from, AdvertisedProfile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
         self.zones.record_role(from, hello.is_workstation.0);
-        self.choose_failure_detector();
+        let events = self.membership.record_role(now, from, hello.is_workstation.0);
+        self.handle_membership_events(events);
         if hello.yours > self.membership.own_swim_identity().incarnation {
             self.handle_own_incarnation_conflict(hello.yours);
         }
@@ -161,6 +162,10 @@ impl Cluster {
         let address = hello.addresses.first().copied().or(observed_address);
         let identity = SwimIdentity { node: from, incarnation: hello.incarnation.min(Incarnation::MAX), address };
         if self.peers.record_hello(from, identity.incarnation) {
+            if hello.yours.next() == self.membership.own_swim_identity().incarnation && !self.membership.probes(from) {
+                // This node's `Hello` may have had the former incarnation, and no gossip would correct it.
+                self.send_ping(from);
+            }
             self.health.mark_reachable(now, from);
             self.update_lease_coordinators(from);
             self.send(from, Message::Zone(self.zone_report.clone()));
@@ -246,7 +251,8 @@ impl Cluster {
                 }
                 continue;
             }
-            if self.site_has_workstations() && member.state != MemberState::Alive && member.node != self.own {
+            let is_among_servers = self.membership.probes(from) && self.membership.probes(member.node);
+            if !is_among_servers && member.state != MemberState::Alive && member.node != self.own {
                 self.check_peer_if_quiet(member.node);
                 continue;
             }
@@ -294,7 +300,8 @@ impl Cluster {
             state: MemberState::Alive,
         };
         // Without probes, a member that this node has only heard of may have been switched off long ago.
-        let is_listed = |node| node != self.own && (!self.site_has_workstations() || self.peers.has_sent_hello(node));
+        let is_among_servers = |node| self.membership.probes(to) && self.membership.probes(node);
+        let is_listed = |node| node != self.own && (is_among_servers(node) || self.peers.has_sent_hello(node));
         let others = self.membership.liveness_of_members().filter(|liveness| is_listed(liveness.identity.node));
         let entries: Vec<MemberLiveness> = core::iter::once(own).chain(others).collect();
         for chunk in entries.chunks(MEMBERS_PER_SENT_MESSAGE_MAX) {
@@ -357,9 +364,7 @@ impl Cluster {
     fn publish_new_incarnation(&mut self) {
         self.schedule_status_update();
         self.update_leases_in_both_scopes(|leases, context, _| leases.schedule_immediate_renewal(context.now));
-        if self.site_has_workstations() {
-            self.peers.handshaken_peers().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_ping(peer));
-        }
+        self.unprobed_peers().into_iter().for_each(|peer| self.send_ping(peer));
     }
 
     fn handle_member_up(&mut self, identity: SwimIdentity) {
@@ -400,7 +405,7 @@ impl Cluster {
         if !detected_locally {
             return;
         }
-        // This node detected the member's failure, so it notifies all peers directly. Gossip is slower and can miss
+        // This node detected the member's failure, so it notifies all servers directly. Gossip is slower and can miss
         // some peers.
         let Some(liveness) = self.membership.liveness_of_members().find(|liveness| liveness.identity.node == node)
         else {
@@ -411,7 +416,7 @@ impl Cluster {
             head: None,
             ..self.build_member_list_entry(&liveness)
         }]));
-        for peer in self.peers.handshaken_peers().filter(|peer| *peer != node).collect::<Vec<_>>() {
+        for peer in self.probed_peers().into_iter().filter(|peer| *peer != node) {
             self.send(peer, announcement.clone());
         }
     }
@@ -506,7 +511,12 @@ impl Cluster {
     pub(super) fn compare_member_lists_if_due(&mut self) {
         if self.ticks.is_multiple_of(MEMBER_LIST_SYNC_INTERVAL_SECONDS) {
             let peers: Vec<NodeId> = self.peers.handshaken_peers().collect();
-            self.random.choose_distinct(&peers, 1).into_iter().for_each(|peer| self.send_hello(peer));
+            let mut chosen = self.random.choose_distinct(&peers, 1);
+            // Workstations must not make the comparisons between servers rarer.
+            if chosen.iter().any(|peer| !self.membership.probes(*peer)) {
+                chosen.extend(self.random.choose_distinct(&self.probed_peers(), 1));
+            }
+            chosen.into_iter().for_each(|peer| self.send_hello(peer));
         }
     }
 
@@ -533,6 +543,7 @@ impl Cluster {
         self.popularity_reports.remove(&node);
         self.profiles.remove(&node);
         self.zones.remove_peer(node);
+        self.membership.drop_unprobed_node(node);
     }
 }
 

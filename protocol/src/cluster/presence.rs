@@ -1,11 +1,11 @@
-//! Finds out which peers are up, in a site that has workstations.
+//! Finds out whether a peer is up, if that peer or this node is a workstation. Servers watch each other with SWIM.
 //!
 //! SWIM probes all the time, which would keep idle workstations awake, and it needs minutes to notice that a whole
-//! classroom has lost power. The nodes of such a site therefore stop probing. Instead, a node pings its peers when it
-//! is about to download, and waits briefly for their responses. All nodes that download at the same time get responses
-//! from the same peers, so they agree on the coordinators. Only servers keep pinging each other while they are idle.
+//! classroom has lost power. Instead, a node pings these peers when it is about to download, and waits briefly for their
+//! responses. All nodes that download at the same time get responses from the same peers, so they agree on the
+//! coordinators.
 //!
-//! A node trusts no other node's report that a peer is down. It also keeps no record of a silent peer's death, so that
+//! A node trusts no report that such a peer is down. It also keeps no record of a silent peer's death, so that
 //! the peer is a member again as soon as it reconnects.
 
 use alloc::collections::BTreeMap;
@@ -93,18 +93,23 @@ impl Cluster {
     }
 
     /// Returns whether this node is a workstation or has recently been connected to one.
-    pub(super) const fn site_has_workstations(&self) -> bool {
-        !self.membership.is_probing()
+    pub(super) fn site_has_workstations(&self) -> bool {
+        self.membership.has_workstations()
     }
 
-    /// Turns SWIM's probes off while the site has workstations, and on again afterwards.
-    pub(super) fn choose_failure_detector(&mut self) {
-        self.membership.set_probing(self.now, !self.config.is_workstation && !self.zones.has_workstations());
+    /// Returns the connected peers that SWIM watches.
+    pub(super) fn probed_peers(&self) -> Vec<NodeId> {
+        self.peers.handshaken_peers().filter(|peer| self.membership.probes(*peer)).collect()
     }
 
-    /// Returns whether there is recent evidence that `peer` is up. In a site of servers, membership is evidence enough.
+    /// Returns the connected peers that are pinged on demand.
+    pub(super) fn unprobed_peers(&self) -> Vec<NodeId> {
+        self.peers.handshaken_peers().filter(|peer| !self.membership.probes(*peer)).collect()
+    }
+
+    /// Returns whether there is recent evidence that `peer` is up. Between servers, membership is evidence enough.
     pub(super) fn is_known_to_be_present(&self, peer: NodeId) -> bool {
-        !self.site_has_workstations() || !self.presence.is_absent(peer) && !self.has_been_quiet_for(peer, PRESENCE_TTL)
+        self.membership.probes(peer) || !self.presence.is_absent(peer) && !self.has_been_quiet_for(peer, PRESENCE_TTL)
     }
 
     fn has_been_quiet_for(&self, peer: NodeId, period: Duration) -> bool {
@@ -126,7 +131,7 @@ impl Cluster {
     pub(super) fn check_quiet_peers(&mut self) {
         if self.site_has_workstations() && self.now >= self.presence.next_scan_at {
             self.presence.next_scan_at = self.now + QUIET_PEER_SCAN_INTERVAL_MIN;
-            self.peers.handshaken_peers().collect::<Vec<_>>().into_iter().for_each(|it| self.check_peer_if_quiet(it));
+            self.unprobed_peers().into_iter().for_each(|it| self.check_peer_if_quiet(it));
         }
     }
 
@@ -139,14 +144,14 @@ impl Cluster {
     /// On a workstation, pings all peers and dials the addresses that it had given up.
     pub(super) fn look_for_peers_again(&mut self) {
         if self.config.is_workstation {
-            self.peers.handshaken_peers().collect::<Vec<_>>().into_iter().for_each(|it| self.start_presence_check(it));
+            self.unprobed_peers().into_iter().for_each(|it| self.start_presence_check(it));
             self.dialler.unpark_all_addresses(self.now);
             self.schedule_dial_check();
         }
     }
 
     fn start_presence_check(&mut self, peer: NodeId) {
-        if self.presence.checks.contains_key(&peer) {
+        if self.membership.probes(peer) || self.presence.checks.contains_key(&peer) {
             return;
         }
         let was_connected = self.peers.has_sent_hello(peer);
@@ -193,7 +198,7 @@ impl Cluster {
             } else {
                 self.presence.checks.remove(&peer);
                 self.disconnect(peer, PeerFault::Unresponsive);
-                let events = self.membership.forget_member(self.now, peer);
+                let events = self.membership.forget_member(peer);
                 self.handle_membership_events(events);
             }
         }
@@ -201,17 +206,15 @@ impl Cluster {
 
     /// Starts the checks that do not wait for a download.
     pub(super) fn run_presence_housekeeping(&mut self) {
-        self.choose_failure_detector();
         if !self.site_has_workstations() {
             return;
         }
         let unconnected: Vec<NodeId> = self.members().filter(|member| !self.peers.has_sent_hello(*member)).collect();
         unconnected.into_iter().for_each(|member| self.start_presence_check(member));
         let needs_check = |peer: &NodeId| {
-            let is_between_servers = !self.config.is_workstation && !self.is_workstation(*peer);
             // This node repeats its announcements to a non-member, and its requests for an inventory, until the peer
             // responds or is disconnected.
-            is_between_servers || !self.is_live_member(*peer) || !self.replicas.is_up_to_date(*peer)
+            !self.is_live_member(*peer) || !self.replicas.is_up_to_date(*peer)
         };
         let peers: Vec<NodeId> = self.peers.handshaken_peers().filter(needs_check).collect();
         peers.into_iter().for_each(|peer| self.check_peer_if_quiet(peer));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use imirror_protocol::{Input, Key};
 
-use super::{MB, RECOVERY_TIME_LIMIT, ScenarioOutcome, ScenarioRun, key_from_number};
+use super::{MB, RECOVERY_TIME_LIMIT, ScenarioOutcome, ScenarioRun, SiteSize, key_from_number};
 use crate::{NetworkModel, World};
 
 /// The number of objects that a draining daemon offers to its peers at the same time.
@@ -15,8 +15,9 @@ const HANDOVER_ROUNDS_MAX: usize = 5;
 
 /// Drains and removes half of the nodes (at most ten), one at a time, while clients request both cached and new
 /// objects.
-pub fn drain(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::with_running_site("drain", nodes, seed, NetworkModel::default());
+pub fn drain(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::with_running_site("drain", site, seed, NetworkModel::default());
     let draining_count = nodes.div_ceil(2).min(10);
     let keys: Vec<Key> = (0..8 * draining_count as u64).map(key_from_number).collect();
     for (number, key) in keys.iter().enumerate() {
@@ -67,9 +68,9 @@ pub fn drain(nodes: usize, seed: u64) -> ScenarioOutcome {
 }
 
 /// Permanently crashes a busy node that has popular objects and the only copies of other objects.
-pub fn node_loss_and_repair(nodes: usize, seed: u64) -> ScenarioOutcome {
+pub fn node_loss_and_repair(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
     const LOST_NODE: usize = 0;
-    let mut run = ScenarioRun::with_running_site("loss and repair", nodes, seed, NetworkModel::default());
+    let mut run = ScenarioRun::with_running_site("loss and repair", site.into(), seed, NetworkModel::default());
     let keys: Vec<Key> = (0..15).map(key_from_number).collect();
     let (popular, sole_copies) = keys.split_at(5);
     for key in &keys {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use imirror_protocol::Key;
 
-use super::{MB, RECOVERY_TIME_LIMIT, ScenarioOutcome, ScenarioRun, key_from_number};
+use super::{MB, RECOVERY_TIME_LIMIT, ScenarioOutcome, ScenarioRun, SiteSize, key_from_number};
 use crate::NetworkModel;
 use crate::checks::{member_lists_are_correct, safety_violations};
 use crate::world::{MILLISECOND, World};
@@ -19,8 +19,9 @@ const OBJECT_BYTES: u64 = 3 * MB;
 /// Divides the nodes into up to 20 zones that are connected by slow links. Each object must come from upstream once and
 /// cross each link once, in whichever order the zones request it, and also while half of the links are congested. No
 /// node may be declared dead.
-pub fn zones(nodes: usize, seed: u64) -> ScenarioOutcome {
-    let mut run = ScenarioRun::new("zones", nodes, seed, NetworkModel::default());
+pub fn zones(site: impl Into<SiteSize>, seed: u64) -> ScenarioOutcome {
+    let site @ SiteSize { servers: nodes, .. } = site.into();
+    let mut run = ScenarioRun::new("zones", site, seed, NetworkModel::default());
     let count = (nodes / 3).clamp(2, ZONES_MAX);
     let members = |zone: usize| (zone..nodes).step_by(count);
     for zone in 1..count {
