@@ -5,6 +5,11 @@
 //! `state.rs` remembers, and `decision.rs` decides what to do after each response. All network access goes through the
 //! trait in `transport.rs`, so the tests run in virtual time. There is no async runtime, because a package manager
 //! waits for the choice at every run.
+//!
+//! A hook runs this code as `imirror client choose`. The request for `/-/nodes` carries a nonce, and names the node
+//! that the client used last, so that a new node can ask that node which metadata the client has. If no remembered node
+//! is usable, the client sends one mDNS query. The node signs its list in `node/src/server/lists/signed.rs`, and
+//! `protocol/common/src/node_list.rs` defines the format and verifies the signature.
 
 mod command;
 mod decision;

@@ -1,6 +1,21 @@
 //! Sends a file with a known digest to the client and verifies it on the way. The file comes from a node if possible.
 //! If the node fails, the same response continues from the origin. [`super::hold_back`] decides when bytes can be sent
 //! and how to recover from a failure, and [`super::resume`] decides whether the client may resume.
+//!
+//! A download through the local proxy takes these steps:
+//!
+//! 1. `server.rs` accepts the tool's connection. The table in `adapters/mod.rs` selects the adapter for the tool's
+//!    ecosystem, such as Python or container images.
+//! 2. The adapter takes the file's digest from the request, or gets the digest from the origin server over HTTPS. If a
+//!    request has no digest, the content comes from the origin server and never from a node.
+//! 3. This module streams the content from the node that `node_choice.rs` selects, and computes the content's digest as
+//!    it streams. `node_progress.rs` decides without I/O whether to keep waiting for a slow node, to probe it, to
+//!    compare it with the origin server, or to leave it.
+//! 4. `hold_back.rs` decides without I/O which bytes can be sent to the tool before the digest is verified. After a
+//!    failed download from a node, the same module decides whether to restart or resume the download from the origin
+//!    server. `resume.rs` decides whether the tool itself may resume.
+//! 5. If the download fails before the response has begun, the adapter sends a response that makes the tool contact the
+//!    origin server directly.
 
 use std::sync::Arc;
 use std::time::Duration;

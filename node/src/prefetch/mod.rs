@@ -7,6 +7,14 @@
 //! makes its own plan. If several nodes plan the same file, the file's coordinator (the node that grants its download
 //! lease) downloads it, and the other nodes do so only if the coordinator is late. A zone with a slow link leaves the
 //! downloads to its parent zone, and downloads a late file itself only while that link is idle.
+//!
+//! A round of prefetching takes these steps:
+//!
+//! 1. `popularity.rs` adds up the request counts of all nodes. `baseline.rs` supplies the metadata of the last round,
+//!    if the node no longer retains it.
+//! 2. `plan/closure.rs` follows the dependencies of the popular packages, once in the earlier and once in the current
+//!    metadata. `plan/upgrades.rs` selects the difference, and `plan.rs` applies the limits.
+//! 3. This module downloads the files, and `usage.rs` tracks whether any node's clients request them.
 
 mod baseline;
 mod configured;

@@ -3,6 +3,18 @@
 //! A cached file is served to any request for its digest, whatever the URL. A running download is shared only among
 //! requests that also name the same URL, because its bytes are unverified until its end, and another client's URL may
 //! deliver anything.
+//!
+//! The request tells the node that the content is publicly available at `https://HOST/PATH`. The node does not need to
+//! know which ecosystem the content belongs to. The local proxy's adapters for Hugging Face, conda and Go send such
+//! requests. The apt transport also sends them, for unsigned repositories.
+//!
+//! 1. `protocol/common/src/by_digest.rs` parses the request and derives a *cache URL*, which is the URL from the
+//!    request followed by the digest. The object is stored under the cache URL and under its digest. It is never stored
+//!    under the plain URL from the request, because a client could claim any URL for a digest.
+//! 2. `family/by_digest.rs` classifies a cache URL as a package with a known digest. The request is then handled like a
+//!    request for any other package, including peers, leases and verification. Go's `h1` digest covers the files in an
+//!    archive, and `protocol/common/src/hashing/go_module.rs` computes that digest while the archive streams.
+//! 3. `store/admission.rs` keeps a very large file from evicting packages.
 
 use http::HeaderMap;
 

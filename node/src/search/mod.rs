@@ -1,5 +1,9 @@
 //! Finds files in the caches and logs of all nodes, for `imirror list`, `imirror why` and `imirror lookup`, and for the
 //! same views in the web UI.
+//!
+//! `family/display_name.rs` derives readable package and image names from URLs. `family/name_pattern.rs` matches URLs
+//! against the name that the user has typed. `why/local.rs` and `proxy/privacy.rs` decide which requests a visitor can
+//! see.
 
 mod list;
 mod lookup;

@@ -6,9 +6,8 @@
 //! Any other request ends the fast path. hyper then takes over the connection permanently and receives all unhandled
 //! bytes unchanged. The fast path's parser therefore never has to interpret a complex request the way hyper does.
 //!
-//! This second HTTP server pays for itself. Measured on two cores with hits of 20 KiB, hyper alone serves the same
-//! prepared responses at 32,500 instead of 42,100 per CPU second on 16 connections, and at 23,000 instead of 37,000 on
-//! 512. It needs 46 MiB instead of 16 MiB for 3,000 idle connections, for which nginx needs 1 MiB.
+//! This second HTTP server exists because hyper needs more CPU time for the same prepared responses, and more memory
+//! for idle connections. `docs/performance.md` has the benchmarks for hits.
 
 use std::future::Future;
 use std::io::{self, IoSlice, Write};

@@ -1,5 +1,14 @@
 //! The statistics of the whole site: this node's traffic history, the list of all known nodes, and the reports of the
 //! peers. This module exchanges them with the peers, and saves them in the state directory.
+//!
+//! `reports.rs` requests a status report from each peer while somebody is viewing the site's status.
+//! `cluster/queries.rs` lists all such queries between nodes. A node declines any query that it does not recognise.
+//!
+//! `records.rs` keeps the records that are needed to show a peer while that peer is down. These records are the peer's
+//! entry in the list of all nodes (`cluster/roster.rs`) and a copy of its statistics (`telemetry/history/archive.rs`).
+//!
+//! A status report has only a node's most recent clients, so `clients.rs` requests the others for the list of clients,
+//! and `telemetry/status/client_list.rs` searches that list.
 
 mod clients;
 mod host_names;
