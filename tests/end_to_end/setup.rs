@@ -318,6 +318,19 @@ fn apt_transport_that_the_administrator_has_disabled_stays_disabled() {
     assert!(output.contains("explicitly disabled"), "{output}");
 }
 
+#[test]
+fn apt_settings_for_a_single_host_apply() {
+    let lab = AptFixture::new();
+    // The node gets another host name than the mirror.
+    lab.client.sh("cd /usr/local/lib/imirror; rm site; sed -i s/127.0.0.1/localhost/ nodes");
+    for (setting, uses_node) in [("Timeout=20", true), ("AllowRedirect=false", false)] {
+        let scope = "-o Acquire::http::127.0.0.1";
+        lab.client.sh(&format!("apt-get {scope}::User-Agent='Debian APT-HTTP/1.3 special' {scope}::{setting} update"));
+        let headers = lab.origin.requests("/dists/stable/InRelease").pop().unwrap().headers;
+        assert_eq!((headers["user-agent"].contains("special"), headers.contains_key("via")), (true, uses_node));
+    }
+}
+
 /// If `RootDir` is set, apt looks for the imirror transport under that directory too.
 #[test]
 fn apt_works_with_another_root_directory() {

@@ -16,6 +16,9 @@ my @stale_directories;
 # The URL prefixes of the apt sources that require a signature, and of the sources that apt accepts without one.
 my (@signed_prefixes, @unsigned_prefixes);
 
+# The results of `settings_for_server`, and the one with which the node's transport is configured.
+my (%server_settings, $node_settings);
+
 # Returns the URL on the node for a request. If the request must go upstream, returns undef and the reason.
 sub route_request {
   my ($uri, $request) = @_;
@@ -28,6 +31,11 @@ sub route_request {
     if is_private($uri);
   return (undef, 'it is excluded with imirror-setup --exclude')
     if grep { "$server$path/" =~ m{\A\Q$_\E[/:]}i } @exclusions;
+  my $settings = settings_for_server($uri);
+  return (undef, 'a node follows redirects, which AllowRedirect forbids')
+    if $settings =~ /::allowredirect=(?:0|no|false|without|off|disable)$/im;
+  return (undef, 'its server has other settings than the previous one') if $settings ne ($node_settings // $settings);
+  return (undef, 'a .onion name must not be looked up in DNS') if $server =~ /[.]onion(?::\d+)?\z/i;
   return (undef, $STALE) if matching_prefixes($uri, @stale_directories);
   return (undef, 'its server does not respond to the node') if $has_timed_out{$uri};
   my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
@@ -169,19 +177,22 @@ sub node_configuration {
   my ($uri) = @_;
   my $message = $configuration =~ s/^Config-Item: Acquire::https?::Proxy.*\n//gimr;
   $message =~ s{^(Config-Item: Dir::Etc::netrc(?:parts)?=).*}{$1/dev/null}gim;
-  $message .= "Config-Item: Acquire::http::Timeout=$NODE_TIMEOUT\n" if !length $setting{'acquire::http::timeout'};
-  return $message . 'Config-Item: Acquire::http::Pipeline-Depth=' . node_pipeline_depth($uri) . "\n";
+  return $message . ($node_settings = settings_for_server($uri));
 }
 
-# Returns the HTTP pipeline depth for the node. A node fetches pipelined requests in parallel, so apt's whole request
-# queue is sent at once, unless the administrator has set a depth for this server. `Pipeline-Depth` counts the requests
-# that follow the first one.
-sub node_pipeline_depth {
+# Returns the HTTP settings that apply to the server of this URL, as settings for all servers. A node fetches pipelined
+# requests in parallel, so by default apt's whole request queue is sent at once.
+sub settings_for_server {
   my ($uri) = @_;
-  my ($scheme, $host) = lc($uri) =~ m{\A(https?)://([^/:]+)};
-  my @scopes = $scheme ? ("${scheme}::$host", $scheme, "http::$host", 'http') : 'http';
-  my ($depth) = grep { length } map { $setting{"acquire::${_}::pipeline-depth"} } @scopes;
-  return $depth // $QUEUE - 1;
+  my ($scheme, $host) = lc($uri) =~ m{\A(https?)://(?:[^/]*@)?(\[.*?\]|[^/:]+)} or return q{};
+  $host =~ tr/[]//d;
+  return $server_settings{"$scheme $host"} //= do {
+    my %value = (timeout => $NODE_TIMEOUT, 'pipeline-depth' => $QUEUE - 1);
+    for my $scope ('http', "http::$host", $scheme, "${scheme}::$host") {
+      $value{lc $1} = $2 while $configuration =~ /^Config-Item: Acquire::\Q$scope\E::(?!Proxy)([\w-]+)=(.+)/gim;
+    }
+    join q{}, map { "Config-Item: Acquire::http::$_=$value{$_}\n" } sort keys %value;
+  };
 }
 
 # Returns the apt configuration for the upstream transport. imirror lengthens apt's request queue only for the benefit

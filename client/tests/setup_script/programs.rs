@@ -97,6 +97,7 @@ fn shell_and_perl_exclude_whole_hosts_and_path_components_in_any_case() {
 fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
     let code = r#"
         ($node, $apt, $node_transport, $upstream_transport) = ('node:1', {}, {}, {});
+        $configuration = '';
         $is_server_reachable{'example.org:80'} = 0;
         my $request = "600 URI Acquire\nURI: http://example.org/InRelease\n";
         handle_apt_message($request);
