@@ -331,6 +331,16 @@ fn apt_settings_for_a_single_host_apply() {
     }
 }
 
+#[test]
+fn apt_tries_a_silent_mirror_once_and_then_uses_the_stale_metadata() {
+    let (lab, path) = (AptFixture::new(), "/dists/stable/InRelease");
+    lab.client.sh("apt-get update; rm -r /var/lib/apt/lists");
+    lab.origin.put(path, lab.origin.page(path).with_misbehaviour(Misbehaviour::NoResponse));
+    let output = lab.client.sh("apt-get -o Acquire::http::Timeout=3600 update 2>&1; apt-cache show imirror-hello");
+    assert!(output.contains("Updates may be missing"), "{output}");
+    assert_eq!(lab.origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count(), 1);
+}
+
 /// If `RootDir` is set, apt looks for the imirror transport under that directory too.
 #[test]
 fn apt_works_with_another_root_directory() {

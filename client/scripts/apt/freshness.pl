@@ -1,6 +1,13 @@
 
 # --- Stale metadata. A node that cannot revalidate a Release file serves its old copy. That would hide updates from a
-# machine that can reach the repository itself, so upstream is tried first.
+# machine that can reach the repository itself, so upstream is tried first. The same holds for a file that the node
+# reports as missing.
+
+# Upstream works if it accepts a connection within $PROBE_TIMEOUT and responds within this many seconds.
+# shared/freshness.sh implements the same rule.
+my $UPSTREAM_TIMEOUT = 5;
+
+my ($is_upstream_silent, %revalidation_sockets);
 
 # Returns whether apt requests metadata whose checksum it does not know yet. A signature follows its Release file.
 sub is_mutable_metadata {
@@ -8,40 +15,68 @@ sub is_mutable_metadata {
   return field($request, 'Index-File') && $request !~ /^Expected-SHA/m && field($request, 'URI') !~ /[.]gpg\z/;
 }
 
-# Sets the node's stale file aside and sends the request upstream, unless upstream is unreachable.
-sub hold_stale_response {
-  my ($request, $response) = @_;
-  my ($uri, $file) = (field($request, 'URI'), field($request, 'Filename'));
-  return queue_message($apt, accept_stale_response($response)) if !can_reach_upstream($uri);
-  rename $file, "$file.stale";
-  $stale_responses{$uri} = $response;
-  return queue_message(upstream(), $request);
+# Checks metadata that the node has served, and forwards the response to apt if the metadata is current.
+sub handle_metadata {
+  my ($node_url, $request, $response) = @_;
+  my $uri = field($request, 'URI');
+  my $freshness = query_freshness($node_url);
+  if ($freshness =~ m{\AHTTP/1[.]\d (?:502|200.*\r\n\r\nupdated)}s) {
+    # apt requests Release files one at a time. Make the node wait for all the others at once.
+    $revalidation_sockets{$_} //= send_request($node, freshness_path($_))
+      for grep { is_mutable_metadata($pending{$_}) } keys %pending;
+    return try_upstream($request, $response);
+  }
+  debug("$uri: from $node");
+  return queue_message($apt, $response);
 }
 
-# Takes a message from the upstream transport, and returns the message for apt. That is the node's stale response if the
-# request has failed upstream too.
-sub settle_stale_response {
+# Sets the node's response and its file aside, and sends the request upstream unless upstream has already failed.
+sub try_upstream {
+  my ($request, $response) = @_;
+  my ($uri, $file) = (field($request, 'URI'), field($response, 'Filename'));
+  rename $file, "$file.stale" if $file;
+  $trial_deadline = time + $UPSTREAM_TIMEOUT if !%held_responses;
+  $held_responses{$uri} = $response;
+  return release_response($uri) if $is_upstream_silent || !can_reach_upstream($uri);
+  return queue_message($trial_transport //= start_upstream_transport(), $request);
+}
+
+# Forwards upstream's response to apt, or else the node's response if the request has failed upstream too.
+sub handle_trial_message {
   my ($message) = @_;
   my $uri = field($message, 'URI');
-  my $response = $message =~ /\A(?:103|201|400)/ && delete $stale_responses{$uri} or return $message;
-  my $file = field($response, 'Filename');
-  if ($message =~ /\A400/) {
-    unlink $file;
-    rename "$file.stale", $file;
-    return accept_stale_response($response);
+  # Once a file has begun to arrive, apt's own timeout applies.
+  undef $trial_deadline if $message =~ /\A200/;
+  return queue_message($apt, $message) if $message !~ /\A(?:103|201|400)/ || !$held_responses{$uri};
+  $trial_deadline = time + $UPSTREAM_TIMEOUT;
+  my $file = field($held_responses{$uri}, 'Filename');
+  return release_response($uri) if $message =~ /\A400/ && ($file || field($message, 'FailReason') !~ /\AHttpError/);
+  delete $held_responses{$uri};
+  if ($file) {
+    debug("$uri: $STALE");
+    unlink "$file.stale";
+    push @stale_directories, lc $uri =~ s{[^/]*\z}{}r;
   }
-  debug("$uri: $STALE");
-  unlink "$file.stale";
-  push @stale_directories, lc $uri =~ s{[^/]*\z}{}r;
-  return $message;
+  return queue_message($apt, $message);
 }
 
-# Makes apt print a warning about a stale response, and returns that response.
-sub accept_stale_response {
-  my ($response) = @_;
-  my $uri = field($response, 'URI');
+sub end_overdue_trial {
+  return if !%held_responses || !$trial_deadline || time <= $trial_deadline;
+  stop_transport($trial_transport);
+  ($trial_transport, $is_upstream_silent) = (undef, 1);
+  release_response($_) for sort keys %held_responses;
+  return;
+}
+
+# Forwards a response of the node that was held back, with a warning if it has a stale file.
+sub release_response {
+  my ($uri) = @_;
+  my $response = delete $held_responses{$uri};
+  my $file = field($response, 'Filename') or return queue_message($apt, $response);
+  unlink $file;
+  rename "$file.stale", $file;
   debug("$uri: from $node");
   queue_message($apt, "104 Warning\nURI: $uri\nMessage: imirror: The repository is unavailable, so an old copy of its "
       . "metadata from $node is used. Updates may be missing.\n");
-  return $response;
+  return queue_message($apt, $response);
 }

@@ -21,7 +21,8 @@ sub choose_node {
   if (-e "$HERE/site") {
     my ($scheme, $server) = $uri =~ m{\A(https?)://(?:[^/]*@)?([^/?]+)};
     my @options = $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK} ? ('--server', "$scheme://$server") : ();
-    my ($status, $output) = run_client_program('choose', @options);
+    my ($status, $output) =
+      capture_output($CHOOSE_TIMEOUT, sub { exec "$HERE/imirror", qw(client choose), @options });
     return $1 if $status == 0 && $output =~ /\A([\w.:\[\]-]+:\d+)\n\z/a;
     # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
     # addresses may now belong to other machines.
@@ -30,16 +31,16 @@ sub choose_node {
   return choose_listed_node();
 }
 
-# Runs `imirror client`, and returns its wait status and its output.
-sub run_client_program {
-  my (@arguments) = @_;
+# Runs a function in a child process with a timeout, and returns its wait status and its output.
+sub capture_output {
+  my ($timeout, $function) = @_;
   my $pid = open(my $pipe, q{-|}) // return (-1, q{});
   if (!$pid) {
-    alarm $CHOOSE_TIMEOUT;
-    open(STDIN, '<', '/dev/null') && open(STDERR, '>', '/dev/null') && exec "$HERE/imirror", 'client', @arguments;
-    exit 1;
+    local @SIG{qw(ALRM INT TERM HUP)} = ('DEFAULT') x 4;
+    alarm $timeout;
+    exit !(open(STDIN, '<', '/dev/null') && open(STDERR, '>', '/dev/null') && eval { $function->() });
   }
-  my $output = readline($pipe) // q{};
+  my $output = join q{}, readline $pipe;
   close $pipe;
   return ($?, $output);
 }
@@ -84,14 +85,15 @@ sub responds_as_node {
   return response_matches($address, '/-/proxy.pac', qr{\AHTTP/1[.]\d 200.*FindProxyForURL}s);
 }
 
-# Returns whether the metadata that the node has just served at this URL may be out of date. A node of an earlier
-# version responds with 404.
-sub is_stale_on_node {
+# Returns the node's HTTP response about the metadata that it has just served at this URL. A node of an earlier version
+# responds with 404.
+sub query_freshness {
   my ($node_url) = @_;
-  my $path = '/-/freshness' . substr $node_url, length "http://$node";
-  my $probe = sub { response_matches($node, $path, qr{\AHTTP/1[.]\d (?:502|200.*\r\n\r\nupdated)}s) };
-  return probe_succeeded(start_probe($probe, $FRESHNESS_TIMEOUT));
+  my $query = sub { print response_matches($node, freshness_path($node_url), qr/\A\S+ [^2]|\r\n\r\n.+\n/) };
+  return (capture_output($FRESHNESS_TIMEOUT, $query))[1];
 }
+
+sub freshness_path { return '/-/freshness' . substr shift, length "http://$node" }
 
 # Returns whether the node itself refuses this URL, for example because the server has a loopback address.
 sub is_refused_by_node {
@@ -109,15 +111,21 @@ sub has_cached_pending_file {
   return probe_succeeded(start_probe($probe));
 }
 
-# Requests a path from HOST:PORT with any additional header lines, and returns whether the response matches the pattern.
-sub response_matches {
-  my ($address, $path, $pattern, $headers) = @_;
-  $headers //= q{};
+# Requests a path from HOST:PORT with any additional header lines, and returns the socket.
+sub send_request {
+  my ($address, $path, @headers) = @_;
   my $socket = connect_to($address) or return;
-  syswrite $socket, "GET $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: Debian APT-HTTP/1.3\r\n$headers\r\n";
+  syswrite $socket, "GET $path HTTP/1.0\r\nHost: $address\r\nUser-Agent: Debian APT-HTTP/1.3\r\n@headers\r\n";
+  return $socket;
+}
+
+# Returns the start of the response to a request as soon as it matches the pattern, or else nothing.
+sub response_matches {
+  my ($address, $path, $pattern, @headers) = @_;
+  my $socket = send_request($address, $path, @headers) or return;
   my $response = q{};
   while (length $response < 65_536 && sysread $socket, $response, 4096, length $response) {
-    return 1 if $response =~ $pattern;
+    return $response if $response =~ $pattern;
   }
   return;
 }
@@ -146,11 +154,11 @@ sub accepts_connections {
 # Runs a function in a child process with a timeout, and returns the PID. A child process is needed because a blocking
 # DNS lookup cannot be interrupted otherwise.
 sub start_probe {
-  my ($probe, $timeout) = @_;
+  my ($probe) = @_;
   my $pid = fork // return;
   return $pid if $pid;
   local @SIG{qw(ALRM INT TERM HUP)} = ('DEFAULT') x 4;
-  alarm($timeout // $PROBE_TIMEOUT);
+  alarm $PROBE_TIMEOUT;
   exit(eval { $probe->() } ? 0 : 1);
 }
 
@@ -174,7 +182,7 @@ sub connect_to {
     vec($connecting, fileno $socket, 1) = 1;
     $sockets{fileno $socket} = $socket;
   }
-  while (%sockets && select undef, my $ready = $connecting, undef, undef) {
+  while (%sockets && select undef, my $ready = $connecting, undef, $PROBE_TIMEOUT) {
     for my $descriptor (grep { vec $ready, $_, 1 } keys %sockets) {
       my $socket = delete $sockets{$descriptor};
       vec($connecting, $descriptor, 1) = 0;

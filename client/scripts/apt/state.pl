@@ -53,5 +53,6 @@ my %has_timed_out;
 # The node's error responses for requests that are being retried upstream, keyed by the original URL.
 my %node_errors;
 
-# The node's responses with stale metadata that are held back while upstream is tried, keyed by the original URL.
-my %stale_responses;
+# The node's responses that are held back while upstream is tried, keyed by the original URL, and the time by which
+# upstream must respond. These requests have a transport of their own, which is stopped at that time.
+my (%held_responses, $trial_deadline, $trial_transport);

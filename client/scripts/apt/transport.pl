@@ -52,6 +52,8 @@ sub relay_messages {
     while ($upstream_transport && defined(my $message = take_message($upstream_transport))) {
       handle_upstream_message($message);
     }
+    while ($trial_transport && defined(my $message = take_message($trial_transport))) { handle_trial_message($message) }
+    end_overdue_trial();
     for my $peer (flush_and_wait()) {
       next if read_input($peer);
       return if !$node_transport || $peer != $node_transport;
@@ -63,13 +65,13 @@ sub relay_messages {
 }
 
 # Returns the upstream transport, and starts it if necessary.
-sub upstream {
-  if (!$upstream_transport) {
-    $upstream_transport = start_transport($apt_scheme);
-    receive_message($upstream_transport) // die "$TRANSPORTS/$apt_scheme did not start\n";
-    queue_message($upstream_transport, upstream_configuration() . upstream_timeout_settings());
-  }
-  return $upstream_transport;
+sub upstream { return $upstream_transport //= start_upstream_transport() }
+
+sub start_upstream_transport {
+  my $transport = start_transport($apt_scheme);
+  receive_message($transport) // die "$TRANSPORTS/$apt_scheme did not start\n";
+  queue_message($transport, upstream_configuration() . upstream_timeout_settings());
+  return $transport;
 }
 
 sub handle_apt_message {
@@ -101,14 +103,15 @@ sub handle_node_message {
     : $status eq '103' ? 'the node responded with a redirect'
     : return queue_message($apt, with_uri($message, $uri));
   delete $pending{$node_url};
-  return hold_stale_response($request, with_uri($message, $uri))
-    if !$why && is_mutable_metadata($request) && is_stale_on_node($node_url);
+  return handle_metadata($node_url, $request, with_uri($message, $uri)) if !$why && is_mutable_metadata($request);
   my $hides_error = $why && is_hidden_error($uri, $node_url, $message);
   if (!$why || !can_reach_upstream($uri) && !$hides_error) {
     debug("$uri: from $node") if !$why;
     return queue_message($apt, with_uri($message, $uri));
   }
   debug("$uri: $node: $why");
+  return try_upstream($request, with_uri($message, $uri))
+    if field($message, 'FailReason') eq 'HttpError404' && is_mutable_metadata($request);
   unlink field($message, 'Filename') if $status eq '201';
   $node_errors{$uri} = with_uri($message, $uri) if $status eq '400' && !$hides_error;
   # apt retries a failed request three times, and each retry would wait for the node's timeout again.
@@ -137,7 +140,6 @@ sub is_hidden_error {
 # too, apt receives the node's error instead.
 sub handle_upstream_message {
   my ($message) = @_;
-  $message = settle_stale_response($message) if %stale_responses;
   my $node_error = $message =~ /\A(?:201|400)/ && delete $node_errors{field($message, 'URI')};
   my $is_unreachable = $node_error && $message =~ /\A400/ && field($message, 'FailReason') !~ /\AHttpError/;
   return queue_message($apt, $is_unreachable ? $node_error : $message);

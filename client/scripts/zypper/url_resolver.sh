@@ -42,13 +42,17 @@ load_node() {
   return 1
 } 2>/dev/null
 
-# Succeeds if the node serves the repository's repomd.xml.
-# Reads $node, $url, $list. Sets $at, $index, and $why if it fails.
+# Succeeds if the node serves the repository's repomd.xml, and that file does not hide updates.
+# Reads $work, $node, $url, $list. Sets $at, $index, and $why if it fails.
 node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
   index=${at%%\?*}
   index=${index%/}/repodata/repomd.xml${at#"${at%%\?*}"}
-  node_serves "$url$list" "$index"
+  # Wait only once in each run for a server that is silent.
+  server_of "$url$list" && set -- "$server" "$work/silent-${server#*://}"
+  [ ! -e "$2" ] || return 0
+  node_serves "$url$list" "$index" && accept_node_metadata "$url$list" "$index" print_index_urls || return
+  [ -z "$stale_warnings" ] || is_reachable "$1/" || true >"$2"
 }
 
 # Prints the repository's base URL, or the mirrors in its metalink or mirror list.
@@ -79,7 +83,7 @@ use_upstream() {
 if ! load_node; then
   use_upstream
 elif ! load_result; then
-  if node_has_repository && accept_node_metadata "$url$list" "$index" print_index_urls; then
+  if node_has_repository; then
     [ -z "$stale_warnings" ] || printf %s "$stale_warnings" >>"$work/warnings"
     # Connect to the node directly, because zypper's proxy may be unable to reach it.
     result=$at
