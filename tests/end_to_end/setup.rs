@@ -341,6 +341,27 @@ fn apt_tries_a_silent_mirror_once_and_then_uses_the_stale_metadata() {
     assert_eq!(lab.origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count(), 1);
 }
 
+#[test]
+fn apt_stays_with_the_mirror_to_which_its_release_file_is_redirected() {
+    let (mut lab, path) = (AptFixture::new(), "/dists/stable/InRelease");
+    let redirector = Origin::start_on(TcpListener::bind("127.0.0.2:0").unwrap());
+    for path in [path, PACKAGE_PATH] {
+        redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(lab.origin.url(path))));
+    }
+    lab.node = Node::start(&[lab.origin.address(), redirector.address()], "");
+    lab.client.sh(&format!(
+        "cd /usr/local/lib/imirror; rm site; echo {} >nodes; sed -i s,{},{}, /etc/apt/sources.list",
+        lab.node.address(),
+        lab.origin.address(),
+        redirector.address()
+    ));
+    assert_eq!(lab.direct_request_count(), 0);
+    redirector.set_down(true);
+    lab.origin.set_down(true);
+    lab.client.sh("rm -r /var/lib/apt/lists");
+    assert!(lab.client.sh(APT_DOWNLOAD_SCRIPT).contains(&lab.digest), "the cached files suffice");
+}
+
 /// If `RootDir` is set, apt looks for the imirror transport under that directory too.
 #[test]
 fn apt_works_with_another_root_directory() {

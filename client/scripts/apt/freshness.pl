@@ -27,7 +27,12 @@ sub handle_metadata {
     return try_upstream($request, $response);
   }
   debug("$uri: from $node");
-  return queue_message($apt, $response);
+  # apt takes all indexes from the mirror to which the Release file is redirected, so that they match each other.
+  my ($scheme, $name) = $uri =~ m{\A(\w+).*/(.*)};
+  my ($target) = $freshness =~ m{^(?i:Location): ((?:https|$scheme)://[!-~]+/\Q$name\E)\r$}m;
+  return queue_message($apt, $response) if !$target;
+  unlink field($request, 'Filename');
+  return queue_message($apt, "103 Redirect\nURI: $uri\nNew-URI: $target\n");
 }
 
 # Sets the node's response and its file aside, and sends the request upstream unless upstream has already failed.

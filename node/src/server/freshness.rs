@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use http::header::LOCATION;
 use http::{HeaderMap, Method, StatusCode};
 
 use super::client::ClientService;
@@ -20,7 +21,7 @@ const JUST_REVALIDATED_WINDOW: Duration = Duration::from_millis(500);
 impl ClientService {
     /// Revalidates the cached metadata that the node serves at `target`. Responds with 502 and `stale` if that fails,
     /// with `updated` if upstream has a new version, and with `current` otherwise. A file that is not cached cannot be
-    /// stale, and is not fetched.
+    /// stale, and is not fetched. `Location` names the other server to which upstream has last redirected the file.
     pub(super) async fn report_freshness(
         &self,
         target: Option<ParsedTarget>,
@@ -39,7 +40,7 @@ impl ClientService {
         let may_be_stale = classification.class == ContentClass::MutableMetadata
             && cached.is_some_and(|entry| self.clock.now().since(entry.revalidated_at()) > JUST_REVALIDATED_WINDOW);
         let (method, url, headers) = (Method::HEAD, sources[0].clone(), headers.clone());
-        let request = ClientRequest { method, url, key, sources, headers, line: None, client: None };
+        let request = ClientRequest { method, url, key: key.clone(), sources, headers, line: None, client: None };
         let outcome = if may_be_stale { self.proxy.handle(request, None).await.outcome } else { Outcome::Hit };
         let (status, text) = match outcome {
             // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
@@ -47,6 +48,9 @@ impl ClientService {
             Outcome::RefreshModified | Outcome::Collapsed => (StatusCode::OK, "updated\n"),
             _ => (StatusCode::OK, "current\n"),
         };
-        Ok(ProxyResponse::text(status, text, Outcome::Own))
+        let mut response = ProxyResponse::text(status, text, Outcome::Own);
+        let target = self.proxy.components().upstreams.release_redirect(&key);
+        response.headers.extend(target.and_then(|url| url.as_str().parse().ok()).map(|url| (LOCATION, url)));
+        Ok(response)
     }
 }

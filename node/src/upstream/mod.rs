@@ -149,6 +149,7 @@ struct UpstreamClientInner {
     records: Arc<HealthRecords>,
     reachability_probes: ReachabilityProbes,
     tokens: RegistryTokensAndBackoffs,
+    release_redirects: redirect::ReleaseRedirects,
     rate_limiter: Arc<RateLimiter>,
     /// Maximum size of one read from upstream: [`BYTES_PER_READ_MAX`], or less under a rate limit so that data arrives
     /// evenly.
@@ -178,6 +179,7 @@ impl UpstreamClient {
             records,
             reachability_probes: ReachabilityProbes::default(),
             tokens: RegistryTokensAndBackoffs::default(),
+            release_redirects: redirect::ReleaseRedirects::default(),
             rate_limiter: Arc::new(RateLimiter::new(config.rate_limit)),
             read_max: config.rate_limit.map_or(BYTES_PER_READ_MAX, |rate| {
                 usize::try_from(rate / 4).unwrap_or(BYTES_PER_READ_MAX).clamp(8192, BYTES_PER_READ_MAX)
@@ -331,6 +333,7 @@ impl UpstreamClient {
             let host: Arc<str> = request.url.host().into();
             // A redirect that the node does not follow is passed through unchanged.
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
+                self.0.release_redirects.record(&visited[0], &response);
                 return Ok(response);
             };
             if visited.contains(&target) || visited.len() > redirect::REDIRECTS_MAX {

@@ -1,10 +1,46 @@
-//! Reads the body of a redirect response. The rules for following redirects are in `imirror_common`, because `imirror
-//! client` uses them too.
+//! Reads the body of a redirect response, and remembers where apt's Release files lead. The rules for following
+//! redirects are in `imirror_common`, because `imirror client` uses them too.
 
 pub use imirror_common::redirect::resolve_reference;
 pub(super) use imirror_common::redirect::{REDIRECTS_MAX, is_followed_redirect, parse_location, safe_redirect_target};
+use quick_cache::sync::Cache;
 
-use super::UpstreamResponse;
+use super::{UpstreamClient, UpstreamResponse};
+use crate::content::{KeyHash, Url};
+
+const RELEASE_REDIRECTS_MAX: usize = 1024;
+
+/// The most recent target of each Release file that is redirected to another server. apt needs that target, because it
+/// takes all indexes from the same server.
+pub(super) struct ReleaseRedirects(Cache<KeyHash, Url>);
+
+impl Default for ReleaseRedirects {
+    fn default() -> Self {
+        Self(Cache::new(RELEASE_REDIRECTS_MAX))
+    }
+}
+
+impl ReleaseRedirects {
+    /// Records the final response to a request for `url`. A target with a secret is never recorded.
+    pub(super) fn record(&self, url: &Url, response: &UpstreamResponse) {
+        if !url.path().ends_with("Release") {
+            return;
+        }
+        let is_public = !imirror_common::privacy::is_private_url(response.url.as_str());
+        if matches!(response.status.as_u16(), 200 | 304) && response.url.authority() != url.authority() && is_public {
+            self.0.insert(url.key_hash(), response.url.clone());
+        } else {
+            self.0.remove(&url.key_hash());
+        }
+    }
+}
+
+impl UpstreamClient {
+    /// Returns the URL on another server to which the Release file at `url` was last redirected.
+    pub fn release_redirect(&self, url: &Url) -> Option<Url> {
+        self.0.release_redirects.0.get(&url.key_hash())
+    }
+}
 
 /// Maximum size of a redirect body that is read so that the connection can be reused.
 pub(super) const REDIRECT_BODY_BYTES_MAX: u64 = 16 * 1024;
