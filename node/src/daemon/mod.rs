@@ -77,6 +77,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         countme: components.countme.clone(),
         name: components.config.name.clone(),
         clock: components.clock.clone(),
+        recent_waits: Default::default(),
         hosts: HostIsNodeCache::default(),
         read_ahead: Default::default(),
         client_quota: Default::default(),

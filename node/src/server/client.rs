@@ -102,6 +102,7 @@ pub struct ClientService {
     pub countme: CountmeReporter,
     pub name: String,
     pub clock: Clock,
+    pub recent_waits: super::freshness::RecentWaits,
     pub hosts: HostIsNodeCache,
     pub read_ahead: ReadAheadLimiter,
     /// Each open CONNECT tunnel holds one permit.

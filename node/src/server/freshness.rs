@@ -1,14 +1,18 @@
 //! Tells a package manager hook whether the node's copy of a repository's metadata is current. A hook that learns of a
 //! stale copy tries upstream itself. Other clients have no such fallback, and are served the stale copy.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
-use http::header::LOCATION;
-use http::{HeaderMap, Method, StatusCode};
+use http::header::{CACHE_CONTROL, LOCATION};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use quick_cache::sync::Cache;
 
 use super::client::ClientService;
+use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, classify_url};
 use crate::fault::Fault;
+use crate::os::clock::Timestamp;
 use crate::proxy::target::ParsedTarget;
 use crate::proxy::{ClientRequest, ProxyResponse};
 use crate::repository::ResolvedUrl;
@@ -18,7 +22,59 @@ use crate::telemetry::Outcome;
 /// download immediately, and should not cost a second round trip to upstream.
 const JUST_REVALIDATED_WINDOW: Duration = Duration::from_millis(500);
 
+/// A stale response that has taken this long shows that upstream is silent. Any other failure is cheap to repeat.
+const SILENT_UPSTREAM_WAIT_MIN: Duration = Duration::from_secs(4);
+
+/// How long a client's wait is remembered. This covers the hook's own attempt to reach upstream.
+const WAIT_LIFETIME: Duration = Duration::from_secs(15);
+const REMEMBERED_WAITS_MAX: usize = 4096;
+
+/// Remembers which clients have just waited in vain for upstream, and for which metadata. A hook both downloads a file
+/// and queries its freshness, and should wait no longer than a client without a hook.
+pub struct RecentWaits(Cache<(IpAddr, KeyHash), Wait>);
+
+#[derive(Clone, Copy)]
+struct Wait {
+    ended_at: Timestamp,
+    /// Whether the client has been informed that the copy is stale.
+    is_reported: bool,
+}
+
+impl Default for RecentWaits {
+    fn default() -> Self {
+        Self(Cache::new(REMEMBERED_WAITS_MAX))
+    }
+}
+
 impl ClientService {
+    /// Serves a request without a body. Metadata that has just been reported to `client` as stale is served without
+    /// another wait for upstream.
+    pub(super) async fn handle_with_one_wait(&self, mut request: ClientRequest, client: IpAddr) -> ProxyResponse {
+        let (key, started_at) = ((client, request.key.key_hash()), self.clock.now());
+        let is_known_stale = self.recent_wait(client, &request.key).await.is_some_and(|wait| wait.is_reported);
+        if is_known_stale {
+            request.headers.insert(CACHE_CONTROL, HeaderValue::from_static("only-if-cached"));
+            request.line = None;
+        }
+        let mut response = self.proxy.handle(request, None).await;
+        if is_known_stale && response.outcome == Outcome::Hit {
+            response.outcome = Outcome::Stale;
+        }
+        let ended_at = self.clock.now();
+        if response.outcome == Outcome::Stale && ended_at.since(started_at) >= SILENT_UPSTREAM_WAIT_MIN {
+            self.recent_waits.0.insert(key, Wait { ended_at, is_reported: false });
+        }
+        response
+    }
+
+    /// Returns the client's recent wait for the file `key`, unless upstream has responded since.
+    async fn recent_wait(&self, client: IpAddr, key: &Url) -> Option<Wait> {
+        let wait = self.recent_waits.0.get(&(client, key.key_hash()));
+        let wait = wait.filter(|wait| self.clock.now().since(wait.ended_at) < WAIT_LIFETIME)?;
+        let cached = self.proxy.components().find_cached_entry(key, &classify_url(key).expected_content()).await?;
+        (wait.ended_at.since(cached.revalidated_at()) >= SILENT_UPSTREAM_WAIT_MIN).then_some(wait)
+    }
+
     /// Revalidates the cached metadata that the node serves at `target`. Responds with 502 and `stale` if that fails,
     /// with `updated` if upstream has a new version, and with `current` otherwise. A file that is not cached cannot be
     /// stale, and is not fetched. `Location` names the other server to which upstream has last redirected the file.
@@ -26,6 +82,7 @@ impl ClientService {
         &self,
         target: Option<ParsedTarget>,
         headers: &HeaderMap,
+        client: IpAddr,
     ) -> Result<ProxyResponse, Fault> {
         let ResolvedUrl { key, sources } = match target {
             Some(ParsedTarget::Resource(url)) => self.repos.resolve(&url),
@@ -41,7 +98,14 @@ impl ClientService {
             && cached.is_some_and(|entry| self.clock.now().since(entry.revalidated_at()) > JUST_REVALIDATED_WINDOW);
         let (method, url, headers) = (Method::HEAD, sources[0].clone(), headers.clone());
         let request = ClientRequest { method, url, key: key.clone(), sources, headers, line: None, client: None };
-        let outcome = if may_be_stale { self.proxy.handle(request, None).await.outcome } else { Outcome::Hit };
+        let outcome = match self.recent_wait(client, &key).await {
+            _ if !may_be_stale => Outcome::Hit,
+            Some(_) => Outcome::Stale,
+            None => self.handle_with_one_wait(request, client).await.outcome,
+        };
+        if let Some(wait) = self.recent_wait(client, &key).await {
+            self.recent_waits.0.insert((client, key.key_hash()), Wait { is_reported: true, ..wait });
+        }
         let (status, text) = match outcome {
             // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
             Outcome::Stale => (StatusCode::BAD_GATEWAY, "stale\n"),

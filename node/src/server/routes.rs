@@ -134,7 +134,8 @@ impl ClientService {
                 match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
                     Ok(target) if target.endpoint == Endpoint::Freshness => {
                         let metadata = path.strip_prefix("/-/freshness").and_then(|rest| rest.parse().ok());
-                        self.report_freshness(metadata.map(|uri| parse(&uri)).transpose()?, headers).await
+                        self.report_freshness(metadata.map(|uri| parse(&uri)).transpose()?, headers, client.address)
+                            .await
                     }
                     Ok(target) => self.serve_node_endpoint(target, method, headers, client).await,
                     Err(refusal) => Ok(into_proxy_response(refusal.into_response())),
@@ -249,8 +250,12 @@ impl ClientService {
             self.mirror_lists.refresh_if_stale(&repo).await;
         }
         let (client_request, body) = into_client_request(request, url, resolved, recorder);
-        let body = body.filter(|body| !hyper::body::Body::is_end_stream(body));
-        self.proxy.handle(client_request, body.map(|body| MinimumRateRequestBody::new(body).boxed_unsync())).await
+        match body.filter(|body| !hyper::body::Body::is_end_stream(body)) {
+            Some(body) => {
+                self.proxy.handle(client_request, Some(MinimumRateRequestBody::new(body).boxed_unsync())).await
+            }
+            None => self.handle_with_one_wait(client_request, recorder.client().address).await,
+        }
     }
 
     /// Opens an uncached CONNECT tunnel, if the port is allowed and the node is below its limit on tunnels.

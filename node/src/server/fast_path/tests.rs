@@ -76,6 +76,7 @@ impl TestNode {
             countme: CountmeReporter::open(upstreams, dir.path().join("countme"), clock.clone()),
             name: "lab1".into(),
             clock: clock.clone(),
+            recent_waits: Default::default(),
             hosts: HostIsNodeCache::default(),
             read_ahead: Default::default(),
             client_quota: Default::default(),
