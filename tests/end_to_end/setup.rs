@@ -362,6 +362,19 @@ fn apt_stays_with_the_mirror_to_which_its_release_file_is_redirected() {
     assert!(lab.client.sh(APT_DOWNLOAD_SCRIPT).contains(&lab.digest), "the cached files suffice");
 }
 
+#[test]
+fn network_login_is_not_reported_as_a_missing_inrelease_file() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "");
+    let status = |name: &str| {
+        node.request("GET", &format!("/{}/dists/stable/{name}", origin.address()), &node.address(), &[]).status
+    };
+    origin.put("/dists/stable/Release", Page::new(b"Suite: stable\nSHA256:\n".to_vec()));
+    assert_eq!([status("Release"), status("Release")], [200, 200]);
+    origin.put("/dists/stable/InRelease", Page::new(Vec::new()).with_status(511));
+    assert_eq!(status("InRelease"), 511);
+}
+
 /// If `RootDir` is set, apt looks for the imirror transport under that directory too.
 #[test]
 fn apt_works_with_another_root_directory() {
