@@ -87,7 +87,8 @@ pub const EXEC_WRAPPER_SCRIPT: &str = sources!("exec/wrapper.sh");
 /// starts the setup, so a truncated download changes nothing.
 pub fn setup_script() -> &'static str {
     static SCRIPT: LazyLock<String> = LazyLock::new(|| {
-        [SETUP_SCRIPT_START, &embed_installable_scripts(), SETUP_SCRIPT_DEFINITIONS, "\n{ main \"$@\"; }\n"].concat()
+        let generated = embed_installable_scripts() + &crate::tools::tool_lists_for_setup_script();
+        [SETUP_SCRIPT_START, &generated, SETUP_SCRIPT_DEFINITIONS, "\n{ main \"$@\"; }\n"].concat()
     });
     &SCRIPT
 }

@@ -59,6 +59,7 @@ mod setup;
 mod setup_dnf;
 mod setup_fallback;
 mod setup_hooks;
+mod setup_interrupted;
 mod setup_parallel;
 mod setup_recipes;
 mod setup_report;

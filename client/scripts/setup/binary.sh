@@ -19,9 +19,10 @@ MAX_BINARY_BYTES=536870912
 # Finds an imirror binary that runs on this machine. The candidates are the binary of the imirror-client package, the
 # file given with --binary, a download from a node, and the binary that is already installed.
 # Reads $package, $given_binary and $may_download. Sets $binary to its path. If there is none, sets $no_binary to the
-# reason.
+# reason. A second call does nothing.
 provide_binary() {
-  binary='' no_binary='' is_update_expected=''
+  [ -z "$binary$no_binary" ] || return 0
+  is_update_expected=''
   if [ -n "$package" ]; then
     try_binary "$root$PACKAGE_BINARY"
     return 0
@@ -30,7 +31,7 @@ provide_binary() {
     copy_binary
   elif [ -n "$undo" ] || [ "$action" = status ]; then
     [ ! -e "$root$BINARY" ] || try_binary "$root$BINARY"
-    [ -n "$binary" ] || [ -z "$undo" ] || download_binary "${IMIRROR_SOURCE:-}"
+    [ -z "$undo" ] || can_run_tools || download_binary "${IMIRROR_SOURCE:-}"
   else
     download_binary "$sources"
   fi
@@ -144,13 +145,6 @@ create_download() {
   download='' no_binary="cannot write to ${directory:-/}"
   return 1
 }
-
-# Deletes the temporary copy of the imirror binary that a killed run of this script has left behind.
-remove_stale_downloads() {
-  for directory in "${BINARY_FILE%/*}" "${BINARY_FILE%/*/*}" /usr/local "$HERE" "${HERE%/*}"; do
-    remove "$root$directory/.imirror.download"
-  done
-} 2>/dev/null
 
 # Replaces PATH with an empty executable file.
 create_executable() { # PATH

@@ -11,6 +11,7 @@
 # Sets $known_families.
 read_file_list() { # FILE
   known_families=''
+  for list in known known_failed others; do true >"$work/$list"; done
   [ -f "$1" ] || return 0
   while read -r owner path; do
     case $owner:$path in
@@ -32,17 +33,6 @@ list_file() { # PATH
   say "$family $1" >>"$work/files"
 }
 
-# Replaces the current tool's entries in the list of installed files with the paths on standard input. This is for tools
-# whose files the imirror binary writes and deletes. This script deletes such files only in --undo and `withdraw`.
-# Reads $family and $is_committed.
-list_files() {
-  say "$family" >>"$work/self_managed"
-  grep -v "^$family " "$work/files" >"$work/list"
-  mv "$work/list" "$work/files"
-  while IFS= read -r listed; do list_file "$listed"; done
-  [ -z "$is_committed" ] || { stage_file_list && commit; }
-}
-
 # Records the directories that have to be created, so that they can be removed again once they are empty.
 record_directory() { # PATH
   [ -n "$1" ] && [ ! -d "$root$1" ] || return 0
@@ -50,12 +40,14 @@ record_directory() { # PATH
   say "$1" >>"$work/directories"
 }
 
-# Stages $HERE/files, the list of installed files, with the entries collected so far.
-stage_file_list() {
-  { sed 's,.*,- &/,' "$work/directories" | sort -u && cat "$work/others" "$work/files" "$work/failed"; } |
+# Stages $HERE/files, the list of installed files, with the entries collected so far and those in FILE.
+# Sets $staged_list to the staged file.
+stage_file_list() { # [FILE]
+  { sed 's,.*,- &/,' "$work/directories" | sort -u && cat "$work/others" "$work/files" "$work/failed" "$@"; } |
     # Group the lines by family, so that their order does not depend on which families this run has set up.
     sort -s -k 1,1 >"$work/list" || no_room
   change "$root$HERE/files" "$work/list"
+  staged_list=$work/$number.new
 }
 
 # Stages the deletion of PATH if imirror created it and no package manager or tool still needs it.
@@ -63,16 +55,16 @@ delete_unless_needed() { # PATH
   for list in files others; do
     while read -r _ needed; do [ "$needed" != "$1" ] || return 0; done <"$work/$list"
   done
-  ! is_ours "$1" || change "$root$1"
+  ! is_ours "$1" || { change "$root$1" && say "- $1" >>"$work/obsolete"; }
 }
 
 # Splits the list of installed files. The files of the given package managers and tools go to $work/dropped, and all
 # other lines are kept. $work/dropped is in reverse order of installation, so that a setting is deleted before the
 # program that it refers to.
 drop_families() { # "FAMILY…"
-  cat "$work/known" "$work/known_failed" 2>/dev/null | while read -r owner path; do
+  cat "$work/known" "$work/known_failed" | while read -r owner path; do
     if is_listed "${owner#!}" "$1"; then
-      [ "$owner" != "${owner#!}" ] || { [ -z "$undo" ] && grep -qxF -e "$owner" "$work/self_managed"; } || say "$path"
+      [ "$owner" != "${owner#!}" ] || say "$path"
     else
       say "$owner $path" >>"$work/others"
     fi
@@ -149,7 +141,7 @@ give_up() { # PATH "SUBJECT: REASON"
 # reason. The test would most likely fail again, so the missing file does not count as a pending change.
 # Reads $family.
 failed_last_time() { # PATH
-  [ "$action" != setup ] && [ -e "$work/known_failed" ] || return
+  [ "$action" != setup ] && [ -s "$work/known_failed" ] || return
   while read -r owner failed_path reason; do
     [ "$owner $failed_path" = "!$family $1" ] || continue
     leave "$reason (at the last setup; run $SELF to repeat the test)"

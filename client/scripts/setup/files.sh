@@ -9,6 +9,10 @@
 OURS='Written by imirror'
 OURS_ONCE='Written by `imirror client-config'
 
+# Lists the temporary files and the new directories while a run changes files, so that the next run can delete them if
+# this run is killed. The file is not in $HERE, because that is one of the directories.
+LEFTOVERS=/etc/.imirror-setup.leftovers
+
 # Creates the script's private temporary directory. Sets $work to its path, and $changes, the number of staged changes,
 # to 0.
 make_work_directory() {
@@ -18,8 +22,7 @@ make_work_directory() {
     [ -z "$(user_controlled '' "$work")" ] || continue
     work=$work/imirror-setup.$$
     (umask 077 && mkdir "$work") 2>/dev/null || continue
-    for list in messages notes warnings added changed cached files known directories others failed bound \
-      self_managed; do
+    for list in messages notes warnings added changed cached files known directories others failed bound obsolete; do
       true >"$work/$list" || no_room
     done
     return
@@ -209,6 +212,11 @@ flush() { # PATH…
 # directory.
 # Reads the variables of `next_change`.
 copy_into_place() {
+  # A full disk must not prevent an undo, so errors are ignored.
+  {
+    [ -s "$root$LEFTOVERS" ] || cat "$work/directories" >"$root$LEFTOVERS"
+    printf '%s\n' "${new#"$root"}" "${old#"$root"}" >>"$root$LEFTOVERS"
+  } 2>/dev/null
   { [ -d "${path%/*}" ] || mkdir -p "${path%/*}"; } && remove "$new" || return
   if [ ! -e "$work/$number.saved" ]; then
     remove "$old" || return
@@ -240,21 +248,21 @@ fail_to_change() {
 }
 
 # Makes the applied file changes permanent and deletes the backups. No rollback is possible after this point.
-# Reads $accept_hooks. Clears $is_committed and $rollback_first. Sets $is_changed.
+# Reads $accept_hooks. Clears $is_committed and $changes. Sets $is_accepted and $is_changed.
 accept() {
   ignore_signals
-  is_committed='' rollback_first='' number=0 has_units=''
+  is_committed='' is_accepted=yes number=0 has_units=''
   while next_change; do
     [ -e "$work/$number.saved" ] || continue
     ! differ "$old" "$path" || record_difference "$old" "$path"
-    remove "$old"
+    rm -f "$old" "$work/$number.saved"
     [ -e "$path" ] || remove_bytecode "$path"
     case $path in /etc/systemd/*) has_units=yes ;; "$AWAY") forget_routes ;; esac
   done
   [ -z "$has_units" ] || reload_units
   for hook in $accept_hooks; do "$hook"; done
-  [ -z "$download" ] || remove "$download"
-  remove_empty_directories
+  changes=0
+  remove_leftovers
 } 2>/dev/null
 
 # Registers a function to run when `accept` makes the setup's changes permanent.
@@ -287,23 +295,16 @@ remove_bytecode() { # PATH
   rmdir "${1%/*}/__pycache__"
 } 2>/dev/null
 
-# Registers a function that a rollback calls before it restores the files.
-# Appends to $rollback_first.
-before_rollback() { # FUNCTION
-  is_listed "$1" "$rollback_first" || rollback_first="$1 $rollback_first"
-}
-
 # Registers a function that a rollback calls after it has restored the files.
-# Appends to $rollback_last.
+# Appends to $rollback_hooks.
 on_rollback() { # FUNCTION
-  is_listed "$1" "$rollback_last" || rollback_last="$1 $rollback_last"
+  is_listed "$1" "$rollback_hooks" || rollback_hooks="$1 $rollback_hooks"
 }
 
 # Rolls back after an error or a signal. Changes are reverted in reverse order, so that a setting is removed before the
 # program that it refers to.
-# Reads $changes, $rollback_first and $rollback_last. Clears $is_changed.
+# Reads $changes and $rollback_hooks. Clears $is_changed.
 roll_back() {
-  for hook in $rollback_first; do "$hook"; done
   remaining=$changes has_units=''
   while [ "$remaining" -gt 0 ]; do
     remaining=$((remaining - 1)) number=$remaining
@@ -315,16 +316,24 @@ roll_back() {
     remove "$new" "$old"
   done
   [ -z "$has_units" ] || reload_units
-  for hook in $rollback_last; do "$hook"; done
-  [ -z "$download" ] || remove "$download"
-  remove_empty_directories
+  for hook in $rollback_hooks; do "$hook"; done
+  remove_leftovers
+  [ -z "$is_accepted" ] || return 0
   is_changed=''
   for list in changed added cached; do true >"$work/$list"; done
 } 2>/dev/null
 
-# Removes the directories that the setup created, if they are empty.
-remove_empty_directories() {
-  sort -r "$work/directories" | while IFS= read -r directory; do rmdir "$root$directory"; done
+# Removes the temporary files of this run or of a killed run, and the directories that the setup created if they are
+# empty.
+remove_leftovers() {
+  for directory in "${BINARY_FILE%/*}" "${BINARY_FILE%/*/*}" /usr/local /usr '' "$HERE" "${HERE%/*}"; do
+    remove "$root$directory/.imirror.download"
+  done
+  [ -e "$root$LEFTOVERS" ] || [ -s "$work/directories" ] || return 0
+  cat "$root$LEFTOVERS" "$work/directories" | sort -ru | while IFS= read -r leftover; do
+    case $leftover in *.imirror.new | *.imirror.old) remove "$root$leftover" ;; *) rmdir "$root$leftover" ;; esac
+  done
+  remove "$root$LEFTOVERS"
 } 2>/dev/null
 
 # Records the staged changes instead of applying them. --dry-run prints them as a diff, except for symbolic links, this

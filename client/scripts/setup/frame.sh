@@ -19,13 +19,11 @@
 EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=5
 
 # The supported families (package managers and tools). Each later section of the script appends the names of its
-# families, and defines these functions for each:
+# families, and defines these functions for each package manager:
 #   FAMILY_place   sets $place to a path that exists if the family is installed
 #   FAMILY_files   stages the family's files
 #   FAMILY_check   tests the installed files; calls `ready` or `leave` for each repository, or fails and sets $why
-#   FAMILY_status  optional: replaces FAMILY_check for --status, and must change nothing
 #   FAMILY_proxy   optional: prints the HTTP proxy that the family's own settings name
-#   FAMILY_keys    optional: reverts the family's edits to files that imirror does not own, or fails and sets $why
 FAMILIES=''
 
 # Sets the initial value of every shared variable, because the environment may contain any of these names.
@@ -39,8 +37,8 @@ main() {
   newline='
 '
   work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
-  no_binary='' is_any_installed='' is_any_working=''
-  dry_run='' json='' download='' rollback_first='' rollback_last='' accept_hooks='' chosen='' left_out=''
+  no_binary='' is_any_installed='' is_any_working='' is_accepted=''
+  dry_run='' json='' download='' rollback_hooks='' accept_hooks='' chosen='' left_out=''
   use_package "$@"
   trap clean_up EXIT
   trap interrupted HUP INT PIPE TERM
@@ -48,8 +46,10 @@ main() {
   check_preconditions
   [ -n "$dry_run" ] || lock
   make_work_directory
+  [ -n "$dry_run" ] || remove_leftovers
+  [ -n "$undo" ] || [ "$action" = status ] || choose_nodes
+  settle_journal
   read_file_list "$root$HERE/files"
-  [ -n "$dry_run" ] || remove_stale_downloads
   if [ -n "$undo" ]; then
     remove_setup
   elif [ "$action" = status ]; then
@@ -92,11 +92,11 @@ ignore_signals() {
 
 # Runs on every exit. Rolls back the file changes unless `accept` has made them permanent, prints the --json result, and
 # removes temporary files.
-# Reads $is_committed, $rollback_first, $is_locked, $json and $download.
+# Reads $is_committed, $is_locked, $json and $download.
 clean_up() {
   exit_code=$?
   ignore_signals
-  [ -n "$dry_run" ] || [ -z "$is_committed$rollback_first" ] || roll_back
+  [ -z "$is_committed" ] || roll_back
   [ -z "$json" ] || print_json "$exit_code" >&8
   [ -z "$download" ] || remove "$download"
   [ -z "$work" ] || rm -rf "$work"
@@ -106,10 +106,9 @@ clean_up() {
 
 # --- Setting up
 
-# Performs the setup: stages all file changes, applies them, and tests each package manager and tool.
+# Performs the setup: stages all file changes, applies them, and tests each package manager. The tools come last.
 # Reads $nodes, $alive, $known_families and $is_changed. Sets $family and $is_any_working.
 set_up() {
-  choose_nodes
   provide_binary
   recover_file_list
   pin_site
@@ -117,35 +116,37 @@ set_up() {
   stage_file_list
   stage_shared_files
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
-  # If none of the requested families is installed, an existing setup is still updated.
-  [ -n "$is_any_installed" ] || is_any_working=$known_families
-  [ -n "$chosen$is_any_working" ] || nothing_set_up
   end_earlier
   remove_obsolete_files
-  stage_file_list
   if [ -n "$dry_run" ]; then
-    show_changes
-    [ "$action" = check ] || for family in $chosen; do
-      tell "$family: would try the cache at $(names "$nodes") first (not tested because of --dry-run)"
-    done
+    for family in $chosen; do report_family; done
   else
     [ -e "$root$STATE" ] || on_rollback remove_state
     old_exclusions=$(cat "$root$HERE/exclusions" 2>/dev/null)
+    # Obsolete files stay in the list until they have been deleted.
+    stage_file_list "$work/obsolete"
     commit
     # A new directory can inherit write permissions from the access control list of its parent.
     check_own_directories
     label_binary
     [ "$(print_exclusions)" = "$old_exclusions" ] || stop_local_proxy
-    tools_apply
     for name in $chosen; do test_family "$name"; done
-    [ -n "$is_any_working" ] || nothing_set_up
-    learn_nodes
+  fi
+  stage_file_list
+  [ -n "$dry_run" ] || commit
+  [ -n "$is_any_working" ] && requirement='' || requirement=--require-tool
+  process_tools report_family setup ${requirement:+"$requirement"}
+  # If none of the requested families is installed, an existing setup is still updated.
+  [ -n "$is_any_working" ] || { [ -z "$is_any_installed" ] && [ -n "$known_families" ]; } || nothing_set_up
+  if [ -n "$dry_run" ]; then
+    show_changes
+  else
     accept
+    learn_nodes
   fi
   describe_binary
   describe_exclusions
   describe_bypassed_proxies
-  suggest_tools
   finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
   [ "$action" = check ] || cat "$work/notes"
   [ "$action" != check ] || [ -n "$alive" ] || fail "no node responds at $(names "$nodes")" $EXIT_NO_NODE
@@ -182,27 +183,27 @@ describe_exclusions() {
   [ -z "$excluded" ] || tell "Excluded from the cache: $(names "${excluded% }")"
 }
 
-# Stages all files that one package manager or tool needs.
-# Sets $family, $obstacle, $is_kept and $is_any_installed. Appends the family to $chosen if it has files, and otherwise
+# Stages all files that one package manager needs.
+# Sets $family, $obstacle and $is_any_installed. Appends the family to $chosen if it has files, and otherwise
 # to $left_out.
 prepare() { # FAMILY
-  family=$1 absence=''
+  ! is_listed "$1" "$TOOLS" || return 0
+  family=$1
   "${family}_place"
   if [ ! -e "$root$place" ]; then
-    absence=${absence:-$root$place does not exist}
-    ! is_listed "$family" "$requested" || leave "$family is not installed: $absence" Skipped
+    ! is_listed "$family" "$requested" || leave "$family is not installed: $root$place does not exist" Skipped
     return 0
   fi
   is_any_installed=yes
   ! failed_last_time - || return 0
-  changes_before=$changes obstacle='' is_kept=''
+  changes_before=$changes obstacle=''
   cp "$work/files" "$work/before"
   earlier "$family"
   "${family}_files"
-  if [ -n "$obstacle$is_kept" ]; then
+  if [ -n "$obstacle" ]; then
     changes=$changes_before
     mv "$work/before" "$work/files"
-    [ -z "$obstacle" ] || leave "$family: $obstacle"
+    leave "$family: $obstacle"
   elif grep -q "^$family " "$work/files"; then
     chosen="$chosen $family"
   else
@@ -210,30 +211,32 @@ prepare() { # FAMILY
   fi
 }
 
-# Keeps the files that a previous run installed for the current package manager or tool. A FAMILY_files function calls
-# `keep_family` when it cannot write new files.
-# Sets $is_kept.
-keep_family() {
-  is_kept=yes
-}
-
-# Tests one package manager or tool after its files have been installed, and removes those files again if the test
-# fails.
-# Reads $alive and $nodes. Sets $family, $node, $ready, $why and $is_any_working.
+# Tests one package manager after its files have been installed, and removes those files again if the test fails.
+# Reads $alive. Sets $family, $node, $ready, $why and $is_any_working.
 test_family() { # FAMILY
   family=$1 node=$alive ready='' why=''
-  if [ -n "$root" ]; then
-    tell "$family: will try $(names "$nodes") first (not tested under $root)"
-  elif ! "${family}_check"; then
+  if [ -n "$root" ] || "${family}_check"; then
+    report_family
+    [ -n "$root" ] || check_services
+  else
     give_up - "$family: ${why:-the imirror hook does not work on this machine}"
-    return 0
+  fi
+}
+
+# Reports that the current package manager or tool is set up.
+# Reads $family, $nodes and $ready. Sets $is_any_working.
+report_family() {
+  is_any_working=yes
+  [ "$action" != check ] || return 0
+  if [ -n "$dry_run" ]; then
+    tell "$family: would try the cache at $(names "$nodes") first (not tested because of --dry-run)"
+  elif [ -n "$root" ]; then
+    tell "$family: will try $(names "$nodes") first (not tested under $root)"
   elif [ -n "$ready" ]; then
     tell "$family: cached by $(names "$nodes") from now on: $ready"
   else
     tell "$family: will try $(names "$nodes") first, but no repository was served from the cache during the test"
   fi
-  [ -n "$root" ] || check_services
-  is_any_working=yes
 }
 
 # Prints why each package manager or tool could not be set up, and exits with an error. The exit trap then rolls back
@@ -254,8 +257,9 @@ remove_setup() {
   is_reverted=yes removed=''
   for family in ${families:-$FAMILIES}; do
     earlier "$family"
-    if revert_keys; then removed="$removed $family"; else lose "${edited:-$family}: $why"; fi
+    { is_listed "$family" "$TOOLS" && is_listed "$family" "$known_families"; } || removed="$removed $family"
   done
+  ! covers_tool "$known_families" || undo_tools
   remove_files
   end_earlier
   if [ -n "$dry_run" ]; then
@@ -273,16 +277,6 @@ remove_setup() {
   finish 'imirror is not set up on this machine.' 'Setup removed.'
   [ "$action" = check ] || cat "$work/notes"
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
-}
-
-# Reverts imirror's edits to the configuration files of the current package manager or tool. Does nothing if the tool
-# was not set up, or if its setup edits no existing files.
-# Reads $family and $known_families. Sets $binary or $no_binary. Sets $why on failure.
-revert_keys() {
-  command -v "${family}_keys" >/dev/null && is_listed "$family" "$known_families" || return 0
-  [ -n "$binary$no_binary" ] || provide_binary
-  edited='' why=''
-  "${family}_keys"
 }
 
 # Deletes the state files that the package manager hooks and the imirror binary have written since the setup.

@@ -2,9 +2,10 @@
 # === Messages. Results are collected in files and printed at the end, so that a rollback never follows a report of
 # success.
 
-# Prints an error and exits. The exit trap restores all files.
-# Sets $failure.
+# Prints an error and exits. The exit trap restores all files, except those that `accept` has made permanent.
+# Reads $is_accepted. Sets $failure.
 fail() { # MESSAGE [STATUS]
+  [ -z "$is_accepted" ] || set -- "${1#nothing was changed: }" "$EXIT_NOT_REVERTED"
   failure=$1
   printf 'imirror: %s\n' "$1" >&2
   exit "${2:-$EXIT_FAILED}"

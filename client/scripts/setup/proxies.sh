@@ -6,7 +6,7 @@
 # Reads $chosen. Sets $family.
 describe_bypassed_proxies() {
   for family in $chosen; do
-    if [ "$family" = dnf ] || ! grep -q "^$family " "$work/files"; then continue; fi
+    if [ "$family" = dnf ] || grep -q "^!$family - " "$work/failed"; then continue; fi
     proxy=$(print_proxies | sed -n '/./{p;q;}')
     [ -z "$proxy" ] || is_node_proxy "$proxy" || note "$family now reaches the cache without its proxy ${proxy##*@}, \
 so that proxy's rules and logs no longer apply to cached repositories. To keep one on the proxy, use --exclude."

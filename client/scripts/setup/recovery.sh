@@ -3,10 +3,10 @@
 # empty, including the list of installed files.
 
 # Rebuilds an empty list of installed files from the files that a complete setup would install and that exist.
-# Reads $binary and $no_binary. Sets $known_families.
+# Sets $known_families.
 recover_file_list() {
   [ -e "$root$HERE/files" ] && [ ! -s "$root$HERE/files" ] || return 0
-  [ -n "$binary$no_binary" ] || provide_binary
+  provide_binary
   print_possible_files | while read -r owner path; do
     ! exists "$root$path" || ! is_ours "$path" || say "$owner $path"
   done >"$work/existing"
@@ -23,10 +23,12 @@ recover_file_list() {
 # Prints a `FAMILY PATH` line for each file that a setup of all families would install. Overwrites the variables of the
 # current run, so call it in a subshell.
 print_possible_files() {
-  TMPDIR=$work dry_run=yes undo='' families=$FAMILIES
+  TMPDIR=$work dry_run=yes undo='' families=$FAMILIES requested=all
   make_work_directory
   for name in $FAMILIES; do prepare "$name"; done
-  cat "$work/files"
+  stage_file_list
+  process_tools true setup
+  cat "$staged_list"
   printf -- '- %s\n' "$SELF" "$MANUAL_PAGE" "$BINARY_FILE" "$BINARY" "$EXEC_LINK" "$HERE/site" "$HERE/nodes" \
     "$HERE/bases" "$HERE/exclusions" | grep -vxF -e "- $PACKAGE_SCRIPT"
 }

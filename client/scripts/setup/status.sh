@@ -18,7 +18,9 @@ show_status() {
   fi
   sed -n "s,^[^ ]* $UNITS/\\([^/]*\\)\$,Unit: \\1,p" "$work/known" | sort -u
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
-  for name in $chosen; do show_family "$name"; done
+  for family in $chosen; do ready='' && show_family; done
+  staged_list=$root$HERE/files
+  if [ -z "$root" ] && [ -n "$alive" ]; then process_tools show_family status; else process_tools show_family setup; fi
   describe_exclusions
   cat "$work/messages"
   [ -n "$alive" ] || fail 'no node responds, so this machine downloads from upstream' $EXIT_NO_NODE
@@ -43,17 +45,16 @@ $(names "$nodes")"
 }
 
 # Reports whether the downloads of one package manager or tool go through a node.
-# Reads $alive and $known_families. Sets $family, $node, $ready and $why.
-show_family() { # FAMILY
-  family=$1 node=$alive ready='' why='' test=${1}_status
-  command -v "$test" >/dev/null || test=${1}_check
+# Reads $family, $alive and $known_families. Sets $node and $why. Appends to $ready.
+show_family() {
+  node=$alive why=''
   if ! is_listed "$family" "$known_families"; then
     leave "$family: it has not been set up. Run $SELF to set it up"
   elif [ -n "$root" ]; then
     tell "$family: set up (not tested under $root)"
   elif [ -z "$alive" ]; then
     leave "$family: no node responds"
-  elif ! "$test"; then
+  elif ! is_listed "$family" "$TOOLS" && ! "${family}_check"; then
     leave "$family: ${why:-the imirror hook does not work on this machine}. Run $SELF to repair the setup"
   elif [ -n "$ready" ]; then
     tell "$family: cached by $alive: $ready"

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 
-use super::inventory::InstalledFiles;
+use super::inventory::{FILE_LIST_PATH, InstalledFiles};
 use super::journal::FileChange;
 use super::machine::{FileOrSymlink, Machine, split_path};
 use super::plan::{OwnedFiles, ThirdPartyFileEdit, ToolSetupPlan};
@@ -134,6 +134,30 @@ impl FileChangeSet {
             }
         }
         Ok(change_set)
+    }
+
+    /// Adds the changes that turn the list of installed files from `before` into `after`, with the files of this set.
+    /// The list gains its new lines first and loses its old ones last, so that an undo finds every file after a crash.
+    pub(super) fn add_file_list_changes(
+        &mut self,
+        machine: &Machine,
+        before: &InstalledFiles,
+        mut after: InstalledFiles,
+    ) {
+        for directory in self.changes.iter().flat_map(|change| machine.missing_directories(&change.path)) {
+            after.add_created_directory(directory);
+        }
+        let mut during = after.clone();
+        for name in SUPPORTED_TOOLS.iter().map(|tool| tool.name()) {
+            after.set_files_of_tool(name, self.files.get(name).into_iter().flatten().map(String::as_str));
+            during.set_files_of_tool(name, before.files_of_tool(name).chain(after.files_of_tool(name)));
+        }
+        let change = |old: &InstalledFiles, new: &InstalledFiles| {
+            let [before, after] = [old, new].map(|list| Some(FileOrSymlink::file(list.to_string())));
+            (old != new).then(|| FileChange { path: FILE_LIST_PATH.to_owned(), before, after })
+        };
+        self.changes.splice(..0, change(before, &during));
+        self.changes.extend(change(&during, &after));
     }
 
     /// Adds a change to a file that imirror owns, unless the file already has the content `after` or somebody has

@@ -9,23 +9,23 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 
-use super::INSTALL_DIRECTORY;
 use super::changes::FileChangeSet;
 use super::exclusions::Exclusions;
 use super::host::RealHost;
-use super::inventory::InstalledFiles;
+use super::inventory::{FILE_LIST_PATH, InstalledFiles};
 use super::journal::restore_from_journal;
 use super::lock::acquire_setup_lock;
 use super::machine::Machine;
 use super::refresh::regenerate_files_of_all_tools;
+use super::report::SetupReport;
+use super::results::{Action, RunResults};
 use super::setup::SetupRun;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ToolCommand {
     /// Point container tools, pip, Flatpak and others at the local proxy.
     ///
-    /// This is a step of the setup script, which reads the output and deletes the rollback journal when it has
-    /// finished. Run imirror-setup instead.
+    /// This is a step of the setup script. Run imirror-setup instead.
     Setup(ToolSetupArguments),
     /// Stop container tools, pip, Flatpak and others from using the local proxy. This is a step of `imirror-setup
     /// --undo`.
@@ -59,48 +59,69 @@ pub(crate) struct ToolSetupArguments {
     /// Change nothing, and write the new content of each file under this directory instead.
     #[arg(long, value_name = "DIR")]
     dry_run: Option<PathBuf>,
+    /// Update the list of installed files, commit the changes, and write the messages to files in this directory.
+    ///
+    /// Without this option, the command prints a report, and leaves the list and the rollback journal to its caller.
+    #[arg(long, value_name = "DIR")]
+    results: Option<PathBuf>,
+    /// Change nothing unless at least one of the tools works afterwards.
+    #[arg(long, requires = "results")]
+    require_tool: bool,
+    /// Leave out the tools that failed their test during the last setup.
+    #[arg(long)]
+    skip_failed: bool,
     /// Limit the run to these tools, such as podman or pip. Names of system package managers, such as apt, are ignored.
     families: Vec<String>,
 }
 
 impl ToolCommand {
     pub(crate) fn run(self) -> Result<ExitCode> {
-        let report = match self {
-            Self::Setup(arguments) => arguments.with_setup_run(|run| arguments.write_dry_run_files(run.set_up()?))?,
-            Self::Undo(arguments) => arguments.with_setup_run(|run| arguments.write_dry_run_files(run.undo()?))?,
-            Self::Status(arguments) => arguments.with_setup_run(|run| Ok(run.status()))?,
-            Self::Restore { root } => return restore_from_journal(&machine_at_root(root)).map(|()| ExitCode::SUCCESS),
+        match self {
+            Self::Setup(arguments) => arguments.run(Action::Setup)?,
+            Self::Undo(arguments) => arguments.run(Action::Undo)?,
+            Self::Status(arguments) => arguments.run(Action::Status)?,
+            Self::Restore { root } => restore_from_journal(&machine_at_root(root))?,
             Self::Refresh => return run_refresh_command(),
-        };
-        io::stdout().write_all(report.to_string().as_bytes())?;
+        }
         Ok(ExitCode::SUCCESS)
     }
 }
 
 impl ToolSetupArguments {
-    fn with_setup_run<T>(&self, action: impl FnOnce(&SetupRun) -> Result<T>) -> Result<T> {
-        let mut machine = machine_at_root(self.root.clone());
+    fn run(self, action: Action) -> Result<()> {
+        let mut machine = machine_at_root(self.root);
         if let Some(exclusions) = &self.exclusions {
             machine.exclusions = Exclusions::parse(exclusions);
         }
-        action(&SetupRun {
+        let run = SetupRun {
             machine: &machine,
             inventory: &read_installed_file_list(&self.installed)?,
             requested_tools: &self.families,
-            is_dry_run: self.dry_run.is_some(),
-        })
-    }
-
-    /// In a dry run, writes the changed files under the `--dry-run` directory, from which the setup script shows a
-    /// diff.
-    fn write_dry_run_files<T>(&self, (report, change_set): (T, FileChangeSet)) -> Result<T> {
-        if let Some(directory) = &self.dry_run {
-            let preview = machine_at_root(Some(directory.clone()));
+            is_dry_run: self.dry_run.is_some() || action == Action::Status,
+            updates_file_list: self.results.is_some(),
+            skips_failed_tools: self.skip_failed,
+        };
+        let (mut report, change_set) = match action {
+            Action::Undo => run.undo()?,
+            Action::Status if self.results.is_none() => (SetupReport::default(), FileChangeSet::default()),
+            // For a status, a dry run finds the content that bypasses the cache.
+            Action::Setup | Action::Status => run.set_up()?,
+        };
+        if action == Action::Status {
+            report.append(run.status());
+        }
+        if let Some(directory) = self.dry_run {
+            let preview = machine_at_root(Some(directory));
             for change in &change_set.changes {
                 preview.replace_or_delete(&change.path, change.after.as_ref())?;
             }
         }
-        Ok(report)
+        match self.results {
+            Some(directory) => {
+                RunResults::new(action, &run, &report, &change_set).conclude(&run, &directory, self.require_tool)
+            }
+            None => Ok(io::stdout().write_all(report.to_string().as_bytes())?),
+        }
     }
 }
 
@@ -116,10 +137,8 @@ fn read_installed_file_list(path: &Path) -> Result<InstalledFiles> {
 fn run_refresh_command() -> Result<ExitCode> {
     // A setup script is often running, because it edits settings files whose changes make systemd start this command.
     let _lock = acquire_setup_lock()?;
-    let errors = regenerate_files_of_all_tools(
-        &machine_at_root(None),
-        &read_installed_file_list(&Path::new(INSTALL_DIRECTORY).join("files"))?,
-    );
+    let errors =
+        regenerate_files_of_all_tools(&machine_at_root(None), &read_installed_file_list(Path::new(FILE_LIST_PATH))?);
     for error in &errors {
         writeln!(io::stderr(), "imirror: {error:#}")?;
     }

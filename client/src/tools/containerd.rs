@@ -43,6 +43,10 @@ impl Tool for Containerd {
         "containerd"
     }
 
+    fn group(&self) -> Option<&'static str> {
+        Some(super::CONTAINER_GROUP)
+    }
+
     fn is_installed(&self, machine: &Machine) -> bool {
         machine.find_program("containerd").is_some()
     }

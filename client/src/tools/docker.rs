@@ -34,6 +34,10 @@ impl Tool for Docker {
         "docker"
     }
 
+    fn group(&self) -> Option<&'static str> {
+        Some(super::CONTAINER_GROUP)
+    }
+
     fn is_installed(&self, machine: &Machine) -> bool {
         machine.find_program("dockerd").is_some()
     }

@@ -1,37 +1,75 @@
-//! The list of files that the setup has installed for each tool. The setup script maintains the list from the `file`
-//! lines that `imirror client setup` prints.
+//! The list of installed files, whose format `scripts/setup/file_list.sh` describes. The setup script writes the lines
+//! of the package managers, and the binary those of the tools.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
-#[derive(Debug, Default)]
+pub(super) const FILE_LIST_PATH: &str = "/usr/local/lib/imirror/files";
+
+/// The first word of the lines that belong to no single package manager or tool.
+const SHARED_OWNER: &str = "-";
+
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct InstalledFiles {
-    files: BTreeMap<String, BTreeSet<String>>,
+    /// The rest of each line, by the line's first word. The script deletes its files in the reverse of this order.
+    entries: BTreeMap<String, Vec<String>>,
+    /// The directories that the setup has created, each with a final slash.
     directories: BTreeSet<String>,
 }
 
 impl InstalledFiles {
-    /// Parses the setup script's list of installed files, whose lines have the form `TOOL PATH`. A path that ends with
-    /// a slash is a directory that the setup created.
     pub(super) fn parse(text: &str) -> Self {
         let mut inventory = Self::default();
-        for (tool, path) in text.lines().filter_map(|line| line.split_once(' ')) {
-            match path.strip_suffix('/') {
-                Some(directory) => inventory.directories.insert(directory.to_owned()),
-                None => inventory.files.entry(tool.to_owned()).or_default().insert(path.to_owned()),
-            };
+        for (owner, rest) in text.lines().filter_map(|line| line.split_once(' ')) {
+            match rest.strip_suffix('/').filter(|_| owner == SHARED_OWNER) {
+                Some(directory) => inventory.add_created_directory(directory),
+                None => inventory.entries.entry(owner.to_owned()).or_default().push(rest.to_owned()),
+            }
         }
         inventory
     }
 
     pub(super) fn is_tool_set_up(&self, tool: &str) -> bool {
-        self.files.contains_key(tool)
+        self.entries.contains_key(tool)
     }
 
     pub(super) fn files_of_tool(&self, tool: &str) -> impl Iterator<Item = &str> + use<'_> {
-        self.files.get(tool).into_iter().flatten().map(String::as_str)
+        self.entries.get(tool).into_iter().flatten().map(String::as_str)
+    }
+
+    pub(super) fn set_files_of_tool<'a>(&mut self, tool: &str, paths: impl IntoIterator<Item = &'a str>) {
+        let paths: BTreeSet<&str> = paths.into_iter().collect();
+        self.entries.insert(tool.to_owned(), paths.into_iter().map(str::to_owned).collect());
+        self.entries.retain(|_, lines| !lines.is_empty());
+    }
+
+    /// Returns `TOOL: REASON` if the tool is not set up because it failed its test during the last setup.
+    pub(super) fn last_failure(&self, tool: &str) -> Option<&str> {
+        self.entries.get(&format!("!{tool}"))?.first()?.strip_prefix("- ")
+    }
+
+    pub(super) fn set_last_failure(&mut self, tool: &str, reason: Option<&str>) {
+        match reason {
+            Some(reason) => self.entries.insert(format!("!{tool}"), vec![format!("- {tool}: {}", reason.trim_end())]),
+            None => self.entries.remove(&format!("!{tool}")),
+        };
     }
 
     pub(super) fn has_created_directory(&self, directory: &str) -> bool {
-        self.directories.contains(directory)
+        self.directories.contains(&format!("{directory}/"))
+    }
+
+    pub(super) fn add_created_directory(&mut self, directory: &str) {
+        self.directories.insert(format!("{directory}/"));
+    }
+}
+
+/// Writes the lines in the same order as the script, so that a repeated setup changes nothing.
+impl fmt::Display for InstalledFiles {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut lines: Vec<_> = self.directories.iter().map(|directory| (SHARED_OWNER, directory)).collect();
+        lines.extend(self.entries.iter().flat_map(|(owner, rests)| rests.iter().map(|rest| (owner.as_str(), rest))));
+        lines.sort_by_key(|(owner, _)| *owner);
+        lines.iter().try_for_each(|(owner, rest)| writeln!(formatter, "{owner} {rest}"))
     }
 }

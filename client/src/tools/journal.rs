@@ -1,10 +1,11 @@
 //! The rollback journal, which records each file's content before the setup changes it. The journal is written before
-//! the first change, and the setup script deletes it when the whole setup has succeeded. The files are restored from
-//! the journal after a failed test, after Ctrl-C, and in the first run after a crash.
+//! the first change, and its deletion is the commit point of the whole setup. The files are restored from the
+//! journal after a failed test, after Ctrl-C, and in the first run after a crash.
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use super::inventory::FILE_LIST_PATH;
 use super::machine::{FileOrSymlink, Machine};
 use super::units;
 
@@ -44,16 +45,22 @@ pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
     let Some(text) = machine.read(ROLLBACK_JOURNAL_PATH)? else { return Ok(()) };
     let journal: RollbackJournal = serde_json::from_str(&text)
         .with_context(|| format!("{ROLLBACK_JOURNAL_PATH} is damaged; delete it and try again"))?;
-    let mut kept_texts = String::new();
-    for change in journal.changes.iter().rev() {
+    let mut kept_texts: Vec<String> = Vec::new();
+    for (index, change) in journal.changes.iter().enumerate().rev() {
         machine.remove_temporary_file(&change.path);
-        // A settings file that somebody has edited since the setup is not restored, so do not delete a file that it
-        // still refers to. For example, OSTree fails if the mirror list of a remote is missing.
-        let is_still_needed = change.before.is_none() && kept_texts.contains(&change.path);
-        if machine.read_file_or_symlink(&change.path).is_ok_and(|current| current == change.after) && !is_still_needed {
+        let has_content = |content| machine.read_file_or_symlink(&change.path).is_ok_and(|current| &current == content);
+        let is_list = change.path == FILE_LIST_PATH;
+        let is_still_needed = match is_list {
+            // The first change lists the new files, and a later undo must find those that are kept.
+            true => index == 0 && !kept_texts.is_empty(),
+            // A settings file that somebody has edited since the setup is not restored, so do not delete a file that it
+            // still refers to. For example, OSTree fails if the mirror list of a remote is missing.
+            false => change.before.is_none() && kept_texts.iter().any(|text| text.contains(&change.path)),
+        };
+        if has_content(&change.after) && !is_still_needed {
             machine.replace_or_delete(&change.path, change.before.as_ref())?;
-        } else {
-            kept_texts += &machine.read_lossy(&change.path).unwrap_or_default();
+        } else if !is_list && !has_content(&change.before) {
+            kept_texts.push(machine.read_lossy(&change.path).unwrap_or_default());
         }
     }
     for directory in journal.created_directories.iter().rev() {
@@ -64,5 +71,10 @@ pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
         // have been running before the setup either.
         let _ = units::apply_unit_changes(machine, &journal.changes);
     }
+    delete_journal(machine)
+}
+
+/// Makes the present state of the files permanent.
+pub(super) fn delete_journal(machine: &Machine) -> Result<()> {
     machine.replace_or_delete(ROLLBACK_JOURNAL_PATH, None)
 }

@@ -2,8 +2,7 @@
 //!
 //! Each tool is one file that implements [`Tool`]. A tool only reads the machine and returns a [`ToolSetupPlan`]. The
 //! `setup` module turns the plans into file changes, applies them through a journal, starts the proxy, and tests the
-//! result. To add a tool, implement the trait, add it to [`SUPPORTED_TOOLS`], and add one `add_tool` line to
-//! `scripts/setup/tools.sh`.
+//! result. To add a tool, implement the trait and add it to [`SUPPORTED_TOOLS`].
 
 mod changes;
 pub(crate) mod commands;
@@ -21,6 +20,7 @@ mod ownership;
 mod plan;
 mod refresh;
 mod report;
+mod results;
 mod service_settings;
 mod setup;
 mod units;
@@ -66,10 +66,38 @@ const SUPPORTED_TOOLS: &[&dyn Tool] = &[
 /// The first line of every file that the setup creates. Later runs and `--undo` recognise their files by it.
 const WRITTEN_BY_IMIRROR_COMMENT: &str = "# Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.";
 
+/// The groups of tools that `--family` accepts.
+const DEFAULT_GROUP: &str = "default";
+const CONTAINER_GROUP: &str = "containers";
+
+/// Returns the shell variables that list the tools. On a machine without the binary, the script takes a default tool
+/// for installed if one of its paths exists.
+pub(crate) fn tool_lists_for_setup_script() -> String {
+    let members = |group| SUPPORTED_TOOLS.iter().filter(move |tool| tool.is_selected_by(group));
+    let [all, default, containers] = ["all", DEFAULT_GROUP, CONTAINER_GROUP]
+        .map(|group| members(group).flat_map(|tool| [" ", tool.name()]).collect::<String>());
+    let paths: String = members(DEFAULT_GROUP)
+        .flat_map(|tool| tool.watched_paths().iter().flat_map(|path| [" ", tool.name(), ":", path]))
+        .collect();
+    format!(
+        "\nTOOLS='{all}'\nCONTAINER_GROUP='{containers}'\nDEFAULT_TOOLS='{default}'\nDEFAULT_TOOL_PATHS='{paths}'\n"
+    )
+}
+
 /// A program that can download through the local proxy.
 trait Tool {
     /// The tool's name in messages and for `--family`.
     fn name(&self) -> &'static str;
+
+    /// The group for `--family` that includes the tool.
+    fn group(&self) -> Option<&'static str> {
+        self.opt_in_drawback().is_none().then_some(DEFAULT_GROUP)
+    }
+
+    /// Returns whether `--family` with this value selects the tool.
+    fn is_selected_by(&self, family: &str) -> bool {
+        family == "all" || family == self.name() || Some(family) == self.group()
+    }
 
     fn is_installed(&self, machine: &Machine) -> bool;
 

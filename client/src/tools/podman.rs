@@ -42,6 +42,10 @@ impl Tool for Podman {
         "podman"
     }
 
+    fn group(&self) -> Option<&'static str> {
+        Some(super::CONTAINER_GROUP)
+    }
+
     fn is_installed(&self, machine: &Machine) -> bool {
         !machine.glob("/etc/containers").is_empty()
     }

@@ -1,7 +1,9 @@
-//! The output of `imirror client setup`, `undo` and `status`, as lines of the form `TOOL KIND TEXT` for
-//! `scripts/setup/tools.sh`.
+//! What `imirror client setup`, `undo` and `status` have found and done. `results` turns a report into messages. The
+//! setup scripts of earlier releases read it as lines of the form `TOOL KIND TEXT`.
 
 use std::fmt::{self, Display};
+
+use imirror_common::privacy::redact_secrets_in_urls;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReportLineKind {
@@ -39,7 +41,7 @@ impl SetupReport {
     pub(super) fn add(&mut self, tool: &'static str, kind: ReportLineKind, text: impl Display) {
         // Replace control characters. The text can quote files and the output of programs, and must not add lines to
         // the report or send escape sequences to the terminal.
-        let text = format!("{text:#}").replace(char::is_control, " ");
+        let text = redact_secrets_in_urls(&format!("{text:#}")).replace(char::is_control, " ");
         self.lines.push((tool, kind, text));
     }
 
@@ -47,7 +49,15 @@ impl SetupReport {
         self.lines.extend(other.lines);
     }
 
-    #[cfg(test)]
+    pub(super) fn lines(&self) -> impl Iterator<Item = (&'static str, ReportLineKind, &str)> {
+        self.lines.iter().map(|(tool, kind, text)| (*tool, *kind, text.as_str()))
+    }
+
+    /// Returns the tool of each line of this kind.
+    pub(super) fn tools_with(&self, kind: ReportLineKind) -> Vec<&'static str> {
+        self.lines().filter(|line| line.1 == kind).map(|line| line.0).collect()
+    }
+
     pub(super) fn line_texts(&self, tool: &str, kind: ReportLineKind) -> Vec<&str> {
         let lines = self.lines.iter().filter(|line| line.0 == tool && line.1 == kind);
         lines.map(|(_, _, text)| text.as_str()).collect()

@@ -16,10 +16,14 @@ use super::{SUPPORTED_TOOLS, Tool, units};
 pub(super) struct SetupRun<'a> {
     pub(super) machine: &'a Machine<'a>,
     pub(super) inventory: &'a InstalledFiles,
-    /// The tools that were named with `--family`. If there are none, the run covers Flatpak, OSTree, and the tools that
-    /// are already set up.
+    /// The tools and groups that were named with `--family`. If there are none, the run covers Flatpak, OSTree, and the
+    /// tools that are already set up.
     pub(super) requested_tools: &'a [String],
     pub(super) is_dry_run: bool,
+    /// Whether the run updates the list of installed files. The scripts of earlier releases do that themselves.
+    pub(super) updates_file_list: bool,
+    /// Whether to leave out the tools that failed their test during the last setup, and would probably fail again.
+    pub(super) skips_failed_tools: bool,
 }
 
 /// The tools whose setup or undo has failed, each with the reason.
@@ -43,7 +47,11 @@ impl SetupRun<'_> {
             if is_opt_in && !is_set_up && !is_selected && tool.should_suggest_opt_in(self.machine) {
                 report.add(name, ReportLineKind::Found, "yes");
             }
-            if is_selected {
+            if let Some(failure) = self.inventory.last_failure(name).filter(|_| is_selected && self.skips_failed_tools)
+            {
+                let reason = format!("{failure} (at the last setup; run imirror-setup to repeat the test)");
+                report.add(name, ReportLineKind::Skipped, reason);
+            } else if is_selected {
                 let plan = self.plan_and_check_preconditions(tool).unwrap_or_else(|reason| {
                     report.add(name, ReportLineKind::Refused, reason);
                     ToolSetupPlan::default()
@@ -85,7 +93,7 @@ impl SetupRun<'_> {
     }
 
     fn is_tool_selected(&self, tool: &dyn Tool) -> bool {
-        self.requested_tools.is_empty() || self.requested_tools.iter().any(|name| name == tool.name())
+        self.requested_tools.is_empty() || self.requested_tools.iter().any(|name| tool.is_selected_by(name))
     }
 
     fn selected_tools_that_are_set_up(&self) -> impl Iterator<Item = &'static dyn Tool> {
@@ -132,9 +140,12 @@ impl SetupRun<'_> {
             }
         }
         loop {
-            let change_set = FileChangeSet::new(self.machine, self.inventory, &targets)?;
+            let mut change_set = FileChangeSet::new(self.machine, self.inventory, &targets)?;
+            if self.updates_file_list {
+                change_set.add_file_list_changes(self.machine, self.inventory, self.file_list_with_failures(&report));
+            }
             let mut test_report = SetupReport::default();
-            let is_applied = !self.is_dry_run && !targets.is_empty();
+            let is_applied = !(self.is_dry_run || targets.is_empty() && change_set.changes.is_empty());
             let failures = if is_applied {
                 self.apply_changes_and_test_tools(&targets, &change_set, &mut test_report)?
             } else {
@@ -152,6 +163,16 @@ impl SetupRun<'_> {
             targets.retain(|target| failures.iter().all(|(name, _)| *name != target.tool.name()));
             failures.into_iter().for_each(|(name, reason)| report.add(name, ReportLineKind::Failed, reason));
         }
+    }
+
+    /// Returns the list of installed files with the reasons why this run could not add tools.
+    fn file_list_with_failures(&self, report: &SetupReport) -> InstalledFiles {
+        let mut list = self.inventory.clone();
+        for name in report.tools_with(ReportLineKind::Selected) {
+            let reason = report.line_texts(name, ReportLineKind::Failed).pop();
+            list.set_last_failure(name, reason.filter(|_| !self.inventory.is_tool_set_up(name)));
+        }
+        list
     }
 
     /// Applies the file changes in `change_set` and tests each tool in `targets`. Returns the name and the error of

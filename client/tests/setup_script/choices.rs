@@ -1,6 +1,6 @@
 //! Tests how an administrator chooses what is cached: groups, exclusions and the client package's configuration file.
 
-use super::binary::{FAKE_BINARY, FakeNodeServingBinary, apt_machine};
+use super::binary::apt_machine;
 use super::*;
 
 #[test]
@@ -20,16 +20,6 @@ fn groups_select_their_members_and_a_missing_family_is_skipped() {
         assert_eq!(machine.path("usr/local/bin/pacman").exists(), has_pacman, "{families}");
         let before = machine.snapshot_files();
         assert!(machine.run_setup("--family apk").0 == 0 && machine.snapshot_files() == before);
-    }
-}
-
-#[test]
-fn default_setup_lists_the_other_tools_in_one_command() {
-    let binary = FAKE_BINARY.replace("esac", "  'client setup '*) printf '%s found yes\\n' podman go ;;\nesac");
-    let node = FakeNodeServingBinary::start(binary.as_bytes(), binary.as_bytes());
-    for (flags, is_listed) in [("", true), ("--family default", true), ("--family apt", false)] {
-        let (_, output) = node.run_setup_script(&apt_machine(), flags);
-        assert_eq!(output.contains("imirror-setup --family podman --family go\n"), is_listed, "{output}");
     }
 }
 

@@ -251,39 +251,6 @@ fn error_while_moving_files_into_place_restores_every_file() {
     assert_eq!(machine.snapshot_files(), before);
 }
 
-/// The test sends SIGINT just after a file operation of the setup script, and again at each file operation of the
-/// rollback.
-#[test]
-fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
-    let (node, machine) = (start_fake_node(), Machine::with_files(&[("etc/apt/apt.conf.d/x", b"")]));
-    let counter = tempfile::NamedTempFile::new().unwrap();
-    for step in ["mkdir", "mv", "rm"] {
-        let interrupting_script = format!(
-            "#!/bin/sh\n/bin/{step} \"$@\" || exit\ncase $* in *{}/*) ;; *) exit 0 ;; esac\n\
-             read -r left <{counter}; echo $((left - 1)) >{counter}; [ $left -gt 0 ] || kill -INT $PPID\n",
-            machine.0.path().display(),
-            counter = counter.path().display()
-        );
-        machine.install_fake_program(step, &interrupting_script);
-    }
-    let before = machine.snapshot_files();
-    assert_eq!(machine.run_setup(&format!("--node {node}")).0, 0);
-    let after = machine.snapshot_files();
-    for steps in 0.. {
-        assert_eq!(machine.run_setup("--undo").0, 0);
-        fs::write(counter.path(), format!("{steps}\n")).unwrap();
-        let (code, output) = machine.run_with_fake_programs(&format!("--node {node}"));
-        assert!(
-            machine.snapshot_files() == if code == 0 { &after } else { &before }.clone(),
-            "after {steps} steps: {output}"
-        );
-        if code == 0 {
-            assert!(steps > 10, "the signals come");
-            break;
-        }
-    }
-}
-
 /// The second setup run starts after the first run has read the list of installed files, but before the first run has
 /// written the new list.
 #[test]

@@ -93,17 +93,3 @@ fn undo_deletes_a_file_only_if_it_matches_its_checksum() {
         assert_eq!(output.contains("has been edited"), code != 0, "{output}");
     }
 }
-
-#[test]
-fn undo_prints_the_reminder_to_restart_a_tool_even_if_another_tool_fails() {
-    for (failure, expected_code) in [("", 0), ("echo 'pip failed the file is read-only'", 4)] {
-        let (machine, _) = machine_with_legacy_proxy();
-        let binary =
-            format!("#!/bin/sh\ncase $* in 'client undo '*) echo 'docker note Restart Docker.'; {failure} ;; esac\n");
-        let path = "usr/local/lib/imirror/imirror";
-        machine.write(path, format!("{binary}{}", binary::FAKE_BINARY).as_bytes());
-        fs::set_permissions(machine.path(path), fs::Permissions::from_mode(0o755)).unwrap();
-        let (code, output) = machine.run_setup("--undo");
-        assert!(code == expected_code && output.contains("Restart Docker."), "{code}: {output}");
-    }
-}

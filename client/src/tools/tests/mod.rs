@@ -8,6 +8,7 @@ mod migration;
 mod ownership;
 mod python;
 mod remotes;
+mod results;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -49,7 +50,7 @@ const PROXY_SOCKET_UNIT_PATH: &str = "/etc/systemd/system/imirror-proxy.socket";
 const FAILURE_BODY: &str = "failure";
 
 /// A simulated machine whose root file system is a temporary directory. After each run, it also updates the list of
-/// installed files and deletes the rollback journal, as the setup script would.
+/// installed files and deletes the rollback journal, as the setup scripts of earlier releases do.
 struct TestMachine {
     root: TempDir,
     file_list: RefCell<String>,
@@ -128,6 +129,8 @@ impl TestMachine {
             inventory: &inventory,
             requested_tools: &requested_tools,
             is_dry_run,
+            updates_file_list: false,
+            skips_failed_tools: false,
         })
     }
 
@@ -236,12 +239,4 @@ impl Host for TestMachine {
 #[track_caller]
 fn assert_reported(report: &SetupReport, tool: &str, kind: ReportLineKind, expected: &str) {
     assert!(report.line_texts(tool, kind).iter().any(|text| text.contains(expected)), "no {expected:?} in:\n{report}");
-}
-
-#[test]
-fn setup_script_lists_every_tool_and_only_those_without_drawbacks_as_default() {
-    let lines = crate::scripts::setup_script().lines().filter_map(|line| line.strip_prefix("add_tool "));
-    let listed: Vec<_> = lines.filter_map(|line| Some((line.split(' ').next()?, line.contains(" default ")))).collect();
-    let supported = SUPPORTED_TOOLS.iter().map(|tool| (tool.name(), tool.opt_in_drawback().is_none()));
-    assert_eq!(listed, supported.collect::<Vec<_>>());
 }
