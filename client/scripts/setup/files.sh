@@ -14,21 +14,23 @@ OURS_ONCE='Written by `imirror client-config'
 LEFTOVERS=/etc/.imirror-setup.leftovers
 
 # Creates the script's private temporary directory. Sets $work to its path, and $changes, the number of staged changes,
-# to 0.
+# to 0. Sets $TMPDIR to its parent, for the package managers.
 make_work_directory() {
   changes=0
-  for work in "${TMPDIR:-/tmp}" /var/tmp /run; do
-    case $work in /*) ;; *) work=$PWD/$work ;; esac
+  for work in "${TMPDIR:-/tmp}" /tmp /var/tmp /run; do
+    # The path is written into the settings of package managers, and apt has no way to escape a quote.
+    case $work in [!/]* | *[!A-Za-z0-9/._+-]*) continue ;; esac
     [ -z "$(user_controlled '' "$work")" ] || continue
     work=$work/imirror-setup.$$
     (umask 077 && mkdir "$work") 2>/dev/null || continue
     for list in messages notes warnings added changed cached files known directories others failed bound obsolete; do
       true >"$work/$list" || no_room
     done
+    export TMPDIR="${work%/*}"
     return
   done
   work=''
-  fail 'cannot create a temporary directory; set TMPDIR to a writable directory'
+  fail 'cannot create a temporary directory; set TMPDIR to a writable directory without symbols in its path'
 }
 
 # Exits with the error that the temporary directory is full.
