@@ -51,7 +51,7 @@ const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The memory that each buffered chunk of a download takes in addition to its bytes.
-const BUFFERED_CHUNK_OVERHEAD_BYTES: usize = 64;
+const BUFFERED_CHUNK_OVERHEAD_BYTES: usize = 128;
 
 /// A file whose digest the local proxy knows from the client's request or from the origin, so that a copy from an
 /// untrusted node can be verified.

@@ -19,6 +19,10 @@ use super::failure::FailureKind;
 const UNVERIFIED_BUFFERING_TIME_MAX: Duration = Duration::from_secs(2);
 pub(super) const UNVERIFIED_BUFFER_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
+/// Buffered chunks up to this size are copied. A chunk keeps its connection's whole read buffer in memory, which the
+/// memory limit does not count.
+const COPIED_CHUNK_BYTES_MAX: usize = 192 * 1024;
+
 /// The maximum number of times in a row that a download is resumed at the origin without receiving anything new.
 const ORIGIN_RETRIES_MAX: u32 = 3;
 
@@ -65,7 +69,8 @@ impl UnverifiedBodyBuffer {
         // that chunk were surplus, the client would receive a complete but unverified file.
         let fits = self.length.is_none_or(|length| self.received <= length);
         if fits {
-            self.chunks.push_back(chunk);
+            let is_copied = !self.has_response_begun && chunk.len() <= COPIED_CHUNK_BYTES_MAX;
+            self.chunks.push_back(if is_copied { Bytes::copy_from_slice(&chunk) } else { chunk });
         }
         fits
     }
@@ -154,6 +159,12 @@ mod tests {
         );
         buffer.push(vec![0; usize::try_from(UNVERIFIED_BUFFER_BYTES_MAX).unwrap()].into(), now);
         assert!(buffer.should_begin_response(now) && buffer.pop_sendable_chunk().is_none());
+    }
+
+    #[test]
+    fn buffered_byte_does_not_keep_its_read_buffer_in_memory() {
+        let (mut buffer, read_buffer) = (UnverifiedBodyBuffer::default(), Bytes::from(vec![0; 8192]));
+        assert!(buffer.push(read_buffer.slice(..1), Instant::now()) && read_buffer.is_unique());
     }
 
     #[test]

@@ -59,6 +59,9 @@ const CACHEABLE_FILE_BYTES_MAX: u64 = 50_000_000_000;
 /// The maximum size of one page of a Hugging Face repository's file listing. A page has up to 1,000 entries.
 const FILE_LISTING_BYTES_MAX: usize = 8 * 1024 * 1024;
 
+/// A file listing with more JSON values than this is forwarded unchanged, because a parsed value can take 700 bytes.
+const FILE_LISTING_VALUES_MAX: usize = 100_000;
+
 /// A file in the Hugging Face Hub's large-file storage, at a fixed commit of its repository.
 #[derive(Debug, PartialEq, Eq)]
 struct LfsFile {
@@ -242,7 +245,10 @@ fn rewrite_hub_links_to_proxy(headers: &mut HeaderMap, hub_url: &str, proxy_url:
 async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -> Result<Response, Failure> {
     let UpstreamResponse { mut headers, body, .. } = upstream;
     let mut listing = body.read_to_end(FILE_LISTING_BYTES_MAX, &proxy.memory).await?;
-    if let Ok(mut entries) = serde_json::from_slice::<Vec<Map<String, Value>>>(&listing) {
+    let value_count = listing.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
+    if value_count <= FILE_LISTING_VALUES_MAX
+        && let Ok(mut entries) = serde_json::from_slice::<Vec<Map<String, Value>>>(&listing)
+    {
         for entry in &mut entries {
             if entry.get("size").and_then(Value::as_u64).is_some_and(|size| size <= CACHEABLE_FILE_BYTES_MAX) {
                 entry.remove("xetHash");

@@ -158,6 +158,10 @@ async fn hub_file_listing_keeps_xet_hashes_only_for_huge_files_and_links_to_the_
     let response = client.get(path, HEADERS_WITH_TOKEN).await;
     assert_eq!(response.header("link"), format!("<http://{}/2>; rel=\"next\"", client.0.address()));
     assert_eq!(response.body.unwrap(), json!([{"size": 7}, huge]).to_string());
+
+    let too_long_to_parse = format!("[{}{{\"size\":7,\"xetHash\":1}}]", "{},".repeat(50_000));
+    mocks.origin.set_replies(path, [Reply::ok(too_long_to_parse.clone())]);
+    assert!(client.get(path, HEADERS_WITH_TOKEN).await.body.unwrap() == too_long_to_parse);
 }
 
 fn zstd_reply(bytes: &[u8]) -> Reply {
