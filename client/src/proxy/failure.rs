@@ -2,6 +2,7 @@
 //! fall back to the origin server.
 
 use std::error::Error;
+use std::io;
 
 use http::header::LOCATION;
 use http::{HeaderValue, StatusCode};
@@ -15,6 +16,8 @@ use super::response::{self, ERROR_HEADER, Response, sanitised_header_value};
 pub(super) struct Failure {
     pub(super) kind: FailureKind,
     message: String,
+    /// Whether the cause is known and is not the network, such as an invalid certificate or a refusal by a proxy.
+    has_other_cause: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,13 +43,29 @@ pub(super) enum FailureKind {
 
 impl Failure {
     pub(super) fn new(kind: FailureKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self { kind, message: message.into(), has_other_cause: false }
     }
 
     /// Returns a failure whose message is `context`, followed by `error` and each of its causes.
     pub(super) fn caused_by(kind: FailureKind, context: String, error: &(dyn Error + 'static)) -> Self {
         let causes = std::iter::successors(Some(error), |error| (*error).source());
-        Self::new(kind, causes.fold(context, |message, cause| format!("{message}: {cause}")))
+        // TLS reports its errors as invalid data.
+        let mut io_errors = causes.clone().filter_map(|cause| cause.downcast_ref::<io::Error>());
+        let has_other_cause = io_errors.all(|error| error.kind() == io::ErrorKind::InvalidData);
+        Self { kind, message: causes.fold(context, |message, cause| format!("{message}: {cause}")), has_other_cause }
+    }
+
+    /// Returns whether a request has failed as it does on a machine without a network.
+    pub(super) fn is_network_failure(&self) -> bool {
+        self.kind == FailureKind::NoResponse && !self.has_other_cause
+    }
+
+    /// Logs the failure and returns a placeholder that makes the server close the connection without a response.
+    pub(super) fn into_closed_connection(self, url: &Url) -> Response {
+        self.log(url, "Cannot serve");
+        let mut response = response::empty(StatusCode::BAD_GATEWAY);
+        response.extensions_mut().insert(self);
+        response
     }
 
     pub(super) fn declined(reason: &str) -> Self {

@@ -1,7 +1,6 @@
 //! Accepts connections from local clients such as podman and pip, and passes each request to the handler for its
 //! package ecosystem.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use tokio::sync::Semaphore;
 
 use super::adapters::{self, ListenerRole};
 use super::connection_owner::is_from_this_user_or_root;
+use super::failure::Failure;
 use super::{Proxy, response, spawn};
 
 /// Maximum number of open client connections. With one upstream connection for each, plus the idle upstream
@@ -96,13 +96,15 @@ async fn serve_connection(proxy: Arc<Proxy>, role: ListenerRole, stream: TcpStre
     let service = service_fn(move |request: super::Request| {
         let proxy = proxy.clone();
         async move {
-            Ok::<_, Infallible>(match is_non_browser_request(request.headers()) {
+            let mut response = match is_non_browser_request(request.headers()) {
                 true => adapters::handle(proxy, role, request).await,
                 false if role == ListenerRole::HuggingFace && request.method() == Method::GET => {
                     adapters::redirect_browser_to_hub(&proxy, &request)
                 }
                 false => response::empty(StatusCode::FORBIDDEN),
-            })
+            };
+            // An error makes hyper close the connection. See `Failure::into_closed_connection`.
+            response.extensions_mut().remove::<Failure>().map_or(Ok(response), Err)
         }
     });
     let mut builder = http1::Builder::new();

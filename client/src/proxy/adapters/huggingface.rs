@@ -144,7 +144,12 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
         request.headers_mut().remove(ACCEPT);
     }
     let (headers, is_resuming) = (request.headers().clone(), is_resume_request(&request));
-    let mut upstream = relay_request_to_origin(proxy, request, url).await?;
+    let mut upstream = match relay_request_to_origin(proxy, request, url).await {
+        Err(failure) if failure.is_network_failure() && client_takes_closed_connection_as_offline(&headers) => {
+            return Ok(failure.into_closed_connection(url));
+        }
+        result => result?,
+    };
     if let Some(file) = LfsFile::from_response(&upstream)
         && let Ok(file_url) = url.with_path_and_query(&file.path)
     {
@@ -214,6 +219,12 @@ async fn choose_path_prefix(
 /// `huggingface_hub` would append that to their partial file.
 fn client_restarts_download_after_200(headers: &HeaderMap) -> bool {
     client_version(headers).is_none_or(|version| version >= vec![1, 5] || (vec![0, 36, 2]..vec![1]).contains(&version))
+}
+
+/// Returns whether the client uses its own cache after a closed connection. Some libraries take a 502 for a fault of
+/// the Hub, and then ignore their caches. But `huggingface_hub` 1.0 fails after a closed connection.
+fn client_takes_closed_connection_as_offline(headers: &HeaderMap) -> bool {
+    client_version(headers).is_none_or(|version| version.first() != Some(&1))
 }
 
 /// Returns the version of `huggingface_hub` that the `User-Agent` names, or `None` for another client.

@@ -6,8 +6,13 @@ use bytes::Bytes;
 use http::Method;
 use imirror_common::digest::Digest;
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::mock::{MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, ResponseFault, send_request, sha256};
+use super::mock::{
+    MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, ResponseFault, closed_port, new_certificate, send_request,
+    sha256,
+};
+use crate::proxy::Settings;
 use crate::proxy::adapters::ListenerRole;
 
 const MODEL_COMMIT_ID: &str = "0123456789abcdef0123456789abcdef01234567";
@@ -162,6 +167,24 @@ async fn hub_file_listing_keeps_xet_hashes_only_for_huge_files_and_links_to_the_
     let too_long_to_parse = format!("[{}{{\"size\":7,\"xetHash\":1}}]", "{},".repeat(50_000));
     mocks.origin.set_replies(path, [Reply::ok(too_long_to_parse.clone())]);
     assert!(client.get(path, HEADERS_WITH_TOKEN).await.body.unwrap() == too_long_to_parse);
+}
+
+#[tokio::test]
+async fn unreachable_hub_closes_the_connection_but_an_invalid_certificate_is_explained() {
+    let (mocks, (_socket, closed)) = (MockNodeAndOrigin::new().await, closed_port());
+    let offline = || Settings { hub_host: closed.to_string(), ..mocks.proxy_settings() };
+    let distrusting = Settings { tls: Some(new_certificate().1), ..mocks.proxy_settings() };
+    for (settings, version, status) in
+        [(offline(), 2, None), (offline(), 1, Some("502")), (distrusting, 2, Some("502"))]
+    {
+        let client = ProxyClient::start_with_role(ListenerRole::HuggingFace, settings);
+        let mut stream = tokio::net::TcpStream::connect(client.0.address()).await.unwrap();
+        let request = format!("GET /api/models HTTP/1.0\r\nUser-Agent: hf_hub/{version}.0\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert_eq!(response.split(' ').nth(1), status, "{response}");
+    }
 }
 
 fn zstd_reply(bytes: &[u8]) -> Reply {
