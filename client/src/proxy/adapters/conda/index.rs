@@ -12,7 +12,7 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visi
 
 use crate::proxy::memory::MemoryReservation;
 
-const DECOMPRESSED_INDEX_BYTES_MAX: u64 = 256 * 1024 * 1024;
+const DECOMPRESSED_INDEX_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// The base-2 logarithm of the largest zstd window, which is 64 MiB.
 const ZSTD_WINDOW_LOG_MAX: u32 = 26;
@@ -56,7 +56,7 @@ impl Index {
         let mut decoder = zstd::Decoder::with_buffer(compressed)?;
         decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
         let allowance = &Cell::new(VALUE_BYTES_MAX);
-        let reader = BufReader::new(LimitedReader { inner: decoder.take(DECOMPRESSED_INDEX_BYTES_MAX), allowance });
+        let reader = BufReader::new(LimitedReader { inner: decoder, total: 0, allowance });
         let mut index = Self { entries: Vec::new(), shards_base_url: String::new(), memory };
         let visitor = MapVisitor { index: &mut index, allowance, level: Level::Top };
         if is_json {
@@ -88,15 +88,23 @@ impl Index {
     }
 }
 
-/// A reader that fails once `allowance` is used up. The parser renews the allowance after each value.
+/// A reader that fails once `allowance` is used up, or the whole index is too large. The parser renews the allowance
+/// after each value.
 struct LimitedReader<'a, R> {
     inner: R,
+    total: usize,
     allowance: &'a Cell<usize>,
 }
 
 impl<R: Read> Read for LimitedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.inner.read(buffer)?;
+        self.total += count;
+        if self.total > DECOMPRESSED_INDEX_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "the decompressed index exceeds {DECOMPRESSED_INDEX_BYTES_MAX} bytes"
+            )));
+        }
         let rest = self.allowance.get().checked_sub(count);
         self.allowance.set(rest.ok_or_else(|| io::Error::other(format!("a value exceeds {VALUE_BYTES_MAX} bytes")))?);
         Ok(count)
@@ -144,8 +152,12 @@ impl<'de> Visitor<'de> for MapVisitor<'_> {
                 (Level::Top, "shards") => map.next_value_seed(MapVisitor { index, allowance, level: Level::Shards })?,
                 (Level::Top, "info") => {
                     let url = map.next_value::<Option<IndexInfo>>()?.and_then(|info| info.shards_base_url);
-                    index.shards_base_url =
-                        url.filter(|url| url.len() <= SHARDS_BASE_URL_BYTES_MAX).unwrap_or_default();
+                    index.shards_base_url = url.unwrap_or_default();
+                    if index.shards_base_url.len() > SHARDS_BASE_URL_BYTES_MAX {
+                        return Err(de::Error::custom(format!(
+                            "shards_base_url exceeds {SHARDS_BASE_URL_BYTES_MAX} bytes"
+                        )));
+                    }
                 }
                 (Level::Top, _) => drop(map.next_value::<IgnoredAny>()?),
             }
@@ -197,5 +209,8 @@ mod tests {
         assert!(parse(&packages(INDEX_ENTRIES_MAX + 1), 10_000).contains("more than 100 entries"));
         assert!(parse(&packages(INDEX_ENTRIES_MAX), 1000).contains("memory limit"));
         assert!(parse(&format!("{{\"{}\": 1}}", "a".repeat(VALUE_BYTES_MAX)), 1000).contains("a value exceeds"));
+        let allowance = &Cell::new(1);
+        let mut full = LimitedReader { inner: io::repeat(0), total: DECOMPRESSED_INDEX_BYTES_MAX, allowance };
+        assert!(full.read(&mut [0]).unwrap_err().to_string().contains("index exceeds"));
     }
 }
