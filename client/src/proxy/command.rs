@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::adapters::ListenerRole;
 use super::failure::Failure;
-use super::http_client::upstream_proxies_of_user;
+use super::http_client::ProxyVariables;
 use super::{Proxy, Settings, server};
 use crate::nodes::NodeSettingsSource;
 
@@ -144,11 +144,10 @@ impl TemporaryProxy {
         if is_verbose {
             log_to_stderr();
         }
-        let upstream_proxies = upstream_proxies_of_user();
+        let upstream_proxies = ProxyVariables::of_user();
         // Other users must not get the use of this user's proxy password. Without a password they gain nothing, and the
         // command may run parts of its work as another user.
-        let upstream_proxy = upstream_proxies.intercept(&http::Uri::from_static("https://example.org/"));
-        let is_private = upstream_proxy.is_some_and(|proxy| proxy.basic_auth().is_some());
+        let is_private = matches!(&upstream_proxies.proxy, Some(Ok(proxy)) if proxy.login.is_some());
         let settings = Settings { nodes, upstream_proxies, is_private, ..Settings::for_this_machine(Vec::new(), None) };
         let roles = [ListenerRole::Main, ListenerRole::HuggingFace];
         Self::with_settings(&roles.map(|role| (role, (Ipv4Addr::LOCALHOST, 0).into())), settings)

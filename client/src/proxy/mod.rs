@@ -29,11 +29,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::client::proxy::matcher::Matcher;
 use rustls::ClientConfig;
 use tokio::sync::Semaphore;
 
 pub use command::{Args, TemporaryProxy, fetch_url_blocking, run};
+pub(crate) use http_client::{ProxyVariables, parse_supported_proxy};
 
 use self::adapters::{CondaIndexes, ServedImages};
 use self::http_client::{Connector, HttpClient};
@@ -77,7 +77,7 @@ struct Settings {
     /// request.
     cache_dir: Option<PathBuf>,
     /// The proxies through which this machine reaches origins.
-    upstream_proxies: Matcher,
+    upstream_proxies: ProxyVariables,
     /// The TLS configuration, or `None` to build it from the machine's trust store.
     tls: Option<Arc<ClientConfig>>,
     progress_check_interval: Duration,
@@ -96,7 +96,7 @@ impl Settings {
                 &std::fs::read_to_string(format!("{INSTALL_DIRECTORY}/exclusions")).unwrap_or_default(),
             ),
             cache_dir,
-            upstream_proxies: http_client::upstream_proxies_of_machine(),
+            upstream_proxies: ProxyVariables::of_machine(),
             tls: None,
             progress_check_interval: PROGRESS_CHECK_INTERVAL,
             hub_host: HUGGINGFACE_HUB_HOST.to_owned(),

@@ -5,6 +5,7 @@ use anyhow::{Result, bail, ensure};
 
 use super::formats::shell::{Variables, collect_script_assignments, parse_environment_file};
 use super::machine::Machine;
+use crate::proxy::parse_supported_proxy;
 
 const ETC_ENVIRONMENT_PATH: &str = "/etc/environment";
 const SUSE_PROXY_SETTINGS: &str = "/etc/sysconfig/proxy";
@@ -48,11 +49,6 @@ fn lookup_lower_and_upper_case<'a>(variables: &'a Variables, names: &[&str]) -> 
     names.filter_map(|name| variables.get(&name)).map(String::as_str).filter(|value| !value.is_empty()).collect()
 }
 
-/// Returns whether the local proxy can reach upstream through the proxy at this URL.
-pub(super) fn is_supported_proxy(url: &str) -> bool {
-    url.starts_with("http://") || !url.contains("://")
-}
-
 /// Fails if `variables` set a proxy for HTTPS that imirror's local proxy would not use. The local proxy reaches
 /// upstream only through the proxy in /etc/environment, so a tool's own proxy would be bypassed. `source` names the
 /// place that sets the variables, for the error message.
@@ -61,15 +57,11 @@ pub(super) fn check_https_proxy_is_not_bypassed(machine: &Machine, variables: &V
     let proxy_of = |variables| {
         lookup_lower_and_upper_case(variables, &["https_proxy", "all_proxy"])
             .first()
-            .map(|proxy| proxy.trim_end_matches('/'))
+            .map(|proxy| parse_supported_proxy(source, proxy))
     };
-    let proxy = proxy_of(variables);
+    let proxy = proxy_of(variables).transpose().map_err(anyhow::Error::msg)?;
     ensure!(
-        proxy.is_none_or(is_supported_proxy),
-        "{source} sets a SOCKS or HTTPS proxy, and the local proxy supports only http:// proxies"
-    );
-    ensure!(
-        proxy.is_none() || proxy == proxy_of(&machine_variables),
+        proxy.is_none() || proxy == proxy_of(&machine_variables).and_then(Result::ok),
         "{source} sets a proxy, which the local proxy would bypass. Set the same https_proxy in {ETC_ENVIRONMENT_PATH}"
     );
     Ok(())

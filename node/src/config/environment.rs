@@ -3,6 +3,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use imirror_common::proxy_url::ProxyUrl;
+
 use super::raw::{RawSettings, RawValue, SettingOrigin};
 use super::surroundings::ProcessEnvironment;
 use super::units;
@@ -47,21 +49,10 @@ fn usable_proxy_url(name: &str, raw: &mut RawSettings, environment: &ProcessEnvi
 /// Normalises a proxy URL by adding the default scheme and port. The error message omits the URL, because it may
 /// contain a password.
 fn normalise_proxy_url(text: &str) -> Result<String, String> {
-    let (scheme, rest) = text.trim().split_once("://").unwrap_or(("http", text.trim()));
-    let (scheme, default_port) = match scheme.to_ascii_lowercase().as_str() {
-        "http" => ("http", DEFAULT_HTTP_PROXY_PORT),
-        "https" => ("https", 443),
-        _ => {
-            let other = scheme.escape_debug();
-            return Err(format!("uses {other}://, but only http:// and https:// proxies are supported"));
-        }
-    };
-    let authority = rest.split('/').next().unwrap_or_default();
-    let host = authority.rsplit('@').next().unwrap_or_default();
-    let has_port = host.rsplit(']').next().unwrap_or_default().contains(':');
-    let port = if has_port { String::new() } else { format!(":{default_port}") };
-    let url = format!("{scheme}://{authority}{port}");
-    units::parse_parent_proxy(&url).map(|_| url).ok_or_else(|| "is not a valid proxy URL".into())
+    let proxy = text.parse::<ProxyUrl>().map_err(|error| error.to_string())?;
+    let (scheme, default_port) = if proxy.is_tls { ("https", 443) } else { ("http", DEFAULT_HTTP_PROXY_PORT) };
+    let login = proxy.login.as_ref().map(|login| format!("{login}@")).unwrap_or_default();
+    Ok(format!("{scheme}://{login}{}", proxy.address(default_port)))
 }
 
 /// Returns whether the proxy URL points at this node. That happens when the node is started from a shell in which

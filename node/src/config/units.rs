@@ -1,13 +1,12 @@
 //! Parsers for configuration values such as sizes, rates, durations, times of day, networks and addresses. They do no
 //! I/O, and return `None` for malformed input.
 
-use std::borrow::Cow;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use imirror_common::proxy_url::ProxyUrl;
 use ipnet::IpNet;
-use percent_encoding::percent_decode_str;
 
 use super::{
     AccessLogFormat, AllowedDestination, CacheSize, ClientAddressForwarding, ClientNetwork, FreshnessWindow, HostPort,
@@ -238,19 +237,12 @@ pub fn parse_upstream_allow_entry(text: &str) -> Option<AllowedDestination> {
 /// Parses `http://[USER:PASSWORD@]HOST:PORT`, or the same with `https://`. Special characters in the credentials are
 /// percent-encoded, as in `http_proxy`.
 pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {
-    let (scheme, rest) = text.trim().split_once("://")?;
-    let is_tls = match scheme {
-        "http" => false,
-        "https" => true,
-        _ => return None,
-    };
-    let rest = rest.trim_end_matches('/');
-    let (credentials, authority) = match rest.rsplit_once('@') {
-        Some((credentials, authority)) => (Some(Secret(percent_decode(credentials))), authority),
-        None => (None, rest),
-    };
-    let (host, port) = parse_host_and_port(authority)?;
-    Some(ParentProxy { is_tls, host, port, credentials })
+    let proxy: ProxyUrl = text.parse().ok()?;
+    // A URL with a path probably names a PAC file.
+    let address = text.trim().split_once("://")?.1.rsplit('@').next()?;
+    let port = proxy.port.filter(|_| !address.trim_end_matches('/').contains('/'))?;
+    let credentials = proxy.credentials().and_then(|bytes| String::from_utf8(bytes).ok()).or(proxy.login);
+    Some(ParentProxy { is_tls: proxy.is_tls, host: proxy.host, port, credentials: credentials.map(Secret) })
 }
 
 /// Parses the `HOST:PORT` of the central proxy, the existing proxy such as Squid to which the node forwards requests.
@@ -264,11 +256,6 @@ pub fn parse_client_address_forwarding(text: &str) -> Option<ClientAddressForwar
         "x-forwarded-for" => Some(ClientAddressForwarding::ForwardedFor),
         _ => None,
     }
-}
-
-/// Percent-decodes `text`. Returns it unchanged if the result would not be valid UTF-8.
-fn percent_decode(text: &str) -> String {
-    percent_decode_str(text).decode_utf8().map_or_else(|_| text.to_owned(), Cow::into_owned)
 }
 
 /// Validates an entry of `[site] seeds`, and returns it as `HOST:PORT`. The port is optional, and defaults to 3142.

@@ -12,6 +12,7 @@ pub mod index_page;
 pub mod layout;
 pub mod node_list;
 pub mod privacy;
+pub mod proxy_url;
 pub mod redirect;
 pub mod registry;
 pub mod site_key;

@@ -7,15 +7,17 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use futures_util::FutureExt;
 use futures_util::future::select_ok;
 use http::Uri;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
 use imirror_common::certificates::tls_client_config;
+use imirror_common::proxy_url::ProxyUrl;
 use imirror_common::url::Url;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -26,7 +28,7 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tower_service::Service;
 
-use super::with_timeout;
+use super::{ProxyVariables, with_timeout};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::node_choice::NodeSelector;
 use crate::proxy::response::Body;
@@ -53,11 +55,14 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a connection's buffers, in bytes. This also limits the size of a response's headers.
 const CONNECTION_BUFFER_BYTES_MAX: usize = 256 * 1024;
 
+/// The port that tools written in Go or Python assume for a proxy URL without a port.
+const DEFAULT_PROXY_PORT: u16 = 80;
+
 type ConnectError = Box<dyn Error + Send + Sync>;
 
 pub(in crate::proxy) struct Connector {
     tcp: HttpConnector,
-    upstream_proxies: Matcher,
+    upstream_proxies: ProxyVariables,
     nodes: Arc<NodeSelector>,
     tunnel_needed_at: Mutex<Option<Instant>>,
     fixed_tls: Option<Arc<ClientConfig>>,
@@ -67,7 +72,7 @@ pub(in crate::proxy) struct Connector {
 
 impl Connector {
     pub(in crate::proxy) fn new(
-        upstream_proxies: Matcher,
+        upstream_proxies: ProxyVariables,
         fixed_tls: Option<Arc<ClientConfig>>,
         nodes: Arc<NodeSelector>,
     ) -> Self {
@@ -109,9 +114,13 @@ impl Connector {
     async fn connect_to_origin(&self, origin: &Uri) -> Result<TcpStream, ConnectError> {
         // If the machine has an HTTP proxy for this origin, use only that proxy. A node's tunnel must not circumvent
         // the proxy's access rules.
-        if let Some(proxy) = self.upstream_proxies.intercept(origin) {
+        if let Some(proxy) = self.upstream_proxies.proxy_for(origin)? {
             let context = |error: ConnectError| {
-                Failure::caused_by(FailureKind::NoResponse, format!("through the proxy {}", proxy.uri()), &*error)
+                Failure::caused_by(
+                    FailureKind::NoResponse,
+                    format!("through the proxy {}", proxy.address(DEFAULT_PROXY_PORT)),
+                    &*error,
+                )
             };
             return Ok(self.tunnel_through_proxy(&proxy, origin).await.map_err(context)?);
         }
@@ -135,13 +144,11 @@ impl Connector {
         }
     }
 
-    async fn tunnel_through_proxy(&self, proxy: &Intercept, origin: &Uri) -> Result<TcpStream, ConnectError> {
-        if proxy.uri().scheme_str() != Some("http") {
-            return Err("the local proxy supports only http:// upstream proxies".into());
-        }
-        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp.clone());
-        if let Some(credentials) = proxy.basic_auth() {
-            tunnel = tunnel.with_auth(credentials.clone());
+    async fn tunnel_through_proxy(&self, proxy: &ProxyUrl, origin: &Uri) -> Result<TcpStream, ConnectError> {
+        let mut tunnel =
+            Tunnel::new(format!("http://{}/", proxy.address(DEFAULT_PROXY_PORT)).parse()?, self.tcp.clone());
+        if let Some(credentials) = proxy.credentials() {
+            tunnel = tunnel.with_auth(format!("Basic {}", BASE64_STANDARD.encode(credentials)).parse()?);
         }
         Ok(tunnel.call(origin.clone()).await?.into_inner())
     }

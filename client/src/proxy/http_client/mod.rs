@@ -16,7 +16,7 @@ use imirror_common::url::Url;
 
 pub(super) use self::body::ResponseBody;
 pub(super) use self::connect::Connector;
-pub(super) use self::environment::{upstream_proxies_of_machine, upstream_proxies_of_user};
+pub(crate) use self::environment::{ProxyVariables, parse_supported_proxy};
 use self::pool::{ConnectionPool, PooledConnection};
 use super::failure::{Failure, FailureKind};
 use super::response::{Body, full_body};

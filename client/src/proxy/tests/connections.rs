@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Method;
 use hyper::service::service_fn;
-use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
 use imirror_common::url::Url;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -67,7 +66,10 @@ async fn configured_upstream_proxy_is_used_and_never_bypassed() {
     let (mocks, upstream) = (MockNodeAndOrigin::new().await, MockServer::start(None).await);
     mocks.origin.set_replies("/simple/a/", [Reply::ok("page")]);
     mocks.node.tunnel_to(mocks.origin.address);
-    let upstream_proxies = Matcher::builder().https(format!("http://user:password@{}", upstream.address)).build();
+    let upstream_proxies = crate::proxy::ProxyVariables::parse(
+        |_| None,
+        &format!("https_proxy=http://user:password@{}", upstream.address),
+    );
     let client = ProxyClient::start_with_settings(Settings { upstream_proxies, ..mocks.proxy_settings() });
     let refused = client.get(&mocks.proxied_origin_path("/simple/a/"), &[]).await;
     assert_eq!((refused.status, mocks.origin.connection_count()), (307, 0));

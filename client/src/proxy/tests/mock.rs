@@ -12,7 +12,6 @@ use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, Method};
 use http_body_util::BodyExt;
 use hyper::service::service_fn;
-use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
 use imirror_common::certificates::tls_client_config;
 use imirror_common::digest::{Algorithm, Digest};
@@ -252,7 +251,7 @@ impl MockNodeAndOrigin {
             nodes: NodeSettingsSource::Fixed(vec![self.node.address.to_string()]),
             exclusions: Default::default(),
             cache_dir: None,
-            upstream_proxies: Matcher::builder().build(),
+            upstream_proxies: crate::proxy::ProxyVariables::default(),
             tls: Some(self.tls.clone()),
             progress_check_interval: Duration::from_secs(3600),
             hub_host: self.origin.address.to_string(),

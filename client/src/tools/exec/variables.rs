@@ -3,14 +3,13 @@
 //! pip and uv get a settings file in the first directory of `XDG_CONFIG_DIRS`. All of the user's own settings override
 //! that file, including those that the command creates while it runs.
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Error, Result, bail, ensure};
 
 use super::{Environment, write_file};
-use crate::tools::environment::is_supported_proxy;
+use crate::proxy::ProxyVariables;
 use crate::tools::machine::Machine;
 use crate::tools::pip::{PypiHosts, check_config_sets_no_index, is_index_option};
 use crate::tools::uv;
@@ -137,13 +136,8 @@ impl CommandContext<'_> {
 /// # Errors
 /// Fails if the local proxy cannot use the user's proxy.
 pub(super) fn exempt_local_proxy_from_http_proxy(environment: &mut Environment) -> Result<()> {
-    let values = |names: [&str; 4]| names.map(|name| environment.get(name).map(OsStr::to_string_lossy));
-    let https_proxy = values(["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"]).into_iter().flatten().next();
-    ensure!(
-        https_proxy.is_none_or(|proxy| is_supported_proxy(&proxy)),
-        "the local proxy supports only http:// proxies"
-    );
-    if values(["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"]).iter().all(Option::is_none) {
+    ProxyVariables::of_user().proxy.transpose().map_err(Error::msg)?;
+    if ["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"].iter().all(|name| environment.get(name).is_none()) {
         return Ok(());
     }
     // Programs disagree on which spelling takes precedence, so a new variable must not hide an existing one.
