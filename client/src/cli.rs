@@ -23,10 +23,13 @@ struct ClientArguments {
 enum ClientCommand {
     /// Run one command with the cache for pip, uv, conda, pixi, Go and Hugging Face.
     ///
-    /// Starts a private local proxy for the command, and configures only the tools that use their public default
-    /// servers. Changes no file, and needs neither root nor systemd. If no node responds, the command runs unchanged.
-    /// Exits with the command's status. On a client that is set up, `imirror-exec` is a short name for this subcommand.
+    /// Runs a local proxy beside the command, and configures only the tools that use their public default servers.
+    /// Changes none of your settings, and needs neither root nor systemd. If no node responds, the command runs
+    /// unchanged. On a client that is set up, `imirror-exec` is a short name for this subcommand.
     Exec(crate::tools::exec::ExecArguments),
+    /// Run the local proxy for `exec`, which starts this subcommand itself.
+    #[command(hide = true)]
+    ExecProxy(crate::tools::exec::UserProxyArguments),
     #[command(flatten)]
     Tools(crate::tools::commands::ToolCommand),
     #[command(flatten)]
@@ -60,6 +63,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {
     match command {
         ClientCommand::Exec(arguments) => arguments.run(),
+        ClientCommand::ExecProxy(arguments) => arguments.run().map(|()| ExitCode::SUCCESS),
         ClientCommand::Tools(command) => command.run(),
         ClientCommand::Nodes(command) => command.run(),
         ClientCommand::Proxy(args) => crate::proxy::run(args).map(|()| ExitCode::SUCCESS),

@@ -2,14 +2,17 @@
 //! Face.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::os::unix::fs::symlink;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Output, Stdio};
 
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::requirements::require_user_namespaces;
 use imirror_tests::sha256_hex;
+use imirror_tests::wait::wait_until;
 use tempfile::TempDir;
 
 use crate::indexes::{build_wheel, start_origin_and_node};
@@ -48,6 +51,15 @@ impl User {
         command
     }
 
+    /// Counts the user's proxies, each of which has one temporary directory.
+    fn proxy_count(&self) -> usize {
+        fs::read_dir(self.home.path().join("tmp")).unwrap().count()
+    }
+
+    fn wait_until_proxies_exit(&self) {
+        wait_until(|| self.proxy_count() == 0);
+    }
+
     fn run(&self, variables: &[(&str, &str)], script: &str) -> String {
         stdout_of(self.command(&["--site", &self.node.address()], script).envs(variables.to_vec()).output().unwrap())
     }
@@ -60,23 +72,61 @@ fn stdout_of(output: Output) -> String {
 }
 
 #[test]
-fn exit_status_and_signals_reach_their_target_and_no_file_is_left() {
+fn command_replaces_the_process_and_has_no_child() {
     let user = User::new();
     let site = ["--site", &user.node.address()];
-    for (script, status) in [("exit 7", 7), ("kill -KILL $$", 137)] {
-        assert_eq!(user.command(&site, script).status().unwrap().code(), Some(status));
-    }
+    assert_eq!(user.command(&site, "exit 7").status().unwrap().code(), Some(7));
+    assert_eq!(user.command(&site, "kill -KILL $$").status().unwrap().signal(), Some(9));
     let missing = user.command(&[site[0], site[1], "--", "no-such-command"], "").output().unwrap();
     assert!(missing.status.code() == Some(127) && String::from_utf8_lossy(&missing.stderr).contains("no-such-command"));
+    let script = "read -r children </proc/$$/task/$$/children; echo $PPID $children ${HF_ENDPOINT%:*}";
+    assert_eq!(user.run(&[], script), format!("{} http://127.0.0.1\n", std::process::id()));
+}
 
-    // The script reports that it is ready once its parent catches SIGTERM, which is bit 14 of the mask.
-    let script = "trap 'exit 9' TERM; until grep -q '^SigCgt:.*[4-7c-f]...$' /proc/$PPID/status; do :; done
-        echo ready; while :; do sleep 0.1; done";
-    let mut running = user.command(&site, script).stdout(Stdio::piped()).spawn().unwrap();
-    BufReader::new(running.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
-    assert!(Command::new("kill").arg(running.id().to_string()).status().unwrap().success());
-    assert_eq!(running.wait().unwrap().code(), Some(9));
-    assert_eq!(fs::read_dir(user.home.path().join("tmp")).unwrap().count(), 0);
+#[test]
+fn address_is_stable_while_it_is_free_and_is_shared_only_with_the_same_settings() {
+    let user = User::new();
+    let print = "printenv _imirror_proxy_address";
+    let nested = format!("imirror-exec --site {} {print}", user.node.address());
+    let script = format!("{print}; {nested}; SSL_CERT_FILE=/other {nested}; https_proxy=a:2@localhost {nested}");
+    let run = |script: &str| {
+        let output = user.run(&[("https_proxy", "a:1@localhost")], script);
+        user.wait_until_proxies_exit();
+        output
+    };
+    let output = run(&script);
+    let first = output.lines().next().unwrap();
+    assert_eq!(output.lines().map(|address| address == first).collect::<Vec<_>>(), [true, true, false, false]);
+    assert_eq!(run(print).trim(), first);
+    let _other_program = TcpListener::bind(first).unwrap();
+    assert_ne!(run(print).trim(), first);
+}
+
+#[test]
+fn proxy_keeps_running_for_a_job_that_outlives_the_command() {
+    let user = User::new();
+    let script = "exec 3<&0; (read -r _ <&3; curl -sS http://$_imirror_proxy_address/-/health) &";
+    let mut command = user.command(&["--site", &user.node.address()], script);
+    let mut launcher = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let (mut input, output) = (launcher.stdin.take().unwrap(), launcher.stdout.take().unwrap());
+    assert!(launcher.wait().unwrap().success());
+    // Once the proxy of a later command has exited, the first proxy has had the time to exit too.
+    user.run(&[], "true");
+    wait_until(|| user.proxy_count() <= 1);
+    input.write_all(b"\n").unwrap();
+    assert!(BufReader::new(output).lines().next().unwrap().unwrap().starts_with("imirror local proxy"));
+    user.wait_until_proxies_exit();
+}
+
+#[test]
+fn recorded_path_of_a_tool_keeps_working_and_leads_to_its_installation() {
+    let user = User::new();
+    user.run(&[], "printf '#!/bin/sh\necho real $CONDARC' >bin/conda; chmod +x bin/conda; touch bin/activate");
+    let script = "cd $(dirname $(command -v conda)) && test -e activate -a -d ../lib/python3 && command -v conda";
+    let path = user.run(&[], script);
+    assert!(user.run(&[], &format!("{} install", path.trim())).contains("condarc.yml"));
+    assert_eq!(user.run(&[], script), path);
+    assert_eq!(stdout_of(Command::new(path.trim()).arg("install").env_clear().output().unwrap()), "real\n");
 }
 
 #[test]
@@ -107,7 +157,7 @@ fn own_servers_and_proxy_exceptions_keep_their_effect() {
     let proxy = [("HTTP_PROXY", "http://proxy.example.org"), ("NO_PROXY", "intranet.example.org")];
     assert_eq!(user.run(&proxy, "echo $NO_PROXY ${no_proxy-}"), "intranet.example.org,127.0.0.1\n");
 
-    let print_settings = "ls ${XDG_CONFIG_DIRS%%:*}/*/pip.conf 2>/dev/null || true";
+    let print_settings = "IFS=:; find $XDG_CONFIG_DIRS -path '*imirror-exec*/pip.conf' || true";
     assert_eq!(user.run(&[], &format!(": pipenv install; {print_settings}")), "");
     fs::create_dir(user.home.path().join(".pip")).unwrap();
     fs::write(user.home.path().join(".pip/pip.conf"), "[global]\nproxy = http://proxy.example.org\n").unwrap();

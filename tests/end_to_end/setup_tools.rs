@@ -108,6 +108,7 @@ fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
     ));
     assert_eq!(lab.direct_wheel_requests(), 0);
     assert!(client.shell(&format!("{SETUP_COMMAND_PATH} --status --family ostree")).contains("ostree: cached by"));
+    assert_eq!(client.shell("env -i /usr/local/bin/imirror-exec printenv _imirror_proxy_address"), "127.0.0.1:3143\n");
 
     // systemd keeps holding the port when the local proxy crashes, so another user can never take it.
     client.shell("systemctl kill --signal=KILL imirror-proxy.service");

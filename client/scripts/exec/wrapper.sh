@@ -2,11 +2,11 @@
 # Takes the place of go, pixi or conda in the PATH of a command that `imirror client exec` runs. The wrapper decides at
 # each call, so it respects settings that depend on the working directory or that the command has just changed.
 #
-# `src/tools/exec/wrappers.rs` fills in the three values below. All variables of the main shell start with `_imirror`,
-# because an assignment to a variable that the caller has exported would reach the tool.
+# `src/tools/exec/wrappers.rs` fills in the first two values below. All variables of the main shell start with
+# `_imirror`, because an assignment to a variable that the caller has exported would reach the tool.
 _imirror_program=@PROGRAM@
 _imirror_directory=@DIRECTORY@
-_imirror_address=@ADDRESS@
+_imirror_address=${_imirror_proxy_address-}
 _imirror_tool=${0##*/}
 
 # Prints the first argument that is not an option. Uses no variables.
@@ -52,31 +52,34 @@ create_pixi_home() ( # ARGUMENT…
   done || return
   channels=$("$_imirror_program" workspace channel list --urls --manifest-path "$_imirror_directory/pixi.toml" |
     sed -n 's,^- https://\(.*\)/$,\1,p')
-  [ -n "$channels" ] && home=$(mktemp -d "$_imirror_directory/pixi.XXXXXX") || return
-  for file in "${PIXI_HOME:-$HOME/.pixi}"/*; do
-    case $file in
-      */config.toml) cat "$file" >"$home/config.toml" ;;
-      *) [ ! -e "$file" ] || ln -s "$file" "$home" ;;
-    esac || return
-  done
-  {
+  [ -n "$channels" ] || return
+  own_home=${PIXI_HOME:-$HOME/.pixi}
+  settings=$(
+    [ ! -e "$own_home/config.toml" ] || cat "$own_home/config.toml" || exit
     printf '\n[mirrors]\n'
     for channel in $channels; do
       printf '"https://%s" = ["http://%s/conda/%s", "https://%s"]\n' \
         "$channel" "$_imirror_address" "$channel" "$channel"
     done
-  } >>"$home/config.toml" && printf '%s\n' "$home"
+  ) || return
+  checksum=$(printf '%s\n' "$settings" "$own_home"/* | cksum) && home=$_imirror_directory/pixi/${checksum%% *} &&
+    mkdir -p "$home" && printf '%s\n' "$settings" >"$home/.$$" && mv -f "$home/.$$" "$home/config.toml" || return
+  for file in "$own_home"/*; do [ ! -e "$file" ] || [ -e "$home/${file##*/}" ] || ln -s "$file" "$home" || return; done
+  printf '%s\n' "$home"
 )
 
-# Prints PATH without the directory of the wrappers. Reads _imirror_directory.
+# Prints PATH without the directories of the wrappers. Reads _imirror_directory.
 print_path_without_wrappers() (
   set -f
   IFS=: path=''
   for directory in $PATH; do
-    [ "$directory" = "$_imirror_directory/bin" ] || path=$path:$directory
+    case $directory in "$_imirror_directory"/*/wrapper) ;; *) path=$path:$directory ;; esac
   done
   printf '%s\n' "${path#:}"
 )
+
+# A build file can have recorded the path of this wrapper, and call it without `imirror client exec`.
+[ -n "$_imirror_address" ] || exec "$_imirror_program" "$@"
 
 # A tool that calls itself again, or a version manager that searches PATH for the real tool, gets the original settings.
 case " ${_imirror_running-} " in
@@ -104,7 +107,7 @@ case $_imirror_tool:$(print_subcommand "$@") in
   conda:create | conda:install | conda:update | conda:upgrade | conda:remove | conda:env)
     # The plugin itself checks conda's settings.
     if [ -z "${CONDARC-}" ]; then
-      export CONDARC="$_imirror_directory/conda/condarc.yml" _imirror_proxy_address="$_imirror_address"
+      export CONDARC="$_imirror_directory/conda/condarc.yml"
       export PYTHONPATH="$_imirror_directory/conda${PYTHONPATH:+:$PYTHONPATH}"
     fi
     ;;

@@ -1,5 +1,5 @@
 //! The ways to start the local proxy: as `imirror client proxy`, or temporarily on a thread, to test a new setup
-//! or to serve one command.
+//! or to serve `imirror client exec`.
 
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -138,9 +138,13 @@ impl TemporaryProxy {
         Self::with_settings(&[(ListenerRole::Main, address)], Settings::for_this_machine(nodes, None))
     }
 
-    /// Starts a proxy for a user's command on two free ports, of which the second is for Hugging Face. The proxy
-    /// reaches origins as the command would.
-    pub(crate) fn start_for_command(nodes: NodeSettingsSource, is_verbose: bool) -> anyhow::Result<Self> {
+    /// Starts a proxy for a user's commands on two `ports`, which can be 0. The second is for Hugging Face. The proxy
+    /// reaches origins as the commands would.
+    pub(crate) fn start_for_command(
+        nodes: NodeSettingsSource,
+        ports: [u16; 2],
+        is_verbose: bool,
+    ) -> anyhow::Result<Self> {
         if is_verbose {
             log_to_stderr();
         }
@@ -149,8 +153,8 @@ impl TemporaryProxy {
         // command may run parts of its work as another user.
         let is_private = matches!(&upstream_proxies.proxy, Some(Ok(proxy)) if proxy.login.is_some());
         let settings = Settings { nodes, upstream_proxies, is_private, ..Settings::for_this_machine(Vec::new(), None) };
-        let roles = [ListenerRole::Main, ListenerRole::HuggingFace];
-        Self::with_settings(&roles.map(|role| (role, (Ipv4Addr::LOCALHOST, 0).into())), settings)
+        let [main, hub] = ports.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+        Self::with_settings(&[(ListenerRole::Main, main), (ListenerRole::HuggingFace, hub)], settings)
     }
 
     pub(super) fn with_settings(ports: &[(ListenerRole, SocketAddr)], settings: Settings) -> anyhow::Result<Self> {

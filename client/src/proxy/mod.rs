@@ -33,6 +33,7 @@ use rustls::ClientConfig;
 use tokio::sync::Semaphore;
 
 pub use command::{Args, TemporaryProxy, fetch_url_blocking, run};
+pub(crate) use connection_owner::is_listener_of_root;
 pub(crate) use http_client::{ProxyVariables, parse_supported_proxy};
 
 use self::adapters::{CondaIndexes, ServedImages};

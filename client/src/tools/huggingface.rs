@@ -10,7 +10,7 @@ use super::machine::Machine;
 use super::plan::ToolSetupPlan;
 use crate::proxy::HUGGINGFACE_HUB_HOST;
 
-const ENDPOINT_ADDRESS: &str = "127.0.0.1:3144";
+pub(super) const ENDPOINT_ADDRESS: &str = "127.0.0.1:3144";
 
 pub(super) struct HuggingFace;
 

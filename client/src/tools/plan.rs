@@ -133,7 +133,7 @@ pub(super) fn is_unedited_imirror_text(text: &str) -> bool {
         && header.split_once(CHECKSUM_LABEL).is_none_or(|(_, checksum)| checksum == sha256_hex(body))
 }
 
-fn sha256_hex(text: &str) -> String {
+pub(super) fn sha256_hex(text: &str) -> String {
     digest_of(Algorithm::Sha256, text.as_bytes()).map(|digest| digest.hex()).unwrap_or_default()
 }
 

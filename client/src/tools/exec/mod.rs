@@ -1,34 +1,34 @@
-//! `imirror client exec`, which runs one command with a local proxy of its own.
+//! `imirror client exec`, which points a command at a local proxy and then replaces itself with that command.
 //!
-//! All settings are environment variables of the command, or files in a temporary directory. `variables` configures
+//! All settings are environment variables of the command, or files in a directory of the user. `variables` configures
 //! pip, uv and Hugging Face when the command starts. `wrappers` configures go, pixi and conda each time they are
-//! called.
+//! called. The proxy's addresses and all paths are the same for each command, because tools record them in caches and
+//! build files.
 
-mod child;
+mod addresses;
+mod directory;
+mod site;
+mod user_proxy;
 mod variables;
 mod wrappers;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, anyhow, bail};
 use imirror_common::site_key::SiteKey;
-use tempfile::TempDir;
 
-use super::INSTALL_DIRECTORY;
+use self::site::SiteSettings;
+pub(crate) use self::user_proxy::UserProxyArguments;
 use super::host::RealHost;
 use super::machine::Machine;
-use crate::nodes::{HostPort, InvalidHostPort, NodeQuery, NodeSettingsSource, choose_node};
-use crate::proxy::TemporaryProxy;
+use crate::nodes::{HostPort, InvalidHostPort, NodeQuery, choose_node};
 
-/// The file in which the machine's hooks remember the site's nodes and its current key.
-const MACHINE_STATE_PATH: &str = "/var/lib/imirror-client/state.json";
+/// The variable from which the wrappers and conda's plugin read the local proxy's address.
+const ADDRESS_VARIABLE: &str = "_imirror_proxy_address";
 
 /// The arguments of `imirror client exec`.
 #[derive(Debug, clap::Args)]
@@ -73,15 +73,8 @@ impl Environment {
     }
 }
 
-/// A command that is ready to use the cache. The proxy and the files exist until this value is dropped.
-struct PreparedCommand {
-    command: Command,
-    _proxy: TemporaryProxy,
-    _directory: TempDir,
-}
-
 impl ExecArguments {
-    /// Runs the command and returns its exit status. If the cache cannot be used, the command replaces this process.
+    /// Replaces this process with the command. Returns only if the command cannot be run.
     ///
     /// # Errors
     /// Fails if the site key is invalid.
@@ -90,77 +83,46 @@ impl ExecArguments {
         let key = self.site_key.as_deref().map(str::parse::<SiteKey>).transpose();
         let key = key.map_err(|error| anyhow!("the site key is not valid: {error}"))?;
         let (program, arguments) = self.command.split_first().context("the command is empty")?;
-        let result = match self.prepare(key, program, arguments) {
-            Ok(mut prepared) => child::run_forwarding_signals(&mut prepared.command),
-            Err(reason) => {
-                self.explain(&format!("Running the command without the cache: {reason:#}"));
-                Err(Command::new(program).args(arguments).exec())
-            }
-        };
-        Ok(result.unwrap_or_else(|error| {
-            let _ = writeln!(io::stderr(), "imirror: cannot run {}: {error}", program.display());
-            // These are the statuses that shells and `env` use.
-            ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
-        }))
+        let mut command = self.prepare(key, program).unwrap_or_else(|reason| {
+            self.explain(&format!("Running the command without the cache: {reason:#}"));
+            Command::new(program)
+        });
+        let error = command.args(arguments).exec();
+        let _ = writeln!(io::stderr(), "imirror: cannot run {}: {error}", program.display());
+        // These are the statuses that shells and `env` use.
+        Ok(ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 }))
     }
 
-    fn prepare(&self, key: Option<SiteKey>, program: &OsStr, arguments: &[OsString]) -> Result<PreparedCommand> {
-        let temporary =
-            tempfile::Builder::new().prefix("imirror-exec.").permissions(Permissions::from_mode(0o700)).tempdir();
-        let temporary = temporary.context("cannot create a temporary directory")?;
-        let directory = temporary.path().to_str().filter(|path| path.starts_with('/') && !path.contains(':'));
-        let directory = directory.context("the path of the temporary directory cannot be added to PATH")?;
+    /// Returns `program` with the environment that makes it use the cache.
+    fn prepare(&self, key: Option<SiteKey>, program: &OsStr) -> Result<Command> {
         let mut environment = Environment(std::env::vars_os().collect());
         variables::exempt_local_proxy_from_http_proxy(&mut environment)?;
 
-        let nodes = self.node_settings(key, temporary.path())?;
+        let site = SiteSettings::new(key, &self.site)?;
+        let (nodes, _state_directory) = site.write()?;
         let choice = choose_node(&nodes, &NodeQuery::default());
         match choice.node() {
             Some(node) => self.explain(&format!("Using the node {node}")),
             None => bail!("no node was found. {}", choice.explanation.join(" ")),
         }
-        let proxy = TemporaryProxy::start_for_command(nodes, self.verbose)?;
+        let directory = directory::create_user_directory(&environment)?;
+        let is_machine_site = key.is_none() && self.site.is_empty();
+        let [proxy_address, hub_address] = addresses::find_proxy(&site, is_machine_site, self.verbose)?;
+        environment.set(ADDRESS_VARIABLE, &proxy_address);
 
-        let machine = Machine { trusts_users: true, ..Machine::new(None, &RealHost) };
         let context = variables::CommandContext {
-            machine: &machine,
-            directory,
-            proxy_address: proxy.address().to_string(),
-            hub_address: proxy.hub_address().to_string(),
+            machine: &Machine { trusts_users: true, ..Machine::new(None, &RealHost) },
+            directory: &directory,
+            proxy_address,
+            hub_address,
             command_line: self.command.join(OsStr::new(" ")).to_string_lossy().into_owned(),
         };
         for (tool, reason) in context.configure_tools(&mut environment) {
             self.explain(&format!("Not cached: {tool}: {reason:#}"));
         }
-        let program = wrappers::install(directory, &context.proxy_address, program, &mut environment)?;
-        let mut command = Command::new(program);
-        command.args(arguments).envs(environment.0);
-        Ok(PreparedCommand { command, _proxy: proxy, _directory: temporary })
-    }
-
-    /// Returns the nodes to use. The search for a node keeps its state in `directory`, so that no other file changes.
-    fn node_settings(&self, key: Option<SiteKey>, directory: &Path) -> Result<NodeSettingsSource> {
-        match key {
-            Some(key) => {
-                let nodes: String = self.site.iter().map(|node| format!("node = {node}\n")).collect();
-                fs::write(directory.join("site"), format!("key = {key}\n{nodes}"))?;
-            }
-            None if !self.site.is_empty() => return Ok(NodeSettingsSource::Fixed(self.site.clone())),
-            None => {
-                let copy = |source: &str, name: &str| match fs::copy(source, directory.join(name)) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-                    result => result.map(|_| true).with_context(|| format!("cannot read {source}")),
-                };
-                if !copy(&format!("{INSTALL_DIRECTORY}/site"), "site")?
-                    && !copy(&format!("{INSTALL_DIRECTORY}/nodes"), "nodes")?
-                {
-                    bail!("imirror is not set up on this machine. Name a node with --site HOST:PORT");
-                }
-                // Without the state, the search starts from the configured nodes.
-                let _ = copy(MACHINE_STATE_PATH, "state.json");
-            }
-        }
-        Ok(NodeSettingsSource::Directory(directory.to_owned()))
+        let mut command = Command::new(wrappers::install(&directory, program, &mut environment)?);
+        command.envs(environment.0);
+        Ok(command)
     }
 
     fn explain(&self, message: &str) {
@@ -168,11 +130,4 @@ impl ExecArguments {
             let _ = writeln!(io::stderr(), "imirror: {message}");
         }
     }
-}
-
-/// Writes the file `name` under `directory`, and creates its parent directories.
-fn write_file(directory: &str, name: &str, text: &str) -> Result<()> {
-    let path = Path::new(directory).join(name);
-    let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
-    written.with_context(|| format!("cannot write {}", path.display()))
 }

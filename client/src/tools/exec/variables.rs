@@ -1,6 +1,6 @@
 //! Configures pip, uv and Hugging Face for one command, unless the user has chosen other servers or proxies for them.
 //!
-//! pip and uv get a settings file in the first directory of `XDG_CONFIG_DIRS`. All of the user's own settings override
+//! pip and uv get a settings file in the first directories of `XDG_CONFIG_DIRS`. The user's own settings override
 //! that file, including those that the command creates while it runs.
 
 use std::path::{Path, PathBuf};
@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Error, Result, bail, ensure};
 
-use super::{Environment, write_file};
+use super::Environment;
+use super::directory::{subdirectory_for, write_file};
 use crate::proxy::ProxyVariables;
 use crate::tools::machine::Machine;
 use crate::tools::pip::{PypiHosts, check_config_sets_no_index, is_index_option};
@@ -23,7 +24,7 @@ const UV_OWN_SETTINGS_VARIABLES: [&str; 6] =
 /// The command that is being configured, and the local proxy that it will use.
 pub(super) struct CommandContext<'a> {
     pub(super) machine: &'a Machine<'a>,
-    /// The temporary directory for settings files.
+    /// The user's directory for settings files.
     pub(super) directory: &'a str,
     pub(super) proxy_address: String,
     pub(super) hub_address: String,
@@ -40,9 +41,6 @@ impl CommandContext<'_> {
             }
             Err(error) => vec![("pip and uv", Err(error))],
         };
-        if results.iter().any(|(_, result)| result.is_ok()) {
-            environment.prepend_directory("XDG_CONFIG_DIRS", self.directory, XDG_CONFIG_DIRS_DEFAULT);
-        }
         results.push(("Hugging Face", self.configure_huggingface(environment)));
         results.into_iter().filter_map(|(tool, result)| Some((tool, result.err()?))).collect()
     }
@@ -57,7 +55,7 @@ impl CommandContext<'_> {
         })
     }
 
-    fn configure_pip(&self, pypi: &PypiHosts, environment: &Environment) -> Result<()> {
+    fn configure_pip(&self, pypi: &PypiHosts, environment: &mut Environment) -> Result<()> {
         let is_locking = ["pip", "pip3"].iter().any(|pip| self.has_word(pip)) && self.has_word("lock");
         ensure!(
             !is_locking && !["pipenv", "pip-compile", "piptools"].iter().any(|program| self.has_word(program)),
@@ -77,7 +75,7 @@ impl CommandContext<'_> {
             check_config_sets_no_index(&path, &text)?;
         }
         let settings = format!("[global]\nindex-url = {}\n", pypi.index_url_on_proxy(&self.proxy_address));
-        write_file(self.directory, "pip/pip.conf", &settings)
+        self.add_settings_file("pip/pip.conf", &settings, environment)
     }
 
     fn configure_uv(&self, pypi: &PypiHosts, environment: &mut Environment) -> Result<()> {
@@ -100,7 +98,7 @@ impl CommandContext<'_> {
                 "{path} sets a proxy"
             );
         }
-        write_file(self.directory, "uv/uv.toml", &uv::settings_file(pypi))?;
+        self.add_settings_file("uv/uv.toml", &uv::settings_file(pypi), environment)?;
         uv::variables(pypi, &self.proxy_address).into_iter().for_each(|(name, value)| environment.set(name, value));
         Ok(())
     }
@@ -113,6 +111,13 @@ impl CommandContext<'_> {
             ensure!(is_known, "{name} is set, and SSL_CERT_FILE does not name the same file");
         }
         environment.set("HF_ENDPOINT", format!("http://{}", self.hub_address));
+        Ok(())
+    }
+
+    fn add_settings_file(&self, name: &str, text: &str, environment: &mut Environment) -> Result<()> {
+        let directory = subdirectory_for(self.directory, "settings", text);
+        write_file(&directory, name, text)?;
+        environment.prepend_directory("XDG_CONFIG_DIRS", &directory, XDG_CONFIG_DIRS_DEFAULT);
         Ok(())
     }
 

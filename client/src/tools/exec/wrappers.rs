@@ -2,54 +2,77 @@
 //! command: Makefiles pass `GOPROXY` on to other programs, and the settings of pixi depend on the working directory.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use rustix::fs::{Access, access};
 
-use super::{Environment, write_file};
+use super::Environment;
+use super::directory::{subdirectory_for, write_file};
 use crate::scripts::EXEC_WRAPPER_SCRIPT;
 use crate::tools::conda::{PLUGIN_FILES, PUBLIC_CHANNELS, channel_settings};
 
 const WRAPPED_TOOLS: [&str; 3] = ["go", "pixi", "conda"];
 
-/// Writes a wrapper for each of these tools that is in `PATH`, and puts the wrappers first in `PATH`. Returns the
-/// program to run, which is a wrapper if `program` is one of the tools.
-pub(super) fn install(
-    directory: &str,
-    proxy_address: &str,
-    program: &OsStr,
-    environment: &mut Environment,
-) -> Result<OsString> {
-    let (mut program_to_run, mut has_wrappers) = (program.to_owned(), false);
+/// The programs that scripts expect in the same directory as a tool.
+const COMPANION_PROGRAMS: [(&str, &str); 3] = [("go", "gofmt"), ("conda", "activate"), ("conda", "deactivate")];
+
+/// Writes a wrapper for each of these tools that is in `PATH`, and puts it just before the tool in `PATH`. Returns the
+/// program to run, which is a wrapper if `program` is the path of one of the tools.
+pub(super) fn install(directory: &str, program: &OsStr, environment: &mut Environment) -> Result<OsString> {
+    let mut search_path: Vec<PathBuf> = environment.get("PATH").into_iter().flat_map(std::env::split_paths).collect();
+    let mut program_to_run = program.to_owned();
     for tool in WRAPPED_TOOLS {
-        let is_program = Path::new(program).ends_with(tool);
-        let Some(path) = find_executable(if is_program { program } else { tool.as_ref() }, environment) else {
-            continue;
-        };
-        let quote = |text: &str| shlex::try_quote(text).map(String::from).context("a path contains a null byte");
-        let script = EXEC_WRAPPER_SCRIPT
-            .replacen("@ADDRESS@", proxy_address, 1)
-            .replacen("@DIRECTORY@", &quote(directory)?, 1)
-            .replacen("@PROGRAM@", &quote(path.to_str().context("the path of a tool is not valid UTF-8")?)?, 1);
-        let wrapper = format!("{directory}/bin/{tool}");
-        write_file(directory, &wrapper, &script)?;
-        fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
-        // The temporary directory can be on a file system that is mounted with `noexec`.
-        if is_executable(wrapper.as_ref()) {
-            has_wrappers = true;
-            if is_program {
-                program_to_run = wrapper.into();
-            }
+        if let Some(index) = search_path.iter().position(|entry| is_executable(&entry.join(tool)))
+            && let Some(wrapper_directory) = write_wrapper(directory, tool, &search_path[index].join(tool))?
+        {
+            search_path.insert(index, wrapper_directory);
+            environment.set("PATH", std::env::join_paths(&search_path)?);
+        }
+        if program != tool
+            && Path::new(program).ends_with(tool)
+            && let Some(wrapper_directory) = write_wrapper(directory, tool, program.as_ref())?
+        {
+            program_to_run = wrapper_directory.join(tool).into();
         }
     }
-    if has_wrappers {
-        write_files_for_wrappers(directory)?;
-        environment.prepend_directory("PATH", &format!("{directory}/bin"), "/usr/bin:/bin");
-    }
     Ok(program_to_run)
+}
+
+/// Writes the wrapper for the `tool` at `path`, and returns the wrapper's directory. Returns `None` if `path` is
+/// already a wrapper, or if it or its wrapper cannot run, for example on a file system that is mounted with `noexec`.
+fn write_wrapper(directory: &str, tool: &str, path: &Path) -> Result<Option<PathBuf>> {
+    if path.starts_with(directory) || !is_executable(path) {
+        return Ok(None);
+    }
+    let (path, real_path) = (std::path::absolute(path)?, path.canonicalize()?);
+    let program = path.to_str().context("the path of a tool is not valid UTF-8")?;
+    let quote = |text: &str| shlex::try_quote(text).map(String::from).context("a path contains a null byte");
+    let script =
+        EXEC_WRAPPER_SCRIPT.replacen("@DIRECTORY@", &quote(directory)?, 1).replacen("@PROGRAM@", &quote(program)?, 1);
+    let prefix = subdirectory_for(directory, tool, &format!("{program} {}", real_path.display()));
+    write_file(&prefix, &format!("wrapper/{tool}"), &script)?;
+    write_files_for_wrappers(directory)?;
+    let wrapper_directory = Path::new(&prefix).join("wrapper");
+    link_installation(tool, &real_path, &wrapper_directory);
+    Ok(is_executable(&wrapper_directory.join(tool)).then_some(wrapper_directory))
+}
+
+/// Surrounds a wrapper with links to the installation of the `tool` at `path`. Scripts find files such as
+/// `../etc/profile.d/conda.sh` from the path that `command -v` prints.
+fn link_installation(tool: &str, path: &Path, wrapper_directory: &Path) {
+    // Errors are ignored, because the links usually exist from an earlier command.
+    let entries = path.ancestors().nth(2).and_then(|prefix| fs::read_dir(prefix).ok());
+    for entry in entries.into_iter().flatten().flatten() {
+        let _ = symlink(entry.path(), wrapper_directory.with_file_name(entry.file_name()));
+    }
+    for (owner, name) in COMPANION_PROGRAMS {
+        if owner == tool && path.with_file_name(name).exists() {
+            let _ = symlink(path.with_file_name(name), wrapper_directory.join(name));
+        }
+    }
 }
 
 fn write_files_for_wrappers(directory: &str) -> Result<()> {
@@ -60,18 +83,6 @@ fn write_files_for_wrappers(directory: &str) -> Result<()> {
     // pixi prints the URLs of its default channels only for a workspace that uses them.
     let workspace = format!("[workspace]\nname = \"imirror\"\nchannels = {PUBLIC_CHANNELS:?}\nplatforms = []\n");
     write_file(directory, "pixi.toml", &workspace)
-}
-
-/// Returns the absolute path of the program that a shell would run for `name`.
-fn find_executable(name: &OsStr, environment: &Environment) -> Option<PathBuf> {
-    let path = match name.as_encoded_bytes().contains(&b'/') {
-        true => Some(PathBuf::from(name)).filter(|path| is_executable(path)),
-        false => {
-            let directories = std::env::split_paths(environment.get("PATH")?);
-            directories.map(|directory| directory.join(name)).find(|path| is_executable(path))
-        }
-    };
-    std::path::absolute(path?).ok()
 }
 
 fn is_executable(path: &Path) -> bool {
