@@ -30,7 +30,7 @@ sub route_request {
   return (undef, 'its URL contains a user name, a query string or a token, which are never sent to a node')
     if is_private($uri);
   return (undef, 'it is excluded with imirror-setup --exclude')
-    if grep { "$server$path/" =~ m{\A\Q$_\E[/:]}i } @exclusions;
+    if grep { "$server$path/" =~ m{\A\Q$_\E[/:&]}i } @exclusions;
   my $settings = settings_for_server($uri);
   return (undef, 'a node follows redirects, which AllowRedirect forbids')
     if $settings =~ /::allowredirect=(?:0|no|false|without|off|disable)$/im;
@@ -77,8 +77,8 @@ sub is_signed_release_file {
     && (!@unsigned_prefixes || matching_prefixes($uri, @signed_prefixes));
 }
 
-# Caches the result of `contains_token` for each URL path without its file name and digests, which most requests share.
-my %is_private_directory;
+# Caches the result of `contains_token` for each path component, because most requests share their directories.
+my %is_token;
 
 # Returns whether the URL may contain a secret and must not be sent to a node. Implements the same rule as `is_private`
 # in shared/urls.sh. tests/fixtures/private_urls.txt has examples.
@@ -86,14 +86,20 @@ sub is_private {
   my ($uri) = @_;
   my ($authority, $path) = $uri =~ m{\A\w+://([^/]*)(.*)}s;
   return 1 if $authority =~ /@/ || $uri =~ /[?]/;
-  $path =~ tr{&=}{//};
-  $path =~ s{/by-hash/[^/]*/[^/]*|/(?:guids|blobstore)/[^/]*|/[0-9]{8}T[0-9]{6}Z|/pool/.*|/[^/]*[.][^/]*\z}{/}g;
-  return $is_private_directory{$path} //= contains_token($path);
+  $path =~ s{/pool\K/.*}{}s;
+  return 1 if $path =~ m{/priv/[^/]};
+  my @parts = (q{}, split m{/}, $path =~ s{/[^/]*[.][^/]*\z}{}r);
+  for my $index (2 .. $#parts) {
+    next if $parts[$index - 2] eq 'by-hash' || $parts[$index - 1] =~ /\A(?:guids|blobstore)\z/;
+    my $part = $parts[$index] =~ s/\A(?:[0-9]{8}T[0-9]{6}Z|sha256:.*)//r;
+    return 1 if $is_token{$part} //= contains_token($part);
+  }
+  return 0;
 }
 
 sub contains_token {
   my ($path) = @_;
-  return 1 if $path =~ m{/priv/|/eyJ|[0-9a-f]{8}-[0-9a-f]{4}-|[A-Z2-7]{16}|[0-9a-f]{32}};
+  return 1 if $path =~ m{(?<![^=&])eyJ|[0-9a-f]{8}-[0-9a-f]{4}-|[A-Z2-7]{16}|[0-9a-f]{32}};
   return 1 if grep { count_class_changes($_) >= 4 } $path =~ /[0-9A-Za-z_-]{8,}/g;
   return scalar grep { !/\A[a-z]+[0-9]+[a-z]+\z/ && count_class_changes($_) >= 2 } $path =~ /[0-9A-Za-z]{12,}/g;
 }

@@ -116,14 +116,22 @@ is_ours() { # PATH
     "$HERE"/settings/*) ;;
     "$HERE"/* | "$BINARY_FILE" | /etc/ostree/imirror/* | /var/lib/flatpak/imirror/*) return 0 ;;
   esac
-  [ ! -h "$root$1" ] || case $(readlink "$root$1") in *imirror*) return 0 ;; esac
+  if [ -h "$root$1" ]; then
+    # A link to a wrapper is one more name of that wrapper.
+    case $(readlink "$root$1") in *imirror*) return 0 ;; *) case $1 in *bin/*) ;; *) return 1 ;; esac ;; esac
+  fi
+  [ -f "$root$1" ] || return
   # A power cut can leave a file empty, without its marker.
-  case $1 in
-    *imirror* | /usr/local/*bin/* | /usr/sbin/* | *.toml) [ ! -f "$root$1" ] || [ -s "$root$1" ] || return 0 ;;
+  case $1 in *imirror* | /usr/local/*bin/* | /usr/sbin/* | *.toml) [ -s "$root$1" ] || return 0 ;; esac
+  first_line=''
+  IFS= read -r first_line <"$root$1"
+  case $first_line in
+    "# $OURS"*' sha256='*) [ "${first_line#* sha256=}  -" = "$(sed 1d "$root$1" | sha256sum)" ] ;;
+    *"$OURS"* | *"$OURS_ONCE"*) ;;
+    # Only a program can have its marker on a later line.
+    '#!'*) grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1" ;;
+    *) return 1 ;;
   esac
-  [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1" || return
-  grep -q "^# $OURS.* sha256=" "$root$1" || return 0
-  [ "$(sed -n '1s/.* sha256=//p' "$root$1")  -" = "$(sed 1d "$root$1" | sha256sum)" ]
 }
 
 # Stages the replacement of PATH by FILE, or the deletion of PATH if FILE is omitted. FILE is moved into $work. A later

@@ -100,9 +100,10 @@ is_private() { # URL [list]
   url_rest=${1#*://}
   case ${url_rest%%[/?]*} in *@*) return 0 ;; esac
   case ${2:-}:$url_rest in
-    list:*\?*) selects_only_mirrors "${url_rest#*\?}" || return 0 ;;
+    list:*\?*) selects_only_mirrors "${url_rest#*\?}" && ! is_token "${url_rest#*\?}" || return 0 ;;
     *\?*) return 0 ;;
   esac
+  url_rest=${url_rest%%\?*}
   case $url_rest in */*) has_token "${url_rest#*/}" ;; *) return 1 ;; esac
 }
 
@@ -124,19 +125,15 @@ selects_only_mirrors() { # QUERY
 # digests, package directories, timestamps and the final file name.
 # Uses no variables.
 has_token() { # PATH
-  path_rest=$1/
-  while [ -n "$path_rest" ]; do
-    path_part=${path_rest%%[/?&=]*} path_rest=${path_rest#*[/?&=]}
-    case $path_part/$path_rest in
-      by-hash/*/*/*) path_rest=${path_rest#*/*/} ;;
-      guids/*/* | blobstore/*/*) path_rest=${path_rest#*/} ;;
-      pool/?*) return 1 ;;
-      priv/?*) return 0 ;;
-      [0-9][0-9][0-9][0-9][0-9][0-9][0-9][0-9]T[0-9][0-9][0-9][0-9][0-9][0-9]Z*)
-        ! is_token "${path_part#*Z}" || return 0
-        ;;
-      *) case $path_rest:$path_part in :*.*) ;; *) ! is_token "$path_part" || return 0 ;; esac ;;
+  path_rest=$1/ path_part='' path_parent=''
+  while [ -n "$path_rest" ] && [ "$path_part" != pool ]; do
+    path_parents=$path_parent/$path_part path_parent=$path_part path_part=${path_rest%%/*} path_rest=${path_rest#*/}
+    # Each pattern matches the two parent directories, the component, and `more` unless the component is the last.
+    case $path_parents/$path_part/${path_rest:+more} in
+      */priv/?*/*) return 0 ;;
+      by-hash/* | */guids/*/* | */blobstore/*/* | */*/sha256:*/* | */*/*.*/) continue ;;
     esac
+    ! is_token "${path_part#[0-9][0-9][0-9][0-9][0-9][0-9][0-9][0-9]T[0-9][0-9][0-9][0-9][0-9][0-9]Z}" || return 0
   done
   return 1
 }
@@ -148,7 +145,7 @@ BASE32_4='[A-Z2-7][A-Z2-7][A-Z2-7][A-Z2-7]'
 # Uses no variables.
 is_token() { # TEXT
   case $1 in
-    eyJ* | *$HEX4$HEX4-$HEX4-* | *$BASE32_4$BASE32_4$BASE32_4$BASE32_4*) ;;
+    eyJ* | *[=\&]eyJ* | *$HEX4$HEX4-$HEX4-* | *$BASE32_4$BASE32_4$BASE32_4$BASE32_4*) ;;
     *$HEX4$HEX4$HEX4$HEX4$HEX4$HEX4$HEX4$HEX4*) ;;
     *[A-Z0-9]*) [ ${#1} -ge 8 ] && is_random "$1" ;;
     *) return 1 ;;

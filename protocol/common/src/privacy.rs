@@ -87,12 +87,11 @@ fn redact_path(path: &str) -> Option<String> {
         let is_public = before(i, 2) == "by-hash"
             || matches!(before(i, 1), "guids" | "blobstore")
             || i + 1 == segments.len() && segment.contains('.')
-            || is_timestamp(segment)
             || segment.starts_with("sha256:");
-        before(i, 1) == "priv" && !segment.is_empty() || !is_public && looks_like_token(segment)
+        before(i, 1) == "priv" && !segment.is_empty() || !is_public && looks_like_token(without_timestamp(segment))
     };
-    let pool_index = segments.iter().position(|segment| *segment == "pool").unwrap_or(segments.len());
-    let secrets: Vec<usize> = (0..pool_index).filter(|i| is_secret(*i)).collect();
+    let end = segments.iter().position(|segment| *segment == "pool").map_or(segments.len(), |pool| pool + 1);
+    let secrets: Vec<usize> = (0..end).filter(|i| is_secret(*i)).collect();
     let segment = |(i, segment): (usize, &&str)| {
         if secrets.contains(&i) { SECRET_PLACEHOLDER.into() } else { (*segment).to_owned() }
     };
@@ -121,15 +120,18 @@ fn redact_query(query: &str) -> Option<String> {
     found.then(|| clean.join("&"))
 }
 
-/// Returns whether `segment` is a timestamp such as `20261224T000000Z`, as used by repository snapshot archives.
-fn is_timestamp(segment: &str) -> bool {
+/// Removes a leading timestamp such as `20261224T000000Z`, as used by repository snapshot archives.
+fn without_timestamp(segment: &str) -> &str {
     let digits = |part: &str, len: usize| part.len() == len && part.bytes().all(|b| b.is_ascii_digit());
-    let parts = segment.strip_suffix('Z').and_then(|rest| rest.split_once('T'));
-    parts.is_some_and(|(day, time)| digits(day, 8) && digits(time, 6))
+    let is_timestamp = |start: &str| start.split_once('T').is_some_and(|(day, time)| digits(day, 8) && digits(time, 6));
+    segment.split_once('Z').filter(|(start, _)| is_timestamp(start)).map_or(segment, |(_, rest)| rest)
 }
 
 /// Returns whether `text` looks like a random token: hexadecimal, base32, base64, a UUID or a JSON Web Token.
 fn looks_like_token(text: &str) -> bool {
+    if text.split(['=', '&']).any(|part| part.starts_with("eyJ")) {
+        return true;
+    }
     // All of the token formats checked below are at least 8 characters long.
     if text.len() < 8 {
         return false;
@@ -138,8 +140,7 @@ fn looks_like_token(text: &str) -> bool {
     let is_hex = |b: &u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
     let is_uuid =
         |start: &[u8]| start.iter().enumerate().all(|(i, b)| if matches!(i, 8 | 13) { *b == b'-' } else { is_hex(b) });
-    text.starts_with("eyJ")
-        || run(|b| matches!(b, b'A'..=b'Z' | b'2'..=b'7'), 16)
+    run(|b| matches!(b, b'A'..=b'Z' | b'2'..=b'7'), 16)
         || run(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'), 32)
         || text.as_bytes().windows(14).any(is_uuid)
         || text

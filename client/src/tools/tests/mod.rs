@@ -9,6 +9,7 @@ mod ownership;
 mod python;
 mod remotes;
 mod results;
+mod shared_rules;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -2,8 +2,6 @@
 
 use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 
-use std::process::Command;
-
 use super::*;
 
 const GO_DEFAULTS: &str = "GOPROXY=https://go.example.org,direct\nGOSUMDB=sum.example.org\n";
@@ -106,11 +104,7 @@ fn script_and_binary_agree_on_which_paths_a_user_can_change() {
                 paths.extend([file, format!("{link}/missing")]);
             }
         }
-        let definitions = crate::scripts::setup_script().trim_end().rsplit_once('\n').unwrap().0;
-        machine.write("/script", &format!("{definitions}\nfor path; do say \"$(user_controlled . \"$path\")\"; done"));
-        let output =
-            Command::new("sh").arg("script").args(&paths).env("LC_ALL", "C").current_dir(&machine.root).output();
-        let verdicts = String::from_utf8(output.unwrap().stdout).unwrap();
+        let verdicts = machine.run_shell_rule("say \"$(user_controlled . \"$input\")\"", &paths);
         assert_eq!(verdicts.lines().count(), paths.len());
         for (path, verdict) in paths.iter().zip(verdicts.lines()) {
             match machine.machine().resolve_symlinks(path) {
