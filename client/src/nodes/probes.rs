@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::transport::{ConnectionInfo, HostPort, NetworkEvent, Response, Transport};
 
-/// The maximum number of addresses that one search for a node contacts.
+/// The maximum number of addresses that one search for a node contacts, besides those in the machine's settings.
 const PROBED_ADDRESSES_MAX: usize = 96;
 /// The maximum number of addresses that are accepted from mDNS responses.
 const MDNS_ADDRESSES_MAX: usize = 32;
@@ -64,7 +64,8 @@ impl<T> AddressProbes<T> {
 
     /// Returns whether `address` has not been contacted yet, and the limit on contacted addresses has not been reached.
     pub(super) fn can_start_probe(&self, address: SocketAddr) -> bool {
-        self.all.len() < PROBED_ADDRESSES_MAX && self.get(address).is_none()
+        self.all.iter().filter(|probe| probe.names.is_empty()).count() < PROBED_ADDRESSES_MAX
+            && self.get(address).is_none()
     }
 
     pub(super) fn start(&mut self, transport: &mut impl Transport, address: SocketAddr) {

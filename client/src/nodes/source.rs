@@ -14,10 +14,8 @@ use super::state::StateDirectories;
 use super::transport::HostPort;
 use crate::INSTALL_DIRECTORY;
 
-/// The maximum number of bytes that are read from a settings file or a state file.
+/// The maximum size of a settings file or a state file.
 const SETTINGS_FILE_BYTES_MAX: u64 = 256 * 1024;
-/// The maximum number of `node =` lines that are used from the settings file `site`.
-const CONFIGURED_NODES_MAX: usize = 8;
 
 /// Where the settings that name the site or its nodes come from.
 #[derive(Debug, Clone)]
@@ -72,7 +70,11 @@ fn parse_fixed_node_list(text: &str) -> NodeSettings {
 }
 
 pub(super) fn read_file_with_size_limit(path: &Path) -> io::Result<String> {
-    io::read_to_string(File::open(path)?.take(SETTINGS_FILE_BYTES_MAX))
+    let text = io::read_to_string(File::open(path)?.take(SETTINGS_FILE_BYTES_MAX + 1))?;
+    if text.len() as u64 > SETTINGS_FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("the file exceeds {SETTINGS_FILE_BYTES_MAX} bytes")));
+    }
+    Ok(text)
 }
 
 impl FromStr for PinnedSite {
@@ -91,7 +93,6 @@ impl FromStr for PinnedSite {
                 _ => {}
             }
         }
-        seeds.truncate(CONFIGURED_NODES_MAX);
         Ok(Self { key: key.context("the line `key = SITE_KEY` is missing. Run the setup command again")?, seeds })
     }
 }

@@ -426,3 +426,10 @@ fn pinning_takes_the_site_key_from_the_node_or_checks_the_given_key() {
     assert!(pin(&site_on_lan(1), Some(2)).unwrap_err().contains("another key"));
     assert!(pin(&site_on_lan(0), None).unwrap_err().contains("no node responds"));
 }
+
+#[test]
+fn every_configured_node_is_kept() {
+    let seeds = (1..=100).map(|port| format!("example.org:{port}").parse().unwrap()).collect();
+    let site = PinnedSite { seeds, ..SimulatedClient::with_ip("10.0.1.100").pin };
+    assert_eq!(site.to_string().parse::<PinnedSite>().unwrap(), site);
+}
