@@ -37,7 +37,8 @@ show_node() {
   fi
   if [ ! -e "$root$HERE/site" ]; then
     say "  This machine has a fixed list and uses the first node that responds: $(names "$nodes")"
-    say '  To update the node list automatically instead, run the setup command again without --node.'
+    [ -e "$root/var/lib/imirror-workstation" ] ||
+      say '  To update the node list automatically instead, run the setup command again without --node.'
   else
     say "  The imirror binary does not run, so this machine uses the first of these nodes that responds: \
 $(names "$nodes")"
