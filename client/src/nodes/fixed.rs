@@ -38,7 +38,7 @@ pub(super) fn choose_first_responding_node(
             "Downloads bypass the cache, because no node of the fixed list responds.".to_owned(),
         ),
     };
-    let details = probes.all.iter().map(|probe| probe.describe_outcome(|()| "responded".to_owned()));
+    let details = probes.all.iter().map(|probe| probe.describe_outcome(chosen.is_some(), |()| "responded".to_owned()));
     NodeChoice { route, explanation: [reason].into_iter().chain(details).collect() }
 }
 

@@ -39,10 +39,11 @@ impl<T> AddressProbe<T> {
     }
 
     /// Describes the probe's outcome for the user. `describe` supplies the text for a valid response.
-    pub(super) fn describe_outcome(&self, describe: impl FnOnce(&T) -> String) -> String {
+    pub(super) fn describe_outcome(&self, has_chosen_node: bool, describe: impl FnOnce(&T) -> String) -> String {
         let outcome = match &self.outcome {
             Some(Ok(response)) => describe(response),
             Some(Err(error)) => error.clone(),
+            None if has_chosen_node => "not needed, because another node responded first".to_owned(),
             None => "had not responded when the search for a node ended".to_owned(),
         };
         let round_trip =

@@ -198,7 +198,8 @@ fn decide_and_explain_route(
         },
         NodeListResponse::NotFound => "does not serve a signed node list".to_owned(),
     };
-    let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(describe));
+    let has_chosen_node = matches!(route, DownloadRoute::Node(_));
+    let details = snapshot.probes.all.iter().map(|probe| probe.describe_outcome(has_chosen_node, describe));
     NodeChoice { route, explanation: [reason].into_iter().chain(details).collect() }
 }
 
@@ -316,8 +317,11 @@ pub(super) fn pin_site_key(
             bail!("the server at {address} does not serve a signed node list. If it is an imirror node, upgrade it")
         }
         (None, None) => {
-            let details: String =
-                probes.all.iter().map(|probe| format!("\n{}", probe.describe_outcome(|_| String::new()))).collect();
+            let details: String = probes
+                .all
+                .iter()
+                .map(|probe| format!("\n{}", probe.describe_outcome(false, |_| String::new())))
+                .collect();
             bail!("no node responds with a signed node list{details}")
         }
     }
