@@ -76,7 +76,8 @@ fn all_languages_agree_on_exclusions() {
     let machine = TestMachine::with_files(&[("/exclusions", list)]);
     let rule = |url: &str| Exclusions::parse(list).covers("", url);
     machine.assert_shell_agrees("HERE=.; is_excluded \"$input\"", &urls, rule);
-    let condition = "($node, $node_transport) = ('node:1', 1); @exclusions = split ' ', read_file('exclusions');
+    let condition = "($node, $node_transport, $configuration) = ('node:1', 1, '');
+        @exclusions = split ' ', read_file('exclusions');
         ((route_request($input, ''))[1] // '') =~ /excluded/";
     machine.assert_perl_agrees(condition, &urls, rule);
 }
