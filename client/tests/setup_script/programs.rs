@@ -86,7 +86,8 @@ fn shell_and_perl_exclude_whole_hosts_and_path_components_in_any_case() {
         assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "11010", "{shell:?}");
     }
     let code = format!(
-        "($node, $node_transport) = ('node:1', 1); @exclusions = split ' ', read_file('{here}/exclusions');
+        "($node, $node_transport, $configuration) = ('node:1', 1, '');
+         @exclusions = split ' ', read_file('{here}/exclusions');
          print defined((route_request($_, ''))[0]) ? 0 : 1 for qw({urls});"
     );
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(&code), Stdio::null()), "11010");
