@@ -797,3 +797,13 @@ async fn digest_entry_is_evicted_together_with_the_last_url_of_its_object() {
     store.begin_download(example_metadata("http://example.org/c", Some(64 << 20)), WritePurpose::Needed).unwrap();
     assert_eq!([key_of_url(URL_A), key_of_url(URL_B), digest_key].map(is_stored), [false; 3]);
 }
+
+#[tokio::test]
+async fn walk_includes_an_entry_that_is_still_waiting_for_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open_store_in(&dir);
+    download_without_committing(&store, URL_A, b"a").commit_without_fsync().unwrap();
+    let mut keys = Vec::new();
+    store.for_each_entry(|entry| keys.push(entry.key)).unwrap();
+    assert_eq!(keys, [key_of_url(URL_A)]);
+}

@@ -22,10 +22,17 @@ pub struct VerifyReport {
 }
 
 impl Store {
-    /// Calls `visit` for every entry, in key order. Blocks until all entries have been read.
-    pub fn for_each_entry(&self, visit: impl FnMut(Arc<CacheEntry>)) -> Result<(), Fault> {
-        self.wait_until_entries_written();
-        self.for_each_written_entry(visit)
+    /// Calls `visit` for every entry, including the entries that are not in the on-disk index yet. Blocks until all
+    /// entries have been read.
+    pub fn for_each_entry(&self, mut visit: impl FnMut(Arc<CacheEntry>)) -> Result<(), Fault> {
+        let unwritten = self.0.index.pending_entries();
+        let visited: HashSet<KeyHash> = unwritten.iter().map(|entry| entry.key).collect();
+        unwritten.into_iter().for_each(&mut visit);
+        self.for_each_written_entry(|entry| {
+            if !visited.contains(&entry.key) {
+                visit(entry);
+            }
+        })
     }
 
     /// Reports every index entry to the registered `StoreObserver`. Blocks until all entries have been read.
