@@ -1,6 +1,8 @@
 //! Loads the package index that lists a requested package, for the cases in which the node needs the package's digest.
 //! A client never requests an index if its own copy is current or is updated with patches.
 
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quick_cache::sync::Cache;
@@ -25,13 +27,13 @@ const INDEX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 const REMEMBERED_INDEX_ATTEMPTS_MAX: usize = 1024;
 
-/// When the node last tried to load each package index. The lock is held while indexes are loaded, so that
-/// pipelined requests do not all parse the same index.
-pub(super) struct IndexLoadAttempts(Mutex<Cache<Digest, Timestamp>>);
+/// When the node last tried to load each package index. An index's lock is held while that index is loaded, so that
+/// pipelined requests do not all parse it.
+pub(super) struct IndexLoadAttempts(Cache<Digest, Arc<Mutex<Option<Timestamp>>>>);
 
 impl Default for IndexLoadAttempts {
     fn default() -> Self {
-        Self(Mutex::new(Cache::new(REMEMBERED_INDEX_ATTEMPTS_MAX)))
+        Self(Cache::new(REMEMBERED_INDEX_ATTEMPTS_MAX))
     }
 }
 
@@ -55,15 +57,18 @@ impl RepositorySnapshots {
 
     /// Loads the package indexes that may list the package at `url`, until one of them does.
     async fn load_indexes_until_listed(self, url: Url) {
-        let (attempts, components) = (self.state.index_load_attempts.0.lock().await, self.components());
+        let (attempts, components) = (&self.state.index_load_attempts.0, self.components());
         let generations = &components.options.generations;
         for index in generations.unparsed_indexes_for_package(&url) {
+            let Ok(attempt) =
+                attempts.get_or_insert_with(&index.checksum.digest, || Ok::<_, Infallible>(Arc::default()));
+            let mut attempted_at = attempt.lock().await;
             if generations.current_checksum(&url).is_some() {
                 return;
             }
             let now = components.clock.now();
-            if attempts.get(&index.checksum.digest).is_none_or(|at| now.since(at) >= INDEX_RETRY_DELAY) {
-                attempts.insert(index.checksum.digest.clone(), now);
+            if attempted_at.is_none_or(|at| now.since(at) >= INDEX_RETRY_DELAY) {
+                *attempted_at = Some(now);
                 self.load_index(&index).await;
             }
         }
