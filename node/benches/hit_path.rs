@@ -54,6 +54,7 @@ static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
         no_proxy: Vec::new(),
         allow: Vec::new(),
         connections_per_host: 8,
+        http2: true,
         rate_limit: None,
     };
     let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 3142, addresses: Vec::new() }, clock.clone());
@@ -123,6 +124,7 @@ impl BenchNode {
             headers,
             line,
             client: None,
+            requester: Default::default(),
         };
         self.runtime.block_on(self.proxy.handle(client_request, None))
     }
@@ -216,6 +218,7 @@ fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
             headers,
             line: None,
             client: None,
+            requester: Default::default(),
         };
         let response = node.runtime.block_on(node.proxy.handle(client_request, None));
         assert_eq!(response.status, StatusCode::PARTIAL_CONTENT);

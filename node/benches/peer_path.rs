@@ -216,6 +216,7 @@ fn create_peer_service(dir: &Path, size: u64) -> PeerTransferService {
         no_proxy: Vec::new(),
         allow: Vec::new(),
         connections_per_host: 8,
+        http2: true,
         rate_limit: None,
     };
     let upstreams = UpstreamClient::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());

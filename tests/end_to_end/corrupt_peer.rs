@@ -102,6 +102,7 @@ impl CorruptPeer {
                 no_proxy: Vec::new(),
                 allow: Vec::new(),
                 connections_per_host: 8,
+                http2: true,
                 rate_limit: None,
             };
             let upstreams =

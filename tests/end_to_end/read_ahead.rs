@@ -234,24 +234,23 @@ fn failures_and_redirects_in_a_pipeline_affect_only_their_own_requests() {
 }
 
 #[test]
-fn unread_uncacheable_responses_give_way_to_the_request_that_is_due() {
+fn unread_uncacheable_responses_do_not_block_the_request_that_is_due() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "connections_per_host = 4\n");
     let held = |page: Page| page.with_header("Cache-Control: no-store").with_misbehaviour(Misbehaviour::NoResponse);
     // A short body would free its connection with the first read.
     let page = |number| held(Page::new(package_body(number)).with_repeated_body(100));
     (1..10).for_each(|number| origin.put(&package_path(number), page(number)));
-    // The redirect puts the first request behind the others, whose responses then occupy all connections.
+    // The redirect puts the first request behind the others, whose responses can then occupy all connections.
     origin.put(&package_path(0), held(Page::new(Vec::new()).with_status(302).with_header("Location: /moved")));
     origin.put("/moved", Page::new(package_body(0)));
     let mut connection = send(&node.address(), &pipelined_get_requests(&origin, 0..10));
-    node.wait_for(|| origin_request_count(&origin, 0..10) == 4);
+    node.wait_for(|| origin_request_count(&origin, 0..10) >= 4);
     origin.release_stalled_responses();
     assert_package_responses(&mut connection, 0..1);
     for number in 1..10 {
         assert!(connection.read_response(false).unwrap().body == package_body(number).repeat(100));
     }
-    assert!(origin_request_count(&origin, 1..10) > 9, "each dropped response is requested again");
 }
 
 #[test]
@@ -277,9 +276,9 @@ fn long_pipelines_do_not_starve_another_client() {
     let _stuck: Vec<_> = (0..5)
         .map(|client| send(&node.address(), &pipelined_get_requests(&origin, client * 100..client * 100 + 100)))
         .collect();
-    node.wait_for(|| origin_request_count(&origin, 0..500) >= 20);
+    node.wait_for(|| origin_request_count(&origin, 0..500) >= 5 * INITIAL_READ_AHEAD_WINDOW);
     assert_package_responses(&mut send(&node.address(), &pipelined_get_requests(&origin, 500..501)), 500..501);
-    assert!(origin_request_count(&origin, 0..500) <= 5 + 28, "five current requests and the node's read-ahead slots");
+    assert_eq!(origin_request_count(&origin, 0..500), 5 * INITIAL_READ_AHEAD_WINDOW);
 }
 
 #[test]
@@ -294,4 +293,22 @@ fn disconnect_drops_the_queued_requests_that_have_not_started() {
     node.wait_for_objects(INITIAL_READ_AHEAD_WINDOW as u64);
     assert_eq!(origin_request_count(&origin, 0..30), INITIAL_READ_AHEAD_WINDOW);
     assert_eq!(wait_for_package_log_lines(&node, 1).lines().count(), 1, "only the current request is logged");
+}
+
+#[test]
+fn download_without_a_client_gives_up_its_connection_and_resumes_later() {
+    let origin = Origin::start();
+    let node = Node::start(&[origin.address()], "connections_per_host = 1\n");
+    let large = Page::new(package_body(0).repeat(300)).with_header("Cache-Control: max-age=3600");
+    origin.put(&package_path(0), large.with_misbehaviour(Misbehaviour::StallAt(500_000)));
+    publish_packages(&origin, 1..2, &Misbehaviour::None);
+    let cancelled = send(&node.address(), &pipelined_get_requests(&origin, 0..1));
+    node.wait_for(|| node.status()["flights"][0]["bytes"] == 500_000);
+    drop(cancelled);
+    assert_package_responses(&mut send(&node.address(), &pipelined_get_requests(&origin, 1..2)), 1..2);
+    node.wait_for(|| origin_request_count(&origin, 0..1) > 1);
+    origin.release_stalled_responses();
+    node.wait_for_objects(2);
+    assert!(origin.requests(&package_path(0))[1].headers.contains_key("range"));
+    assert!(node.get(&origin.url(&package_path(0))).body == package_body(0).repeat(300));
 }

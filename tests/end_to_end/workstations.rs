@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use crate::corrupt_peer::{CorruptPeer, PeerBehaviour};
 use crate::lan_site::{SITE_TOKEN, knows_object_count_of_peer, live_node_count};
-use crate::repositories::{RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
+use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use crate::site::configure_site_node;
 
 /// Starts one node for each of `roles` on loopback, and waits until the nodes know each other.
@@ -209,11 +209,42 @@ fn download_continues_from_upstream_if_the_sending_workstation_is_suspended() {
 fn workstation_loads_the_index_that_its_package_manager_has_not_requested() {
     let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
     publish_deb_repository(&origin, 3, &[("hello", &body)]);
-    for node in &start_site_with_roles(&origin, &["workstation", "workstation"]) {
-        assert_eq!(node.get(&origin.url(RELEASE_PATH)).status, 200);
+    let site = start_site_with_roles(&origin, &["workstation", "workstation"]);
+    site.iter().for_each(|node| assert_eq!(node.get(&origin.url(RELEASE_PATH)).status, 200));
+    origin.put(PACKAGES_PATH, origin.page(PACKAGES_PATH).with_misbehaviour(Misbehaviour::NoResponse));
+    std::thread::scope(|scope| {
+        scope.spawn(|| site[0].get(&origin.url(&pool_path("hello"))));
+        site[0].wait_for(|| !origin.requests(PACKAGES_PATH).is_empty());
+        // A package of another repository does not wait for the index, as the first package does.
+        assert_eq!(site[0].get(&origin.url("/vendor/tool_1_all.deb")).status, 404);
+        assert!(origin.requests(&pool_path("hello")).is_empty());
+        origin.release_stalled_responses();
+    });
+    for node in &site {
         assert!(node.get(&origin.url(&pool_path("hello"))).body == body);
     }
     assert_eq!(origin.body_bytes_sent(&pool_path("hello")), body.len());
+}
+
+#[test]
+fn stalled_downloads_of_a_workstation_do_not_delay_another_workstation() {
+    let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
+    let packages: Vec<_> = (0..8).map(|seed| (format!("slow{seed}"), pseudo_random_bytes(seed, 300_001))).collect();
+    let listed = packages.iter().map(|(name, body)| (name.as_str(), &body[..])).chain([("hello", &body[..])]);
+    publish_deb_repository(&origin, 3, &listed.collect::<Vec<_>>());
+    let site = start_site_with_roles(&origin, &["server", "workstation", "workstation"]);
+    let paths: Vec<_> = packages.iter().map(|(name, _)| pool_path(name)).collect();
+    let stall = |path: &str| origin.put(path, origin.page(path).with_misbehaviour(Misbehaviour::NoResponse));
+    paths.iter().for_each(|path| stall(path));
+    site[1..].iter().for_each(|node| fetch_metadata(node, &origin));
+    std::thread::scope(|scope| {
+        let downloads: Vec<_> = paths.iter().map(|path| scope.spawn(|| site[1].get(&origin.url(path)))).collect();
+        site[0].wait_for(|| paths.iter().all(|path| !origin.requests(path).is_empty()));
+        assert!(site[2].get(&origin.url(&pool_path("hello"))).body == body);
+        assert_eq!(bytes_from_peers(&site[2]) / body.len() as u64, 1, "the server has downloaded the package");
+        assert!(downloads.iter().all(|download| !download.is_finished()));
+        origin.release_stalled_responses();
+    });
 }
 
 #[test]

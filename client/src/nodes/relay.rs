@@ -2,7 +2,8 @@
 //!
 //! pacman fails a download that receives nothing for ten seconds, even if that download only waits in the node's queue
 //! for pacman's other downloads. The pacman wrapper therefore disables the timeout, and this relay applies the same
-//! timeout to all connections together.
+//! timeout to all connections together. The queue cannot be avoided: a distant mirror is fast only if pacman requests
+//! more files than it gets connections, so that the node can pipeline the small ones.
 
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};

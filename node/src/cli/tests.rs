@@ -331,6 +331,7 @@ connect_ports = [443, 8443]             # default
 proxy = "http://(secret)@squid:3128"    # flag --set
 allow = []                              # default
 connections_per_host = 8                # default
+http2 = true                            # default
 rate_limit = "0"                        # default
 
 [freshness]

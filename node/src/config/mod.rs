@@ -127,11 +127,13 @@ section! {
             units::parse_upstream_allow_entry,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
         );
-        /// The maximum number of connections to one upstream server. The node opens more only if it downloads from the
-        /// server for more clients than this, and fewer if the server refuses connections.
+        /// The maximum number of connections that one client can cause to one upstream server. The node reads ahead and
+        /// prefetches only while it has fewer connections than this to the server.
         connections_per_host: u8 = 8,
             |key| key.parse_integer(|count| u8::try_from(count).ok().filter(|count| *count > 0),
                 "a number from 1 to 255");
+        /// Use HTTP/2 with upstream servers that offer it. The node never uses HTTP/2 if `rate_limit` is set.
+        http2: bool = true, ConfigKeyReader::parse_bool;
         /// The bandwidth limit for upstream downloads of the whole site, such as "10MiB/s". "0" means no limit.
         rate_limit: Option<u64> = "0", ConfigKeyReader::parse_rate;
     }

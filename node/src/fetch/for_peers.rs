@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{Fetcher, PeerReader};
+use super::{Fetcher, PeerReader, SharedFetchKey};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::store::{Blob, CacheEntry, ObjectId};
+use crate::upstream::Requester;
 
 /// The content that this node can send to a peer for a cache key: nothing, a cached file or a running download.
 pub enum ContentForPeer {
@@ -25,15 +26,16 @@ impl Fetcher {
         &self,
         key: &KeyHash,
         known_object: Option<ObjectId>,
+        requester: &Requester,
     ) -> Result<ContentForPeer, Fault> {
-        let content = self.local_content_for_exact_key(key, known_object).await?;
+        let content = self.local_content_for_exact_key(key, known_object, requester).await?;
         if !matches!(content, ContentForPeer::Nothing) {
             return Ok(content);
         }
         // A peer that does not know a package's digest requests the package by URL, while this node may be fetching it
         // by digest. Try the digest's key too.
         let Some(by_digest) = self.digest_key_for_url_key(key) else { return Ok(content) };
-        let content = self.local_content_for_exact_key(&by_digest, known_object).await?;
+        let content = self.local_content_for_exact_key(&by_digest, known_object, requester).await?;
         let (url, digest) = match &content {
             ContentForPeer::Nothing => return Ok(content),
             ContentForPeer::Stored(entry, _) => (&entry.url, &entry.digest),
@@ -61,11 +63,14 @@ impl Fetcher {
         &self,
         key: &KeyHash,
         known_object: Option<ObjectId>,
+        requester: &Requester,
     ) -> Result<ContentForPeer, Fault> {
+        self.0.pending.add_waiter(SharedFetchKey::Content(*key), requester);
         self.components().downloads.wait_for_announced_download(key).await;
         if let Some(download) = self.components().downloads.join_or_wait_for_commit(key).await
             && (known_object.is_none() || known_object == download.expected_object_id())
         {
+            download.add_waiter(requester);
             return Ok(ContentForPeer::Partial(Box::new(download.open_for_peer())));
         }
         let Some(entry) = self.components().store.lookup(*key).await? else { return Ok(ContentForPeer::Nothing) };

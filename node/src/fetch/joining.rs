@@ -39,6 +39,7 @@ impl Fetcher {
         let joined = shared.joined().cloned();
         // A download is registered before its fetch leaves the table, so a request always finds one of the two.
         let running = joined.is_none().then(|| self.components().downloads.find_joinable(&fetch.key)).flatten();
+        running.iter().for_each(|download| download.add_waiter(&fetch.requester));
         let has_joined = joined.is_some() || running.is_some();
         let (fetcher, request) = (self.clone(), fetch.clone());
         let work = async move {
@@ -50,8 +51,8 @@ impl Fetcher {
         };
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
         if fetch.cached.is_some() {
-            let outcome = timeout(WAIT_BEFORE_SERVING_STALE, outcome).await;
-            return (outcome.unwrap_or_else(|_| stale_after_timeout(&fetch.url)), has_joined);
+            let outcome = fetch.requester.timeout_outside_queue(WAIT_BEFORE_SERVING_STALE, outcome).await;
+            return (outcome.unwrap_or_else(|| stale_after_timeout(&fetch.url)), has_joined);
         }
         let (outcome, has_joined) = match &joined {
             Some(joined) if self.has_different_mirror(fetch, joined) => {

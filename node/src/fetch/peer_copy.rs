@@ -71,9 +71,9 @@ impl Fetcher {
                 conditional.headers.extend(conditional_headers(copy.headers));
             }
             let requested_at = self.components().clock.now();
-            let request =
-                tokio::time::timeout(WAIT_BEFORE_SERVING_STALE, self.first_mirror_response(&conditional, &Method::GET));
-            let Ok(Ok((response, source))) = request.await else { return PeerCopyRevalidation::Unconfirmed };
+            let request = self.first_mirror_response(&conditional, &Method::GET);
+            let request = fetch.requester.timeout_outside_queue(WAIT_BEFORE_SERVING_STALE, request);
+            let Some(Ok((response, source))) = request.await else { return PeerCopyRevalidation::Unconfirmed };
             let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
             let is_same = || match has_validators(copy.headers) {
                 true => {

@@ -16,6 +16,7 @@ use super::FetchRequest;
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::tasks;
+use crate::upstream::Requester;
 
 /// Identifies the requests that share a fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,15 +50,23 @@ impl<T> PendingFetches<T> {
     /// Joins the pending fetch for `key`, or else registers `request` under that key.
     pub(super) fn join(&self, key: SharedFetchKey, request: &FetchRequest) -> SharedFetch<T> {
         match self.0.lock().entry(key) {
-            Entry::Occupied(pending) => SharedFetch {
-                role: Role::Joiner(pending.get().request.clone()),
-                outcome: pending.get().outcome.subscribe(),
-            },
+            Entry::Occupied(pending) => {
+                let PendingFetch { request: owner, outcome } = pending.get();
+                request.requester.join(&owner.requester);
+                SharedFetch { role: Role::Joiner(owner.clone()), outcome: outcome.subscribe() }
+            }
             Entry::Vacant(vacant) => {
                 let (request, (sender, outcome)) = (Arc::new(request.clone()), watch::channel(None));
                 vacant.insert(PendingFetch { request: request.clone(), outcome: sender.clone() });
                 SharedFetch { role: Role::Owner(Registration { table: self.0.clone(), key, request, sender }), outcome }
             }
+        }
+    }
+
+    /// Makes the pending fetch for `key`, if there is one, count as demand of the client of `requester`.
+    pub(super) fn add_waiter(&self, key: SharedFetchKey, requester: &Requester) {
+        if let Some(pending) = self.0.lock().get(&key) {
+            requester.join(&pending.request.requester);
         }
     }
 
@@ -127,6 +136,11 @@ impl<T: Send + Sync> Registration<T> {
     /// clients usually download the file themselves, so the node's download would put a second copy on the uplink.
     async fn wait_until_abandoned(&self) {
         if !self.request.plan.ends_with_its_clients || self.request.cached.is_some() {
+            // As extra work, a slow revalidation might never finish on a busy node, so the node takes it over.
+            self.sender.closed().await;
+            if self.request.prefetch.is_none() {
+                Requester::default().join(&self.request.requester);
+            }
             return std::future::pending().await;
         }
         loop {

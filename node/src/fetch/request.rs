@@ -35,7 +35,7 @@ pub(crate) struct FetchRequest {
     pub(crate) trusts_dates: bool,
     /// The prefetch options, or `None` if this fetch is not a prefetch.
     pub(crate) prefetch: Option<PrefetchOptions>,
-    /// The client, or the node itself, against whose connection limit the fetch's upstream requests count.
+    /// The party whose demand the fetch's upstream requests are.
     pub(crate) requester: Requester,
     /// The client's headers to forward upstream. For repository content, these are a package manager's `User-Agent`,
     /// and `CDN-Loop` for loop detection. For other content, they are all headers that may affect the response.
@@ -108,7 +108,8 @@ impl SharedComponents {
         throttle: &Arc<PrefetchThrottle>,
     ) -> FetchRequest {
         let prefetch = Some(PrefetchOptions { age, throttle: throttle.clone() });
-        FetchRequest { prefetch, ..self.new_fetch(resolved, expected, FetchPurpose::Prefetch) }
+        let requester = Requester::extra_work();
+        FetchRequest { prefetch, requester, ..self.new_fetch(resolved, expected, FetchPurpose::Prefetch) }
     }
 }
 

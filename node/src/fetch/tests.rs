@@ -12,8 +12,14 @@ pub(crate) fn components_caching_in(dir: &TempDir, clock: &Clock) -> SharedCompo
     let (dir, size) = (dir.path().to_owned(), CacheSize::Bytes(64 << 20));
     let store = store::StoreOptions { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
     let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
-    let config =
-        config::Upstream { proxy: None, no_proxy: Vec::new(), allow, connections_per_host: 8, rate_limit: None };
+    let config = config::Upstream {
+        proxy: None,
+        no_proxy: Vec::new(),
+        allow,
+        connections_per_host: 8,
+        http2: true,
+        rate_limit: None,
+    };
     let upstreams = UpstreamClient::new(&config, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let freshness = Freshness {
         metadata: FreshnessWindow::Revalidate,

@@ -24,6 +24,7 @@ use crate::repository::{ExpectedChecksum, ResolvedUrl};
 use crate::rules::FetchPurpose;
 use crate::store::CachedResponseHead;
 use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
+use crate::upstream::Requester;
 
 /// If upstream has not responded within this time, the file is also requested from a node in another network zone,
 /// which may have a working uplink.
@@ -68,8 +69,10 @@ impl Fetcher {
         &self,
         key: &KeyHash,
         delegation: &DelegatedDownload,
+        requester: &Requester,
     ) -> Result<ContentForPeer, Fault> {
         let Some(fetch) = self.parse_delegated_fetch(key, delegation) else { return Ok(ContentForPeer::Nothing) };
+        let fetch = FetchRequest { requester: requester.clone(), ..fetch };
         let components = self.components();
         let mut entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
         if entry.is_none() {
@@ -79,6 +82,7 @@ impl Fetcher {
                 None => self.fetch(fetch.clone()).await,
             };
             if let FetchOutcome::Downloading(download) = outcome {
+                download.add_waiter(requester);
                 return Ok(ContentForPeer::Partial(Box::new(download.open_for_peer())));
             }
             entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;

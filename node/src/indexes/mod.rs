@@ -127,7 +127,7 @@ async fn try_serve_page(proxy: &Proxy, request: &ClientRequest) -> Result<Option
     let resolved = ResolvedUrl { key, sources: vec![request.url.clone()] };
     let headers = hops::cdn_loop_headers(&request.headers);
     let fetch = proxy.components().new_fetch(resolved, expected, FetchPurpose::Node);
-    let fetch = FetchRequest { cached: cached.clone(), headers, requester: request.requester(), ..fetch };
+    let fetch = FetchRequest { cached: cached.clone(), headers, requester: request.requester.clone(), ..fetch };
     // A response to a request with credentials must not be cached or shared.
     if let Some(credentials) = request.headers.get(AUTHORIZATION) {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);

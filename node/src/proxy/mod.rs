@@ -79,14 +79,11 @@ pub struct ClientRequest {
     pub line: Option<RequestLine>,
     /// Identifies the client and its connection.
     pub client: Option<ClientConnection>,
+    /// Makes the upstream requests for this request count as the demand of its client.
+    pub requester: Requester,
 }
 
 impl ClientRequest {
-    /// Returns the client against whose connection limit this request's upstream requests count.
-    pub(crate) fn requester(&self) -> Requester {
-        self.client.map_or_else(Requester::default, |client| Requester::for_client(client.address()))
-    }
-
     /// Returns this request without `Range`, unless it has `If-Range`. Used for content that upstream has not
     /// revalidated, because a range could then belong to another version than the bytes that the client already has.
     fn without_unconditional_range(&self) -> Self {
@@ -127,7 +124,7 @@ impl Proxy {
         let mut headers = hops::cdn_loop_headers(&request.headers);
         headers.extend(package_manager_user_agent(&request.headers));
         let is_conditional = [IF_MODIFIED_SINCE, IF_NONE_MATCH].iter().any(|name| request.headers.contains_key(name));
-        let (trusts_dates, requester) = (is_conditional || request.method == Method::HEAD, request.requester());
+        let (trusts_dates, requester) = (is_conditional || request.method == Method::HEAD, request.requester.clone());
         FetchRequest {
             headers,
             trusts_dates,
@@ -141,10 +138,9 @@ impl Proxy {
         let Some(location) = queue_redirect::location_for_dnf(&request) else {
             return self.respond(request, body).await;
         };
-        let (proxy, url, client) = (self.clone(), request.url.clone(), request.client.map(ClientConnection::address));
-        let is_queued = || self.components().upstreams.may_be_queued(&url, client);
+        let (proxy, requester) = (self.clone(), request.requester.clone());
         let handling = Box::pin(async move { proxy.respond(request, body).await });
-        queue_redirect::redirect_while_queued(location, is_queued, handling).await
+        queue_redirect::redirect_while_queued(location, || requester.is_queued(), handling).await
     }
 
     async fn respond(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {

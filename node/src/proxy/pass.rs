@@ -31,7 +31,7 @@ impl Proxy {
         if let Some(response) = response_if_not_forwardable(&client_request) {
             return Ok(response);
         }
-        let (requester, mut headers) = (client_request.requester(), client_request.headers);
+        let (requester, mut headers) = (client_request.requester.clone(), client_request.headers);
         // Remove `X-HTTP-Method-Override`, which would change the method without caches or filters noticing.
         headers.remove("x-http-method-override");
         if client_request.method == Method::OPTIONS

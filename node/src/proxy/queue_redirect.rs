@@ -1,4 +1,5 @@
-//! Keeps dnf waiting for a download that is in the queue of a mirror.
+//! Keeps dnf waiting for a download that is in the queue of a mirror. The hook makes dnf request more files than
+//! it gets connections, because the node can then pipeline small files. Large files wait for dnf's other downloads.
 //!
 //! dnf gives up after 30 seconds without data, and then downloads the package past the cache. A longer timeout would
 //! also apply to a dead node. A redirect restarts dnf's timer, so the node redirects dnf to the same URL. dnf follows
@@ -67,8 +68,16 @@ mod tests {
         ] {
             let url = Url::parse(&format!("http://example.org{path}")).unwrap();
             let headers = [(USER_AGENT, HeaderValue::from_static(agent))].into_iter().collect();
-            let request =
-                ClientRequest { method, key: url.clone(), url, sources: Vec::new(), headers, line: None, client: None };
+            let request = ClientRequest {
+                method,
+                key: url.clone(),
+                url,
+                sources: Vec::new(),
+                headers,
+                line: None,
+                client: None,
+                requester: Default::default(),
+            };
             assert_eq!(location_for_dnf(&request).as_ref().map(|it| it.to_str().unwrap()), expected, "{agent} {path}");
         }
     }

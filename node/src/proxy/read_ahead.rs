@@ -3,8 +3,8 @@
 //!
 //! Read-ahead hides round trips. It gains nothing on a link that is already full, where it would only slow down the
 //! response that the client is waiting for. Each connection therefore has a `ReadAheadWindow` that adapts to the link,
-//! and all connections share the fixed number of slots in one `ReadAheadLimiter`. These limits say nothing about
-//! connections to upstream, which only the limiter in `upstream/` decides.
+//! and all connections share the fixed number of slots in one `ReadAheadLimiter`. A request that goes upstream frees
+//! its slot, because the limiter in `upstream/` then decides, and a slow server must not hold up requests to others.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{ProxyResponse, ResponseContent};
 use crate::fetch::Download;
 
-/// Maximum number of files that the node downloads early for pipelined requests (read-ahead) at the same time. Each
+/// Maximum number of files that one client connection reads ahead, and that the node reads ahead from peers. Each
 /// download takes a thread and a file, and may take one of the streams that a peer allows.
 const READ_AHEAD_FILES_MAX: usize = 28;
 
@@ -62,11 +62,18 @@ pub struct ReadAheadLimiter {
     free: Arc<Semaphore>,
     /// The read-ahead slots in use, by request target. Clients that queue the same file share its download, and so its
     /// slot.
-    taken: Mutex<HashMap<String, Weak<OwnedSemaphorePermit>>>,
+    taken: Mutex<HashMap<String, Weak<ReadAheadSlot>>>,
 }
 
-/// The permission to download one file early for a pipelined request. Dropping the last clone frees the slot.
-pub type ReadAheadSlot = Arc<OwnedSemaphorePermit>;
+/// The permission to download one file early for a pipelined request. Dropping it frees the slot.
+pub struct ReadAheadSlot(Mutex<Option<OwnedSemaphorePermit>>);
+
+impl ReadAheadSlot {
+    /// Frees the slot for another file, on behalf of all requests that share it.
+    pub fn release(&self) {
+        self.0.lock().take();
+    }
+}
 
 impl Default for ReadAheadLimiter {
     fn default() -> Self {
@@ -76,15 +83,19 @@ impl Default for ReadAheadLimiter {
 
 impl ReadAheadLimiter {
     /// Waits for a read-ahead slot for `target`. The result is never `None`, because the semaphore is never closed.
-    pub async fn acquire(&self, target: String) -> Option<ReadAheadSlot> {
+    pub async fn acquire(&self, target: String) -> Option<Arc<ReadAheadSlot>> {
         let shared = self.taken.lock().get(&target).and_then(Weak::upgrade);
         if shared.is_some() {
             return shared;
         }
         let permit = self.free.clone().acquire_owned().await.ok()?;
         let mut taken = self.taken.lock();
-        taken.retain(|_, slot| slot.strong_count() > 0);
-        let slot = taken.get(&target).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(permit));
+        // Cleaning up only before the map grows keeps the average cost constant.
+        if taken.len() == taken.capacity() {
+            taken.retain(|_, slot| slot.strong_count() > 0);
+        }
+        let slot =
+            taken.get(&target).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(ReadAheadSlot(Some(permit).into())));
         taken.insert(target, Arc::downgrade(&slot));
         Some(slot)
     }

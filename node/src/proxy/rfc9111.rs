@@ -247,7 +247,7 @@ impl Proxy {
         FetchRequest {
             caching: CachingPolicy::Rfc9111(Rfc9111FetchState::default()),
             headers: shared.unwrap_or(headers),
-            requester: request.requester(),
+            requester: request.requester.clone(),
             ..fetch.forcing_revalidation(RequestDirectives::from_headers(&request.headers).revalidate)
         }
     }

@@ -108,6 +108,7 @@ impl Proxy {
             // A later client could resume the paused download, and get a version that is outdated by then.
             download.keep_running();
         }
+        download.add_waiter(&request.requester);
         let content = |segments| ResponseContent::Partial(Box::new(reader), segments);
         Some(selected.into_response(outcome, Some(download.source_name()), content))
     }
@@ -245,6 +246,7 @@ mod tests {
             headers: HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0,5-6"))]),
             line: None,
             client: None,
+            requester: Default::default(),
         };
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/x-deb"))]);
         let head = CachedResponseHead { status: StatusCode::OK, headers: headers.clone() };

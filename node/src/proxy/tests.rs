@@ -84,7 +84,16 @@ impl ProxyWithUpstream {
     pub(super) fn client_request(&self, path: &str, headers: HeaderMap) -> ClientRequest {
         let url = Url::parse(&format!("http://{}{path}", self.host)).unwrap();
         let (key, sources) = (cache_key_url(&url), vec![url.clone()]);
-        ClientRequest { method: Method::GET, key, sources, url, headers, line: None, client: None }
+        ClientRequest {
+            method: Method::GET,
+            key,
+            sources,
+            url,
+            headers,
+            line: None,
+            client: None,
+            requester: Default::default(),
+        }
     }
 
     /// Sends a request with one header, and returns the status and modification day of the response.

@@ -87,7 +87,7 @@ async fn resolve_tag(
     headers
         .extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
     let request = Request {
-        requester: client_request.requester(),
+        requester: client_request.requester.clone(),
         ..Request::new(Method::HEAD, client_request.url.clone(), headers)
     };
     let upstreams = &proxy.components().upstreams;
@@ -97,7 +97,8 @@ async fn resolve_tag(
     if let Some(fault) = upstreams.known_outage_error(&client_request.url) {
         return Err(fault);
     }
-    tokio::time::timeout(TAG_LOOKUP_TIMEOUT, upstreams.fetch(request)).await.unwrap_or_else(|_| {
+    let response = client_request.requester.timeout_outside_queue(TAG_LOOKUP_TIMEOUT, upstreams.fetch(request));
+    response.await.unwrap_or_else(|| {
         let waited_ms = u64::try_from(TAG_LOOKUP_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         Err(Fault::new(Cause::NoResponse { host: client_request.url.host().into(), waited_ms }))
     })

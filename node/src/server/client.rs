@@ -46,6 +46,7 @@ use crate::proxy::read_ahead::ReadAheadLimiter;
 use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::repository::KnownRepositories;
 use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
+use crate::upstream::{ClientId, Requester, original_parallelism};
 
 /// Maximum number of concurrent client connections.
 const CLIENT_CONNECTIONS_MAX: usize = 8192;
@@ -301,6 +302,12 @@ impl ClientConnectionState {
         recorder.set_request_target(RequestTarget::Text(request.uri().to_string()), RequestedContentKind::Other);
         recorder.set_has_credentials(has_credentials(request.headers()));
         recorder
+    }
+
+    /// Returns the requester of a request. A request that is started early already has one in its extensions.
+    pub(super) fn requester_for<B>(&self, request: &Request<B>) -> Requester {
+        let new = || Requester::for_client(ClientId::Address(self.address), original_parallelism(request.headers()));
+        request.extensions().get().cloned().unwrap_or_else(new)
     }
 
     /// Builds the response to a client's request. The request body is `None` for a pipelined request that is started

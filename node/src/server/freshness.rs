@@ -97,7 +97,16 @@ impl ClientService {
         let may_be_stale = classification.class == ContentClass::MutableMetadata
             && cached.is_some_and(|entry| self.clock.now().since(entry.revalidated_at()) > JUST_REVALIDATED_WINDOW);
         let (method, url, headers) = (Method::HEAD, sources[0].clone(), headers.clone());
-        let request = ClientRequest { method, url, key: key.clone(), sources, headers, line: None, client: None };
+        let request = ClientRequest {
+            method,
+            url,
+            key: key.clone(),
+            sources,
+            headers,
+            line: None,
+            client: None,
+            requester: Default::default(),
+        };
         let outcome = match self.recent_wait(client, &key).await {
             _ if !may_be_stale => Outcome::Hit,
             Some(_) => Outcome::Stale,

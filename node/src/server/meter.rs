@@ -12,6 +12,7 @@ use crate::os::clock::Timestamp;
 use crate::proxy::privacy::name_failed_private_request;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
 use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind};
+use crate::upstream::ClientPresence;
 use crate::upstream::host_and_port;
 
 /// Collects the details of one request and its response. When the recorder is dropped, it updates the metrics and
@@ -32,6 +33,8 @@ pub(super) struct ResponseRecorder {
     is_suspended: bool,
     has_credentials: bool,
     log_details: Option<Box<AccessLogDetails>>,
+    /// The client waits for upstream until the response ends or is abandoned, which is when the recorder is dropped.
+    pub(super) presence: Option<ClientPresence>,
 }
 
 /// The URL or other target of a request, as it is logged.
@@ -83,6 +86,7 @@ impl ResponseRecorder {
             is_suspended: false,
             has_credentials: false,
             log_details,
+            presence: None,
         }
     }
 

@@ -29,6 +29,7 @@ use crate::fetch::{ContentForPeer, Fetcher, PeerReader};
 use crate::os::clock::Clock;
 use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::telemetry::Telemetry;
+use crate::upstream::{ClientId, Parallelism, Requester};
 
 /// Maximum number of bytes that are written to a peer in one call.
 const PEER_WRITE_BYTES_MAX: u64 = 256 * 1024;
@@ -138,7 +139,7 @@ impl PeerTransferService {
             Ok(Err(_)) | Err(_) => return Ok(TransferOutcome::BadRequest),
         };
         match self.acquire_transfer_slot(peer) {
-            Some(_slot) => self.respond(stream, &request).await,
+            Some(_slot) => self.respond(peer, stream, &request).await,
             None => stream.send_frame(&ResponseFrame::Busy).await.map(|()| TransferOutcome::Busy),
         }
     }
@@ -163,14 +164,19 @@ impl PeerTransferService {
 
     async fn respond<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
+        peer: NodeId,
         stream: &mut PeerRequestStream<'_, S>,
         request: &GetRequest,
     ) -> io::Result<TransferOutcome> {
         let key = KeyHash(request.key.0);
+        let requester = Requester::for_client(ClientId::Peer(peer), Parallelism::Unchanged);
+        let _presence = requester.presence();
         let mut content = pin!(async {
             match &request.delegation.0 {
-                Some(delegation) => self.0.fetcher.fetch_for_other_zone(&key, delegation).await,
-                None => self.0.fetcher.find_content_for_peer(&key, request.known_object.map(ObjectId)).await,
+                Some(delegation) => self.0.fetcher.fetch_for_other_zone(&key, delegation, &requester).await,
+                None => {
+                    self.0.fetcher.find_content_for_peer(&key, request.known_object.map(ObjectId), &requester).await
+                }
             }
         });
         let content = loop {

@@ -19,7 +19,7 @@ use http::{HeaderName, HeaderValue, Method, Request};
 use httparse::Status;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -43,16 +43,11 @@ const EARLY_STARTED_REQUESTS_MAX: usize = 32;
 /// close the stalled connection after about a minute, which would truncate the response.
 const UNREAD_EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a request whose response is due checks whether it waits for a connection that an unread response occupies.
-const BLOCKED_REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
 /// The pipelined requests that a client has sent on one connection and that hyper has not read yet. Dropping the
 /// pipeline cancels the requests that have not started a download.
 pub(super) struct RequestPipeline {
     client: Arc<ClientConnectionState>,
     queue: Mutex<PipelinedRequestQueue>,
-    /// Tells the tasks that handle pipelined requests early to drop the responses whose bodies are unread.
-    drop_unread_responses: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -94,7 +89,7 @@ pub(super) enum InputAfterQueuedRequests {
 
 impl RequestPipeline {
     pub(super) fn new(client: Arc<ClientConnectionState>) -> Arc<Self> {
-        Arc::new(Self { client, queue: Mutex::default(), drop_unread_responses: Arc::default() })
+        Arc::new(Self { client, queue: Mutex::default() })
     }
 
     /// Queues the complete requests at the start of `bytes`, and returns what follows them. Queueing stops at the first
@@ -145,16 +140,13 @@ impl RequestPipeline {
             }
             let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
             queue.considered += 1;
-            if let Some(request) = parse_request(&queued.head).filter(|request| self.should_start_early(request)) {
+            if let Some(mut request) = parse_request(&queued.head).filter(|request| self.should_start_early(request)) {
+                let requester = self.client.requester_for(&request);
+                requester.set_early(true);
+                request.extensions_mut().insert(requester);
                 let ((due_sender, due_receiver), (response_sender, response)) =
                     (oneshot::channel(), oneshot::channel());
-                let work = handle_request_early(
-                    self.client.clone(),
-                    request.clone(),
-                    due_receiver,
-                    response_sender,
-                    self.drop_unread_responses.clone(),
-                );
+                let work = handle_request_early(self.client.clone(), request.clone(), due_receiver, response_sender);
                 queue.running.push(tasks::spawn("read ahead", work));
                 queued.started = Some(Box::new(EarlyStartedRequest { request, due_sender, response }));
             }
@@ -171,63 +163,37 @@ impl RequestPipeline {
     /// Responds to the request that hyper has just parsed. If any pipelined requests are queued, this request is the
     /// first of them.
     pub(super) fn handle(self: &Arc<Self>, request: Request<Incoming>) -> ResponseFuture {
-        let (started, has_other_requests) = {
+        let started = {
             let queue = &mut *self.queue.lock();
             queue.considered = queue.considered.saturating_sub(1);
-            let started = queue.requests.pop_front().and_then(|queued| queued.started);
-            (started, !queue.requests.is_empty() || !queue.running.is_empty())
+            queue.requests.pop_front().and_then(|queued| queued.started)
         };
         // Use the response that was prepared early only if hyper has parsed exactly the same request.
-        let started = started.filter(|started| is_same_request(&started.request, &request));
-        let may_be_overtaken = || has_other_requests && is_bodiless(&request) && is_anonymous_repository_get(&request);
-        if started.is_none() && !may_be_overtaken() {
+        let Some(started) = started.filter(|started| is_same_request(&started.request, &request)) else {
             return self.client.handle(request);
-        }
+        };
         self.client.mark_request_received();
-        if started.is_none()
-            && let Some(response) = self.client.try_serve_on_fast_path(&request)
-        {
-            return Either::Left(futures_util::future::ready(Ok(response)));
-        }
         let (pipeline, request) = (self.clone(), request.map(drop));
         Either::Right(Box::pin(async move {
-            let (proxy_response, recorder) = pipeline.response_that_is_due(&request, started).await;
+            let (proxy_response, recorder) = pipeline.response_that_is_due(&request, *started).await;
             Ok(into_http_response(proxy_response, recorder, response_needs_keep_alive_header(request.headers())))
         }))
     }
 
-    /// Returns the response to the current request. Later requests can overtake this request and occupy all upstream
-    /// connections with responses that are not cached and that the client cannot read yet. Those responses are then
-    /// dropped, and requested again when they are due.
+    /// Returns the response that was prepared early, or handles the request again if that response was dropped.
     async fn response_that_is_due(
         &self,
         request: &Request<()>,
-        started: Option<Box<EarlyStartedRequest>>,
+        started: EarlyStartedRequest,
     ) -> (ProxyResponse, ResponseRecorder) {
         let client = &self.client;
         // This recorder logs the request if the client disconnects before there is a response.
         let mut abort_recorder = client.start_response_recorder(request);
-        let response = async {
-            if let Some(EarlyStartedRequest { due_sender, response, .. }) = started.map(|started| *started) {
-                drop(due_sender);
-                if let Ok(prepared) = response.await {
-                    return prepared;
-                }
-            }
-            build_unrecorded_response(client, request.clone()).await
-        };
-        let unblock = async {
-            loop {
-                sleep(BLOCKED_REQUEST_CHECK_INTERVAL).await;
-                if client.service.proxy.components().upstreams.is_client_waiting_for_own_bodies(client.address) {
-                    self.drop_unread_responses.notify_waiters();
-                }
-            }
-        };
-        let (proxy_response, mut recorder) = tokio::select! {
-            biased;
-            response = response => response,
-            never = unblock => never,
+        client.requester_for(&started.request).set_early(false);
+        drop(started.due_sender);
+        let (proxy_response, mut recorder) = match started.response.await {
+            Ok(prepared) => prepared,
+            Err(_) => build_unrecorded_response(client, request.clone()).await,
         };
         abort_recorder.suspend_recording();
         recorder.resume_recording(abort_recorder.request_start_time());
@@ -247,15 +213,14 @@ async fn build_unrecorded_response(
 }
 
 /// Handles a pipelined request while the responses to earlier requests are still being sent. The node limits the number
-/// of such early requests over all connections, and this request counts towards that limit until its response body has
-/// arrived. Returns the time that the body took, if there was a download. If the task ends without sending a response,
-/// the request is handled again when it is due.
+/// of such early requests over all connections, and this request counts towards that limit until it goes upstream or
+/// its response body has arrived. Returns the time that the body took, if there was a download. If the task ends without
+/// sending a response, the request is handled again when it is due.
 async fn handle_request_early(
     client: Arc<ClientConnectionState>,
     request: Request<()>,
     mut due_receiver: oneshot::Receiver<()>,
     mut response_sender: oneshot::Sender<(ProxyResponse, ResponseRecorder)>,
-    drop_unread_responses: Arc<Notify>,
 ) -> Option<Duration> {
     // The node limits how many pipelined requests it handles early. Stop waiting for that limit once all earlier
     // responses have been sent, because the request is then no longer early.
@@ -264,8 +229,15 @@ async fn handle_request_early(
         _ = &mut due_receiver => None,
         slot = client.service.read_ahead.acquire(request.uri().to_string()) => slot,
     };
+    let requester = client.requester_for(&request);
+    let release_slot = async {
+        requester.wait_until_begun().await;
+        slot.iter().for_each(|slot| slot.release());
+        std::future::pending().await
+    };
     let (proxy_response, recorder) = tokio::select! {
         biased;
+        never = release_slot => never,
         () = response_sender.closed() => return None,
         prepared = build_unrecorded_response(&client, request) => prepared,
     };
@@ -279,7 +251,7 @@ async fn handle_request_early(
         tokio::select! {
             biased;
             _ = due_receiver => {}
-            () = drop_unread_responses.notified() => return None,
+            () = requester.wait_until_displaced() => return None,
             () = sleep(UNREAD_EARLY_RESPONSE_TIMEOUT) => return Some(UNREAD_EARLY_RESPONSE_TIMEOUT),
         }
     }
@@ -337,10 +309,6 @@ fn is_anonymous_repository_get<B>(request: &Request<B>) -> bool {
         && uri.authority().is_none_or(|authority| !authority.as_str().contains('@'))
         && !request.headers().keys().any(carries_credentials)
         && url().is_some_and(|url| classify_url(&url).class.is_repository_content())
-}
-
-fn is_bodiless(request: &Request<Incoming>) -> bool {
-    hyper::body::Body::is_end_stream(request.body())
 }
 
 fn is_same_request(queued: &Request<()>, parsed: &Request<Incoming>) -> bool {

@@ -334,11 +334,16 @@ fn into_client_request(
 ) -> (ClientRequest, Option<Incoming>) {
     let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
         .map(RequestLineRef::to_owned_request_line);
+    let requester = recorder.client().requester_for(&request);
+    recorder.presence = Some(requester.presence());
     let (parts, body) = request.into_parts();
     recorder.set_request_target(RequestTarget::Url(url.clone()), classify_url(&resolved.key).class.into());
     let client = Some(recorder.client().connection.ignoring_connection_if_proxied(&parts.headers));
     let (method, headers) = (parts.method, parts.headers);
-    (ClientRequest { method, url, key: resolved.key, sources: resolved.sources, headers, line, client }, body)
+    (
+        ClientRequest { method, url, key: resolved.key, sources: resolved.sources, headers, line, client, requester },
+        body,
+    )
 }
 
 /// Recognises the request with which auto-apt-proxy looks for apt-cacher-ng. It accepts a proxy whose root page is

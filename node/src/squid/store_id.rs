@@ -31,7 +31,16 @@ pub fn fetch_metadata_in_background(proxy: &Proxy, repos: &KnownRepositories, ur
     let Ok(permit) = BACKGROUND_FETCHES.try_acquire() else { return };
     let ResolvedUrl { key, sources } = repos.resolve(url);
     let (method, headers) = (Method::GET, HeaderMap::new());
-    let request = ClientRequest { method, url: url.clone(), key, sources, headers, line: None, client: None };
+    let request = ClientRequest {
+        method,
+        url: url.clone(),
+        key,
+        sources,
+        headers,
+        line: None,
+        client: None,
+        requester: Default::default(),
+    };
     let proxy = proxy.clone();
     // Discard the response, because the metadata only needs to be cached. The download runs in its own task, so it
     // continues.

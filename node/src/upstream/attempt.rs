@@ -116,14 +116,14 @@ impl UpstreamClient {
     }
 
     /// Sends an idempotent request without a body on a connection of its own. `ticket` is the request's place in the
-    /// queue of its host. If `negotiates` is set, a new connection offers HTTP/2.
+    /// queue of its host. If `offers_http2` is set, a new connection offers HTTP/2.
     pub(super) async fn send_idempotent(
         &self,
         request: &OutgoingRequest<'_>,
         ticket: Option<&Ticket>,
-        negotiates: bool,
+        offers_http2: bool,
     ) -> Result<AttemptResult, Fault> {
-        let send = || self.send_with_fallback_address(request, ticket, negotiates).boxed();
+        let send = || self.send_with_fallback_address(request, ticket, offers_http2).boxed();
         let Some(parent) = request.parent.filter(|_| request.is_forwarded_by_parent()) else { return send().await };
         let send = || send().map(|result| result?.into_exchange()).boxed();
         let is_forbidden = |sent: &Exchange| blocked::is_squid_denial(sent.response.status(), sent.response.headers());
@@ -140,13 +140,9 @@ impl UpstreamClient {
         &self,
         request: &OutgoingRequest<'_>,
         ticket: Option<&Ticket>,
-        negotiates: bool,
+        offers_http2: bool,
     ) -> Result<AttemptResult, Fault> {
         let (idle, dialled) = (request.route.take(), Mutex::default());
-        let offers_http2 = negotiates && idle.is_none();
-        if let Some(ticket) = ticket.filter(|_| negotiates && !offers_http2) {
-            ticket.end_negotiation(false);
-        }
         let mut first = self.send_once(request, idle, ticket, offers_http2, &dialled).boxed();
         let early_fault = match tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
@@ -167,14 +163,10 @@ impl UpstreamClient {
         self.0.records.insert(address_health_key(request.host, address), health, HEALTH_RECORD_TTL);
         let second_dialled = Mutex::default();
         let second = self.send_once(request, None, None, false, &second_dialled).boxed();
-        let result = match early_fault {
+        match early_fault {
             Some(fault) => second.await.map_err(|_| fault),
             None => select_ok([first, second]).await.map(|(result, _)| result),
-        };
-        if let (Some(ticket), Ok(AttemptResult::Response(_))) = (ticket.filter(|_| offers_http2), &result) {
-            ticket.end_negotiation(false);
         }
-        result
     }
 
     /// Sends a request on the idle connection, if given, or on a new one. Stores the server's address in `dialled`.
@@ -207,9 +199,6 @@ impl UpstreamClient {
         if connection.stream.is_http2() {
             return Ok(AttemptResult::Http2Selected(connection));
         }
-        if let Some(ticket) = ticket.filter(|_| offers_http2) {
-            ticket.end_negotiation(true);
-        }
         send(connection).await
     }
 
@@ -223,6 +212,8 @@ impl UpstreamClient {
         dialled: &Mutex<Option<SocketAddr>>,
     ) -> Result<Connection, Fault> {
         let OutgoingRequest { url, head, timeouts, requester, .. } = request;
+        // The new connection replaces an idle one that this request cannot use.
+        drop(ticket.and_then(|ticket| ticket.queue().take_idle_http2()));
         let connecting = async {
             let (connector, deadline) = (&self.0.connector, || ConnectDeadline::after(timeouts.connect));
             let (mut stream, hop) = match request.parent.is_some() && url.is_https() {
@@ -249,7 +240,7 @@ impl UpstreamClient {
         }
         let detail = format!("no response after {} ms", SLOW_HOST_RESPONSE_TIME.as_millis()).into();
         let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
-        if ticket.is_some_and(|ticket| ticket.is_first_attempt_at_working_host() && !ticket.would_refusal_be_final()) {
+        if ticket.is_some_and(Ticket::may_be_over_limit) {
             // The host serves other connections, so its firewall may be dropping those above a limit.
             return Err(Fault { retry: RetryPolicy::SameSource, ..fault });
         }

@@ -167,16 +167,36 @@ impl UpstreamBody {
     }
 
     /// Returns a future that resolves when the body counts as stalled if it receives nothing from now on. That takes
-    /// `silence`, or longer while the body shares a busy HTTP/2 connection, on which streams take turns.
-    pub fn wait_until_stalled(&self, silence: Duration) -> impl Future<Output = ()> + use<> {
-        let shared = match &self.source {
-            BodySource::Http2(body) => Some(body.connection.wait_until_stalled(silence)),
+    /// `silence`, or longer while the body shares a busy HTTP/2 connection. The result says whether the server is
+    /// sending only the connection's other streams, in which case the node stops using HTTP/2 for that server.
+    pub fn wait_until_stalled(&self, silence: Duration) -> impl Future<Output = bool> + use<> {
+        let shared = match (&self.source, self.tickets.last()) {
+            (BodySource::Http2(body), Some(ticket)) => {
+                Some((body.connection.wait_until_stalled(silence), ticket.queue().clone()))
+            }
             _ => None,
         };
         async move {
-            match shared {
-                Some(stalled) => stalled.await,
-                None => tokio::time::sleep(silence).await,
+            let Some((stalled, queue)) = shared else {
+                tokio::time::sleep(silence).await;
+                return false;
+            };
+            let is_starved = stalled.await;
+            if is_starved {
+                queue.avoid_http2(&"the server sends its streams one after another");
+            }
+            is_starved
+        }
+    }
+
+    /// Returns a future that resolves if this body is extra work and demand needs its connection. A caller that can
+    /// request the rest later should then drop the body.
+    pub fn wait_until_displaced(&self) -> impl Future<Output = ()> + use<> {
+        let displaced = self.tickets.last().map(Ticket::wait_until_displaced);
+        async move {
+            match displaced {
+                Some(displaced) => displaced.await,
+                None => std::future::pending().await,
             }
         }
     }
@@ -261,7 +281,7 @@ impl UpstreamBody {
 
     fn abort(&mut self, cause: Cause) -> Fault {
         if let (BodySource::Http2(_), Some(ticket)) = (&self.source, self.tickets.last()) {
-            ticket.avoid_http2(&cause);
+            ticket.queue().avoid_http2(&cause);
         }
         self.source = BodySource::Ended;
         self.tickets.clear();

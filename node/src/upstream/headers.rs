@@ -1,9 +1,12 @@
 //! Pure functions that filter the headers of upstream requests.
 
-use http::header::{CONTENT_LENGTH, EXPECT, HOST, USER_AGENT};
+use std::num::NonZeroU8;
+
+use http::header::{CONTENT_LENGTH, EXPECT, HOST, USER_AGENT, VIA};
 use http::{HeaderMap, HeaderValue};
 use imirror_common::headers::{remove_headers_if, strip_hop_by_hop};
 
+use super::Parallelism;
 use crate::family::package_manager_for_user_agent;
 
 /// Removes the headers that must not be sent upstream as they are. `Host` is later derived from the URL, and the node
@@ -13,6 +16,9 @@ pub(super) fn prepare_request_headers(headers: &mut HeaderMap, has_body: bool) {
     strip_hop_by_hop(headers);
     headers.remove(EXPECT);
     headers.remove(HOST);
+    if let Some(Ok(agent)) = split_user_agent(headers).map(|(agent, _)| agent.parse()) {
+        headers.insert(USER_AGENT, agent);
+    }
     if !has_body && headers.get(CONTENT_LENGTH).is_some_and(|length| length != "0") {
         headers.remove(CONTENT_LENGTH);
     }
@@ -31,6 +37,24 @@ pub(super) fn remove_client_identifying_headers(headers: &mut HeaderMap) {
 pub fn package_manager_user_agent(headers: &HeaderMap) -> HeaderMap {
     let is_known = |agent: &&HeaderValue| package_manager_for_user_agent(agent.as_bytes()).is_some();
     headers.get(USER_AGENT).filter(is_known).map(|agent| (USER_AGENT, agent.clone())).into_iter().collect()
+}
+
+/// Splits a `User-Agent` into the tool's own value and the original parallelism, if a hook has appended that number.
+fn split_user_agent(headers: &HeaderMap) -> Option<(&str, NonZeroU8)> {
+    let (agent, count) = headers.get(USER_AGENT)?.to_str().ok()?.rsplit_once(" imirror-parallel/")?;
+    Some((agent, count.parse().ok()?))
+}
+
+/// Returns how many downloads the sender of a request with these headers would run at once without a node.
+pub fn original_parallelism(headers: &HeaderMap) -> Parallelism {
+    let manager = headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
+    match (split_user_agent(headers), manager.map(|manager| manager.name)) {
+        // The sender is a proxy, which may have many clients.
+        _ if headers.contains_key(VIA) => Parallelism::Unchanged,
+        (Some((_, count)), _) => Parallelism::Stated(count.get()),
+        (None, Some("dnf" | "pacman")) => Parallelism::PossiblyRaised,
+        (None, _) => Parallelism::Unchanged,
+    }
 }
 
 /// Reduces the headers of a failed request to those that the node sends when it later probes whether the host is up
@@ -122,5 +146,19 @@ mod tests {
         ]);
         remove_client_identifying_headers(&mut map);
         assert_eq!(sorted_header_names(&map), ["accept-encoding", "if-range", "range", "user-agent", "via"]);
+    }
+
+    #[test]
+    fn parallelism_is_read_from_the_user_agent_and_not_sent_upstream() {
+        for (agent, expected, sent) in [
+            ("libdnf (Fedora) imirror-parallel/3", Parallelism::Stated(3), "libdnf (Fedora)"),
+            ("pacman/7 imirror-parallel/0", Parallelism::PossiblyRaised, "pacman/7 imirror-parallel/0"),
+            ("curl/8", Parallelism::Unchanged, "curl/8"),
+        ] {
+            let mut headers = HeaderMap::from_iter([(USER_AGENT, agent.parse().unwrap())]);
+            assert_eq!(original_parallelism(&headers), expected);
+            prepare_request_headers(&mut headers, false);
+            assert_eq!(headers[USER_AGENT], sent);
+        }
     }
 }

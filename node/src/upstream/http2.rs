@@ -1,4 +1,4 @@
-//! An HTTP/2 connection, which all requests to one host share.
+//! An HTTP/2 connection, which the short requests of one client can share.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::client::SendRequest;
 use h2::{FlowControl, Reason, RecvStream, StreamId};
-use http::header::HOST;
+use http::header::{HOST, HeaderValue};
 use http::{Method, StatusCode, Uri};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::body::BodySource;
 use super::connect::NextHop;
 use super::exchange::{Exchange, RESPONSE_HEADER_BYTES_MAX};
-use super::limiter::STREAMS_MAX;
+use super::limiter::LANE_REQUESTS_MAX;
 use super::pool::Connection;
 use super::stream::{ReceivedBytesCounter, UpstreamStream};
 use crate::os::tasks;
@@ -33,21 +33,21 @@ const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// The flow-control window of the connection, in bytes. A few streams that nobody reads must not block the others.
 const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
 
-/// A connection takes no more streams once this many received bytes are waiting for slow readers. The rest of its window
-/// remains for the streams that are already running.
-const UNREAD_BYTES_MAX: usize = CONNECTION_WINDOW_BYTES as usize / 2;
+/// The limit for the received bytes that wait for slow readers, on all HTTP/2 connections of the node together. At this
+/// limit, the node stops reading from the clogged connections.
+const NODE_UNREAD_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+/// A connection counts as clogged once this many received bytes are waiting for their readers.
+const CLOGGED_CONNECTION_BYTES_MIN: usize = 512 * 1024;
 
 /// The number of bytes that are read from the socket while no stream is waiting for data.
 const UNREQUESTED_BYTES_MAX: usize = 256 * 1024;
 
 /// How long a stream can be silent while other streams receive data. On a slow link, streams take turns.
-const STREAM_SILENCE_ON_BUSY_CONNECTION_MAX: Duration = Duration::from_secs(15);
+const STREAM_SILENCE_ON_BUSY_CONNECTION_MAX: Duration = Duration::from_secs(10);
 
 /// A connection counts as busy if it has received data within this time.
 const BUSY_CONNECTION_SILENCE_MAX: Duration = Duration::from_secs(1);
-
-/// The time after which the server has normally announced how many concurrent streams it allows.
-const STREAM_LIMIT_ARRIVAL_TIME: Duration = Duration::from_millis(500);
 
 /// A handle to an HTTP/2 connection. The connection closes when all handles and response bodies have been dropped.
 #[derive(Clone)]
@@ -57,10 +57,6 @@ pub(super) struct Http2Connection {
     gate: Arc<Mutex<ReadGate>>,
     driver: Arc<Mutex<Driver>>,
     received: ReceivedBytesCounter,
-    /// The number of streams that are waiting for their response headers.
-    unanswered: Arc<AtomicUsize>,
-    /// The flow-control state of each response body that has not been dropped.
-    bodies: Arc<Mutex<HashMap<StreamId, FlowControl>>>,
 }
 
 /// Moves frames between the socket and the streams.
@@ -83,23 +79,19 @@ impl Driver {
     }
 }
 
-/// Counts one stream as unanswered until it is dropped.
-struct UnansweredStream(Arc<AtomicUsize>);
-
-impl Drop for UnansweredStream {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl Http2Connection {
-    /// Starts HTTP/2 on a connection whose server has selected it. Does not wait for the server.
-    pub(super) async fn start(Connection { stream, hop }: Connection) -> Result<Self, h2::Error> {
-        let (gate, received) = (Arc::<Mutex<ReadGate>>::default(), stream.received_bytes_counter());
+    /// Starts HTTP/2 on a connection whose server has selected it. Does not wait for the server. All connections of a
+    /// node share the counter `node_unread_bytes`.
+    pub(super) async fn start(
+        Connection { stream, hop }: Connection,
+        node_unread_bytes: Arc<AtomicUsize>,
+    ) -> Result<Self, h2::Error> {
+        let gate = Arc::new(Mutex::new(ReadGate { node_unread_bytes, ..ReadGate::default() }));
+        let received = stream.received_bytes_counter();
         let (sender, connection) = h2::client::Builder::new()
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .initial_max_send_streams(STREAMS_MAX)
+            .initial_max_send_streams(LANE_REQUESTS_MAX)
             .max_header_list_size(u32::try_from(RESPONSE_HEADER_BYTES_MAX).unwrap_or(u32::MAX))
             .enable_push(false)
             .handshake(GatedStream { stream, gate: gate.clone() })
@@ -112,7 +104,7 @@ impl Http2Connection {
             driver.poll()
         });
         tasks::spawn("drive an HTTP/2 connection", drive);
-        Ok(Self { sender, hop, gate, driver, received, unanswered: Arc::default(), bodies: Arc::default() })
+        Ok(Self { sender, hop, gate, driver, received })
     }
 
     /// Reads the frames that have already arrived, unless another task is doing so. A fast download then stays in one
@@ -124,25 +116,18 @@ impl Http2Connection {
         }
     }
 
-    /// Returns the number of concurrent streams to use. The server's limit is known once the server has responded.
-    pub(super) fn streams_max(&self) -> usize {
-        self.sender.current_max_send_streams().min(STREAMS_MAX)
+    /// Returns whether further requests can join the running ones. The server's stream limit is assumed to be high enough
+    /// until the server has announced it.
+    pub(super) fn can_be_shared(&self) -> bool {
+        self.accepts_streams()
+            && self.sender.current_max_send_streams() >= LANE_REQUESTS_MAX
+            && !self.gate.lock().is_clogged()
     }
 
     /// Returns false once the connection has ended or the server has sent GOAWAY.
     pub(super) fn accepts_streams(&self) -> bool {
         let is_ready = self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
-        matches!(is_ready, Poll::Ready(Ok(()))) && self.streams_max() > 0
-    }
-
-    /// Returns whether bodies that are read slowly or not at all hold so much of the connection's window that a further
-    /// stream could be starved. A body that is not cached is read at its client's speed, so this can last indefinitely.
-    pub(super) fn is_clogged(&self) -> bool {
-        self.bodies.lock().values().map(FlowControl::used_capacity).sum::<usize>() >= UNREAD_BYTES_MAX
-    }
-
-    pub(super) fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.gate, &other.gate)
+        matches!(is_ready, Poll::Ready(Ok(()))) && self.sender.current_max_send_streams() > 0
     }
 
     /// Sends a request without a body to the absolute URL `uri`, and waits for the response headers. The caller must
@@ -150,6 +135,8 @@ impl Http2Connection {
     pub(super) async fn send(&self, mut request: http::Request<()>, uri: Uri) -> Result<Exchange, h2::Error> {
         *request.uri_mut() = uri;
         request.headers_mut().remove(HOST);
+        // Without this header, a server should send its responses one after another (RFC 9218 section 10).
+        request.headers_mut().insert("priority", HeaderValue::from_static("i"));
         let is_head = request.method() == Method::HEAD;
         let _waiting = WaitingStream::new(&self.gate);
         let response = self.sender.clone().send_request(request, true)?.0.await?;
@@ -161,30 +148,21 @@ impl Http2Connection {
         Ok(Exchange { response, hop: self.hop.clone(), tickets: Vec::new() })
     }
 
-    /// Returns only if a stream that starts now turns out to exceed the server's limit. The first streams start before
-    /// the server has announced that limit, and would then wait behind the others.
-    pub(super) async fn wait_until_found_over_limit(&self) {
-        let position = self.unanswered.fetch_add(1, Ordering::Relaxed);
-        let _counted = UnansweredStream(self.unanswered.clone());
-        loop {
-            sleep(STREAM_LIMIT_ARRIVAL_TIME).await;
-            if position >= self.streams_max() {
-                return;
-            }
-        }
-    }
-
     /// Waits until a stream that receives nothing from now on counts as stalled. That takes `silence`, or longer while
-    /// the connection is busy with other streams.
-    pub(super) fn wait_until_stalled(&self, silence: Duration) -> impl Future<Output = ()> + use<> {
+    /// the connection is busy with other streams. Returns whether the connection was still busy.
+    pub(super) fn wait_until_stalled(&self, silence: Duration) -> impl Future<Output = bool> + use<> {
         let received = self.received.clone();
         async move {
             let deadline = Instant::now() + STREAM_SILENCE_ON_BUSY_CONNECTION_MAX;
             sleep(silence.saturating_sub(BUSY_CONNECTION_SILENCE_MAX)).await;
             let mut total = None;
-            while total.replace(received.total()) != total && Instant::now() < deadline {
+            while total.replace(received.total()) != total {
+                if Instant::now() >= deadline {
+                    return true;
+                }
                 sleep(BUSY_CONNECTION_SILENCE_MAX).await;
             }
+            false
         }
     }
 }
@@ -208,7 +186,7 @@ pub(super) struct Http2Body {
 
 impl Http2Body {
     fn new(mut stream: RecvStream, connection: Http2Connection) -> Self {
-        connection.bodies.lock().insert(stream.stream_id(), stream.flow_control().clone());
+        connection.gate.lock().bodies.insert(stream.stream_id(), stream.flow_control().clone());
         Self { stream, connection, waiting: None }
     }
 
@@ -233,18 +211,43 @@ impl Http2Body {
 
 impl Drop for Http2Body {
     fn drop(&mut self) {
-        self.connection.bodies.lock().remove(&self.stream.stream_id());
+        let mut gate = self.connection.gate.lock();
+        gate.bodies.remove(&self.stream.stream_id());
+        gate.count_unread_bytes();
+        gate.reader.take().into_iter().for_each(Waker::wake);
     }
 }
 
-/// Stops reading from the socket while no stream is waiting for data. A download that is limited by the disk or by the
-/// rate limit then slows down the server through TCP, as with HTTP/1.1, instead of filling its window in memory.
+/// Stops reading from the socket while no stream is waiting for data. A download that is limited by the disk or by its
+/// client then slows down the server through TCP, as with HTTP/1.1, instead of filling its window in memory.
 #[derive(Default)]
 struct ReadGate {
     waiting_streams: usize,
     /// The number of bytes that have been read since a stream last waited for data.
     unrequested_bytes: usize,
     reader: Option<Waker>,
+    /// The flow-control state of each response body that has not been dropped.
+    bodies: HashMap<StreamId, FlowControl>,
+    /// This connection's part of `node_unread_bytes`.
+    unread_bytes: usize,
+    node_unread_bytes: Arc<AtomicUsize>,
+}
+
+impl ReadGate {
+    fn count_unread_bytes(&mut self) {
+        let unread_bytes = self.bodies.values().map(FlowControl::used_capacity).sum();
+        self.node_unread_bytes.fetch_add(unread_bytes, Ordering::Relaxed);
+        self.node_unread_bytes.fetch_sub(std::mem::replace(&mut self.unread_bytes, unread_bytes), Ordering::Relaxed);
+    }
+
+    fn is_clogged(&self) -> bool {
+        self.unread_bytes >= CLOGGED_CONNECTION_BYTES_MIN
+    }
+
+    fn is_closed(&self) -> bool {
+        self.unrequested_bytes >= UNREQUESTED_BYTES_MAX
+            || self.is_clogged() && self.node_unread_bytes.load(Ordering::Relaxed) >= NODE_UNREAD_BYTES_MAX
+    }
 }
 
 /// Keeps a [`ReadGate`] open for as long as this value exists.
@@ -276,7 +279,8 @@ struct GatedStream {
 impl AsyncRead for GatedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut gate = self.gate.lock();
-        if gate.unrequested_bytes >= UNREQUESTED_BYTES_MAX {
+        gate.count_unread_bytes();
+        if gate.is_closed() {
             gate.reader = Some(cx.waker().clone());
             return Poll::Pending;
         }

@@ -6,7 +6,7 @@
 //!
 //! [`UpstreamClient::fetch`] also follows redirects, and keeps within the limits of each host. `limiter` decides when
 //! and how a request is sent, `queue` makes the request wait for that decision, and `dispatch` carries it out: with
-//! `exchange`, `http2` or `pipelining`.
+//! `exchange`, `http2` or `pipelining`. `requester` tells the limiter which clients wait for a request.
 
 mod attempt;
 mod blocked;
@@ -36,6 +36,7 @@ mod tls;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -46,12 +47,13 @@ pub use body::UpstreamBody;
 pub use connect::NextHop;
 pub use destination::ListenAddress;
 pub use exchange::RequestBody;
-pub use headers::package_manager_user_agent;
+pub use headers::{original_parallelism, package_manager_user_agent};
 pub use health::host_and_port;
 pub use imirror_common::headers::strip_hop_by_hop;
+pub use limiter::{ClientId, Parallelism};
 pub use redirect::resolve_reference;
 pub use registries::registry_key;
-pub use requester::Requester;
+pub use requester::{ClientPresence, Requester};
 pub use stream::UpstreamStream;
 
 use crate::config;
@@ -146,6 +148,9 @@ struct UpstreamClientInner {
     queues: HostQueues,
     /// The queue for connections to the parent proxy. It has no limit until the proxy refuses connections.
     parent_queue: Arc<HostQueue>,
+    allows_http2: bool,
+    /// The number of bytes that have arrived over HTTP/2 and are waiting for their readers.
+    unread_bytes: Arc<AtomicUsize>,
     records: Arc<HealthRecords>,
     reachability_probes: ReachabilityProbes,
     tokens: RegistryTokensAndBackoffs,
@@ -176,6 +181,9 @@ impl UpstreamClient {
             pool: Arc::new(ConnectionPool::new(clock.clone())),
             queues: HostQueues::new(config.connections_per_host.into()),
             parent_queue: HostQueue::new(&parent_name, usize::MAX),
+            // A server fills the windows of all HTTP/2 streams at full speed, however slowly the node reads each of them.
+            allows_http2: config.http2 && config.rate_limit.is_none(),
+            unread_bytes: Arc::default(),
             records,
             reachability_probes: ReachabilityProbes::default(),
             tokens: RegistryTokensAndBackoffs::default(),
@@ -233,25 +241,6 @@ impl UpstreamClient {
             Some(UpstreamLimit { host: queue.name.to_string(), downloads: queue.learned_limit()? })
         };
         queues.iter().filter_map(limit).collect()
-    }
-
-    /// Returns whether the download of `url` for `client` may be waiting for a connection. The download can have been
-    /// redirected to another server or be shared with another client, so a queue counts if it matches either of them.
-    pub fn may_be_queued(&self, url: &Url, client: Option<IpAddr>) -> bool {
-        let is_client_waiting = |client| self.0.queues.all().iter().any(|queue| queue.is_client_waiting(client));
-        self.0
-            .queues
-            .get(&origin_of(url))
-            .iter()
-            .chain([&self.0.parent_queue])
-            .any(|queue| queue.has_waiting_requests())
-            || client.is_some_and(is_client_waiting)
-    }
-
-    /// Returns whether a request of this client is waiting for a connection that only the end of one of the client's
-    /// response bodies can free. A caller that leaves such bodies unread must then drop them.
-    pub fn is_client_waiting_for_own_bodies(&self, client: IpAddr) -> bool {
-        self.0.queues.all().iter().any(|queue| queue.is_client_waiting_for_own_bodies(client))
     }
 
     /// Loads the CA certificates in advance. Only HTTPS needs them.

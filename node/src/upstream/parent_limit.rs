@@ -22,9 +22,11 @@ const PARENT_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRIES_AFTER_ACCESS_DENIED_MAX: usize = 2;
 
 impl UpstreamClient {
-    /// Runs `attempt`, which reaches `host` through the parent proxy, under the proxy's connection limit. Retries for
-    /// up to `timeout` while the proxy is at that limit. `is_forbidden` identifies a response as a denial by the
-    /// proxy's access rules. The caller must keep the returned ticket for as long as it uses the connection.
+    /// Runs `attempt`, which reaches `host` through the parent proxy, under the proxy's connection limit. Retries
+    /// while the proxy is at that limit, until the proxy has sent nothing for `timeout`.
+    ///
+    /// `is_forbidden` identifies a response as a denial by the proxy's access rules. The caller must keep the returned
+    /// ticket for as long as it uses the connection.
     pub(super) async fn within_parent_limit<'a, T>(
         &self,
         parent: &ParentProxy,
@@ -35,7 +37,9 @@ impl UpstreamClient {
         is_forbidden: impl Fn(&T) -> bool,
     ) -> Result<(T, Ticket), Fault> {
         let queue = &self.0.parent_queue;
-        let (ticket, deadline) = (queue.enqueue(RequestProfile::default()), Instant::now() + timeout);
+        // The proxy's limit applies to every connection alike, as a host's limit does to extra work.
+        let ticket = queue.enqueue(RequestProfile::default(), &Requester::extra_work());
+        let (mut progress, mut deadline) = (queue.progress(), Instant::now() + timeout);
         let (mut denials, mut has_closed_idle_connections, mut was_at_limit) = (0, false, false);
         loop {
             if queue.has_waiting_requests() {
@@ -56,8 +60,11 @@ impl UpstreamClient {
             };
             // Idle connections count towards the proxy's limit too, so first retry without them.
             let has_made_room = self.close_idle_connections(Duration::ZERO) && !has_closed_idle_connections;
-            let is_alone = !has_made_room && ticket.would_refusal_be_final();
-            if denials == RETRIES_AFTER_ACCESS_DENIED_MAX || is_alone && !was_at_limit {
+            let is_alone = !has_made_room && ticket.is_alone();
+            if std::mem::replace(&mut progress, queue.progress()) != progress {
+                deadline = Instant::now() + timeout;
+            }
+            if denials == RETRIES_AFTER_ACCESS_DENIED_MAX || is_alone && !was_at_limit || Instant::now() >= deadline {
                 return Ok((result?, ticket));
             }
             drop(result);
@@ -69,8 +76,8 @@ impl UpstreamClient {
                 denials += 1;
                 sleep(2 * RETRY_PAUSE).await;
             } else if is_closed && queue.is_restricted() || self.does_parent_refuse_probe(parent, host).await {
-                was_at_limit = true;
-                ticket.refuse(Refusal::AtLimit { deadline });
+                (was_at_limit, denials) = (true, 0);
+                ticket.refuse(Refusal { needs_retry: true, ..Refusal::default() });
             } else {
                 denials += 1;
             }

@@ -14,7 +14,7 @@ pub(super) const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_CONNECTIONS_MAX: usize = 256;
 
 /// Maximum number of idle connections to one server or parent proxy, so that one host cannot fill the pool.
-const IDLE_CONNECTIONS_PER_SERVER_MAX: usize = IDLE_CONNECTIONS_MAX / 4;
+pub(super) const IDLE_CONNECTIONS_PER_SERVER_MAX: usize = IDLE_CONNECTIONS_MAX / 4;
 
 /// A connection on which no exchange is in progress.
 pub(super) struct Connection {

@@ -1,20 +1,25 @@
 //! Drives the limiter of each host: makes requests wait for their turn, and holds the connections that requests share.
 
-use std::collections::HashMap;
-use std::net::IpAddr;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 use super::Requester;
 use super::http2::Http2Connection;
-use super::limiter::{HOST_MEMORY, HostLimiter, Http2State, LaneId, Refusal, RequestId, RequestProfile, Transport};
+use super::limiter::{Action, HostLimiter, LaneId, Refusal, RequestId, RequestProfile, TICK, Transport, Waiter};
 use super::pipelining::Pipeline;
+use super::pool::IDLE_CONNECTIONS_PER_SERVER_MAX;
+use super::requester::UpstreamWork;
 use crate::fault::{Cause, Fault};
+use crate::os::tasks;
+
+/// How long the node remembers that a host has mishandled HTTP/2 or pipelining.
+const HOST_MEMORY: Duration = Duration::from_secs(600);
 
 /// Maximum number of hosts without requests about which the node remembers what it has learned.
 const IDLE_HOSTS_MAX: usize = 1024;
@@ -31,17 +36,20 @@ impl HostQueues {
         Self { queues: Mutex::default(), connections_max }
     }
 
-    pub(super) fn enqueue(&self, origin: &str, profile: RequestProfile) -> Ticket {
+    pub(super) fn enqueue(&self, origin: &str, profile: RequestProfile, requester: &Requester) -> Ticket {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(origin) {
-            return queue.enqueue(profile);
+            return queue.enqueue(profile, requester);
         }
         if queues.len() >= IDLE_HOSTS_MAX {
             let now = Instant::now();
             let idle = queues.values().filter_map(|queue| Some((queue.idle_time(now)?, queue.name.clone())));
             idle.max().and_then(|(_, name)| queues.remove(&name));
         }
-        queues.entry(origin.into()).or_insert_with(|| HostQueue::new(origin, self.connections_max)).enqueue(profile)
+        queues
+            .entry(origin.into())
+            .or_insert_with(|| HostQueue::new(origin, self.connections_max))
+            .enqueue(profile, requester)
     }
 
     /// Closes the HTTP/2 connections that have been idle for `timeout`, and returns whether there were any. Also drops
@@ -49,13 +57,10 @@ impl HostQueues {
     pub(super) fn close_idle_connections(&self, timeout: Duration) -> bool {
         let (now, mut has_closed) = (Instant::now(), false);
         self.queues.lock().retain(|_, queue| {
-            let Some(idle_time) = queue.idle_time(now) else { return true };
-            let mut state = queue.state.lock();
-            if idle_time >= timeout && state.http2.take().is_some() {
-                state.limiter.set_http2(Http2State::Closed, None);
-                has_closed = true;
-            }
-            idle_time < HOST_MEMORY
+            let is_remembered = queue.idle_time(now).is_none_or(|time| time < HOST_MEMORY);
+            has_closed |=
+                queue.state.lock().idle_http2.extract_if(.., |(_, since)| now - *since >= timeout).count() > 0;
+            is_remembered
         });
         has_closed
     }
@@ -77,77 +82,157 @@ pub(super) struct HostQueue {
     /// The name of the host in messages.
     pub(super) name: Arc<str>,
     state: Mutex<QueueState>,
-    /// Increases whenever the host sends something.
     progress: AtomicU64,
 }
 
+#[derive(Default)]
 struct QueueState {
     limiter: HostLimiter,
-    wakers: HashMap<RequestId, Arc<Notify>>,
+    tickets: HashMap<RequestId, (watch::Sender<TicketState>, Arc<UpstreamWork>)>,
+    waiting: HashSet<RequestId>,
+    is_ticking: bool,
+    last_used_at: Option<Instant>,
     pipelines: HashMap<LaneId, Arc<Pipeline>>,
-    http2: Option<Http2Connection>,
+    /// The HTTP/2 connections that are in use and can be used again.
+    http2: HashMap<LaneId, Http2Connection>,
+    idle_http2: Vec<(Http2Connection, Instant)>,
+    http2_avoided_until: Option<Instant>,
+    pipelining_avoided_until: Option<Instant>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TicketState {
+    Waiting,
+    Running(LaneId, Transport),
+    Displaced,
+}
+
+impl QueueState {
+    fn set_ticket_state(&mut self, id: RequestId, new: TicketState) {
+        let Some((state, work)) = self.tickets.get(&id) else { return };
+        _ = if new == TicketState::Waiting { self.waiting.insert(id) } else { self.waiting.remove(&id) };
+        work.set_displaced(new == TicketState::Displaced);
+        state.send_replace(new);
+    }
+
+    fn carry_out(&mut self, action: Action, now: Instant) {
+        match action {
+            Action::Start(id, lane, transport) => self.set_ticket_state(id, TicketState::Running(lane, transport)),
+            Action::Displace(id, lane) => {
+                self.http2.remove(&lane);
+                self.set_ticket_state(id, TicketState::Displaced);
+            }
+            Action::Release(lane) => {
+                // Dropping a pipeline returns its connection to the pool, where the next request must find it.
+                self.pipelines.remove(&lane);
+                self.idle_http2.extend(self.http2.remove(&lane).map(|connection| (connection, now)));
+                self.idle_http2.truncate(IDLE_CONNECTIONS_PER_SERVER_MAX);
+            }
+        }
+    }
 }
 
 impl HostQueue {
     pub(super) fn new(name: &str, connections_max: usize) -> Arc<Self> {
-        let limiter = HostLimiter::new(connections_max);
-        let state = QueueState { limiter, wakers: HashMap::new(), pipelines: HashMap::new(), http2: None };
+        let state = QueueState { limiter: HostLimiter::new(connections_max), ..QueueState::default() };
         Arc::new(Self { name: name.into(), state: Mutex::new(state), progress: AtomicU64::new(0) })
     }
 
-    pub(super) fn enqueue(self: &Arc<Self>, profile: RequestProfile) -> Ticket {
-        let waker = Arc::new(Notify::new());
-        let id = self.update(|state, now| {
-            let id = state.limiter.enqueue(profile, now);
-            state.wakers.insert(id, waker.clone());
+    pub(super) fn enqueue(self: &Arc<Self>, profile: RequestProfile, requester: &Requester) -> Ticket {
+        let ((sender, receiver), work) = (watch::channel(TicketState::Waiting), &requester.work);
+        let mut links = work.links.lock();
+        let id = self.update(|state, _| {
+            let id = state.limiter.enqueue(profile, links.waiters.keys().copied().collect());
+            state.tickets.insert(id, (sender, work.clone()));
+            state.waiting.insert(id);
             id
         });
-        Ticket { queue: self.clone(), id, waker }
+        links.requests.push((self.clone(), id));
+        Ticket { queue: self.clone(), id, state: receiver, work: work.clone() }
+    }
+
+    pub(super) fn replace_waiter(self: &Arc<Self>, id: RequestId, old: Option<Waiter>, new: Option<Waiter>) {
+        self.update(|state, _| {
+            new.inspect(|waiter| state.limiter.set_waiting(id, *waiter, true));
+            old.inspect(|waiter| state.limiter.set_waiting(id, *waiter, false));
+        });
     }
 
     /// Returns the number of concurrent downloads that the host is known to accept, if it has a limit.
     pub(super) fn learned_limit(&self) -> Option<usize> {
-        self.state.lock().limiter.learned_limit(Instant::now())
+        self.state.lock().limiter.confirmed_limit(Instant::now())
     }
 
     pub(super) fn is_restricted(&self) -> bool {
-        self.state.lock().limiter.is_restricted(Instant::now())
+        self.state.lock().limiter.has_limit(Instant::now())
     }
 
     pub(super) fn has_waiting_requests(&self) -> bool {
-        self.state.lock().limiter.has_waiting_requests()
+        !self.state.lock().waiting.is_empty()
     }
 
-    pub(super) fn is_client_waiting(&self, client: IpAddr) -> bool {
-        self.state.lock().limiter.is_client_waiting(client)
+    /// Returns a number that increases whenever the host sends something.
+    pub(super) fn progress(&self) -> u64 {
+        self.progress.load(Ordering::Relaxed)
     }
 
-    pub(super) fn is_client_waiting_for_own_bodies(&self, client: IpAddr) -> bool {
-        self.state.lock().limiter.is_client_waiting_for_own_bodies(client)
+    /// Returns whether a lane may use HTTP/2. Servers that limit their visitors count each stream as a download, but a
+    /// whole pipeline as one.
+    pub(super) fn allows_http2(&self) -> bool {
+        !self.is_restricted() && self.state.lock().http2_avoided_until < Some(Instant::now())
+    }
+
+    pub(super) fn take_idle_http2(&self) -> Option<Http2Connection> {
+        let idle = &mut self.state.lock().idle_http2;
+        std::iter::from_fn(|| idle.pop()).map(|(connection, _)| connection).find(Http2Connection::accepts_streams)
+    }
+
+    /// Records that the host has mishandled HTTP/2. Running streams continue, and new requests use HTTP/1.1.
+    pub(super) fn avoid_http2(&self, reason: &dyn std::fmt::Display) {
+        tracing::debug!(host = &*self.name, %reason, "HTTP/2 failed, so the node uses HTTP/1.1");
+        let mut state = self.state.lock();
+        state.http2_avoided_until = Some(Instant::now() + HOST_MEMORY);
+        state.http2.clear();
+        state.idle_http2.clear();
+    }
+
+    pub(super) fn avoid_pipelining(&self) {
+        let mut state = self.state.lock();
+        state.pipelining_avoided_until = Some(Instant::now() + HOST_MEMORY);
+        state.limiter.supports_pipelining = false;
     }
 
     fn idle_time(&self, now: Instant) -> Option<Duration> {
-        self.state.lock().limiter.idle_time(now)
+        let state = self.state.lock();
+        state.last_used_at.filter(|_| state.tickets.is_empty()).map(|used_at| now - used_at)
     }
 
-    /// Applies a change, and wakes the requests that can start as a result.
-    fn update<T>(&self, change: impl FnOnce(&mut QueueState, Instant) -> T) -> T {
+    /// Applies a change, and carries out the limiter's decisions.
+    fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut QueueState, Instant) -> T) -> T {
         let (state, now) = (&mut *self.state.lock(), Instant::now());
         let result = change(state, now);
-        // Dropping a pipeline returns its connection to the pool, where the next request must find it.
-        state.pipelines.retain(|lane, _| state.limiter.has_lane(*lane));
-        for id in state.limiter.start_requests(now) {
-            state.wakers.get(&id).inspect(|waker| waker.notify_one());
+        state.last_used_at = Some(now);
+        state.limiter.schedule(now).into_iter().for_each(|action| state.carry_out(action, now));
+        if !state.waiting.is_empty() && !std::mem::replace(&mut state.is_ticking, true) {
+            self.clone().schedule_tick();
         }
         result
     }
+
+    fn schedule_tick(self: Arc<Self>) {
+        tasks::spawn("advance a host's queue", async move {
+            sleep(TICK).await;
+            self.update(|state, _| state.is_ticking = false);
+        });
+    }
 }
 
-/// The way in which a request can now be sent. See [`Transport`].
+/// The way in which a request can now be sent.
 pub(super) enum Turn {
+    /// The request opens a connection, or takes an idle one.
     Connection,
-    Negotiation,
     Pipeline(Arc<Pipeline>),
+    /// The request shares another request's HTTP/2 connection.
     Stream(Http2Connection),
 }
 
@@ -155,11 +240,12 @@ pub(super) enum Turn {
 pub(super) struct Ticket {
     queue: Arc<HostQueue>,
     id: RequestId,
-    waker: Arc<Notify>,
+    state: watch::Receiver<TicketState>,
+    work: Arc<UpstreamWork>,
 }
 
 impl Ticket {
-    pub(super) fn queue(&self) -> &HostQueue {
+    pub(super) fn queue(&self) -> &Arc<HostQueue> {
         &self.queue
     }
 
@@ -168,38 +254,39 @@ impl Ticket {
     /// # Errors
     /// Fails with `Limit` if the host sends nothing at all for `timeout`.
     pub(super) async fn wait_for_turn(&self, requester: &Requester, timeout: Duration) -> Result<Turn, Fault> {
-        let mut queued = None;
-        let progress = || self.queue.progress.load(Ordering::Relaxed);
-        let (mut last_progress, mut deadline) = (progress(), Instant::now() + timeout);
+        let (mut states, mut queued) = (self.state.clone(), None);
         loop {
-            // The update starts the request if one of its timers has expired, and then wakes this task again.
-            let (turn, timer) =
-                self.queue.update(|state, now| (self.take_turn(state, now), state.limiter.next_timer(self.id, now)));
-            if let Some(turn) = turn {
-                return Ok(turn);
+            if *states.borrow_and_update() != TicketState::Waiting {
+                match self.take_turn() {
+                    Some(turn) => return Ok(turn),
+                    None => self.requeue(true),
+                }
+                continue;
             }
             queued.get_or_insert_with(|| requester.count_queued());
-            let now = Instant::now();
-            if now >= deadline {
-                if progress() == last_progress {
-                    return Err(self.stalled_queue_fault(timeout));
-                }
-                (last_progress, deadline) = (progress(), now + timeout);
+            let progress = self.queue.progress();
+            if tokio::time::timeout(timeout, states.changed()).await.is_err() && self.queue.progress() == progress {
+                return Err(self.stalled_queue_fault(timeout));
             }
-            let _ = timeout_at(timer.map_or(deadline, |timer| timer.min(deadline)), self.waker.notified()).await;
         }
     }
 
-    fn take_turn(&self, state: &mut QueueState, now: Instant) -> Option<Turn> {
-        match state.limiter.lane_of(self.id)? {
-            (_, Transport::Connection) => Some(Turn::Connection),
-            (_, Transport::Negotiation) => Some(Turn::Negotiation),
-            (lane, Transport::Pipeline) => Some(Turn::Pipeline(state.pipelines.entry(lane).or_default().clone())),
-            (_, Transport::Stream) => {
-                if state.http2.is_none() {
-                    state.limiter.requeue(self.id, true, now);
-                }
-                state.http2.clone().map(Turn::Stream)
+    fn take_turn(&self) -> Option<Turn> {
+        let mut queue = self.queue.state.lock();
+        let TicketState::Running(lane, transport) = *self.state.borrow() else { return None };
+        match transport {
+            Transport::Exclusive => Some(Turn::Connection),
+            Transport::Pipeline => Some(Turn::Pipeline(queue.pipelines.entry(lane).or_default().clone())),
+            Transport::Http2 => queue.http2.get(&lane).filter(|it| it.can_be_shared()).cloned().map(Turn::Stream),
+        }
+    }
+
+    /// Returns a future that resolves if demand needs the lane of this request.
+    pub(super) fn wait_until_displaced(&self) -> impl Future<Output = ()> + use<> {
+        let mut states = self.state.clone();
+        async move {
+            if states.wait_for(|state| *state == TicketState::Displaced).await.is_err() {
+                std::future::pending().await
             }
         }
     }
@@ -217,15 +304,17 @@ impl Ticket {
         self.queue.progress.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records that the host has responded without refusing the request. `keeps_connection_open` is known only after a
-    /// file has been sent over HTTP/1.1.
-    pub(super) fn accept(&self, keeps_connection_open: Option<bool>) {
+    /// Records that the host has responded without refusing the request. `is_persistent_http1` is known only after a
+    /// file has been sent.
+    pub(super) fn accept(&self, is_persistent_http1: Option<bool>) {
         self.record_progress();
-        self.queue.update(|state, now| {
-            keeps_connection_open.inspect(|is_kept_open| state.limiter.set_keeps_connections_open(*is_kept_open));
-            let earlier_limit = state.limiter.learned_limit(now);
-            state.limiter.accept(self.id, now);
-            if let Some(limit) = state.limiter.learned_limit(now).filter(|limit| Some(*limit) != earlier_limit) {
+        self.queue.update(|QueueState { limiter, pipelining_avoided_until, .. }, now| {
+            if let Some(is_persistent) = is_persistent_http1 {
+                limiter.supports_pipelining = is_persistent && *pipelining_avoided_until < Some(now);
+            }
+            let earlier_limit = limiter.confirmed_limit(now);
+            limiter.accept(self.id, now);
+            if let (None, Some(limit)) = (earlier_limit, limiter.confirmed_limit(now)) {
                 tracing::info!(host = &*self.queue.name, limit, "the host limits concurrent downloads");
             }
         });
@@ -233,68 +322,54 @@ impl Ticket {
 
     /// Records a refusal. Returns true if the request must wait for another turn, and false if the refusal is final.
     pub(super) fn refuse(&self, refusal: Refusal) -> bool {
-        self.queue.update(|state, now| state.limiter.refuse(self.id, refusal, now))
+        self.leave_lane_if(|limiter, now| limiter.refuse(self.id, refusal, now))
     }
 
-    pub(super) fn would_refusal_be_final(&self) -> bool {
-        self.queue.state.lock().limiter.would_refusal_be_final(self.id, Instant::now())
-    }
-
-    pub(super) fn is_first_attempt_at_working_host(&self) -> bool {
-        self.queue.state.lock().limiter.is_first_attempt_at_working_host(self.id)
-    }
-
-    /// Makes the request wait for another turn. See [`HostLimiter::requeue`].
-    pub(super) fn requeue(&self, can_multiplex: bool) {
-        self.queue.update(|state, now| state.limiter.requeue(self.id, can_multiplex, now));
-    }
-
-    pub(super) fn avoid_pipelining(&self) {
-        self.queue.update(|state, now| state.limiter.avoid_pipelining(now));
-    }
-
-    /// Ends a negotiation that has produced an HTTP/2 connection. The request's next turn is a stream.
-    pub(super) fn share_http2_connection(&self, connection: Http2Connection) {
-        self.queue.update(|state, _| {
-            state.limiter.set_http2(Http2State::Open(connection.streams_max()), Some(self.id));
-            state.http2 = Some(connection);
+    /// Makes the request wait for another turn. Unless `may_share` is set, it then gets a connection of its own.
+    pub(super) fn requeue(&self, may_share: bool) {
+        self.leave_lane_if(|limiter, now| {
+            limiter.requeue(self.id, may_share, now);
+            true
         });
     }
 
-    /// Ends a negotiation without an HTTP/2 connection. `was_offered` is false if the request has reused a connection.
-    pub(super) fn end_negotiation(&self, was_offered: bool) {
+    fn leave_lane_if(&self, has_left: impl FnOnce(&mut HostLimiter, Instant) -> bool) -> bool {
         self.queue.update(|state, now| {
-            let http2 = if was_offered { Http2State::AvoidedUntil(now + HOST_MEMORY) } else { state.limiter.http2() };
-            state.limiter.set_http2(http2, Some(self.id));
-        });
+            state.limiter.lane_of(self.id).and_then(|lane| state.http2.remove(&lane));
+            has_left(&mut state.limiter, now).then(|| state.set_ticket_state(self.id, TicketState::Waiting)).is_some()
+        })
     }
 
-    /// Tells the limiter whether `connection` is still open, and how many streams its server allows.
-    pub(super) fn refresh_http2_state(&self, connection: &Http2Connection) {
+    /// Returns whether no other connection to the host has been in use during this turn.
+    pub(super) fn is_alone(&self) -> bool {
+        self.queue.state.lock().limiter.is_alone(self.id)
+    }
+
+    /// Returns whether this is the request's first attempt, and the host is serving other connections.
+    pub(super) fn may_be_over_limit(&self) -> bool {
+        let limiter = &self.queue.state.lock().limiter;
+        !limiter.is_alone(self.id) && !limiter.is_retry(self.id) && limiter.is_serving(Instant::now())
+    }
+
+    /// Makes this request's HTTP/2 connection available to other requests, now and after this request has ended.
+    pub(super) fn share_http2_connection(&self, connection: &Http2Connection) {
         self.queue.update(|state, _| {
-            if state.http2.as_ref().is_some_and(|shared| shared.is_same(connection)) {
-                let is_open = connection.accepts_streams();
-                state.http2.take_if(|_| !is_open);
-                let http2 = if is_open { Http2State::Open(connection.streams_max()) } else { Http2State::Closed };
-                state.limiter.set_http2(http2, None);
+            if let TicketState::Running(lane, _) = *self.state.borrow() {
+                state.http2.insert(lane, connection.clone());
+                if connection.can_be_shared() {
+                    state.limiter.set_transport(self.id, Transport::Http2);
+                }
             }
-        });
-    }
-
-    /// Records that the host has mishandled HTTP/2. Running streams continue, and new requests use HTTP/1.1.
-    pub(super) fn avoid_http2(&self, reason: &dyn std::fmt::Display) {
-        tracing::debug!(host = &*self.queue.name, %reason, "HTTP/2 failed, so the node uses HTTP/1.1");
-        self.queue.update(|state, now| {
-            state.http2 = None;
-            state.limiter.set_http2(Http2State::AvoidedUntil(now + HOST_MEMORY), None);
         });
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
+        self.work.links.lock().requests.retain(|(queue, id)| *id != self.id || !Arc::ptr_eq(queue, &self.queue));
         self.queue.update(|state, now| {
-            state.wakers.remove(&self.id);
+            state.tickets.remove(&self.id);
+            state.waiting.remove(&self.id);
             state.limiter.remove(self.id, now);
         });
     }

@@ -115,6 +115,7 @@ connect_ports = [443, 8443]
 proxy = "http://user:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@squid:3128"
 allow = ["127.0.0.1:8000", "10.0.0.0/8", "[::1]:81", "192.0.2.0/24:99"]
 connections_per_host = 4
+http2 = false
 rate_limit = "2MiB/s"
 [repos.fedora]
 upstreams = ["https://mirror1.example.org/pub/fedora/", "http://mirror2.example.org/fedora"]

@@ -1,6 +1,6 @@
 //! The table of running downloads.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -25,9 +25,9 @@ pub struct ActiveDownloads(Arc<ActiveDownloadsInner>);
 struct ActiveDownloadsInner {
     in_progress: Mutex<BTreeMap<KeyHash, Arc<Download>>>,
     /// The downloads that this node is about to start. A peer's request for one of these files waits on the channel,
-    /// whose sender is dropped when the download starts. The next call of `announce_upcoming_download` removes the map
+    /// whose sender is dropped when the download starts. A later call of `announce_upcoming_download` removes the map
     /// entry.
-    announcements: Mutex<BTreeMap<KeyHash, watch::Receiver<()>>>,
+    announcements: Mutex<HashMap<KeyHash, watch::Receiver<()>>>,
     /// Set when the node shuts down, to cancel all transfers.
     stopping: watch::Sender<bool>,
 }
@@ -192,7 +192,10 @@ impl ActiveDownloads {
     pub(crate) fn announce_upcoming_download(&self, key: KeyHash) -> watch::Sender<()> {
         let (announcement, receiver) = watch::channel(());
         let mut announcements = self.0.announcements.lock();
-        announcements.retain(|_, receiver| receiver.has_changed().is_ok());
+        // Cleaning up only before the map grows keeps the average cost constant.
+        if announcements.len() == announcements.capacity() {
+            announcements.retain(|_, receiver| receiver.has_changed().is_ok());
+        }
         announcements.insert(key, receiver);
         announcement
     }

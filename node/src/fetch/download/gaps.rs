@@ -109,6 +109,20 @@ impl Download {
             .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
     }
 
+    /// Keeps the download lease while the request for the rest of the file waits for a connection. Returns an error if
+    /// that takes long and no client reads the download, which occupies a thread. A later fetch can resume the file.
+    pub(super) async fn wait_until_abandoned_in_queue(&self) -> Fault {
+        let mut unread_seconds = 0;
+        while unread_seconds < UNREAD_DOWNLOAD_TIMEOUT.as_secs() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if self.options.requester.is_queued() {
+                self.sources.renew_lease();
+                unread_seconds = if self.has_readers() { 0 } else { unread_seconds + 1 };
+            }
+        }
+        Fault::internal("the download was suspended, because no client reads it and others need its connection")
+    }
+
     /// Queues a parallel range request for a range that a client is waiting for, if the range starts far beyond the
     /// bytes downloaded so far.
     pub(super) fn queue_range_if_far_ahead(&self, range: Range<u64>) {

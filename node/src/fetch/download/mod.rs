@@ -61,6 +61,7 @@ use crate::os::tasks;
 use crate::rules::{FileVersion, Provenance};
 use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::status;
+use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
 use gaps::ParallelRangeRequests;
 
@@ -159,6 +160,11 @@ impl Download {
     /// Returns the total length in bytes, unless it is unknown or only an untrusted peer has stated it.
     fn trusted_total_len(&self) -> Option<u64> {
         self.total_len().filter(|_| self.has_reliable_length || self.committed_cache_entry().is_some())
+    }
+
+    /// Makes the download count as demand of the client of `requester`.
+    pub(crate) fn add_waiter(&self, requester: &Requester) {
+        requester.join(&self.options.requester);
     }
 
     /// Describes the upstream server or peer that currently supplies the download's bytes.

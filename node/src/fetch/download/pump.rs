@@ -118,7 +118,11 @@ async fn request_next_missing_range(download: &Download) -> Result<ControlFlow<u
             download.wait_for_state_change().await;
             continue;
         };
-        match resume(download, gap).await {
+        let resumed = tokio::select! {
+            resumed = resume(download, gap) => resumed,
+            fault = download.wait_until_abandoned_in_queue() => return Err(fault),
+        };
+        match resumed {
             Ok(transfer) => return Ok(ControlFlow::Continue(transfer)),
             Err(fault) => wait_before_retry(download, fault).await?,
         }

@@ -125,7 +125,16 @@ impl TestNode {
             RequestLineRef::from_request(&Method::GET, &uri, &headers).map(RequestLineRef::to_owned_request_line);
         assert!(line.is_some());
         let (key, sources) = (cache_key_url(&url), vec![url.clone()]);
-        let request = ClientRequest { method: Method::GET, key, sources, url, headers, line, client: None };
+        let request = ClientRequest {
+            method: Method::GET,
+            key,
+            sources,
+            url,
+            headers,
+            line,
+            client: None,
+            requester: Default::default(),
+        };
         assert_eq!(self.service.proxy.handle(request, None).await.status, 200);
     }
 

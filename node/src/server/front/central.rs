@@ -188,6 +188,7 @@ mod tests {
             proxy: None,
             allow: Vec::new(),
             connections_per_host: 8,
+            http2: true,
             rate_limit: None,
             no_proxy: Vec::new(),
         };

@@ -19,7 +19,7 @@ enum Http2Behaviour {
 }
 
 /// A server that responds with the path as the body. Over HTTP/2, `/stall` gets no response, `/reset` gets a reset,
-/// `/cut` gets a body that is too short, and `/large` gets a large body.
+/// `/forbidden` gets a 403, `/cut` gets a body that is too short, and `/large` gets a large body.
 struct DualServer {
     address: SocketAddr,
     client: UpstreamClient,
@@ -28,8 +28,13 @@ struct DualServer {
 }
 
 impl DualServer {
+    /// The client may open only one connection, so concurrent requests share it.
     async fn start(behaviour: Http2Behaviour) -> Self {
-        Self::start_with_client_config(behaviour, &upstream_config(None)).await
+        Self::start_with_client_config(
+            behaviour,
+            &config::Upstream { connections_per_host: 1, ..upstream_config(None) },
+        )
+        .await
     }
 
     async fn start_with_client_config(behaviour: Http2Behaviour, client_config: &config::Upstream) -> Self {
@@ -83,13 +88,8 @@ impl DualServer {
     }
 
     /// Returns whether the client's next request would use HTTP/1.1 without offering HTTP/2.
-    async fn is_http2_avoided(&self) -> bool {
-        let profile = limiter::RequestProfile { can_multiplex: true, ..Default::default() };
-        let ticket = self.client.0.queues.enqueue(&origin_of(&self.request("/").url), profile);
-        matches!(
-            ticket.wait_for_turn(&Requester::default(), TEST_TIMEOUTS.connect).await,
-            Ok(crate::upstream::queue::Turn::Connection)
-        )
+    fn is_http2_avoided(&self) -> bool {
+        !self.client.0.queues.get(&origin_of(&self.request("/").url)).unwrap().allows_http2()
     }
 }
 
@@ -111,7 +111,11 @@ async fn serve_http2(mut stream: impl AsyncRead + AsyncWrite + Unpin, behaviour:
         match request.uri().path() {
             "/stall" => stalled.push((request, responder)),
             "/reset" => responder.send_reset(Reason::HTTP_1_1_REQUIRED),
+            "/forbidden" => {
+                drop(responder.send_response(http::Response::builder().status(403).body(()).unwrap(), true))
+            }
             path => {
+                assert_eq!(request.headers()["priority"], "i");
                 let is_cut = path == "/cut";
                 let body = if path == "/large" { "x".repeat(LARGE_BODY_BYTES) } else { path.to_owned() };
                 let response = http::Response::builder().header(CONTENT_LENGTH, body.len() + usize::from(is_cut));
@@ -144,23 +148,27 @@ async fn unread_stream_does_not_block_other_streams() {
 }
 
 #[tokio::test]
-async fn unread_streams_that_would_fill_the_window_move_later_requests_to_http1() {
+async fn unread_bytes_count_for_the_whole_node_until_their_response_is_dropped() {
     let server = DualServer::start(Http2Behaviour::Correct).await;
-    let mut unread = Vec::new();
-    while !server.is_http2_avoided().await {
-        assert!(unread.len() * LARGE_BODY_BYTES < 48 << 20, "the window of 64 MiB is almost full");
-        unread.push(server.client.fetch(server.request("/large")).await.unwrap());
-        // This download lets the rest of the unread body arrive.
-        server.get("/large").await.unwrap();
+    let unread_bytes = || server.client.0.unread_bytes.load(Ordering::Relaxed);
+    let (unread, _) = tokio::join!(server.client.fetch(server.request("/large")), server.get("/large"));
+    assert!((1..=LARGE_BODY_BYTES).contains(&unread_bytes()));
+    drop(unread);
+    assert_eq!(unread_bytes(), 0);
+}
+
+#[tokio::test]
+async fn parallel_demand_gets_separate_http2_connections_that_are_reused() {
+    let server = DualServer::start_with_client_config(Http2Behaviour::Correct, &upstream_config(None)).await;
+    for _ in 0..2 {
+        server.assert_concurrent_requests_succeed(3).await;
+        assert_eq!(server.connection_counts(), (3, 0));
     }
-    assert_eq!(server.get("/small").await.unwrap(), "/small");
-    assert_eq!(server.connection_counts().0, 1);
-    assert_eq!(read_body(unread.swap_remove(0)).await.unwrap().len(), LARGE_BODY_BYTES);
 }
 
 #[tokio::test]
 async fn forwarded_requests_ranges_and_very_large_files_use_http1() {
-    let server = DualServer::start(Http2Behaviour::Correct).await;
+    let server = DualServer::start_with_client_config(Http2Behaviour::Correct, &upstream_config(None)).await;
     read_body(server.client.send(server.request("/page")).await.unwrap()).await.unwrap();
     let mut range = server.request("/range");
     range.headers.insert(RANGE, "bytes=1-".parse().unwrap());
@@ -180,27 +188,25 @@ async fn goaway_moves_requests_to_a_new_connection() {
 }
 
 #[tokio::test]
-async fn server_that_allows_one_stream_also_gets_http1_connections() {
+async fn server_that_allows_one_stream_serves_all_requests() {
     let server = DualServer::start(Http2Behaviour::OneStream).await;
     server.assert_concurrent_requests_succeed(30).await;
     server.assert_concurrent_requests_succeed(30).await;
-    let (http2, http1) = server.connection_counts();
-    assert!(http2 == 1 && (1..=8).contains(&http1), "{http2} and {http1}");
 }
 
 #[tokio::test]
 async fn server_that_does_not_speak_the_http2_that_it_offers_gets_http1() {
     let server = DualServer::start(Http2Behaviour::Garbage).await;
     server.assert_concurrent_requests_succeed(20).await;
-    assert!(server.connection_counts().0 == 1 && server.is_http2_avoided().await);
+    assert!(server.connection_counts().0 == 1 && server.is_http2_avoided());
 }
 
 #[tokio::test]
-async fn stream_that_is_reset_or_stalls_is_repeated_over_http1() {
-    for path in ["/reset", "/stall"] {
+async fn stream_that_is_reset_refused_or_stalls_is_repeated_over_http1() {
+    for path in ["/reset", "/forbidden", "/stall"] {
         let server = DualServer::start(Http2Behaviour::Correct).await;
         let (body, ()) = tokio::join!(server.get(path), server.assert_concurrent_requests_succeed(5));
-        assert_eq!((body.unwrap().as_str(), server.is_http2_avoided().await), (path, true));
+        assert_eq!((body.unwrap().as_str(), server.is_http2_avoided()), (path, true));
     }
 }
 
@@ -212,13 +218,15 @@ async fn incomplete_http2_body_is_never_taken_for_complete() {
         Ok(body) => assert_eq!((body.as_str(), server.connection_counts()), ("/cut", (1, 1))),
         Err(fault) => assert_eq!(fault.cause_label(), "truncated"),
     }
-    assert!(server.is_http2_avoided().await);
+    assert!(server.is_http2_avoided());
 }
 
 #[tokio::test]
-async fn node_with_a_rate_limit_does_not_use_http2() {
-    let config = config::Upstream { rate_limit: Some(1 << 20), ..upstream_config(None) };
-    let server = DualServer::start_with_client_config(Http2Behaviour::Correct, &config).await;
-    assert_eq!(server.get("/a").await.unwrap(), "/a");
-    assert_eq!(server.connection_counts(), (0, 1));
+async fn http2_is_not_used_if_it_is_turned_off_or_the_node_has_a_rate_limit() {
+    for (http2, rate_limit) in [(false, None), (true, Some(1 << 20))] {
+        let config = config::Upstream { http2, rate_limit, ..upstream_config(None) };
+        let server = DualServer::start_with_client_config(Http2Behaviour::Correct, &config).await;
+        assert_eq!(server.get("/a").await.unwrap(), "/a");
+        assert_eq!(server.connection_counts(), (0, 1));
+    }
 }

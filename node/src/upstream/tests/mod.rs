@@ -171,7 +171,14 @@ async fn read_request(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Opt
 
 fn upstream_config(parent: Option<ParentProxy>) -> config::Upstream {
     let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
-    config::Upstream { proxy: parent, no_proxy: Vec::new(), allow, connections_per_host: 8, rate_limit: None }
+    config::Upstream {
+        proxy: parent,
+        no_proxy: Vec::new(),
+        allow,
+        connections_per_host: 8,
+        http2: true,
+        rate_limit: None,
+    }
 }
 
 fn client_with_config(config: &config::Upstream) -> UpstreamClient {

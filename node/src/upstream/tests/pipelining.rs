@@ -45,7 +45,7 @@ async fn fetch_files(client: &UpstreamClient, base: &Url) -> Vec<String> {
 /// Returns whether the client would put a request in a pipeline.
 async fn is_pipelining(client: &UpstreamClient, url: &Url) -> bool {
     let profile = limiter::RequestProfile { can_pipeline: true, ..Default::default() };
-    let ticket = client.0.queues.enqueue(&origin_of(url), profile);
+    let ticket = client.0.queues.enqueue(&origin_of(url), profile, &Requester::default());
     matches!(
         ticket.wait_for_turn(&Requester::default(), TEST_TIMEOUTS.connect).await,
         Ok(crate::upstream::queue::Turn::Pipeline(_))

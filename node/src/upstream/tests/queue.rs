@@ -30,11 +30,36 @@ async fn dropped_request_leaves_the_queue_without_being_sent() {
 #[tokio::test(start_paused = true)]
 async fn queued_request_times_out_only_if_the_host_sends_nothing() {
     let (queue, requester) = (HostQueue::new("example.org", 1), Requester::default());
-    let (running, queued) = (queue.enqueue(Default::default()), queue.enqueue(Default::default()));
+    let (running, queued) =
+        (queue.enqueue(Default::default(), &requester), queue.enqueue(Default::default(), &requester));
     let mut turn = queued.wait_for_turn(&requester, TEST_TIMEOUTS.connect).boxed();
     for _ in 0..10 {
         assert!(tokio::time::timeout(TEST_TIMEOUTS.connect / 2, &mut turn).await.is_err());
         running.record_progress();
     }
     assert_eq!(turn.await.err().unwrap().cause_label(), "limit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn time_in_the_queue_does_not_count_towards_a_timeout() {
+    let (queue, owner, joiner) = (HostQueue::new("example.org", 1), Requester::default(), Requester::default());
+    let (running, queued) = (queue.enqueue(Default::default(), &owner), queue.enqueue(Default::default(), &owner));
+    joiner.join(&owner);
+    let limit = Duration::from_secs(5);
+    let turn = joiner.timeout_outside_queue(limit, queued.wait_for_turn(&owner, 6 * limit));
+    assert!(tokio::join!(turn, tokio::time::sleep(3 * limit).map(|()| drop(running))).0.is_some());
+    assert!(joiner.timeout_outside_queue(limit, tokio::time::sleep(2 * limit)).await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_is_displaced_only_after_all_its_clients_have_gone() {
+    let client = |host| Requester::for_client(ClientId::Address([10, 0, 0, host].into()), Parallelism::Unchanged);
+    let (queue, [owner, joiner, other]) = (HostQueue::new("example.org", 1), [1, 2, 3].map(client));
+    let _tickets = [&owner, &other].map(|requester| queue.enqueue(Default::default(), requester));
+    joiner.join(&owner);
+    for leaving in [&owner, &joiner] {
+        assert!(owner.wait_until_displaced().now_or_never().is_none());
+        drop(leaving.presence());
+    }
+    assert!(owner.wait_until_displaced().now_or_never().is_some());
 }

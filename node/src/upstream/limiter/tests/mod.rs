@@ -1,0 +1,129 @@
+//! Tests of single rules of the limiter. `workloads.rs` compares it with direct connections on generated workloads.
+
+mod model;
+mod workloads;
+
+use model::*;
+
+use super::*;
+
+const MIRROR: Mirror = Mirror {
+    round_trip: 150,
+    bytes_per_milli: 1000,
+    connections_max: usize::MAX,
+    request_interval: 0,
+    has_http2: false,
+    outage: 0..0,
+};
+const TINY: File = File { bytes: 1000, is_missing: false };
+const MEDIUM: File = File { bytes: 300_000, ..TINY };
+/// A download of one minute.
+const LARGE: File = File { bytes: 60_000_000, ..TINY };
+const MISSING: File = File { is_missing: true, ..MEDIUM };
+const EARLIER_DNF_HOOK: Tool = Tool::Parallel { original: 3, raised: 15, parallelism: Parallelism::PossiblyRaised };
+
+fn plan(tool: Tool, start: Millis, files: &[File]) -> ClientPlan {
+    ClientPlan { tool, files: files.to_vec(), active: start..Millis::MAX, pause: None }
+}
+
+fn waiter(host: u8) -> Waiter {
+    Waiter { client: ClientId::Address([10, 0, 0, host].into()), parallelism: Parallelism::Unchanged, is_early: false }
+}
+
+/// Enqueues a request, and returns it together with whether it has started.
+fn send(limiter: &mut HostLimiter, profile: RequestProfile, waiters: &[Waiter]) -> (RequestId, bool) {
+    let id = limiter.enqueue(profile, waiters.iter().copied().collect());
+    limiter.schedule(Instant::now());
+    (id, limiter.lane_of(id).is_some())
+}
+
+#[test]
+fn single_client_keeps_its_raised_concurrency_within_eight_connections() {
+    for (tool, window) in [(Tool::Apt, 29), (DNF, 15), (EARLIER_DNF_HOOK, 15), (PACMAN, 32)] {
+        for has_http2 in [false, true] {
+            let outcome = run_with_node(&Mirror { has_http2, ..MIRROR }, &[plan(tool, 0, &[TINY; 300])]);
+            assert!(outcome.clients[0].ended_at <= MIRROR.round_trip * (300 / window + 3), "{tool:?}: {outcome:?}");
+            assert_eq!(outcome.peak_connections, CONNECTIONS_MAX);
+        }
+    }
+}
+
+#[test]
+fn queued_request_starts_when_an_idle_client_joins_and_is_displaced_when_it_leaves() {
+    let limiter = &mut HostLimiter::new(1);
+    send(limiter, RequestProfile::default(), &[waiter(1)]);
+    for owners in [&[][..], &[waiter(1)]] {
+        let (id, has_started) = send(limiter, RequestProfile::default(), owners);
+        limiter.set_waiting(id, waiter(2), true);
+        assert!(!has_started && matches!(limiter.schedule(Instant::now())[..], [Action::Start(it, ..)] if it == id));
+        limiter.set_waiting(id, waiter(2), false);
+        assert!(matches!(limiter.schedule(Instant::now())[..], [Action::Displace(it, _)] if it == id));
+    }
+}
+
+#[test]
+fn metadata_gets_one_connection_beside_the_downloads_of_its_address() {
+    let limiter = &mut HostLimiter::new(1);
+    let starts = |priority| send(limiter, RequestProfile { priority, ..Default::default() }, &[waiter(1)]).1;
+    assert_eq!(
+        [Priority::File, Priority::File, Priority::Metadata, Priority::Metadata].map(starts),
+        [true, false, true, false]
+    );
+}
+
+#[test]
+fn pipeline_carries_one_signature_at_a_time() {
+    let limiter = &mut HostLimiter { supports_pipelining: true, ..HostLimiter::new(1) };
+    let profile = |is_signature| RequestProfile { is_signature, can_pipeline: true, ..Default::default() };
+    assert_eq!([true, false, true].map(|it| send(limiter, profile(it), &[waiter(1)]).1), [true, true, false]);
+}
+
+#[test]
+fn client_that_exceeds_the_limit_of_a_mirror_gets_all_files() {
+    for tool in [Tool::Apt, EARLIER_DNF_HOOK, Tool::without_hook(30)] {
+        for (connections_max, files) in [(1, &[MEDIUM; 30][..]), (3, &[TINY; 30]), (3, &[MEDIUM; 30]), (3, &[LARGE; 9])]
+        {
+            let outcome = run_with_node(&Mirror { connections_max, ..MIRROR }, &[plan(tool, 0, files)]);
+            assert!(outcome.clients[0].failures.is_empty(), "{tool:?}, {connections_max}, {:?}: {outcome:?}", files[0]);
+        }
+    }
+}
+
+#[test]
+fn clients_that_together_exceed_the_limit_of_a_mirror_take_turns() {
+    let plans = vec![plan(Tool::without_hook(1), 0, &[MEDIUM; 20]); 12];
+    let outcome = run_with_node(&Mirror { connections_max: 4, ..MIRROR }, &plans);
+    assert!(outcome.clients.iter().all(|client| client.failures.is_empty()) && outcome.refusals < 60, "{outcome:?}");
+}
+
+#[test]
+fn real_refusal_is_retried_once_and_only_beside_other_downloads() {
+    let missing = plan(Tool::without_hook(1), 1000, &[MISSING]);
+    assert_eq!(run_with_node(&MIRROR, std::slice::from_ref(&missing)).refusals, 1);
+    for other in [Tool::without_hook(1), Tool::Apt, DNF] {
+        let outcome = run_with_node(&MIRROR, &[missing.clone(), plan(other, 0, &[LARGE; 10])]);
+        assert!(outcome.refusals == 2 && outcome.clients[0].ended_at <= 2200, "{other:?}: {outcome:?}");
+    }
+}
+
+#[test]
+fn mirror_that_refuses_everything_fails_all_requests_quickly() {
+    let outcome =
+        run_with_node(&Mirror { outage: 0..Millis::MAX, ..MIRROR }, &[plan(Tool::without_hook(8), 0, &[MEDIUM; 8])]);
+    assert!(outcome.clients[0].ended_at <= 2500, "{outcome:?}");
+}
+
+/// A limiter that scans its queue for each event needs many minutes for this test.
+#[test]
+fn ten_thousand_queued_requests_are_all_served() {
+    for clients in [1, 200] {
+        let limiter = &mut HostLimiter::new(CONNECTIONS_MAX);
+        let hosts = (0..clients).cycle().take(10_000);
+        let ids: Vec<_> = hosts.map(|host| send(limiter, RequestProfile::default(), &[waiter(host)]).0).collect();
+        for id in ids {
+            assert!(limiter.lane_of(id).is_some());
+            limiter.remove(id, Instant::now());
+            limiter.schedule(Instant::now());
+        }
+    }
+}
