@@ -12,6 +12,7 @@ extern crate std;
 
 mod backoff;
 mod cluster;
+pub mod comparison;
 mod dialling;
 pub mod fingerprints;
 mod freshness;

@@ -1,0 +1,388 @@
+//! Decides when a download tries another source, and when it changes to one. All rates are in bytes per second.
+//!
+//! No rate counts as slow by itself. A node measures each source over all its downloads from that source. If much time
+//! remains, it runs a *trial*, in which it reads a short range from a source that has no recent measurement. It changes
+//! to a source that is clearly faster, and remembers the rates for the next file. Only files with a digest take part,
+//! because nothing else shows that two sources have the same bytes.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use core::time::Duration;
+
+use crate::identity::{Key, NodeId};
+use crate::time::Instant;
+
+/// The interval at which a download should call [`SourceComparison::decide`].
+pub const DECISION_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a rate is remembered after it was measured.
+pub(crate) const RATE_TTL: Duration = Duration::from_secs(60);
+
+/// Another source is tried only if the current one needs at least this long, because a trial takes up to a second.
+pub(crate) const REMAINING_TIME_FOR_TRIAL_MIN: Duration = Duration::from_secs(2);
+
+/// A download changes its source only if the current one needs longer than this, because a new request takes time too.
+const REMAINING_TIME_FOR_CHANGE_MIN: Duration = Duration::from_millis(100);
+
+/// Trials that find nothing better read at most one part in this many of the downloaded bytes from upstream.
+pub(crate) const TRIAL_SHARE_DIVISOR: u64 = 32;
+
+/// How long a source is not tried after it has failed to respond to a trial.
+const FAILED_TRIAL_PAUSE: Duration = Duration::from_secs(15);
+
+/// The time of transfer from which one sample of a rate is taken.
+const SAMPLE_TIME: Duration = Duration::from_secs(1);
+
+/// The number of samples for which another node's source is observed before it is doubted. That gives the node which is in
+/// charge of the source time to repair it. Each node picks a number, so that the first to leave can serve the others.
+const SHARED_SOURCE_SAMPLES: core::ops::Range<usize> = 5..9;
+
+/// A further copy on the uplink delays the whole site, so it must be this many times as fast as the current source.
+const EXTRA_COPY_SPEEDUP: u64 = 3;
+
+/// A trial can be as short as the first value if the current source trickles. Otherwise it needs the second, because
+/// links and servers let a short burst pass at any speed.
+const TRIAL_BYTES_MIN: (u64, u64) = (16 << 10, 128 << 10);
+
+/// A trial of this many bytes is allowed beyond the budget if earlier trials have been paid off, or if the source
+/// trickles. Such a source would otherwise never earn the trial that gets rid of it.
+const RESERVE_BYTES: u64 = 192 << 10;
+
+/// The rate at which a fruitless trial from the reserve is paid off, before the next is allowed.
+const RESERVE_REFILL_RATE: u64 = 320;
+
+/// The most bytes that earlier downloads can save up for trials.
+const SAVED_BUDGET_BYTES_MAX: i64 = 16 << 20;
+
+/// The maximum number of sources whose rates are remembered.
+const SOURCES_MAX: usize = 1024;
+
+/// A source whose rate is measured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SourceId {
+    /// The peers that relay running downloads. Their rate says nothing about any one of them.
+    Relays,
+    /// A peer that has the whole file.
+    Holder(NodeId),
+    /// An upstream server, identified by a hash of its origin.
+    Mirror(Key),
+}
+
+/// A download's situation at the time of a decision.
+#[derive(Clone, Copy, Debug)]
+pub struct Situation<'a> {
+    /// The source that the download is reading from.
+    pub current: SourceId,
+    /// Who is in charge of that source.
+    pub owner: SourceOwner,
+    /// The other sources, in order of preference.
+    pub alternatives: &'a [SourceId],
+    /// The number of bytes that the download still lacks.
+    pub remaining_bytes: u64,
+}
+
+/// The party that has chosen a source. Another party keeps its transfer running if this download leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SourceOwner {
+    /// The download itself.
+    ThisDownload,
+    /// Another client of this node.
+    OtherClient,
+    /// Another node. A whole crowd can depend on such a source, so it is doubted late and with small trials only.
+    OtherNode,
+}
+
+/// What a download should do next. Each index refers to [`Situation::alternatives`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Keep reading from the current source.
+    Stay,
+    /// Continue from another source.
+    Change(usize),
+    /// Read from another source while the download continues, and then call [`SourceComparison::finish_trial`].
+    Try(usize, Trial),
+}
+
+/// A short transfer that measures a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Trial {
+    /// The number of bytes to request.
+    pub bytes: u64,
+    /// How long to read the body. After this time, the source can no longer win.
+    pub time_limit: Duration,
+    source: SourceId,
+    rate_to_beat: u64,
+    /// Whether the trial competes with the current source for the link that both use.
+    shares_link: bool,
+    is_from_reserve: bool,
+}
+
+/// The rates of one node's sources, and its budget for trials.
+#[derive(Debug)]
+pub struct SourceComparison {
+    meters: BTreeMap<SourceId, Meter>,
+    shared_source_samples: usize,
+    /// The bytes that have been received minus `TRIAL_SHARE_DIVISOR` times the bytes of fruitless trials.
+    credit: i64,
+    reserve_returns_at: Instant,
+    /// The source with which the running trial competes. That source is not measured meanwhile.
+    challenged: Option<SourceId>,
+}
+
+#[derive(Debug, Default)]
+struct Meter {
+    transfers: u32,
+    /// The bytes that the running transfers still expect.
+    remaining: u64,
+    received: u64,
+    updated_at: Instant,
+    /// The time of transfer and the bytes since the last sample.
+    unsampled: (Duration, u64),
+    /// The latest rates, newest first.
+    samples: VecDeque<u64>,
+    expires_at: Instant,
+}
+
+impl Meter {
+    fn advance(&mut self, now: Instant, is_paused: bool) {
+        if now >= self.expires_at && !self.samples.is_empty() {
+            *self = Self { transfers: self.transfers, remaining: self.remaining, ..Self::default() };
+        } else if is_paused {
+            self.unsampled = (Duration::ZERO, 0);
+        } else if self.transfers > 0 {
+            // A longer gap means that this node did not run, which is not the source's fault.
+            self.unsampled.0 += now.since(self.updated_at).min(2 * DECISION_INTERVAL);
+        }
+        self.updated_at = now;
+        if self.unsampled.0 >= SAMPLE_TIME {
+            let (time, bytes) = core::mem::take(&mut self.unsampled);
+            self.add_sample(now, rate_of(bytes, time));
+        }
+    }
+
+    fn add_sample(&mut self, now: Instant, rate: u64) {
+        self.samples.push_front(rate);
+        self.samples.truncate(SHARED_SOURCE_SAMPLES.end);
+        self.expires_at = now + RATE_TTL;
+    }
+
+    /// Returns the mean of the last `count` samples, or the last sample if the source has recovered.
+    fn rate_over(&self, count: usize) -> Option<u64> {
+        let (latest, count) = (*self.samples.front()?, count.min(self.samples.len()));
+        Some(latest.max(self.samples.iter().take(count).map(|sample| sample / count as u64).sum()))
+    }
+}
+
+impl SourceComparison {
+    /// Creates a comparison that knows no rates. `seed` should differ from node to node.
+    pub fn new(seed: u8) -> Self {
+        Self {
+            meters: BTreeMap::new(),
+            shared_source_samples: SHARED_SOURCE_SAMPLES.start + usize::from(seed) % SHARED_SOURCE_SAMPLES.len(),
+            credit: 0,
+            reserve_returns_at: Instant::default(),
+            challenged: None,
+        }
+    }
+
+    fn update_meter(&mut self, now: Instant, source: SourceId, change: impl FnOnce(&mut Meter)) {
+        if self.meters.len() >= SOURCES_MAX && !self.meters.contains_key(&source) {
+            self.meters.retain(|_, meter| meter.transfers > 0);
+        }
+        let meter = self.meters.entry(source).or_default();
+        meter.advance(now, self.challenged == Some(source));
+        change(meter);
+    }
+
+    /// Records that a response body of `bytes` has begun, and is being read as fast as it arrives.
+    pub fn begin_transfer(&mut self, now: Instant, source: SourceId, bytes: u64) {
+        self.update_meter(now, source, |meter| {
+            meter.transfers += 1;
+            meter.remaining = meter.remaining.saturating_add(bytes);
+        });
+    }
+
+    /// Records that `bytes` of a transfer have arrived.
+    pub fn record_bytes(&mut self, now: Instant, source: SourceId, bytes: u64) {
+        self.credit =
+            self.credit.saturating_add_unsigned(bytes).min(SAVED_BUDGET_BYTES_MAX * TRIAL_SHARE_DIVISOR as i64);
+        self.update_meter(now, source, |meter| {
+            meter.remaining = meter.remaining.saturating_sub(bytes);
+            meter.received += bytes;
+            meter.unsampled.1 += bytes;
+        });
+    }
+
+    /// Records that a transfer has ended with `missing_bytes` left over.
+    pub fn end_transfer(&mut self, now: Instant, source: SourceId, missing_bytes: u64) {
+        self.update_meter(now, source, |meter| {
+            meter.transfers = meter.transfers.saturating_sub(1);
+            meter.remaining = meter.remaining.saturating_sub(missing_bytes);
+        });
+    }
+
+    /// Returns a counter of the bytes from `source`.
+    pub fn received_from(&self, source: SourceId) -> u64 {
+        self.meters.get(&source).map_or(0, |meter| meter.received)
+    }
+
+    /// Returns the rate of `source`, if it has been measured recently. It spans two samples, because many servers send
+    /// in bursts.
+    fn rate(&self, now: Instant, source: SourceId) -> Option<u64> {
+        self.meters.get(&source).filter(|meter| now < meter.expires_at)?.rate_over(2)
+    }
+
+    /// Returns the index of the source with which to start a download. That is the first, unless another is known to be
+    /// clearly faster.
+    pub fn choose(&self, now: Instant, sources: &[SourceId]) -> usize {
+        let faster = sources.first().and_then(|&current| {
+            let situation =
+                Situation { current, owner: SourceOwner::ThisDownload, alternatives: sources, remaining_bytes: 0 };
+            self.fastest_alternative(now, situation, self.rate(now, current)?)
+        });
+        faster.unwrap_or(0)
+    }
+
+    fn fastest_alternative(&self, now: Instant, situation: Situation<'_>, current_rate: u64) -> Option<usize> {
+        let rates = situation.alternatives.iter().enumerate().filter_map(|(index, source)| {
+            let rate = self.rate(now, *source).filter(|_| *source != situation.current)?;
+            (rate > situation.rate_to_beat(*source, current_rate)).then_some((rate, index))
+        });
+        rates.max().map(|(_, index)| index)
+    }
+
+    /// Decides whether a running download should try or change to another source.
+    pub fn decide(&mut self, now: Instant, situation: Situation<'_>) -> Decision {
+        let Some(meter) = self.meters.get_mut(&situation.current) else { return Decision::Stay };
+        meter.advance(now, self.challenged == Some(situation.current));
+        let rate = match situation.owner {
+            SourceOwner::OtherNode if meter.samples.len() < self.shared_source_samples => None,
+            SourceOwner::OtherNode => meter.rate_over(self.shared_source_samples),
+            SourceOwner::ThisDownload | SourceOwner::OtherClient => meter.rate_over(2),
+        };
+        let Some(rate) = rate.filter(|rate| meter.remaining > bytes_in(REMAINING_TIME_FOR_CHANGE_MIN, *rate)) else {
+            return Decision::Stay;
+        };
+        // A client that downloads one file after the other will probably need as much again as it has so far.
+        let (remaining, expected) = (meter.remaining, meter.remaining.max(meter.received));
+        if let Some(index) = self.fastest_alternative(now, situation, rate) {
+            return Decision::Change(index);
+        }
+        let is_unknown = |source: &SourceId| *source != situation.current && self.rate(now, *source).is_none();
+        let Some(index) = situation.alternatives.iter().position(is_unknown) else { return Decision::Stay };
+        if self.challenged.is_some() || expected < bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, rate) {
+            return Decision::Stay;
+        }
+        let trial = self.plan_trial(now, situation, situation.alternatives[index], (rate, remaining));
+        self.challenged = trial.map(|_| situation.current);
+        trial.map_or(Decision::Stay, |trial| Decision::Try(index, trial))
+    }
+
+    /// Returns a trial of `source` that is long enough to be conclusive, if the budget allows one. `rate` and
+    /// `remaining` describe all transfers from the current source.
+    fn plan_trial(
+        &self,
+        now: Instant,
+        situation: Situation<'_>,
+        source: SourceId,
+        (rate, remaining): (u64, u64),
+    ) -> Option<Trial> {
+        let budget = match source {
+            _ if situation.owner == SourceOwner::OtherNode => 0,
+            SourceId::Mirror(_) => remaining.saturating_add_signed(self.credit) / TRIAL_SHARE_DIVISOR,
+            SourceId::Relays | SourceId::Holder(_) => u64::MAX,
+        };
+        // A server that limits each connection can send a second's worth at once, so only more than that is certain.
+        let certain = rate.saturating_mul(EXTRA_COPY_SPEEDUP).max(1);
+        let has_reserve = now >= self.reserve_returns_at && (self.credit >= 0 || certain <= RESERVE_BYTES);
+        let reserve = if has_reserve { RESERVE_BYTES } else { 0 };
+        let least = if situation.owner == SourceOwner::OtherNode {
+            certain
+        } else {
+            certain.min(TRIAL_BYTES_MIN.1).max(rate / 10)
+        };
+        let bytes = least.max(rate / 2).max(TRIAL_BYTES_MIN.0).min(budget.max(reserve)).min(situation.remaining_bytes);
+        let rate_to_beat = situation.rate_to_beat(source, rate);
+        let shares_link =
+            situation.owner == SourceOwner::ThisDownload && situation.current.is_mirror() == source.is_mirror();
+        // A trial that shares the link wins if both sources together are clearly faster than the current one alone.
+        let slowest_winner = if shares_link { rate_to_beat - rate } else { rate_to_beat };
+        let time_limit =
+            Duration::from_micros(bytes.saturating_mul(1_000_000) / slowest_winner.max(1)).min(SAMPLE_TIME);
+        let is_from_reserve = bytes > budget;
+        (bytes >= least).then_some(Trial { bytes, time_limit, source, rate_to_beat, shares_link, is_from_reserve })
+    }
+
+    /// Records that `trial` has delivered `bytes` in `time`, while the current source delivered `current_bytes`.
+    pub fn finish_trial(&mut self, now: Instant, trial: Trial, (bytes, current_bytes): (u64, u64), time: Duration) {
+        // If both sources together exceed the earlier rate, the link is not the limit, and the new source may be able
+        // to fill it. If it cannot, its first samples send the download back.
+        let shared = if trial.shares_link { current_bytes.min(bytes.saturating_mul(2)) } else { 0 };
+        let rate = rate_of(bytes + shared, time);
+        self.update_meter(now, trial.source, |meter| meter.add_sample(now, rate));
+        self.challenged = None;
+        if rate <= trial.rate_to_beat {
+            self.write_off_trial(now, trial);
+        }
+    }
+
+    /// Records that the request of `trial` got no usable response, which costs nothing. The request may only have waited
+    /// for a connection, so the source is tried again soon.
+    pub fn fail_trial(&mut self, now: Instant, trial: Trial) {
+        self.challenged = None;
+        self.update_meter(now, trial.source, |meter| {
+            meter.add_sample(now, 0);
+            meter.expires_at = now + FAILED_TRIAL_PAUSE;
+        });
+    }
+
+    /// Charges a trial to the budget. Call this for a trial that was cancelled before it had a result.
+    pub fn write_off_trial(&mut self, now: Instant, trial: Trial) {
+        self.challenged = None;
+        if trial.source.is_mirror() {
+            self.credit = self.credit.saturating_sub_unsigned(trial.bytes * TRIAL_SHARE_DIVISOR);
+        }
+        if trial.is_from_reserve {
+            self.reserve_returns_at = now + Duration::from_secs(trial.bytes / RESERVE_REFILL_RATE);
+        }
+    }
+}
+
+impl SourceId {
+    const fn is_mirror(self) -> bool {
+        matches!(self, Self::Mirror(_))
+    }
+}
+
+impl Situation<'_> {
+    /// Returns the rate that `alternative` must exceed to replace the current source.
+    fn rate_to_beat(&self, alternative: SourceId, current_rate: u64) -> u64 {
+        match (self.current.is_mirror() && self.owner == SourceOwner::ThisDownload, alternative.is_mirror()) {
+            (false, true) => current_rate.saturating_mul(EXTRA_COPY_SPEEDUP),
+            (true, false) => with_margin(current_rate) / EXTRA_COPY_SPEEDUP,
+            _ => with_margin(current_rate),
+        }
+    }
+}
+
+/// Returns the rate that is just not clearly faster than `rate`. The factor is well below two, because a relay with
+/// half the speed halves the rate of all nodes behind it.
+const fn with_margin(rate: u64) -> u64 {
+    rate.saturating_add(rate / 5 * 2)
+}
+
+/// Returns whether `rate` exceeds `other` by more than measurements vary.
+pub(crate) const fn is_clearly_faster(rate: u64, other: u64) -> bool {
+    rate > with_margin(other)
+}
+
+/// Returns the number of bytes that arrive in `time` at `rate`.
+pub(crate) fn bytes_in(time: Duration, rate: u64) -> u64 {
+    u64::try_from(time.as_micros().saturating_mul(rate.into()) / 1_000_000).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn rate_of(bytes: u64, time: Duration) -> u64 {
+    u64::try_from(u128::from(bytes) * 1_000_000 / time.as_micros().max(1)).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests;

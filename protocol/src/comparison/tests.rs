@@ -1,0 +1,132 @@
+//! Runs downloads against sources with given rates, in virtual time.
+
+use super::*;
+
+const MB: u64 = 1_000_000;
+const FIRST: SourceId = SourceId::Mirror(Key([1; 16]));
+const SECOND: SourceId = SourceId::Mirror(Key([2; 16]));
+const HOLDER: SourceId = SourceId::Holder(NodeId([1; 16]));
+const STEP: Duration = Duration::from_millis(10);
+
+struct Node {
+    comparison: SourceComparison,
+    now: Instant,
+    /// The rate of the link that all transfers share.
+    link: u64,
+    trial_bytes: u64,
+}
+
+impl Node {
+    fn with_link(link: u64) -> Self {
+        Self { comparison: SourceComparison::new(0), now: Instant::default(), link, trial_bytes: 0 }
+    }
+
+    /// Downloads a file, and returns the seconds that it took and its last source. `rate` returns the rate of a source
+    /// at an offset of the file.
+    fn download(&mut self, size: u64, sources: &[SourceId], rate: impl Fn(SourceId, u64) -> u64) -> (f64, SourceId) {
+        let (started_at, mut remaining_bytes) = (self.now, size);
+        let mut current = sources[self.comparison.choose(self.now, sources)];
+        let mut running: Option<(Trial, Instant, (u64, u64))> = None;
+        self.comparison.begin_transfer(self.now, current, size);
+        while remaining_bytes > 0 {
+            self.now = self.now + STEP;
+            let [own, other] = [Some(current), running.map(|(trial, ..)| trial.source)]
+                .map(|source| source.map_or(0, |source| rate(source, size - remaining_bytes)));
+            let share = |own: u64, other| bytes_in(STEP, own.min(self.link.saturating_sub(other).max(self.link / 2)));
+            let (bytes, tried) = (share(own, other).min(remaining_bytes), share(other, own));
+            remaining_bytes -= bytes;
+            self.comparison.record_bytes(self.now, current, bytes);
+            if let Some((trial, since, counts)) = &mut running {
+                *counts = (trial.bytes.min(counts.0 + tried), counts.1 + bytes);
+                if counts.0 == trial.bytes || self.now.since(*since) >= trial.time_limit || remaining_bytes == 0 {
+                    self.comparison.finish_trial(self.now, *trial, *counts, self.now.since(*since));
+                    self.trial_bytes += counts.0;
+                    running = None;
+                }
+                continue;
+            }
+            let owner = if current == SourceId::Relays { SourceOwner::OtherNode } else { SourceOwner::ThisDownload };
+            let alternatives = &sources[usize::from(sources[0] == SourceId::Relays)..];
+            match self.comparison.decide(self.now, Situation { current, owner, alternatives, remaining_bytes }) {
+                Decision::Stay => {}
+                Decision::Try(_, trial) => running = Some((trial, self.now, (0, 0))),
+                Decision::Change(index) => {
+                    self.comparison.end_transfer(self.now, current, remaining_bytes);
+                    current = alternatives[index];
+                    self.comparison.begin_transfer(self.now, current, remaining_bytes);
+                }
+            }
+        }
+        self.comparison.end_transfer(self.now, current, 0);
+        (self.now.since(started_at).as_secs_f64(), current)
+    }
+}
+
+fn only_slow(slow: SourceId, rate: u64) -> impl Fn(SourceId, u64) -> u64 {
+    move |source, _| if source == slow { rate } else { 1000 * MB }
+}
+
+#[test]
+fn slow_mirror_is_left_and_avoided_until_its_rate_is_forgotten() {
+    for rate in [0, MB / 10, MB] {
+        let mut node = Node::with_link(2 * MB);
+        let (seconds, last) = node.download(20 * MB, &[FIRST, SECOND], only_slow(FIRST, rate));
+        assert!(seconds < 11.5 && last == SECOND, "{rate}: {seconds}");
+        assert_eq!(node.download(20 * MB, &[FIRST, SECOND], only_slow(FIRST, rate)), (10.0, SECOND));
+        assert_eq!(node.comparison.choose(node.now + RATE_TTL, &[FIRST, SECOND]), 0);
+    }
+}
+
+#[test]
+fn mirror_that_fades_is_left() {
+    let rate = |source, offset| if source == FIRST && offset > 10 * MB { 10_000 } else { 10 * MB };
+    let (seconds, last) = Node::with_link(2 * MB).download(20 * MB, &[FIRST, SECOND], rate);
+    assert!(seconds < 13.0 && last == SECOND, "{seconds}");
+}
+
+#[test]
+fn download_returns_if_the_other_mirror_is_slower_after_all() {
+    let rate = |source, _| if source == FIRST { 2 * MB } else { MB };
+    let (seconds, last) = Node::with_link(10 * MB).download(40 * MB, &[FIRST, SECOND], rate);
+    assert!(seconds < 22.0 && last == FIRST, "{seconds}");
+}
+
+#[test]
+fn fruitless_trials_cost_less_than_five_percent() {
+    let mirrors: [SourceId; 6] = core::array::from_fn(|number| SourceId::Mirror(Key([number as u8; 16])));
+    for (size, count) in [(8 * MB, 1), (MB, 200), (200 * MB, 1)] {
+        let mut node = Node::with_link(MB);
+        (0..count).for_each(|_| assert_eq!(node.download(size, &mirrors, |_, _| 10 * MB).1, mirrors[0]));
+        assert!((1..size * count / 20).contains(&node.trial_bytes), "{size}: {}", node.trial_bytes);
+    }
+}
+
+#[test]
+fn holder_is_left_only_for_an_upstream_that_is_three_times_as_fast() {
+    let last = |link| Node::with_link(link).download(100 * MB, &[HOLDER, FIRST], only_slow(HOLDER, 6 * MB)).1;
+    assert_eq!([last(15 * MB), last(37 * MB)], [HOLDER, FIRST]);
+}
+
+#[test]
+fn relay_is_compared_only_if_a_small_trial_is_conclusive() {
+    let run = |size, rate| {
+        let mut node = Node::with_link(100 * MB);
+        let (seconds, _) = node.download(size, &[SourceId::Relays, FIRST], only_slow(SourceId::Relays, rate));
+        (seconds.round(), node.trial_bytes)
+    };
+    assert_eq!(run(20 * MB, MB), (20.0, 0));
+    assert_eq!(run(20 * MB, 20_000), (5.0, 60_000));
+}
+
+#[test]
+fn pause_of_this_node_does_not_count_against_the_source() {
+    let (mut comparison, start) = (SourceComparison::new(0), Instant::default());
+    comparison.begin_transfer(start, HOLDER, 100 * MB);
+    let situation = Situation {
+        current: HOLDER,
+        owner: SourceOwner::ThisDownload,
+        alternatives: &[FIRST],
+        remaining_bytes: 100 * MB,
+    };
+    assert_eq!(comparison.decide(start + Duration::from_secs(30), situation), Decision::Stay);
+}
