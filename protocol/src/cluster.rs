@@ -13,6 +13,7 @@ use core::ops::RangeInclusive;
 use core::time::Duration;
 
 use crate::backoff::UpstreamBackoffs;
+use crate::chains::{Reporter, Tracker};
 use crate::dialling::Dialler;
 use crate::freshness::SharedRevalidations;
 use crate::heads::NodeStatusTable;
@@ -36,6 +37,7 @@ use crate::time::Instant;
 use crate::uplink::UplinkUsers;
 use crate::zones::{LeaseRequestDetails, Zones};
 
+mod chains;
 mod copies;
 mod dispatch;
 mod gossip;
@@ -198,6 +200,8 @@ pub struct Cluster {
     /// it can serve clients.
     zone_report_at: Instant,
 
+    chain_reporter: Reporter,
+    chain_tracker: Tracker,
     site_leases: DownloadLeases,
     zone_leases: DownloadLeases,
     lease_requests: BTreeMap<Key, LeaseRequest>,
@@ -289,6 +293,8 @@ impl Cluster {
             zones_refreshed_at: now,
             zone_report: ZoneReport::default(),
             zone_report_at: now,
+            chain_reporter: Reporter::default(),
+            chain_tracker: Tracker::default(),
             site_leases: DownloadLeases::new(LeaseScope::Site),
             zone_leases: DownloadLeases::new(LeaseScope::Zone),
             lease_requests: BTreeMap::new(),
@@ -349,6 +355,7 @@ impl Cluster {
             self.presence.deadline(),
             self.statuses.deadline(),
             self.zones_due_at,
+            self.chain_deadline(),
             self.site_leases.deadline(),
             self.zone_leases.deadline(),
             self.lease_requests.values().filter_map(LeaseRequest::deadline).min(),
@@ -406,6 +413,7 @@ impl Cluster {
             Input::Requested(key) => self.replication.record_requests(now, key, 1),
             Input::RequestedOften { key, times } => self.replication.record_requests(now, key, times),
             Input::RequestedName { name, amount } => self.count_package_requests(&name, amount),
+            Input::Chain(input) => self.handle_chain_input(input),
             Input::RequestLease { key, broken, details } => {
                 self.check_peers_before_download();
                 self.delayed_lease_requests.push((key, broken, details));
@@ -456,6 +464,7 @@ impl Cluster {
         if self.zones_due_at.is_some_and(|at| at <= now) {
             self.recompute_zones_if_changed();
         }
+        self.run_chain_timers();
         self.send_delayed_lease_requests();
         self.run_lease_timers();
         self.revalidations.handle_query_timeouts(now, &mut self.out);
@@ -482,14 +491,19 @@ impl Cluster {
     /// this node is still waiting for its peers after a start, a suspension or a ping, unless the queue is full.
     fn send_delayed_lease_requests(&mut self) {
         if self.delayed_lease_requests.is_empty()
-            || ((self.is_awaiting_peer_state() || self.presence.is_awaiting_responses(self.now))
-                && self.delayed_lease_requests.len() < DELAYED_LEASE_REQUESTS_MAX)
+            || (self.is_awaiting_peers() && self.delayed_lease_requests.len() < DELAYED_LEASE_REQUESTS_MAX)
         {
             return;
         }
         for (key, broken, details) in core::mem::take(&mut self.delayed_lease_requests) {
             self.request_lease(key, broken, details);
         }
+    }
+
+    /// Returns whether this node should not choose a coordinator or a tracker yet, because it is about to learn which
+    /// peers are up.
+    fn is_awaiting_peers(&self) -> bool {
+        self.is_awaiting_peer_state() || self.presence.is_awaiting_responses(self.now)
     }
 
     fn update_revalidation_state(

@@ -11,6 +11,7 @@ extern crate alloc;
 extern crate std;
 
 mod backoff;
+pub mod chains;
 mod cluster;
 pub mod comparison;
 mod dialling;

@@ -10,6 +10,7 @@ use core::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::chains::{ChainPlan, ChainReport};
 use crate::fingerprints::TableDimensions;
 use crate::identity::{Incarnation, Key, NodeId, ObjectVersion};
 use crate::label::SanitisedText;
@@ -313,6 +314,8 @@ pub struct ZoneReport {
     pub version: SanitisedText,
     /// How far the sender is from the other zones. `None` if the sender reaches no other zone or runs an older version.
     pub reach: OptionalTrailingField<Option<ZoneReach>>,
+    /// Whether the sender takes part in relay chains. Older senders omit this field.
+    pub supports_chains: OptionalTrailingField<bool>,
 }
 
 /// How far a node is from the other zones, which shows whether its zone is the hub of the site's network.
@@ -459,6 +462,12 @@ pub enum Message {
     UrlLeaseRequest(LeaseScope, Key, Key),
     /// The response to `UrlLeaseRequest`: the key of the digest, and the node that is downloading the URL, if any.
     UrlLeaseResponse(Key, Option<NodeId>),
+    /// The state of the sender's downloads, for the node that arranges the relay chains (the tracker).
+    ChainReport(ChainReport),
+    /// The tracker's instructions for the receiver's downloads.
+    ChainPlan(ChainPlan),
+    /// Measures the round-trip time under load. The value is true in the response.
+    SurveyPing(bool),
 }
 
 /// How a message is sent to a peer: as a datagram or on the control stream.
@@ -564,6 +573,9 @@ kinds! {
     ZoneDownloadEnded(key, stored) = 32, Stream, 128;
     UrlLeaseRequest(scope, key, alias) = 33, Stream, 128;
     UrlLeaseResponse(key, downloader) = 34, Stream, 128;
+    ChainReport(report) = 35, Stream, 16 * 1024;
+    ChainPlan(plan) = 36, Stream, 8192;
+    SurveyPing(is_response) = 37, Datagram, 64;
 }
 
 impl Message {

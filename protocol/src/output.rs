@@ -6,6 +6,7 @@ use core::fmt;
 use core::net::SocketAddr;
 use core::time::Duration;
 
+use crate::chains::{Assignment, LeaderSource};
 use crate::cluster::ConnectionId;
 use crate::identity::{Incarnation, Key, NodeId, ObjectVersion};
 use crate::message::{MessageTransport, PurgeCause, PurgeTarget};
@@ -65,6 +66,23 @@ pub enum Output {
         /// [`crate::Input::NewIdentity`].
         needs_new_key: bool,
     },
+    /// A download in a relay chain must now get its file in this way.
+    Assigned {
+        /// The key of the file.
+        key: Key,
+        /// Where to get the rest of the file.
+        assignment: Assignment,
+    },
+    /// A download that follows the leader of its chain should change to the leader's source if it can, and then report
+    /// [`crate::chains::ChainInput::TookLead`].
+    InvitedToLead {
+        /// The key of the file.
+        key: Key,
+        /// Where the leader reads.
+        source: LeaderSource,
+    },
+    /// Report the state of all downloads in relay chains now, with [`crate::chains::ChainInput::Progress`].
+    MeasureProgress,
     /// Response to [`crate::Input::RequestLease`]: download the object from upstream.
     Granted {
         /// The key of the object.

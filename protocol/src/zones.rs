@@ -275,6 +275,7 @@ impl Zones {
             upstream_rate: self.upstream.get(now),
             version: version.into(),
             reach: OptionalTrailingField(self.view.own_reach()),
+            supports_chains: OptionalTrailingField(true),
         }
     }
 

@@ -114,6 +114,10 @@ impl Cluster {
             Message::UrlLeaseRequest(scope, key, alias) => self.handle_url_lease_request(scope, from, key, alias),
             Message::UrlLeaseResponse(key, downloader) => self.handle_url_lease_response(from, key, downloader),
 
+            Message::ChainReport(report) => self.handle_chain_report(from, &report),
+            Message::ChainPlan(plan) => self.handle_chain_plan(from, &plan),
+            Message::SurveyPing(is_response) => self.handle_survey_ping(from, is_response),
+
             Message::FreshnessQuery(key, age) => {
                 self.revalidations.handle_freshness_query(now, from, key, age, &mut self.out)
             }
@@ -169,6 +173,8 @@ const fn may_come_from_untrusted_peer(message: &Message) -> bool {
         | Message::ZoneDownloadEnded(..)
         | Message::UrlLeaseRequest(..)
         | Message::UrlLeaseResponse(..) => true,
+        // So do relay chains. A download obeys only its own tracker, and only a limited number of times.
+        Message::ChainReport(_) | Message::ChainPlan(_) | Message::SurveyPing(_) => true,
         // This node only coordinates these for others. It revalidates its own files upstream, and takes no replicas.
         Message::FreshnessQuery(..) | Message::Freshness(..) | Message::Revalidated(..) | Message::RequestCounts(_) => {
             true

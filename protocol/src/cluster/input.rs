@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 use core::time::Duration;
 
+use crate::chains::ChainInput;
 use crate::health::PeerRequestOutcome;
 use crate::identity::{Key, NodeId, ObjectVersion};
 use crate::message::{PurgeCause, PurgeTarget};
@@ -152,6 +153,8 @@ pub enum Input {
         amount: u32,
     },
 
+    /// An event of a download that is relayed in a chain.
+    Chain(ChainInput),
     /// Requests a download lease, which is the permission to download an object on behalf of all nodes. Send this input
     /// if [`super::Cluster::plan_download_from_peers`] lists no peer that has the object, or if the last listed peer
     /// has failed. The response is [`crate::Output::Granted`], [`crate::Output::Follow`] or [`crate::Output::Routed`].

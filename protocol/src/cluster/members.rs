@@ -94,6 +94,7 @@ impl Cluster {
         self.membership.connection_closed(now, peer);
         self.replicas.abandon_inventory_request(peer);
         self.update_leases_in_both_scopes(|leases, _, _| leases.handle_peer_disconnected(now, peer));
+        self.chain_reporter.handle_peer_lost(peer);
         self.zones.drop_zone_report(peer);
         self.revalidations.expire_queries_to_peer(now, peer);
         self.purges.peer_disconnected(peer, &mut self.out);

@@ -7,6 +7,7 @@ use alloc::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::chains::{Assignment, ChainEvent, DownloadProgress, LeaderSource};
 use crate::wire::{BODY_MAX, DATAGRAM_BYTES_MAX};
 
 const EXAMPLE_NODE: NodeId = NodeId(*b"node of examples");
@@ -116,6 +117,7 @@ fn example_messages() -> Vec<Message> {
             upstream_rate: None,
             version: "1.2".into(),
             reach: OptionalTrailingField(Some(ZoneReach { zones: 2, farthest_micros: 300 })),
+            supports_chains: OptionalTrailingField(true),
         }),
         Message::Measured(EXAMPLE_NODE, LinkMeasurement::Rate(300)),
         Message::ZoneLeaseRequest(KEY, Some(EXAMPLE_NODE)),
@@ -124,6 +126,22 @@ fn example_messages() -> Vec<Message> {
         Message::ZoneDownloadEnded(KEY, true),
         Message::UrlLeaseRequest(LeaseScope::Zone, KEY, KEY),
         Message::UrlLeaseResponse(KEY, Some(EXAMPLE_NODE)),
+        Message::ChainReport(ChainReport {
+            events: BoundedVec::truncated([(
+                DownloadProgress { key: KEY, size: 300, received: 5, source: None },
+                ChainEvent::SourceFailed(EXAMPLE_NODE),
+            )]),
+            rate: Some(7),
+            round_trips: BoundedVec::truncated([(OTHER_NODE, 9)]),
+        }),
+        Message::ChainPlan(ChainPlan {
+            assignments: BoundedVec::truncated([(KEY, Assignment::Follow(OTHER_NODE))]),
+            invitation: Some((KEY, LeaderSource::Upstream)),
+            is_alone: false,
+            may_compare: true,
+            starts_survey: false,
+        }),
+        Message::SurveyPing(true),
     ]
 }
 
@@ -171,7 +189,11 @@ fn messages_without_appended_fields_are_decoded() {
             Message::StatusSummaries(_) => {
                 Some(Message::StatusSummaries(VecWithAppendedFields::truncated([without_extension])))
             }
-            Message::Zone(report) => Some(Message::Zone(ZoneReport { reach: OptionalTrailingField(None), ..report })),
+            Message::Zone(report) => Some(Message::Zone(ZoneReport {
+                reach: OptionalTrailingField(None),
+                supports_chains: OptionalTrailingField(false),
+                ..report
+            })),
             _ => None,
         })
         .collect();

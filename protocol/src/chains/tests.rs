@@ -1,0 +1,113 @@
+//! Tests the tracker and the reporter with faulty partners. `simulations/tests/crowds.rs` tests their speed.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::identity::{Key, NodeId};
+use crate::outbox::Outbox;
+use crate::output::Output;
+use crate::time::Instant;
+use crate::wire::BoundedVec;
+
+const KEY: Key = Key([1; 16]);
+const LEAD: Assignment = Assignment::Lead { replaces: None };
+const START: Instant = Instant::from_micros(0);
+
+const fn node(number: u8) -> NodeId {
+    NodeId([number; 16])
+}
+
+/// Returns a reporter that has reported one new download to node 0.
+fn waiting_reporter() -> (Reporter, Outbox) {
+    let (mut reporter, mut out) = (Reporter::default(), Outbox::default());
+    reporter.handle(START, ChainInput::Join { key: KEY, size: None }, &mut out);
+    reporter.take_report(START, node(0), Duration::ZERO);
+    (reporter, out)
+}
+
+fn plan_to_follow(number: u8) -> ChainPlan {
+    ChainPlan { assignments: BoundedVec::truncated([(KEY, Assignment::Follow(node(number)))]), ..ChainPlan::default() }
+}
+
+fn assignments(out: &mut Outbox) -> Vec<Assignment> {
+    let assigned = |output| if let Output::Assigned { assignment, .. } = output { Some(assignment) } else { None };
+    core::iter::from_fn(|| out.pop()).filter_map(assigned).collect()
+}
+
+#[test]
+fn download_leads_if_the_tracker_is_silent_and_ignores_other_nodes() {
+    let (mut reporter, mut out) = waiting_reporter();
+    reporter.handle_plan(START, (node(1), &plan_to_follow(1)), |_| true, &mut out);
+    let later = START + SILENCE_TIMEOUT;
+    reporter.run_due_timers(later, &mut out);
+    assert_eq!(assignments(&mut out), [LEAD]);
+    assert!(reporter.skips(later, node(0)));
+    assert_eq!(reporter.take_report(later, node(1), Duration::ZERO).events[0].1, ChainEvent::Joined(Some(LEAD)));
+}
+
+#[test]
+fn download_stops_obeying_a_tracker_that_keeps_changing_its_source() {
+    let (mut reporter, mut out) = waiting_reporter();
+    for number in 1..200 {
+        reporter.handle_plan(START, (node(0), &plan_to_follow(number)), |_| true, &mut out);
+    }
+    let assignments = assignments(&mut out);
+    assert_eq!((assignments.len(), assignments.last()), (65, Some(&LEAD)));
+}
+
+#[test]
+fn banned_source_is_reported_instead_of_used() {
+    let (mut reporter, mut out) = waiting_reporter();
+    reporter.handle_plan(START, (node(0), &plan_to_follow(1)), |_| false, &mut out);
+    assert_eq!(assignments(&mut out), []);
+    assert_eq!(reporter.take_report(START, node(0), Duration::ZERO).events[0].1, ChainEvent::SourceFailed(node(1)));
+}
+
+fn any_amount() -> impl Strategy<Value = u64> {
+    prop_oneof![0..10_000_000u64, Just(0), Just(u64::MAX)]
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_reports_leave_no_node_waiting_or_in_a_cycle(
+        steps in prop::collection::vec((0u8..6, 0u8..12, any_amount(), any_amount(), any_amount(), 0u8..12), 0..60),
+    ) {
+        let (mut tracker, mut now) = (Tracker::default(), START);
+        let mut running: BTreeMap<NodeId, Option<Assignment>> = BTreeMap::new();
+        for (number, kind, size, received, rate, other) in steps {
+            // All steps together are shorter than the time after which the tracker drops a silent node.
+            now = now + Duration::from_millis(40);
+            let (event, assignment) = match (running.get(&node(number)).copied(), kind) {
+                (None, 0) => (ChainEvent::Joined(Some(LEAD)), Some(Some(LEAD))),
+                (None, _) => (ChainEvent::Joined(None), Some(None)),
+                (Some(Some(Assignment::Follow(peer))), 0 | 1) => (ChainEvent::SourceFailed(peer), Some(None)),
+                (_, 2) => (ChainEvent::TookLead, Some(Some(LEAD))),
+                (_, 3) => (ChainEvent::Ended { is_stored: other > 3 }, None),
+                (assignment, _) => (ChainEvent::Running, assignment),
+            };
+            running.remove(&node(number));
+            running.extend(assignment.map(|assignment| (node(number), assignment)));
+            let progress = DownloadProgress { key: KEY, size, received, source: Some(LeaderSource::Peer(node(other))) };
+            let report = ChainReport {
+                events: BoundedVec::truncated([(progress, event)]),
+                rate: Some(rate),
+                round_trips: BoundedVec::truncated([(node(other), size as u32)]),
+            };
+            tracker.handle_report(now, node(number), number.into(), &report);
+            tracker.run_due_timers(now);
+            while let Some((node, plan)) = tracker.poll_plan(now) {
+                running.extend(plan.assignments.iter().map(|(_, assignment)| (node, Some(*assignment))));
+            }
+            let source_of = |node: &NodeId| match running.get(node)? {
+                Some(Assignment::Follow(source)) => Some(*source),
+                _ => None,
+            };
+            for (node, assignment) in &running {
+                prop_assert!(assignment.is_some() && core::iter::successors(Some(*node), source_of).nth(7).is_none());
+            }
+        }
+    }
+}

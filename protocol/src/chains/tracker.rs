@@ -1,0 +1,297 @@
+//! Collects the reports of the downloading nodes, tells each node its sources, and repairs slow chains.
+//!
+//! A *slow hop* is a reader that stays behind its source, and is clearly slower than that source has been. The nodes
+//! behind it are just as slow, but have no backlog. The tracker makes one change at a time, and then waits for new
+//! rates:
+//!
+//! 1. It surveys the round-trip times, and adopts an order that crosses congested cables less often.
+//! 2. If there is no such order, it moves one of the two nodes of the slow hop to the end of all chains.
+//! 3. A slow leader looks like a thin uplink, so the first two nodes of a long download change places once, and again
+//!    if the rate falls. If the former leader is slow, it then shows as a slow hop.
+//!
+//! A node is compared only with its own source. False reports therefore affect only the liar's readers, and the second
+//! of those gets the liar demoted.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::chain::{Chain, IN_FLIGHT_BYTES, WAIT_AFTER_REPAIR_MAX};
+use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, LeaderSource};
+use super::relays::Relays;
+use super::rooms::Survey;
+use super::{REPORT_INTERVAL, SURVEY_PING_TIMEOUT};
+use crate::comparison::{RATE_TTL, REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster};
+use crate::identity::{Key, NodeId};
+use crate::time::Instant;
+use crate::wire::BoundedVec;
+
+/// The maximum number of chains. A node that reports a further file gets no assignment, and leads after a timeout.
+const CHAINS_MAX: usize = 8192;
+
+/// A reader is behind if its backlog would take it this long. Reports of different ages can account for half as much.
+const BACKLOG_TIME_MIN: Duration = REPORT_INTERVAL.saturating_mul(2);
+
+/// The time after a change until the reported rates reflect it.
+const SETTLING_TIME: Duration = Duration::from_secs(1);
+
+/// The interval between surveys starts at the first value, and doubles up to the second while the crowd lasts.
+const SURVEY_INTERVALS: (Duration, Duration) = (Duration::from_millis(1500), Duration::from_secs(60));
+
+/// The length of one reader's turn to compare its predecessors with upstream. If all readers compared, the trials of a
+/// large crowd would add up to more than the file.
+const COMPARISON_TURN: Duration = Duration::from_secs(3);
+
+/// The number of files for which one node gives up the lead at the same rate. One small file may show no difference.
+const LEADER_SWAPS_MAX: u8 = 3;
+
+#[derive(Debug, Default)]
+pub(crate) struct Tracker {
+    chains: BTreeMap<Key, Chain>,
+    relays: Relays,
+    /// The readers that were behind at the last review.
+    lagging: BTreeMap<NodeId, LaggingReader>,
+    /// The running survey, and when it ends.
+    survey: Option<(Survey, Instant)>,
+    next_survey_at: Instant,
+    survey_interval: Duration,
+    next_repair_at: Instant,
+    next_turn_at: Instant,
+    review_at: Option<Instant>,
+    unsent: BTreeMap<NodeId, UnsentPlan>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LaggingReader {
+    /// The source that has most of the reader's backlog.
+    source: NodeId,
+    since: Instant,
+}
+
+#[derive(Debug, Default)]
+struct UnsentPlan {
+    assignments: BTreeMap<Key, Assignment>,
+    invitation: Option<(Key, LeaderSource)>,
+    starts_survey: bool,
+}
+
+impl Tracker {
+    /// Handles a report from `node`, whose address is a first guess of its place in the network.
+    pub(crate) fn handle_report(&mut self, now: Instant, node: NodeId, address: u128, report: &ChainReport) {
+        self.review_at.get_or_insert(now + REPORT_INTERVAL);
+        self.relays.record_report(now, node, address, report.rate);
+        self.unsent.entry(node).or_default();
+        if let Some((survey, _)) = self.survey.as_mut().filter(|_| !report.round_trips.is_empty()) {
+            survey.record(node, &report.round_trips);
+        }
+        let mut changed = BTreeSet::new();
+        for &(progress, event) in report.events.iter() {
+            if self.chains.len() >= CHAINS_MAX && !self.chains.contains_key(&progress.key) {
+                continue;
+            }
+            if event == ChainEvent::TookLead {
+                self.record_new_leader(now, progress.key, node);
+            }
+            let chain = self.chains.entry(progress.key).or_insert_with(|| Chain::new(now, event));
+            chain.record(now, node, (progress, event), &self.relays);
+            changed.extend((event != ChainEvent::Running).then_some(progress.key));
+        }
+        self.assign_sources(now, changed);
+    }
+
+    fn record_new_leader(&mut self, now: Instant, key: Key, node: NodeId) {
+        if let Some(lag) = self.lagging.remove(&node) {
+            self.relays.record_slow_sender(now, lag.source, node);
+        } else if let Some([first, second, ..]) = self.chains.get(&key).map(|chain| &chain.members[..])
+            && second.node == node
+        {
+            self.relays.swap_positions(first.node, node);
+        }
+    }
+
+    /// Returns the next message to send, with its recipient.
+    pub(crate) fn poll_plan(&mut self, now: Instant) -> Option<(NodeId, ChainPlan)> {
+        let (node, UnsentPlan { assignments, invitation, starts_survey }) = self.unsent.pop_first()?;
+        let plan = ChainPlan {
+            assignments: BoundedVec::truncated(assignments),
+            invitation,
+            is_alone: !self.is_crowded(now),
+            may_compare: now < self.relays.get(node).compares_until,
+            starts_survey,
+        };
+        Some((node, plan))
+    }
+
+    pub(crate) const fn deadline(&self) -> Option<Instant> {
+        self.review_at
+    }
+
+    /// Reviews the chains, if that is due.
+    pub(crate) fn run_due_timers(&mut self, now: Instant) {
+        if self.review_at.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        self.relays.expire(now);
+        self.chains.retain(|_, chain| chain.expire(now));
+        if self.chains.is_empty() {
+            *self = Self { relays: core::mem::take(&mut self.relays), ..Self::default() };
+            return;
+        }
+        self.review_at = Some(now + REPORT_INTERVAL);
+        self.count_downloads();
+        self.find_lagging_readers(now);
+        if now >= self.next_repair_at {
+            self.repair(now);
+        }
+        self.assign_sources(now, self.chains.keys().copied().collect());
+    }
+
+    fn is_crowded(&self, now: Instant) -> bool {
+        self.relays.active(now).nth(1).is_some()
+    }
+
+    fn assign_sources(&mut self, now: Instant, keys: BTreeSet<Key>) {
+        let is_crowded = self.is_crowded(now);
+        for key in keys {
+            let Some(chain) = self.chains.get_mut(&key) else { continue };
+            for (node, assignment) in chain.assign(now, is_crowded, &self.relays) {
+                self.unsent.entry(node).or_default().assignments.insert(key, assignment);
+            }
+        }
+    }
+
+    fn count_downloads(&mut self) {
+        let members = || self.chains.values().flat_map(|chain| &chain.members);
+        members().for_each(|member| self.relays.update(member.node, |relay| relay.downloads = 0));
+        members().for_each(|member| self.relays.update(member.node, |relay| relay.downloads += 1));
+    }
+
+    fn find_lagging_readers(&mut self, now: Instant) {
+        let mut backlogs: BTreeMap<NodeId, BTreeMap<NodeId, u64>> = BTreeMap::new();
+        for (reader, source, bytes) in self.chains.values().flat_map(Chain::backlogs) {
+            let sum = backlogs.entry(reader).or_default().entry(source).or_default();
+            *sum = sum.saturating_add(bytes);
+        }
+        let lagging = backlogs.into_iter().filter_map(|(reader, by_source)| {
+            let (&source, &bytes) = by_source.iter().max_by_key(|(_, bytes)| **bytes)?;
+            let tolerated = bytes_in(BACKLOG_TIME_MIN, self.relays.get(reader).rate.unwrap_or(0)).max(IN_FLIGHT_BYTES);
+            let since = self.lagging.get(&reader).filter(|lag| lag.source == source).map_or(now, |lag| lag.since);
+            if by_source.len() == 1 && now.since(since) >= SETTLING_TIME {
+                self.relays.record_sole_source(source, reader);
+            }
+            (bytes > tolerated).then_some((reader, LaggingReader { source, since }))
+        });
+        self.lagging = lagging.collect();
+    }
+
+    /// Returns the rate, the ID and the source of each reader that has been behind for long enough that its rate shows
+    /// the speed of the hop.
+    fn measured_hops(&self, now: Instant) -> impl Iterator<Item = (u64, NodeId, NodeId)> {
+        let lasting = self.lagging.iter().filter(move |(_, lag)| now.since(lag.since) >= BACKLOG_TIME_MIN);
+        let steady = lasting.filter(|(reader, _)| !self.relays.get(**reader).is_speeding_up);
+        steady.filter_map(|(reader, lag)| Some((self.relays.get(*reader).rate?, *reader, lag.source)))
+    }
+
+    fn repair(&mut self, now: Instant) {
+        if let Some((survey, _)) = self.survey.take_if(|(_, ends_at)| *ends_at <= now)
+            && let Some(rate) = self.relays.active(now).map(|node| self.relays.get(node).best_rate).max()
+            && let Some(order) = survey.better_order(&self.healthy_nodes_in_order(now), rate)
+        {
+            self.relays.adopt_order(&order);
+            return self.rearrange_chains(now, WAIT_AFTER_REPAIR_MAX);
+        }
+        if self.survey.is_some() || self.start_survey_if_due(now) {
+            return;
+        }
+        let is_slow = |(rate, reader, source): &(u64, NodeId, NodeId)| {
+            let (reader, source) = (self.relays.get(*reader), self.relays.get(*source));
+            reader.demotion.is_none() && source.demotion.is_none() && is_clearly_faster(source.best_rate, *rate)
+        };
+        if let Some((_, reader, source)) = self.measured_hops(now).filter(is_slow).min() {
+            self.relays.record_slow_hop(now, source, reader);
+            self.rearrange_chains(now, Duration::ZERO);
+        } else if let Some(key) = self.find_untried_leader() {
+            self.invite_second_node_to_lead(now, key);
+        } else if now >= self.next_turn_at {
+            self.start_comparison_turn(now);
+        }
+    }
+
+    fn rearrange_chains(&mut self, now: Instant, wait: Duration) {
+        self.chains.values_mut().for_each(|chain| chain.rearrange(wait, &self.relays));
+        self.next_repair_at = now + SETTLING_TIME;
+    }
+
+    /// Returns the downloading nodes that are not demoted, in the order of the busiest chain and then of the ring.
+    fn healthy_nodes_in_order(&self, now: Instant) -> Vec<NodeId> {
+        let work = |chain: &&Chain| chain.members.iter().map(|it| u128::from(it.remaining_bytes())).sum::<u128>();
+        let Some(chain) = self.chains.values().max_by_key(work) else { return Vec::new() };
+        let start = chain.members.first().map_or(0, |first| self.relays.get(first.node).position);
+        let mut nodes: Vec<_> = self.relays.active(now).filter(|it| self.relays.get(*it).demotion.is_none()).collect();
+        nodes.sort_by_cached_key(|node| {
+            (chain.index_of(*node).unwrap_or(usize::MAX), self.relays.get(*node).position.wrapping_sub(start))
+        });
+        nodes
+    }
+
+    fn start_survey_if_due(&mut self, now: Instant) -> bool {
+        // Two nodes have only one order, and downloads that are too short to have a rate need no better one.
+        let is_loaded =
+            |chain: &Chain| chain.members.len() > 2 && self.relays.get(chain.members[0].node).rate.is_some();
+        if now < self.next_survey_at || !self.chains.values().any(is_loaded) {
+            return false;
+        }
+        self.survey_interval = (2 * self.survey_interval).clamp(SURVEY_INTERVALS.0, SURVEY_INTERVALS.1);
+        self.next_survey_at = now + self.survey_interval;
+        self.survey = Some((Survey::default(), now + SURVEY_PING_TIMEOUT + REPORT_INTERVAL));
+        self.relays.active(now).for_each(|node| self.unsent.entry(node).or_default().starts_survey = true);
+        true
+    }
+
+    /// Returns a long download whose leader may be what limits it, and can be replaced cheaply.
+    fn find_untried_leader(&self) -> Option<Key> {
+        let is_doubtful = |chain: &Chain| {
+            let [first, second, ..] = &chain.members[..] else { return false };
+            let (leader, successor) = (self.relays.get(first.node), self.relays.get(second.node));
+            let Some(rate) = leader.rate.filter(|rate| *rate > 0) else { return false };
+            first.leads()
+                && first.progress.source.is_some()
+                && leader.rate_at_leader_swap.is_none_or(|earlier| is_clearly_faster(earlier, rate))
+                && first.remaining_bytes() > bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, rate / leader.downloads.max(1))
+                && successor.demotion.is_none()
+                && !is_clearly_faster(rate, successor.rate.unwrap_or(0))
+                && !self.lagging.contains_key(&second.node)
+                && first.can_hand_lead_to(second, &self.relays)
+        };
+        self.chains
+            .iter()
+            .filter(|(_, chain)| is_doubtful(chain))
+            .max_by_key(|(_, chain)| chain.members[0].remaining_bytes())
+            .map(|(key, _)| *key)
+    }
+
+    fn invite_second_node_to_lead(&mut self, now: Instant, key: Key) {
+        let Some([first, second, ..]) = self.chains.get(&key).map(|chain| &chain.members[..]) else { return };
+        let rate = self.relays.get(first.node).rate;
+        self.relays.update(second.node, |relay| relay.rate_at_leader_swap = rate);
+        self.relays.update(first.node, |relay| {
+            relay.leader_swaps = relay.leader_swaps.saturating_add(1);
+            relay.rate_at_leader_swap = rate.filter(|_| relay.leader_swaps >= LEADER_SWAPS_MAX);
+        });
+        self.unsent.entry(second.node).or_default().invitation = first.progress.source.map(|source| (key, source));
+        self.next_repair_at = now + SETTLING_TIME;
+    }
+
+    /// Lets the slowest of the readers that no repair can help find out whether upstream would be much faster.
+    fn start_comparison_turn(&mut self, now: Instant) {
+        let is_due = |node: NodeId| {
+            let last = self.relays.get(node).compares_until;
+            last == Instant::default() || now.since(last) >= RATE_TTL
+        };
+        if let Some((_, reader, _)) = self.measured_hops(now).filter(|(_, reader, _)| is_due(*reader)).min() {
+            self.next_turn_at = now + COMPARISON_TURN;
+            self.relays.update(reader, |relay| relay.compares_until = now + COMPARISON_TURN);
+            self.unsent.entry(reader).or_default();
+        }
+    }
+}

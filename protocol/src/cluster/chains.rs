@@ -1,0 +1,120 @@
+//! Connects the state machine to [`crate::chains`]: chooses the tracker, and carries the messages to and from it.
+
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use super::Cluster;
+use crate::chains::{ChainInput, ChainPlan, ChainReport};
+use crate::identity::{Key, NodeId, rendezvous_hash};
+use crate::message::Message;
+use crate::time::Instant;
+
+/// The key from which all nodes derive the same choice among equally good trackers.
+const TRACKER_KEY: Key = Key(*b"tracker of chain");
+
+/// In a large site, a survey pings only this many peers, which have the nearest addresses.
+const SURVEYED_PEERS_MAX: usize = 128;
+
+impl Cluster {
+    /// Returns whether it is this node's turn to compare its predecessors in the relay chains with upstream.
+    pub const fn may_compare_chain_with_upstream(&self) -> bool {
+        self.chain_reporter.may_compare()
+    }
+
+    pub(super) fn handle_chain_input(&mut self, input: ChainInput) {
+        if matches!(input, ChainInput::Join { .. }) && !self.chain_reporter.is_report_due() {
+            self.check_peers_before_download();
+        }
+        self.chain_reporter.handle(self.now, input, &mut self.out);
+    }
+
+    pub(super) fn handle_chain_report(&mut self, from: NodeId, report: &ChainReport) {
+        if self.is_workstation(from) == self.config.is_workstation {
+            self.chain_tracker.handle_report(self.now, from, self.address_as_number(from), report);
+        }
+    }
+
+    pub(super) fn handle_chain_plan(&mut self, from: NodeId, plan: &ChainPlan) {
+        let (mut reporter, mut out) = (core::mem::take(&mut self.chain_reporter), core::mem::take(&mut self.out));
+        let is_usable = |peer| {
+            self.peers.has_sent_hello(peer) && !self.health.is_banned(self.now, peer) && !self.avoids_source(peer)
+        };
+        let starts_survey = reporter.handle_plan(self.now, (from, plan), is_usable, &mut out);
+        (self.chain_reporter, self.out) = (reporter, out);
+        if starts_survey {
+            let mut peers: Vec<NodeId> =
+                self.chain_candidates().map(|(node, _)| node).filter(|it| *it != self.own).collect();
+            let own = self.address_as_number(self.own);
+            peers.sort_by_cached_key(|peer| self.address_as_number(*peer).abs_diff(own));
+            peers.into_iter().take(SURVEYED_PEERS_MAX).for_each(|peer| self.send(peer, Message::SurveyPing(false)));
+        }
+    }
+
+    pub(super) fn handle_survey_ping(&mut self, from: NodeId, is_response: bool) {
+        match is_response {
+            true => self.chain_reporter.record_ping_response(self.now, from),
+            false => self.send(from, Message::SurveyPing(true)),
+        }
+    }
+
+    pub(super) fn chain_deadline(&self) -> Option<Instant> {
+        let waits_until = self.delay_leases_until.max(self.presence.wait_until);
+        let report_at = self.chain_reporter.is_report_due().then_some(waits_until);
+        [report_at, self.chain_reporter.deadline(), self.chain_tracker.deadline()].into_iter().flatten().min()
+    }
+
+    /// Runs the timers, and delivers all reports and plans that are due.
+    pub(super) fn run_chain_timers(&mut self) {
+        self.chain_reporter.run_due_timers(self.now, &mut self.out);
+        self.chain_tracker.run_due_timers(self.now);
+        loop {
+            match self.chain_tracker.poll_plan(self.now) {
+                Some((node, plan)) if node == self.own => self.handle_chain_plan(node, &plan),
+                Some((node, plan)) => self.send(node, Message::ChainPlan(plan)),
+                None if self.chain_reporter.is_report_due() && !self.is_awaiting_peers() => self.send_chain_report(),
+                None => return,
+            }
+        }
+    }
+
+    fn send_chain_report(&mut self) {
+        let tracker = self.chain_reporter.chosen_tracker().unwrap_or_else(|| self.choose_tracker());
+        let response_time = self.membership.response_timeouts().for_lease_from(tracker);
+        let report = self.chain_reporter.take_report(self.now, tracker, response_time);
+        match tracker == self.own {
+            true => self.handle_chain_report(tracker, &report),
+            false => self.send(tracker, Message::ChainReport(report)),
+        }
+    }
+
+    /// Prefers the fastest network interface, because every download waits for the tracker's response. A wireless
+    /// interface reports no speed.
+    fn choose_tracker(&mut self) -> NodeId {
+        self.recompute_zones_if_changed();
+        let responsive = self.chain_candidates().filter(|(node, _)| !self.chain_reporter.skips(self.now, *node));
+        let best = responsive.max_by_key(|(node, speed)| (*speed, rendezvous_hash(*node, TRACKER_KEY)));
+        best.map_or(self.own, |(node, _)| node)
+    }
+
+    /// Returns a first guess of where `node` is in the network. Neighbouring addresses often share a switch.
+    fn address_as_number(&self, node: NodeId) -> u128 {
+        let address = match node == self.own {
+            true => self.config.addresses.first().copied(),
+            false => self.membership.live_members().get(&node).and_then(|member| member.address),
+        };
+        match address.map(|address| address.ip()) {
+            Some(IpAddr::V4(address)) => address.to_bits().into(),
+            Some(IpAddr::V6(address)) => address.to_bits(),
+            None => u128::from_be_bytes(node.0),
+        }
+    }
+
+    /// Returns the nodes that can share chains with this node, each with the speed of its network interface.
+    fn chain_candidates(&self) -> impl Iterator<Item = (NodeId, Option<u32>)> {
+        self.zones.view.coordinators.iter().filter_map(|&node| {
+            let report = if node == self.own { &self.zone_report } else { self.zones.zone_report_of(node)? };
+            let is_alike = report.supports_chains.0 && self.is_workstation(node) == self.config.is_workstation;
+            is_alike.then_some((node, report.interface_speed))
+        })
+    }
+}
