@@ -3,6 +3,7 @@
 #![warn(missing_docs)]
 
 pub mod checks;
+pub mod crowd;
 pub mod data;
 pub mod report;
 pub mod rng;

@@ -16,9 +16,11 @@ use crate::world::{MILLISECOND, Micros, SECOND, World, node_address};
 use crate::{NetworkModel, report::Series};
 
 mod copies;
+mod crowds;
 mod school;
 mod zones;
 pub use copies::{drain, node_loss_and_repair};
+pub use crowds::crowds;
 pub use school::school_week;
 pub use zones::zones;
 
@@ -68,6 +70,7 @@ pub const ALL_SCENARIOS: &[(&str, Scenario)] = &[
     ("churn", churn),
     ("split and heal", split_and_heal),
     ("release day", release_day),
+    ("crowds", crowds),
     ("rolling upgrade", rolling_upgrade),
     ("lies", dishonest_nodes),
     ("clock jumps", clock_jumps),

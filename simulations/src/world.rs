@@ -5,7 +5,7 @@
 //! nothing, so peers detect the crash by timeouts, as they do with QUIC.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use imirror_protocol::{
     Cluster, Config, ConnectionId, Incarnation, Input, Instant, Key, MessageTransport, NodeId, Output, PeerFault,
 };
 
+use crate::crowd::Lan;
 use crate::data::DataPlane;
 use crate::rng::Rng;
 use crate::zones::{MAIN_ZONE, ZoneLink};
@@ -146,6 +147,10 @@ pub struct World {
     pub nodes: Vec<Node>,
     /// The model of caches, downloads and clients.
     pub data: DataPlane,
+    /// The switches of a [`crate::crowd::Crowd`], whose model of downloads then replaces `data`.
+    pub(crate) lan: Option<Lan>,
+    /// The outputs about downloads that the crowd has not carried out yet, each with its node.
+    pub(crate) crowd_outputs: VecDeque<(usize, Output)>,
     pub(crate) rng: Rng,
     queue: BinaryHeap<Reverse<(Micros, u64)>>,
     events: BTreeMap<u64, Event>,
@@ -202,6 +207,8 @@ impl World {
             now: 0,
             nodes,
             data: DataPlane::default(),
+            lan: None,
+            crowd_outputs: VecDeque::new(),
             rng,
             queue: BinaryHeap::new(),
             events: BTreeMap::new(),
@@ -476,6 +483,7 @@ impl World {
             Output::MemberDown(peer) => {
                 self.false_deaths += u64::from(self.can_reach(number, self.index_of_node(peer)))
             }
+            other if self.lan.is_some() => self.crowd_outputs.push_back((number, other)),
             other => self.handle_data_plane_output(number, other),
         }
     }
@@ -511,7 +519,8 @@ impl World {
         let end = usize::from(ends[0] == from);
         let (at, link_delay) = (ends[end], self.inter_zone_delay(from, ends[end]));
         let lost = self.rng.random_bool_per_million(self.network.loss + self.inter_zone_loss(from, at));
-        let latency = self.random_latency() + link_delay;
+        let latency =
+            self.random_latency() + link_delay + self.lan.as_mut().map_or(0, |lan| lan.carry_message(from, at, size));
         let Some(connection) = self.connections.get_mut(&number) else { return };
         if lane == MessageTransport::Datagram {
             if connection.cut.is_none() && !lost {
