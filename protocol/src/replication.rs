@@ -1,7 +1,7 @@
 //! Replicates popular objects. Nodes report their request counts (the demand) to the node that coordinates each key.
 //! That coordinator decides for the whole site, and places copies on nodes with free disk space and low load.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -55,6 +55,9 @@ pub(crate) struct Replication {
     reported_to: BTreeMap<Key, NodeId>,
     report_at: Instant,
     site_wide: RequestCounters<Key>,
+    /// The nodes whose clients have requested each key since the last round of planning. Those that lack the object are
+    /// downloading it, so a copy on one of them needs no further transfer.
+    recent_requesters: BTreeSet<(Key, NodeId)>,
     /// For each object that this node has asked another node to copy, that other node and the time at which the request
     /// expires.
     pending_copies: BTreeMap<Key, (NodeId, Instant)>,
@@ -90,6 +93,7 @@ impl Replication {
             reported_to: BTreeMap::new(),
             report_at: Instant::from_micros(0),
             site_wide: RequestCounters::new(OBJECT_REQUEST_COUNTERS_MAX, OBJECT_COUNTER_HALF_LIFE),
+            recent_requesters: BTreeSet::new(),
             pending_copies: BTreeMap::new(),
             refusals: BTreeMap::new(),
         }
@@ -118,8 +122,16 @@ impl Replication {
     }
 
     /// Adds the request counts that a peer has reported to the site-wide counts.
-    pub(crate) fn add_peer_request_counts(&mut self, now: Instant, request_counts: &[ObjectRequestCount]) {
+    pub(crate) fn add_peer_request_counts(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        request_counts: &[ObjectRequestCount],
+    ) {
         for demand in request_counts {
+            if self.recent_requesters.len() < OBJECT_REQUEST_COUNTERS_MAX {
+                self.recent_requesters.insert((demand.key, from));
+            }
             // Cap the amount, because no node plausibly serves over 100,000 requests for one key between two reports.
             self.site_wide.add(now, demand.key, demand.amount.min(100_000 * COUNTER_UNITS_PER_REQUEST));
         }
@@ -154,7 +166,7 @@ impl Replication {
         }
         for (coordinator, request_counts) in reports {
             if coordinator == own {
-                self.add_peer_request_counts(now, &request_counts);
+                self.add_peer_request_counts(now, own, &request_counts);
                 continue;
             }
             for chunk in request_counts.chunks(REQUEST_COUNTS_PER_MESSAGE_MAX) {
@@ -174,7 +186,7 @@ impl Replication {
     ) -> Vec<(NodeId, Key, NodeId)> {
         self.pending_copies.retain(|_, (_, until)| now < *until);
         self.refusals.retain(|_, refusal| now < refusal.until + REFUSED_COPY_PAUSE_MAX);
-        let mut copies = Vec::new();
+        let (mut copies, requesters) = (Vec::new(), core::mem::take(&mut self.recent_requesters));
         for (key, demand) in self.site_wide.most_requested(now, OBJECTS_CHECKED_PER_ROUND_MAX) {
             if demand < REQUESTS_FOR_SECOND_COPY_MIN || self.pending_copies.len() >= PENDING_COPIES_MAX {
                 break;
@@ -187,7 +199,10 @@ impl Replication {
                 candidate.accepts_copy &=
                     self.refusals.get(&(key, candidate.node)).is_none_or(|refusal| refusal.until <= now);
             }
-            if let Some((to, from)) = choose_copy_receiver_and_source(&candidates, self.desired_copy_count(demand)) {
+            let is_involved = |it: &ReplicationCandidate| it.has_copy || requesters.contains(&(key, it.node));
+            let involved: Vec<_> = candidates.iter().copied().filter(is_involved).collect();
+            let choose = |candidates| choose_copy_receiver_and_source(candidates, self.desired_copy_count(demand));
+            if let Some((to, from)) = choose(&involved).or_else(|| choose(&candidates)) {
                 self.pending_copies.insert(key, (to, now + COPY_TIMEOUT));
                 copies.push((to, key, from));
             }
@@ -331,6 +346,17 @@ mod tests {
     }
 
     #[test]
+    fn copy_goes_to_a_node_that_is_downloading_the_object() {
+        let (mut replication, now) = (Replication::new(2), instant_at(0));
+        let candidates =
+            [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 250, false), copy_candidate(3, 0, 100, false)];
+        let counts = [ObjectRequestCount { key: KEY, amount: REQUESTS_FOR_SECOND_COPY_MIN }];
+        replication.add_peer_request_counts(now, node(3), &counts);
+        let copies = replication.plan_popular_object_copies(now, node(1), |_| true, |_| candidates.to_vec());
+        assert_eq!(copies, [(node(3), KEY, node(1))]);
+    }
+
+    #[test]
     fn refused_copy_is_requested_again_after_a_growing_pause() {
         let mut replication = Replication::new(2);
         let candidates = [copy_candidate(1, 0, 100, true), copy_candidate(2, 0, 100, false)];
@@ -339,6 +365,7 @@ mod tests {
             let now = instant_at(second * 1000);
             replication.add_peer_request_counts(
                 now,
+                node(1),
                 &[ObjectRequestCount { key: KEY, amount: REQUESTS_FOR_SECOND_COPY_MIN * 2 }],
             );
             for (to, key, _) in replication.plan_popular_object_copies(now, node(1), |_| true, |_| candidates.to_vec())

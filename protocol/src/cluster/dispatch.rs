@@ -135,7 +135,9 @@ impl Cluster {
             Message::UsesUplink(is_used) => self.uplink.set_peer_downloading(from, is_used),
             Message::BackOff(upstream, seconds) => self.backoffs.record_peer_backoff(now, upstream, seconds),
 
-            Message::RequestCounts(request_counts) => self.replication.add_peer_request_counts(now, &request_counts),
+            Message::RequestCounts(request_counts) => {
+                self.replication.add_peer_request_counts(now, from, &request_counts)
+            }
             Message::Copy(key, source) => self.handle_copy_request(from, key, source),
             Message::Copied(key, done) => self.handle_peer_copy_result(from, key, done),
             Message::PopularityReport(report) => {
