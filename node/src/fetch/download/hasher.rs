@@ -14,6 +14,9 @@ use crate::store::PartialObject;
 /// than it saves.
 const BACKGROUND_HASH_BYTES_MIN: u64 = 1024 * 1024;
 
+/// The background thread is woken once for this many bytes, because a wake-up costs more than hashing a small chunk.
+const BYTES_PER_WAKEUP: u64 = 256 * 1024;
+
 /// Hashes a download's bytes while they are still in memory. Reading them back from the file would add half the cost of
 /// computing BLAKE3.
 ///
@@ -42,7 +45,9 @@ impl DownloadHasher {
         }
         // Start the hashing thread only at the second chunk, so that starting it does not delay the client's first
         // chunk.
-        if is_large && offset > 0 && (has_digest || self.partial.is_journal_update_due()) {
+        let end = offset + parts.iter().map(|part| part.len() as u64).sum::<u64>();
+        let is_due = parts.is_empty() || offset / BYTES_PER_WAKEUP != end / BYTES_PER_WAKEUP;
+        if is_large && offset > 0 && (has_digest && is_due || self.partial.is_journal_update_due()) {
             let (wakeup_sender, _) = self.background.get_or_init(|| spawn_hashing_thread(self.partial.clone()));
             // If the channel is full, a wake-up is already pending.
             let _ = wakeup_sender.try_send(());
