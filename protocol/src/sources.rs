@@ -123,6 +123,13 @@ impl RangeScheduler {
         }
     }
 
+    /// Drops the peers that are not sending, so that the running requests are neither split nor repeated.
+    pub fn drop_idle_peers(&mut self) {
+        if !self.requests.is_empty() {
+            self.idle.clear();
+        }
+    }
+
     /// Records that `bytes` have arrived and passed verification.
     pub fn record_received_range(&mut self, now: Instant, request: RequestId, bytes: Range<u64>) {
         subtract_range(&mut self.missing, &bytes);

@@ -190,6 +190,9 @@ pub enum ResponseFrame {
     Complete(Option<([u8; 32], u64)>),
     /// The peer cannot send the rest of the object that it was downloading.
     Interrupted,
+    /// The bytes that the peer has relayed do not match their digest. An `Interrupted` follows, for versions that do not
+    /// know this frame.
+    Retracted,
 }
 
 /// The numbers in a frame's header that identify the variants of `ResponseFrame`.
@@ -201,6 +204,7 @@ mod kind {
     pub(super) const DATA_FRAME: u8 = 6;
     pub(super) const END_OF_DATA_FRAME: u8 = 7;
     pub(super) const TRANSFER_INTERRUPTED_FRAME: u8 = 8;
+    pub(super) const DATA_RETRACTED_FRAME: u8 = 9;
 }
 
 impl GetRequest {
@@ -249,6 +253,7 @@ impl ResponseFrame {
             }
             Self::Piece(_) => return Err(WireError::TooLong),
             Self::Complete(object) => (kind::END_OF_DATA_FRAME, postcard::to_allocvec(object), STATUS_FRAME_BYTES_MAX),
+            Self::Retracted => (kind::DATA_RETRACTED_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
             Self::Interrupted => (kind::TRANSFER_INTERRUPTED_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
         };
         let body = body.map_err(|_| WireError::BadBody)?;
@@ -282,6 +287,7 @@ impl ResponseFrame {
             kind::DATA_FRAME => Self::Piece(body.to_vec()),
             kind::END_OF_DATA_FRAME => Self::Complete(decode_with_size_limit(body, STATUS_FRAME_BYTES_MAX)?),
             kind::TRANSFER_INTERRUPTED_FRAME => Self::Interrupted,
+            kind::DATA_RETRACTED_FRAME => Self::Retracted,
             _ => return Ok(None),
         }))
     }

@@ -33,6 +33,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Interval;
 
+/// The number of bytes that are enough for a response's header and its first block.
+const FIRST_BLOCK_END: usize = 68 * 1024;
+
 /// A faulty peer that remains a member of the site until it is dropped.
 pub(super) struct CorruptPeer {
     _runtime: Runtime,
@@ -46,7 +49,7 @@ pub(super) struct PeerBehaviour {
     pub(super) claimed_digest: Option<[u8; 32]>,
     /// The offset of the response's byte that is changed.
     pub(super) corrupt_offset: Option<usize>,
-    /// Whether the peer sends only a kilobyte every 100 ms.
+    /// Whether the peer sends only a kilobyte every 100 ms after the first block.
     pub(super) trickles: bool,
     pub(super) is_workstation: bool,
 }
@@ -161,7 +164,7 @@ impl SiteCallbacks for CorruptingHost {
         let digests = self.behaviour.claimed_digest.map(|claimed| (self.real_digest, claimed));
         let pace = self.behaviour.trickles.then(|| tokio::time::interval(Duration::from_millis(100)));
         Box::pin(async move {
-            let mut corrupting = CorruptingStream { stream, bytes_until_corruption, pace, digests };
+            let mut corrupting = CorruptingStream { sent: 0, stream, bytes_until_corruption, pace, digests };
             service.serve(peer, &mut corrupting).await;
             corrupting.stream.wait_until_sent().await;
         })
@@ -193,6 +196,7 @@ struct CorruptingStream {
     /// The number of bytes to send before the corrupted one.
     bytes_until_corruption: Option<usize>,
     pace: Option<Interval>,
+    sent: usize,
     /// The content's real digest, and the digest that replaces it in the response.
     digests: Option<([u8; 32], [u8; 32])>,
 }
@@ -207,19 +211,26 @@ impl AsyncWrite for CorruptingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut bytes = bytes.to_vec();
         if let Some((real, claimed)) = self.digests
-            && let Some(at) = bytes.windows(real.len()).position(|window| window == real)
+            && let Some(at) = bytes
+                .windows(real.len())
+                .take(FIRST_BLOCK_END.saturating_sub(self.sent))
+                .position(|window| window == real)
         {
             bytes[at..at + claimed.len()].copy_from_slice(&claimed);
         }
+        let rest_of_first_block = FIRST_BLOCK_END.saturating_sub(self.sent);
         if let Some(pace) = &mut self.pace {
-            ready!(pace.poll_tick(cx));
-            bytes.truncate(1024);
+            if rest_of_first_block == 0 {
+                ready!(pace.poll_tick(cx));
+            }
+            bytes.truncate(rest_of_first_block.max(1024));
         }
         if let Some(byte) = self.bytes_until_corruption.and_then(|offset| bytes.get_mut(offset)) {
             *byte ^= 1;
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, &bytes);
         if let Poll::Ready(Ok(written)) = &written {
+            self.sent += written;
             // Count down to the byte to corrupt. The counter becomes `None` after that byte, so later bytes are sent
             // unchanged.
             self.bytes_until_corruption = self.bytes_until_corruption.and_then(|count| count.checked_sub(*written));

@@ -18,6 +18,7 @@ mod combined_failures;
 mod connections;
 mod corrupt_metadata;
 mod corrupt_peer;
+mod crowds;
 mod decision_tree;
 mod differential;
 mod discovery;

@@ -12,6 +12,7 @@ use imirror_tests::pseudo_random_bytes;
 use sha2::{Digest, Sha256};
 
 use crate::corrupt_peer::{CorruptPeer, PeerBehaviour};
+use crate::crowds::download_on_all_at_once;
 use crate::lan_site::{SITE_TOKEN, knows_object_count_of_peer, live_node_count};
 use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish_deb_repository};
 use crate::site::configure_site_node;
@@ -103,6 +104,22 @@ fn workstation_serves_the_right_bytes_although_a_peer_has_wrong_ones() {
         assert!(response.complete && response.body == *genuine, "{name}: {}", site[0].log());
         assert_eq!(bytes_from_peers(&site[0]) == 0, name == "unlisted", "{name}");
     }
+}
+
+#[test]
+fn chain_behind_a_liar_gets_the_right_bytes_and_keeps_sharing() {
+    let origin = Origin::start();
+    let [genuine, next, forged] = [1, 2, 3].map(|seed| pseudo_random_bytes(seed, 600_000));
+    publish_deb_repository(&origin, 3, &[("hello", &genuine), ("next", &next)]);
+    let (site, url) = (start_site_with_roles(&origin, &["workstation"; 3]), origin.url(&pool_path("hello")));
+    site.iter().for_each(|node| fetch_metadata(node, &origin));
+    let behaviour = PeerBehaviour { claimed_digest: sha256(&genuine), ..PeerBehaviour::default() };
+    let _liar = start_faulty_peer(&site[0], &url, &forged, behaviour);
+    site.iter().for_each(|node| node.wait_for(|| knows_object_count_of_peer(node, "liar", 1)));
+    download_on_all_at_once(&site, &url, &genuine);
+    assert!(site.iter().any(|node| node.log().contains("starts over")));
+    download_on_all_at_once(&site, &origin.url(&pool_path("next")), &next);
+    assert_eq!(origin.body_bytes_sent(&pool_path("next")), next.len(), "no honest relay is banned");
 }
 
 #[test]

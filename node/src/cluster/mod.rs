@@ -14,6 +14,5 @@ pub(crate) mod queries;
 pub(crate) mod roster;
 pub mod site;
 pub mod site_keys;
-mod slow_peers;
 pub mod source;
 pub mod transfer;

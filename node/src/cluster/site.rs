@@ -4,6 +4,7 @@
 
 mod backoff;
 mod capacity;
+mod chains;
 mod connections;
 mod demand;
 mod driver;
@@ -45,6 +46,7 @@ use driver::BackgroundJob;
 use leases::{DownloadLeaseResponse, RevalidationResult};
 use warnings::PeerWarning;
 
+pub use chains::ChainLink;
 pub use demand::{ObjectRequestCounter, PackagePopularity, ShortKey, short_key};
 pub use host::{LoadAndCacheUsage, SiteCallbacks};
 pub use leases::{DownloadLease, DownloadLeaseOutcome, RevalidationLease, RevalidationQueryOutcome};
@@ -75,8 +77,6 @@ pub struct NetworkSettings {
     pub is_silent_while_idle: bool,
     /// Whether the node searches for peers when it downloads, resumes from a suspension or joins another network.
     pub searches_on_demand: bool,
-    /// Whether a transfer is abandoned if the peer keeps sending, but very slowly.
-    pub leaves_slow_peers: bool,
     /// The interval at which the node measures its load and free space for its peers.
     pub load_report_interval: Duration,
 }
@@ -87,7 +87,6 @@ impl Default for NetworkSettings {
             serves_other_machines: true,
             is_silent_while_idle: false,
             searches_on_demand: false,
-            leaves_slow_peers: false,
             load_report_interval: connections::LOAD_REPORT_INTERVAL,
         }
     }
@@ -139,8 +138,6 @@ struct SiteInner {
     changes: watch::Sender<u64>,
     /// Notified when this machine has resumed from a suspension or has joined another network.
     network_changes: watch::Sender<()>,
-    /// Each running request to a peer holds a clone, so that the requests can be counted.
-    peer_request_token: Arc<()>,
     /// Whether this node must replace its private key, according to the latest encounter with a node that has the same
     /// key.
     needs_new_key: watch::Sender<bool>,
@@ -150,6 +147,7 @@ struct SiteInner {
 struct SiteState {
     cluster: Cluster,
     links: BTreeMap<NodeId, Vec<PeerLink>>,
+    chain_links: BTreeMap<Key, watch::Sender<chains::LinkState>>,
     lease_requests: BTreeMap<Key, Vec<oneshot::Sender<DownloadLeaseResponse>>>,
     freshness_queries: BTreeMap<Key, Vec<oneshot::Sender<Option<RevalidationResult>>>>,
     pending_handovers: BTreeMap<Key, oneshot::Sender<Option<NodeId>>>,
@@ -219,6 +217,7 @@ impl Site {
             next_deadline: cluster.poll_deadline(),
             cluster,
             links: BTreeMap::new(),
+            chain_links: BTreeMap::new(),
             lease_requests: BTreeMap::new(),
             freshness_queries: BTreeMap::new(),
             pending_handovers: BTreeMap::new(),
@@ -247,7 +246,6 @@ impl Site {
             has_no_peers: AtomicBool::new(true),
             changes: watch::Sender::new(0),
             network_changes: watch::Sender::new(()),
-            peer_request_token: Arc::default(),
             needs_new_key: watch::Sender::new(false),
             callbacks: OnceLock::new(),
         }))
@@ -374,10 +372,9 @@ impl Site {
     }
 
     /// Records the start of an object request to `peer`. Call [`Self::record_peer_request_finished`] when the request
-    /// ends. The reference count of the result is one higher than the number of running requests to all peers.
-    pub fn record_peer_request_started(&self, peer: NodeId) -> Arc<()> {
+    /// ends.
+    pub fn record_peer_request_started(&self, peer: NodeId) {
         self.0.feed_state_machine(Input::RequestStarted(peer));
-        self.0.peer_request_token.clone()
     }
 
     pub fn record_peer_request_finished(&self, peer: NodeId, outcome: PeerRequestOutcome) {

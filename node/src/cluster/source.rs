@@ -14,7 +14,6 @@ use tokio::time::{Instant, timeout};
 use super::description::{ObjectMetadata, decode_object_metadata};
 use super::links::PeerStream;
 use super::site::Site;
-use super::slow_peers::WaitAllowance;
 use super::transfer::{
     self, CompleteObjectTransfer, KnownContentHashes, ObjectRequest, PartialObjectTransfer, PeerResponse,
     TransferError, TransferErrorKind, TransferTimeouts,
@@ -80,31 +79,12 @@ struct TrackedPeerRequest {
     /// The number of content bytes received.
     received: u64,
     outcome: Option<PeerRequestOutcome>,
-    /// Set if this node does not trust its peers to keep sending.
-    allowance: Option<WaitAllowance>,
-    /// See [`Site::record_peer_request_started`].
-    running_requests: Arc<()>,
 }
 
 impl TrackedPeerRequest {
     fn begin(site: &Site, peer: NodeId) -> Self {
-        let (running_requests, allowance) = (
-            site.record_peer_request_started(peer),
-            site.network_settings().leaves_slow_peers.then_some(WaitAllowance::FULL),
-        );
-        let requested_at = Instant::now();
-        Self { site: site.clone(), peer, requested_at, received: 0, outcome: None, allowance, running_requests }
-    }
-
-    /// Returns how long to wait for the peer's next response or bytes.
-    fn wait_limit(&self) -> Duration {
-        self.allowance.as_ref().map_or(DOWNLOADING_PEER_WAIT_MAX, WaitAllowance::remaining)
-    }
-
-    fn record_wait(&mut self, since: Instant, bytes: usize) {
-        if let Some(allowance) = &mut self.allowance {
-            allowance.record(since.elapsed(), bytes, Arc::strong_count(&self.running_requests) - 1);
-        }
+        site.record_peer_request_started(peer);
+        Self { site: site.clone(), peer, requested_at: Instant::now(), received: 0, outcome: None }
     }
 
     fn record_success(&mut self) {
@@ -249,9 +229,8 @@ impl Site {
             let stream = self.open_object_request_stream(peer).await.map_err(broken)?;
             transfer::send_object_request(peer, stream, &request, timeouts).await
         };
-        let limit = tracked_request.wait_limit();
-        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(limit) });
-        match timeout(limit, exchange).await.unwrap_or_else(stalled) {
+        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) });
+        match timeout(DOWNLOADING_PEER_WAIT_MAX, exchange).await.unwrap_or_else(stalled) {
             Ok(PeerResponse::Busy) => {
                 tracked_request.outcome = Some(PeerRequestOutcome::Busy);
                 None
@@ -303,20 +282,22 @@ impl PeerDownload {
                 self.tracked_request.record_success();
                 return Ok(None);
             }
-            let (limit, started) = (self.tracked_request.wait_limit(), Instant::now());
             let next = async {
                 match &mut self.transfer {
                     PeerTransfer::Finished(complete) => complete.next_chunk().await,
                     PeerTransfer::Partial(partial) => partial.next_chunk().await,
                 }
             };
-            let stalled =
-                |_| Err(TransferError { peer: self.tracked_request.peer, kind: TransferErrorKind::Stalled(limit) });
-            let next = timeout(limit, next).await.unwrap_or_else(stalled);
+            let stalled = |_| {
+                Err(TransferError {
+                    peer: self.tracked_request.peer,
+                    kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX),
+                })
+            };
+            let next = timeout(DOWNLOADING_PEER_WAIT_MAX, next).await.unwrap_or_else(stalled);
             match next {
                 Ok(Some((offset, mut bytes))) => {
                     self.tracked_request.record_success();
-                    self.tracked_request.record_wait(started, bytes.len());
                     // Peers send whole blocks of 64 KiB, so trim the first and the last block to the requested range.
                     let skip = self.offset.saturating_sub(offset).min(bytes.len() as u64);
                     bytes.advance(usize::try_from(skip).unwrap_or(bytes.len()));

@@ -95,6 +95,8 @@ pub enum TransferErrorKind {
     Stalled(Duration),
     /// The stream failed or ended early, or the peer reported that it cannot send the rest.
     Broken,
+    /// The peer has found that the bytes which it has relayed are wrong.
+    Retracted,
     /// The peer sent invalid data, which the string describes.
     InvalidData(&'static str),
 }
@@ -256,6 +258,9 @@ impl<S: AsyncRead + Unpin> PartialObjectTransfer<S> {
                 ReceivedFrame::Control(ResponseFrame::Interrupted) => {
                     return Err(self.reader.transfer_error(TransferErrorKind::Broken));
                 }
+                ReceivedFrame::Control(ResponseFrame::Retracted) => {
+                    return Err(self.reader.transfer_error(TransferErrorKind::Retracted));
+                }
                 ReceivedFrame::Control(_) => return Err(self.reader.invalid_data_error("a response out of sequence")),
             }
         }
@@ -387,6 +392,7 @@ impl TransferError {
         match self.kind {
             TransferErrorKind::Stalled(_) => PeerRequestOutcome::Stalled,
             TransferErrorKind::Broken => PeerRequestOutcome::Broken,
+            TransferErrorKind::Retracted => PeerRequestOutcome::NotHere,
             TransferErrorKind::InvalidData(_) => PeerRequestOutcome::Wrong,
         }
     }
@@ -397,6 +403,9 @@ impl fmt::Display for TransferError {
         match self.kind {
             TransferErrorKind::Stalled(waited) => write!(f, "the peer {:?} sent nothing for {waited:?}", self.peer),
             TransferErrorKind::Broken => write!(f, "the peer {:?} interrupted the transfer", self.peer),
+            TransferErrorKind::Retracted => {
+                write!(f, "the peer {:?} reported that its source sent wrong bytes", self.peer)
+            }
             TransferErrorKind::InvalidData(reason) => write!(f, "the peer {:?} sent {reason}", self.peer),
         }
     }
@@ -412,6 +421,7 @@ impl From<TransferError> for Fault {
                 Cause::Stalled { host, waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX) }
             }
             TransferErrorKind::Broken => Cause::Truncated { host, detail: "the stream ended early".into() },
+            TransferErrorKind::Retracted => Cause::Changed { host },
             TransferErrorKind::InvalidData(reason) => Cause::Malformed { host, detail: reason.into() },
         };
         Self { error_source: ErrorSource::Peer, retry: RetryPolicy::OtherSource, cause }

@@ -31,11 +31,14 @@ impl RoleSettings {
                 // Keep-alive packets between all pairs of workstations would grow with the square of their number.
                 is_silent_while_idle: true,
                 searches_on_demand: true,
-                leaves_slow_peers: true,
                 // The interval is long, so that the CPU of an idle machine sleeps.
                 load_report_interval: Duration::from_secs(10),
             },
-            transfers: TransferLimits { limits_upload_rate: true, ..TransferLimits::default() },
+            transfers: TransferLimits {
+                limits_upload_rate: true,
+                serves_other_zones: false,
+                ..TransferLimits::default()
+            },
         }
     }
 }

@@ -6,6 +6,7 @@ use futures_util::future::BoxFuture;
 use super::download::silent_peer_timeout;
 use super::peers::{PeerStageResult, UpstreamAccessLeases};
 use super::{FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
+use crate::content::Url;
 
 impl Fetcher {
     /// Fetches repository content, or joins a pending fetch of the same content. Also returns whether a pending fetch
@@ -45,7 +46,18 @@ impl Fetcher {
 
     /// Returns the peers and mirrors that `fetch` may use.
     pub(super) fn sources_for(&self, fetch: &FetchRequest) -> Sources {
-        Sources::new(self.components().mirrors_to_try(fetch), fetch.plan.may_use_peers)
+        let (components, digest) = (self.components(), fetch.expected.digest());
+        let mut mirrors = components.mirrors_to_try(fetch);
+        // Any client can make its server known as a mirror, so speed alone is no reason to use such a server.
+        let is_comparable = |mirror: &&Url| {
+            digest.is_some()
+                && fetch.sources.contains(mirror)
+                && components.upstreams.known_outage_error(mirror).is_none()
+                && !components.has_sent_wrong_content(mirror, digest)
+        };
+        let comparable = mirrors.iter().take_while(is_comparable).count();
+        self.0.engine.rates.put_fastest_first(&mut mirrors[..comparable]);
+        Sources::new(mirrors, fetch.plan.may_use_peers).comparing_first_mirrors(comparable)
     }
 
     /// Requests the content from upstream once the peer that is downloading it has been silent for too long. The future

@@ -50,7 +50,7 @@ pub(crate) use delayed_updates::{DelayedUpdates, UpdateDelayReason};
 pub(crate) use download::is_caching_failure;
 pub use download::{
     ActiveDownloads, Destination, Download, DownloadOptions, DownloadParameters, DownloadReader, DownloadSource,
-    OpenedDownload, PeerReader, PrefetchThrottle, Sources, WITHHELD_TAIL_BYTES,
+    OpenedDownload, PeerReader, PrefetchThrottle, RELAY_PIECE_BYTES, RelayFailure, Sources, WITHHELD_TAIL_BYTES,
 };
 pub use for_peers::ContentForPeer;
 pub(crate) use joining::FOREIGN_DOWNLOAD_TIMEOUT;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName};
@@ -142,21 +143,24 @@ impl Fetcher {
     /// Fetches from a peer that has the content or is downloading it.
     async fn fetch_from_peers(&self, fetch: &FetchRequest, sources: &Sources) -> PeerStageResult {
         let site = &self.components().site;
-        // If only one node has the file, do not request it from that node directly, because many nodes may need it at
-        // the same time. Let the file's coordinator choose the source.
-        let has_single_source = site.peers_to_fetch_from(&fetch.key).has_single_source();
+        let announce = || self.components().downloads.announce_upcoming_download(fetch.key);
+        // Other nodes can be told to read from this one as soon as it has joined.
+        let mut announcement = fetch.plan.joins_chain.then(announce);
+        let is_chained = fetch.plan.joins_chain && sources.join_chain(site, &fetch.key, fetch.expected.size());
+        // Without a chain, the file's coordinator keeps a crowd from overrunning the only node that has the file.
+        let has_single_source = !is_chained && site.peers_to_fetch_from(&fetch.key).has_single_source();
         let search = sources.search(site, PeerScope::Near, fetch.possible_cache_keys().filter(|_| !has_single_source));
         let mut search = search.asking_coordinator(fetch.key, fetch.download_lease_details(), None);
-        let mut announcement = None;
         loop {
             if !search.has_known_holders() {
-                announcement.get_or_insert_with(|| self.components().downloads.announce_upcoming_download(fetch.key));
+                announcement.get_or_insert_with(announce);
             }
             let Some(mut candidate) = search.next_peer().await else { break };
             if matches!(search.route(), Some(protocol::DownloadRoute::Parent(_))) {
                 candidate.delegation = fetch.to_delegation_message(false);
             }
-            let Some((body, mut offer)) = self.request_file_from_peer(fetch, &candidate).await else { continue };
+            let response = sources.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
+            let Some((body, mut offer)) = response.flatten() else { continue };
             if self.peer_copy_needs_revalidation(fetch, &offer) {
                 let copy = FileVersion { headers: &offer.head.headers, total: offer.total, digest: None };
                 match self.revalidate_peer_copy(fetch, sources, copy).await {
@@ -170,10 +174,9 @@ impl Fetcher {
                 return PeerStageResult::obtained(FetchOutcome::Downloading(download));
             }
         }
-        if !sources.has_lease() {
-            return PeerStageResult::obtained_or_upstream(None);
+        if sources.has_lease() {
+            self.log_source_choice(fetch, search.route(), None);
         }
-        self.log_source_choice(fetch, search.route(), None);
         PeerStageResult::UseUpstream(UpstreamAccessLeases {
             _announcement: announcement,
             ..UpstreamAccessLeases::default()
@@ -275,6 +278,12 @@ impl Fetcher {
 
     /// Replicates the object with this key from a peer. Returns whether it is now cached locally.
     pub async fn replicate_from_peer(&self, key: KeyHash, from: NodeId) -> bool {
+        // A second transfer of a file that is already arriving would halve the rate of the first.
+        let downloads = &self.components().downloads;
+        downloads.wait_for_announced_download(&key).await;
+        if let Some(download) = downloads.find_joinable(&key) {
+            download.wait_for_completion().await;
+        }
         if self.components().store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
             return true;
         }

@@ -35,6 +35,8 @@ pub struct FetchConditions {
 pub struct FetchPlan {
     /// Whether other nodes may supply the content.
     pub may_use_peers: bool,
+    /// Whether the download takes a place in the relay chain of its file, in which its source can change at any byte.
+    pub joins_chain: bool,
     /// Whether other nodes may also supply the headers, confirm that a cached version is current, and have this node
     /// fetch the content for them.
     pub trusts_peers: bool,
@@ -79,6 +81,11 @@ impl FetchPlan {
         let is_same_for_all_nodes = !is_top_level && (has_digest || !(expected.may_change() || force_revalidate));
         Self {
             may_use_peers,
+            // A prefetch would hold back the nodes behind it, and a peer that waits for this node may be before it.
+            joins_chain: may_use_peers
+                && is_verifiable
+                && purpose == FetchPurpose::Client
+                && expected.digest().is_some_and(|digest| digest.identifies_exact_bytes()),
             trusts_peers: !distrusts_peers,
             may_accept_replica: is_shared_within_site && !distrusts_peers,
             may_delegate: may_use_other_zones && is_same_for_all_nodes,

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::{
-    CompleteObjectInfo, DATA_FRAME_BYTES_MAX, GetRequest, OBJECT_BYTES_MAX, PartialObjectInfo, RequestedByteRange,
-    RequestedPart, ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, data_frame_header,
+    CompleteObjectInfo, GetRequest, OBJECT_BYTES_MAX, PartialObjectInfo, RequestedByteRange, RequestedPart,
+    ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, data_frame_header,
 };
 use imirror_protocol::wire::{self, FRAME_HEADER_BYTES_MAX, OptionalTrailingField};
 use parking_lot::{Mutex, MutexGuard};
@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use super::upload_limit::{LIMITED_WRITE_BYTES_MAX, UploadLimit};
 use crate::cluster::description::encode_object_metadata;
 use crate::content::KeyHash;
-use crate::fetch::{ContentForPeer, Fetcher, PeerReader};
+use crate::fetch::{ContentForPeer, Fetcher, PeerReader, RELAY_PIECE_BYTES, RelayFailure};
 use crate::os::clock::Clock;
 use crate::store::{Blob, CacheEntry, ObjectId};
 use crate::telemetry::Telemetry;
@@ -34,8 +34,9 @@ use crate::upstream::{ClientId, Parallelism, Requester};
 /// Maximum number of bytes that are written to a peer in one call.
 const PEER_WRITE_BYTES_MAX: u64 = 256 * 1024;
 
-/// Interval of the keep-alive messages that show a waiting peer that this node is still responsive.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval of the keep-alive messages that show a waiting peer that this node is still responsive. Each node of a
+/// chain sends them for each file, and a peer waits for at least 500 ms.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Concurrency limits and timeouts for peer transfers.
 #[derive(Debug, Clone, Copy)]
@@ -50,12 +51,21 @@ pub struct TransferLimits {
     pub stall: Duration,
     /// Whether uploads leave a part of the network interface's speed to other programs.
     pub limits_upload_rate: bool,
+    /// Whether nodes in other zones get files from this node.
+    pub serves_other_zones: bool,
 }
 
 impl Default for TransferLimits {
     fn default() -> Self {
         let (request, stall) = (Duration::from_secs(2), Duration::from_secs(30));
-        Self { transfers: 256, transfers_per_peer: 32, request, stall, limits_upload_rate: false }
+        Self {
+            transfers: 256,
+            transfers_per_peer: 32,
+            request,
+            stall,
+            limits_upload_rate: false,
+            serves_other_zones: true,
+        }
     }
 }
 
@@ -138,6 +148,9 @@ impl PeerTransferService {
             Ok(Ok(None)) => return stream.send_object_not_found().await,
             Ok(Err(_)) | Err(_) => return Ok(TransferOutcome::BadRequest),
         };
+        if !self.0.limits.serves_other_zones && self.0.fetcher.components().site.is_in_other_zone(peer) {
+            return stream.send_object_not_found().await;
+        }
         match self.acquire_transfer_slot(peer) {
             Some(_slot) => self.respond(peer, stream, &request).await,
             None => stream.send_frame(&ResponseFrame::Busy).await.map(|()| TransferOutcome::Busy),
@@ -243,7 +256,7 @@ impl PeerTransferService {
         &self,
         stream: &mut PeerRequestStream<'_, S>,
         request: &GetRequest,
-        reader: Box<PeerReader>,
+        mut reader: Box<PeerReader>,
     ) -> io::Result<TransferOutcome> {
         let metadata = reader.download().object_metadata();
         let total = reader.download().total_len();
@@ -263,8 +276,12 @@ impl PeerTransferService {
         }
         let RequestedByteRange { start: mut offset, end } =
             request.spans.first().copied().unwrap_or(RequestedByteRange { start: 0, end: u64::MAX });
+        // A request for all the rest comes from a peer that follows this download, and waits if it is ahead.
+        if end < u64::MAX {
+            reader.request_early(offset..end);
+        }
         while offset < end {
-            let range = offset..end.min(offset.saturating_add(DATA_FRAME_BYTES_MAX as u64));
+            let range = offset..end.min(offset.saturating_add(PEER_WRITE_BYTES_MAX));
             let mut next = pin!(reader.next_chunk(range));
             let arrived = loop {
                 match timeout(KEEP_ALIVE_INTERVAL, next.as_mut()).await {
@@ -275,13 +292,17 @@ impl PeerTransferService {
             };
             match arrived {
                 Ok(Some(chunk)) => {
-                    stream.send(&data_frame_header(chunk.len())).await?;
-                    stream.send(&chunk).await?;
+                    for piece in chunk.chunks(RELAY_PIECE_BYTES) {
+                        stream.send(&[&data_frame_header(piece.len()), piece].concat()).await?;
+                    }
                     self.0.telemetry.count_bytes_to_peers(chunk.len() as u64);
                     offset += chunk.len() as u64;
                 }
                 Ok(None) => break,
-                Err(_) => {
+                Err(failure) => {
+                    if failure == RelayFailure::WrongContent {
+                        stream.send_frame(&ResponseFrame::Retracted).await?;
+                    }
                     stream.send_frame(&ResponseFrame::Interrupted).await?;
                     return Ok(TransferOutcome::Interrupted);
                 }

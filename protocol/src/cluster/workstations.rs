@@ -38,9 +38,11 @@ impl Cluster {
         self.load_of(peer).max(if self.is_workstation(peer) { WORKSTATION_LOAD_MIN } else { 0 })
     }
 
-    /// Returns whether this workstation refuses to read from `peer`, even if a coordinator names that peer.
+    /// Returns whether this node refuses to read from `peer`, even if a coordinator names that peer. A workstation in
+    /// another zone is often a laptop on a VPN, whose owner needs the upload of that line.
     pub(super) fn avoids_source(&self, peer: NodeId) -> bool {
         self.config.is_workstation && self.health.keeps_failing(self.now, peer)
+            || self.is_workstation(peer) && self.is_in_other_zone(peer)
     }
 
     /// Returns the source for a download that needs no lease, in a site with workstations.

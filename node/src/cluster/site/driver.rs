@@ -128,6 +128,14 @@ impl SiteInner {
                     link.close(why);
                 }
             }
+            Output::Assigned { key, assignment } => {
+                tracing::debug!(?key, ?assignment, "assigned a place in a relay chain");
+                state.update_chain_link(key, |link| link.assignment = Some(assignment));
+            }
+            Output::InvitedToLead { key, source } => {
+                state.update_chain_link(key, |link| link.invitation = Some(source))
+            }
+            Output::MeasureProgress => state.cluster.handle(self.now(), state.chain_progress()),
             Output::Granted { key, shared } => {
                 tracing::debug!(?key, shared, "download lease granted");
                 state.respond_to_lease_waiters(key, DownloadLeaseResponse::Granted);

@@ -20,7 +20,7 @@ use crate::rules::resume::{self, BodyPositionInFile, RangeRequest};
 use crate::rules::{FileVersion, Provenance};
 use crate::store::{BlockHashes, ObjectId};
 use crate::telemetry::{SquidHierarchy, Telemetry};
-use crate::upstream::{Request, UpstreamResponse};
+use crate::upstream::{Request, Requester, UpstreamResponse};
 
 /// A response body from an upstream server or a peer.
 pub enum DownloadSource {
@@ -120,12 +120,18 @@ impl Download {
             return Err(Fault::internal("copying a file from another node failed, because that node stopped sending"));
         }
         let (site, key, version) = (&self.engine.site, self.cache_key(), self.content_version());
+        // An open end tells a peer which is behind this node that it need not fetch the range early.
+        let gap = &(gap.start..if Some(gap.end) == version.total { u64::MAX } else { gap.end });
         let search = self.sources.search(site, PeerScope::Near, [key]);
         let mut search = search.asking_coordinator(key, LeaseRequestDetails::default(), self.source_peer());
         let fault = loop {
             let no_source = || Fault::internal("the download has no upstream URL to resume from");
             let source = search.next_source().await.ok_or_else(no_source)?;
-            match (self.open_range(&source, gap, version).await, source) {
+            let Some(opened) = self.sources.unless_reassigned(Box::pin(self.open_range(&source, gap, version))).await
+            else {
+                continue;
+            };
+            match (opened, source) {
                 (Err(_), Source::Peer(_)) => {}
                 (Err(fault), Source::Upstream(_)) if fault.is_upstream_unreachable() => break fault,
                 (opened, _) => return opened,
@@ -149,24 +155,52 @@ impl Download {
         range: &Range<u64>,
         version: FileVersion<'_>,
     ) -> Result<OpenResponse, Fault> {
+        if let Source::Upstream(mirror) = source {
+            self.record_request_to(Some(&mirror.url));
+        }
+        self.open_range_for(&self.options.requester, source, range, version).await.inspect(|it| self.record_hashes(it))
+    }
+
+    /// Records the hashes of a peer's cached copy, which the responses of other peers must then match.
+    pub(super) fn record_hashes(&self, response: &OpenResponse) {
+        if let DownloadSource::Peer(peer) = &response.body
+            && let Some(blocks) = peer.block_hashes()
+        {
+            *self.reported_hashes.lock() =
+                ReportedHashes { object: Some(blocks.object_hash()), blocks: Some(blocks.clone()) };
+        }
+    }
+
+    /// Records that bytes for the file are requested from `mirror`, if that is set.
+    pub(super) fn record_request_to(&self, mirror: Option<&Url>) {
+        self.has_changed_mirror
+            .fetch_or(mirror.is_some() && mirror != self.sources.mirrors().first(), Ordering::Relaxed);
+    }
+
+    /// Like [`Self::open_range`], on behalf of `requester` and for bytes that may never be written to the file.
+    pub(super) async fn open_range_for(
+        &self,
+        requester: &Requester,
+        source: &Source,
+        range: &Range<u64>,
+        version: FileVersion<'_>,
+    ) -> Result<OpenResponse, Fault> {
         match source {
             Source::Peer(candidate) => self.open_range_at_peer(candidate, range).await,
-            Source::Upstream(mirror) => self.open_range_at_mirror(mirror, range, version).await,
+            Source::Upstream(mirror) => self.open_range_at_mirror(requester, mirror, range, version).await,
         }
     }
 
     async fn open_range_at_peer(&self, candidate: &PeerCandidate, range: &Range<u64>) -> Result<OpenResponse, Fault> {
         let PeerCandidate { peer, key, timeout, .. } = candidate;
-        let response =
-            self.engine.site.request_object_from_peer(*peer, key, self.known_hashes(), range.clone(), *timeout).await;
+        // A peer in a chain has the same digest, but may not know the hash of a file that it is still downloading.
+        let known = if self.sources.chain().is_some() { KnownContentHashes::Nothing } else { self.known_hashes() };
+        let response = self.engine.site.request_object_from_peer(*peer, key, known, range.clone(), *timeout).await;
         let (body, offer) = response.ok_or_else(|| peer_unavailable_error(*peer))?;
         let (url, version) = (&self.object_metadata().url, self.content_version());
-        let (provenance, object) =
-            check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
-                .ok_or_else(|| peer_unavailable_error(*peer))?;
-        let mut hashes = self.reported_hashes.lock();
-        hashes.object = hashes.object.or(object);
-        hashes.blocks = body.block_hashes().cloned().or(hashes.blocks.take());
+        let provenance = check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
+            .filter(|provenance| self.may_add_bytes_from(provenance))
+            .ok_or_else(|| peer_unavailable_error(*peer))?;
         Ok(OpenResponse::new(
             DownloadSource::Peer(Box::new(body)),
             provenance,
@@ -175,19 +209,30 @@ impl Download {
         ))
     }
 
+    /// Returns whether the clients that are already reading may get bytes with this `provenance`. Of the servers that
+    /// other clients have named, only mirrors of a file that the repository's metadata lists qualify.
+    fn may_add_bytes_from(&self, provenance: &Provenance) -> bool {
+        let metadata = self.object_metadata();
+        let facts =
+            || self.engine.describe_unverified(&metadata.url, provenance, metadata.total, metadata.digest.as_ref());
+        provenance.other_server().is_none_or(|server| {
+            *server == self.originally_requested_url()
+                || self.options.listed_size.is_some() && !facts().has_failed_before
+        })
+    }
+
     async fn open_range_at_mirror(
         &self,
+        requester: &Requester,
         mirror: &Mirror,
         range: &Range<u64>,
         version: FileVersion<'_>,
     ) -> Result<OpenResponse, Fault> {
         let Mirror { url, sent_original_response } = mirror;
-        self.has_changed_mirror.fetch_or(self.sources.mirrors().first() != Some(url), Ordering::Relaxed);
         let range_request = self.build_range_request(mirror, range);
         let mut headers = self.options.headers.clone();
         headers.extend(range_request.headers.clone());
-        let request =
-            Request { requester: self.options.requester.clone(), ..Request::new(Method::GET, url.clone(), headers) };
+        let request = Request { requester: requester.clone(), ..Request::new(Method::GET, url.clone(), headers) };
         let response = self.engine.upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
         let (status, headers) = (response.status, &response.headers);
         let position = resume::locate_response_body_in_file(

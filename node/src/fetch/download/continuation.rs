@@ -6,15 +6,15 @@ use crate::rules::version::VersionOrder;
 use crate::rules::{FileVersion, Provenance};
 use crate::store::ObjectId;
 
-/// Checks whether `offer` can continue a download for `url`, which has `version` and possibly the hash `object`. Of the
-/// peer's claims, only the provenance and the hash count, and they are returned.
+/// Checks whether `offer` can continue a download for `url`, which has `version` and possibly the hash `object`.
+/// Returns the provenance of the offered bytes.
 pub(super) fn check_continuation(
     url: &Url,
     version: FileVersion<'_>,
     object: Option<ObjectId>,
     trusts_peer: bool,
     offer: &PeerObjectInfo,
-) -> Option<(Provenance, Option<ObjectId>)> {
+) -> Option<Provenance> {
     let is_same_version = match object.zip(offer.object) {
         Some((ours, theirs)) => ours == theirs,
         None => {
@@ -23,7 +23,8 @@ pub(super) fn check_continuation(
             version.compare(theirs, false) == VersionOrder::Same && version.total == offer.total
         }
     };
-    is_same_version.then(|| (provenance_of(offer, url, trusts_peer), offer.object))
+    // Without a length, an untrusted peer could fill the cache with an endless body.
+    (is_same_version && (trusts_peer || version.total.is_some())).then(|| provenance_of(offer, url, trusts_peer))
 }
 
 /// Returns whether the peer has cached exactly `object`, so that any range of it can be verified as it arrives.

@@ -13,8 +13,10 @@ use tokio::sync::Notify;
 use super::connect::{OpenResponse, ReportedHashes};
 use super::gaps::run_parallel_range_requests;
 use super::pump::run_download;
+use super::rates::SourceRates;
 use super::{
-    ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, Ending, Suppliers, is_caching_failure,
+    ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, Ending, Suppliers, WITHHELD_TAIL_BYTES,
+    is_caching_failure,
 };
 use crate::cluster::site::Site;
 use crate::content::{Digest, Url};
@@ -66,6 +68,7 @@ pub(crate) struct DownloadEngine {
     /// Threads that write small files to disk once they are complete in memory.
     commit_pool: WorkerPool,
     pub(super) replication_limiter: Arc<RateLimiter>,
+    pub(crate) rates: Arc<SourceRates>,
     pub(super) trusts_peers: bool,
     has_digest_failed: Box<dyn Fn(&Digest) -> bool + Send + Sync>,
 }
@@ -92,6 +95,7 @@ impl DownloadEngine {
             active,
             commit_pool,
             replication_limiter,
+            rates: SourceRates::new(),
             trusts_peers,
             has_digest_failed,
         })
@@ -127,9 +131,10 @@ impl DownloadEngine {
             if download.destination == Destination::Stream {
                 *download.unread_response.lock() = Some(response);
                 let _ = download.ending.set(Ending::Streamed);
-                drop(download.sources.take_lease());
+                drop((download.sources.take_lease(), download.sources.take_chain()));
                 return Ok(download);
             }
+            download.sources.chain().inspect(|chain| chain.set_file(download.partial.clone()));
             self.active.register(&download);
             let mut running = run_download(download.clone(), response).boxed();
             let outcome = running.as_mut().now_or_never();
@@ -202,6 +207,9 @@ impl DownloadEngine {
             reported_hashes: Mutex::new(ReportedHashes { object, blocks }),
             updates: Notify::new(),
             readers: AtomicUsize::new(0),
+            peer_readers: AtomicUsize::new(0),
+            attempt: Mutex::default(),
+            meter: Mutex::new(None),
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
             has_changed_mirror: AtomicBool::new(false),
@@ -234,8 +242,8 @@ async fn supervise(
 }
 
 async fn run_in_background(download: &Arc<Download>, running: BoxFuture<'static, DownloadResult>) -> DownloadResult {
-    // If only the headers have arrived, there is nothing to send and no reason to pause.
-    if download.partial.received_byte_count() > 0 {
+    // There is no reason to pause if only the headers have arrived, or only bytes that clients must not get yet.
+    if download.end_without_tail(0, WITHHELD_TAIL_BYTES) > 0 {
         tokio::time::sleep(PAUSE_AFTER_FIRST_CHUNK).await;
     }
     let range_request_task = tasks::spawn("extra range requests", run_parallel_range_requests(download.clone()));

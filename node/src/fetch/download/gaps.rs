@@ -196,7 +196,8 @@ pub(super) async fn run_parallel_range_requests(download: Arc<Download>) {
 
 async fn fetch_parallel_range(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
     let version = download.content_version();
-    let source = match download.current_peer_candidate() {
+    // Nothing watches the speed of a parallel request, so an untrusted peer could hold it up for ever.
+    let source = match download.current_peer_candidate().filter(|_| download.engine.trusts_peers) {
         Some(candidate) => Source::Peer(candidate),
         None if resume::strong_validator(version.headers).is_none() && version.digest.is_none() => {
             return Err(Fault::internal("cannot request a range: the file has no strong validator or digest"));

@@ -3,7 +3,8 @@
 //!
 //! A [`Download`] writes to a file at the speed of its source, while any number of readers (responses to clients or
 //! peers) read that file at their own speed. `engine.rs` starts a download, `pump.rs` drives it, `open.rs` admits its
-//! readers, and `reader.rs` reads it. A reader that the file cannot serve continues in `stream.rs`.
+//! readers, and `reader.rs` reads it. A reader that the file cannot serve continues in `stream.rs`. `relay.rs` reads
+//! a download for a peer, and `steering.rs` looks for a faster source.
 
 mod active;
 mod connect;
@@ -16,9 +17,12 @@ mod multi_peer;
 mod open;
 mod parameters;
 mod pump;
+mod rates;
 mod reader;
+mod relay;
 mod retries;
 mod sources;
+mod steering;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -46,7 +50,8 @@ pub(crate) use engine::{DownloadEngine, EngineOptions, StartFailure};
 pub use open::OpenedDownload;
 pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
 pub use parameters::{DownloadOptions, DownloadParameters};
-pub use reader::{DownloadReader, PeerReader};
+pub use reader::DownloadReader;
+pub use relay::{PeerReader, RELAY_PIECE_BYTES, RelayFailure};
 pub use sources::Sources;
 pub(crate) use sources::{PeerCandidate, PeerScope};
 pub use throttle::PrefetchThrottle;
@@ -64,6 +69,7 @@ use crate::telemetry::status;
 use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
 use gaps::ParallelRangeRequests;
+use rates::TransferMeter;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content.
@@ -96,12 +102,26 @@ pub struct Download {
     /// Notified when bytes arrive, when readers join or leave, and when the download ends.
     updates: Notify,
     readers: AtomicUsize,
+    /// How many of the readers are other nodes.
+    peer_readers: AtomicUsize,
+    attempt: Mutex<Attempt>,
+    /// Set while the rate of the main transfer is being measured.
+    meter: Mutex<Option<TransferMeter>>,
     had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     is_too_slow: AtomicBool,
     /// Whether any bytes have been requested from an upstream URL other than the first.
     has_changed_mirror: AtomicBool,
     range_requests: Mutex<ParallelRangeRequests>,
+}
+
+/// One attempt to fill a download's file. The download starts over if the content turns out to be wrong.
+#[derive(Default)]
+struct Attempt {
+    /// The number of earlier attempts.
+    restarts: u32,
+    /// Whether a client may have received any bytes, so that starting over would give it a mixture of two versions.
+    has_served_client: bool,
 }
 
 /// How a download has ended.
@@ -197,6 +217,7 @@ impl Download {
     /// Records that `supplier` takes over the main transfer.
     fn change_supplier(&self, supplier: Supplier) {
         self.add_supplier(&supplier);
+        self.sources.chain().inspect(|chain| chain.set_source(supplier.peer));
         let mut suppliers = self.suppliers.lock();
         suppliers.current = supplier;
         suppliers.are_several &= self.partial.received_byte_count() > 0;
@@ -223,8 +244,10 @@ impl Download {
     /// Excludes the untrusted peer that has contributed to wrong content, if there is only one.
     fn blame_untrusted_peer(&self) {
         // A copy that was requested by URL can be another build of the package, and a mirror that has sent the first
-        // bytes can be the culprit itself.
+        // bytes can be the culprit itself. A relay vouches for the file only by sending its last byte.
+        let has_cached_it = self.suppliers.lock().provenance.is_cached_copy();
         if let [(peer, _)] = self.untrusted_suppliers()[..]
+            && (has_cached_it || self.source_peer() == Some(peer))
             && self.sources.key_at_original_peer() == Some(self.cache_key())
         {
             self.engine.site.record_wrong_content_from_peer(peer);
@@ -232,7 +255,7 @@ impl Download {
     }
 
     /// Returns whether the download's file can have bytes from an untrusted peer that have not been verified.
-    fn may_serve_forged_bytes(&self) -> bool {
+    fn has_unverified_peer_bytes(&self) -> bool {
         self.suppliers.lock().provenance.is_untrusted_peer() && self.committed_cache_entry().is_none()
     }
 
@@ -275,9 +298,12 @@ impl Download {
         }
     }
 
-    /// Reports progress to the nodes that wait for this download, and records whether the download is too slow to
-    /// finish.
-    fn report_progress(&self) {
+    /// Records that the main transfer has delivered `bytes`. Reports progress to the nodes that wait for this download,
+    /// and records whether the download is too slow to finish.
+    fn report_progress(&self, bytes: usize) {
+        if let Some(meter) = &mut *self.meter.lock() {
+            meter.record(bytes as u64);
+        }
         self.sources.renew_lease();
         let elapsed = self.engine.clock.now().since(self.started);
         let is_too_slow = elapsed >= SLOW_DOWNLOAD_GRACE_PERIOD
@@ -288,16 +314,28 @@ impl Download {
     /// Returns the offset up to which a client that is at `offset` may read. This is the end of the received bytes,
     /// except that the last bytes of the file are withheld until its digest has been verified.
     fn readable_end_offset(&self, offset: u64) -> u64 {
+        let mut attempt = self.attempt.lock();
+        let end = self.end_without_tail(offset, WITHHELD_TAIL_BYTES);
+        attempt.has_served_client |= end > offset;
+        end
+    }
+
+    /// Returns the end of the received bytes at `offset`, without the last `withheld` bytes of an unverified file.
+    fn end_without_tail(&self, offset: u64, withheld: u64) -> u64 {
         let received = self.partial.end_of_received_data_at(offset);
         if matches!(self.ending.get(), Some(Ending::Complete(_))) || !self.options.withhold_tail {
             return received;
         }
-        let limit = self.partial.total_length().unwrap_or(received).saturating_sub(WITHHELD_TAIL_BYTES);
+        let limit = self.partial.total_length().unwrap_or(received).saturating_sub(withheld);
         received.min(limit).max(offset)
     }
 
     fn has_readers(&self) -> bool {
         self.readers.load(Ordering::Relaxed) > 0
+    }
+
+    fn has_peer_readers(&self) -> bool {
+        self.peer_readers.load(Ordering::Relaxed) > 0
     }
 
     /// Returns whether the download should continue. A package is normally finished even without readers, because it is
@@ -321,12 +359,25 @@ impl Download {
         }
     }
 
-    /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether they were
-    /// discarded.
-    fn discard_bytes_if_unread(&self) -> bool {
-        let may_have_been_read = self.partial.total_length().is_none_or(|total| total > WITHHELD_TAIL_BYTES)
-            && self.had_readers.load(Ordering::Relaxed);
-        !may_have_been_read && self.partial.reset()
+    /// Discards the bytes received so far, unless a client may have seen any of them. Returns whether they were
+    /// discarded. Peers that have read them are told so.
+    fn start_over(&self, fault: &Fault) -> bool {
+        let has_other_writers = !self.range_requests.lock().in_progress.is_empty();
+        let mut attempt = self.attempt.lock();
+        if attempt.has_served_client || has_other_writers || !self.has_reliable_length || !self.partial.reset() {
+            return false;
+        }
+        attempt.restarts += 1;
+        drop(attempt);
+        tracing::info!(url = %self.object_metadata().url, %fault, "a download starts over");
+        self.suppliers.lock().untrusted_peers.clear();
+        *self.reported_hashes.lock() = ReportedHashes::default();
+        self.updates.notify_waiters();
+        true
+    }
+
+    fn restart_count(&self) -> u32 {
+        self.attempt.lock().restarts
     }
 
     /// Returns whether all bytes have been received.
@@ -394,11 +445,12 @@ impl Download {
             on_complete(outcome.as_ref());
         }
         self.engine.active.unregister(self);
-        if let Some(lease) = self.sources.take_lease()
-            && outcome.is_ok()
-            && self.destination.is_cache()
-        {
+        let is_stored = outcome.is_ok() && self.destination.is_cache();
+        if let Some(lease) = self.sources.take_lease().filter(|_| is_stored) {
             lease.release_as_cached();
+        }
+        if let Some(chain) = self.sources.take_chain().filter(|_| is_stored) {
+            chain.mark_stored();
         }
         let _ = self.ending.set(match outcome {
             Ok(entry) => Ending::Complete(entry),

@@ -1,6 +1,6 @@
 //! Downloads an object from peers that have the complete object, using several peers if the first peer is slow, silent
 //! or down. [`RangeScheduler`] decides which range to request from which peer; this module sends the requests and
-//! writes the bytes. Each chunk has already been verified against the file's BLAKE3 hash when it reaches this module.
+//! writes the bytes. Each chunk has already been checked against the BLAKE3 hash that the first peer has reported.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -87,7 +87,11 @@ impl<'a> MultiPeerDownload<'a> {
                 .in_progress
                 .iter()
                 .for_each(|range| self.scheduler.mark_range_obtained_elsewhere(range));
-            self.find_more_peers();
+            // In a chain, the other holders are busy relaying too, and the next node needs the bytes in order.
+            match self.download.sources.is_following() || self.download.has_peer_readers() {
+                true => self.scheduler.drop_idle_peers(),
+                false => self.find_more_peers(),
+            }
             while let Some(action) = self.scheduler.poll(self.scheduler_time()) {
                 match action {
                     RangeAction::Request { request, peer, bytes } => self.request_range(request, peer, bytes),
@@ -188,7 +192,7 @@ impl<'a> MultiPeerDownload<'a> {
                 let bytes = request.at..request.at + chunk.len() as u64;
                 self.download.engine.telemetry.count_bytes_from_peers(chunk.len() as u64);
                 let written = self.download.partial.write_at(bytes.start, &chunk)?;
-                self.download.report_progress();
+                self.download.report_progress(chunk.len());
                 self.download.updates.notify_waiters();
                 hasher.hash_written_bytes(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
                 request.at = bytes.end;
@@ -212,10 +216,11 @@ impl<'a> MultiPeerDownload<'a> {
     }
 }
 
-/// Returns the peers to download from, starting with `first`. Replication is not urgent, so it uses only that peer.
+/// Returns the peers to download from, starting with `first`. A follower in a chain uses only that peer, and so does
+/// replication, which is not urgent.
 fn usable_peers(download: &Download, first: NodeId) -> Vec<SourcePeer> {
     let mut peers = download.sources.peers_for_parallel_transfer(&download.engine.site, download.cache_key(), first);
-    if download.destination.is_replica() {
+    if download.destination.is_replica() || download.sources.is_following() {
         peers.truncate(1);
     }
     peers

@@ -55,7 +55,7 @@ impl Download {
 
     /// Opens the download for another node, which protects its own clients and finds its own fallback.
     pub fn open_for_peer(self: &Arc<Self>) -> PeerReader {
-        PeerReader(self.unprotected_reader())
+        PeerReader::new(self)
     }
 
     /// Keeps the download from pausing although nobody reads it.

@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio::task::{JoinHandle, unconstrained};
 use tokio::time::Instant;
 
 use super::stream::UncachedStream;
@@ -14,12 +16,9 @@ use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
+use crate::os::tasks;
 use crate::rules::reading::{FallbackTrigger, ReaderProtections};
 use crate::store::run_blocking;
-
-/// A server that a client has not named must deliver this many bytes within each `OTHER_CLIENTS_MIRROR_TIMEOUT`.
-/// Otherwise a server that trickles could hold up the clients of all other mirrors.
-const OTHER_SERVERS_PROGRESS_BYTES_MIN: u64 = 32 * 1024;
 
 /// A cursor over the content of a download. Dropping the cursor tells the download that this reader has left.
 pub struct DownloadReader {
@@ -37,37 +36,51 @@ pub struct DownloadReader {
 }
 
 /// The upstream URLs from a client's own request. They are tried if the client shares a download from another client's
-/// server and that download fails or stalls.
+/// server and that download fails, stalls or is much slower.
 struct ClientFallbackSources {
     urls: Vec<Url>,
-    /// `urls` are tried if the download advances by less than `progress_min` bytes within this time.
+    /// `urls` are tried if the download receives nothing for this long.
     timeout: Duration,
-    progress_min: u64,
-    /// The number of received bytes and the time when the download last met that requirement.
+    /// The number of received bytes and the time when the download was last seen to advance.
     checkpoint: (u64, Instant),
+    /// The task that compares `urls` with the download's source, if the download does not do that itself.
+    comparison: Option<JoinHandle<bool>>,
+}
+
+impl Drop for ClientFallbackSources {
+    fn drop(&mut self) {
+        self.comparison.iter().for_each(JoinHandle::abort);
+    }
 }
 
 impl ClientFallbackSources {
-    /// Waits until the download has fallen behind. The time counts across calls, because a download that trickles
-    /// completes every single read.
-    async fn wait_until_too_slow(&mut self, download: &Download) {
-        loop {
+    /// Returns true once if the client's own server has proved much faster than the download.
+    fn take_faster_verdict(&mut self) -> bool {
+        let finished = self.comparison.take_if(|task| task.is_finished());
+        finished.and_then(|task| unconstrained(task).now_or_never()).is_some_and(|verdict| verdict.unwrap_or(false))
+    }
+
+    /// Waits until the download has stalled or the client's own server has proved faster, and returns true in the latter
+    /// case.
+    async fn wait_until_stalled_or_outrun(&mut self, download: &Download) -> bool {
+        while !self.take_faster_verdict() {
             if tokio::time::timeout_at(self.checkpoint.1 + self.timeout, self.wait_for_progress(download))
                 .await
                 .is_err()
             {
-                return;
+                return false;
             }
             if download.has_all_bytes() || download.ending.get().is_some() {
                 return std::future::pending().await;
             }
             self.restart_measurement(download);
         }
+        true
     }
 
-    /// Waits until the download has advanced by `progress_min` bytes since the checkpoint, or has ended.
+    /// Waits until the download has advanced since the checkpoint, or has ended.
     async fn wait_for_progress(&self, download: &Download) {
-        let has_advanced = || download.partial.received_byte_count().abs_diff(self.checkpoint.0) >= self.progress_min;
+        let has_advanced = || download.partial.received_byte_count() != self.checkpoint.0;
         download
             .wait_until(|| {
                 (has_advanced() || download.has_all_bytes() || download.ending.get().is_some()).then_some(())
@@ -90,13 +103,16 @@ impl DownloadReader {
         let response = download.unread_response.lock().take();
         let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
         let fallback_sources = protections.fallback.zip(urls.first()).map(|(trigger, url)| {
-            let (timeout, progress_min) = match trigger {
-                FallbackTrigger::SlowServer => (OTHER_CLIENTS_MIRROR_TIMEOUT, OTHER_SERVERS_PROGRESS_BYTES_MIN),
-                FallbackTrigger::SilentServer => (OTHER_CLIENTS_MIRROR_TIMEOUT, 1),
-                FallbackTrigger::SilentPeer => (silent_peer_timeout(url), 1),
+            let timeout = match trigger {
+                FallbackTrigger::SlowServer | FallbackTrigger::SilentServer => OTHER_CLIENTS_MIRROR_TIMEOUT,
+                FallbackTrigger::SilentPeer => silent_peer_timeout(url),
             };
+            let compares =
+                trigger == FallbackTrigger::SlowServer && !download.sources.comparable_mirrors().contains(url);
+            let comparison =
+                compares.then(|| tasks::spawn("compare servers", download.clone().wait_until_outrun_by(urls.to_vec())));
             let checkpoint = (download.partial.received_byte_count(), Instant::now());
-            ClientFallbackSources { urls: urls.to_vec(), timeout, progress_min, checkpoint }
+            ClientFallbackSources { urls: urls.to_vec(), timeout, checkpoint, comparison }
         });
         let held_back_until = protections.holds_back.then(|| {
             let age = download.engine.clock.now().since(download.started);
@@ -114,7 +130,7 @@ impl DownloadReader {
     }
 
     fn must_withhold_all_bytes(&self) -> bool {
-        self.urls_for_partial_read.is_some() && self.download.may_serve_forged_bytes()
+        self.urls_for_partial_read.is_some() && self.download.has_unverified_peer_bytes()
     }
 
     /// Returns the next bytes of `range` once the download has been verified, or else from the client's own server.
@@ -149,7 +165,7 @@ impl DownloadReader {
 
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
     pub fn bytes_without_waiting(&self, range: Range<u64>) -> Option<Bytes> {
-        if self.direct_stream.is_some() || self.held_back_until.is_some() {
+        if self.direct_stream.is_some() || self.held_back_until.is_some() || self.must_withhold_all_bytes() {
             return None;
         }
         let end = self.download.readable_end_offset(range.start).min(range.end);
@@ -193,18 +209,18 @@ impl DownloadReader {
             let (download, read) =
                 (&self.download, wait_for_bytes_and_read(&self.download, range.clone(), needs_memory));
             let Some(fallback) = &mut self.fallback_sources else { break read.await };
-            tokio::select! {
+            let is_outrun = tokio::select! {
                 biased;
                 arrived = read => break arrived,
-                () = fallback.wait_until_too_slow(download) => {}
-            }
+                is_outrun = fallback.wait_until_stalled_or_outrun(download) => is_outrun,
+            };
             let stalled = Fault::internal("the download that this request shares with other clients has stalled");
             let own = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, range.start, stalled));
             // The client's own server may be no better, so return to the download if it recovers first.
             let stream = tokio::select! {
                 biased;
                 stream = own => stream,
-                () = fallback.wait_for_progress(download) => continue,
+                () = fallback.wait_for_progress(download), if !is_outrun => continue,
             };
             match stream {
                 Ok(stream) => return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await,
@@ -227,7 +243,7 @@ impl DownloadReader {
         fault: Fault,
     ) -> Result<Option<Bytes>, Fault> {
         let download = &self.download;
-        let accepts_mismatch = self.accepts_mismatch && !download.may_serve_forged_bytes();
+        let accepts_mismatch = self.accepts_mismatch && !download.has_unverified_peer_bytes();
         let stream = match accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) {
             false => {
                 stream_directly_after_failure(download, self.fallback_sources.as_ref(), range.start, fault).await?
@@ -246,24 +262,6 @@ impl DownloadReader {
             }
         };
         self.direct_stream.insert(Box::new(stream)).next_chunk(range).await
-    }
-}
-
-/// A cursor with which a download is relayed to another node. It lacks the protections that a client needs.
-pub struct PeerReader(pub(super) DownloadReader);
-
-impl PeerReader {
-    /// Returns the download that is being relayed.
-    pub fn download(&self) -> &Download {
-        &self.0.download
-    }
-
-    /// Waits for the next bytes of `range`, and returns them in memory. Returns `None` at the end of the content.
-    ///
-    /// # Errors
-    /// Fails if the download fails. Unlike a client's reader, this reader never falls back to another source.
-    pub fn next_chunk(&self, range: Range<u64>) -> impl Future<Output = Result<Option<Bytes>, Fault>> {
-        wait_for_bytes_and_read(self.download(), range, true)
     }
 }
 
@@ -301,7 +299,11 @@ async fn wait_for_bytes_and_read(
     }
 }
 
-async fn read_received_range(download: &Download, range: Range<u64>, needs_memory: bool) -> Result<Bytes, Fault> {
+pub(super) async fn read_received_range(
+    download: &Download,
+    range: Range<u64>,
+    needs_memory: bool,
+) -> Result<Bytes, Fault> {
     let partial = download.partial.clone();
     let available =
         if needs_memory { partial.bytes_if_in_memory(range.clone()) } else { partial.try_read_bytes(range.clone()) };

@@ -56,6 +56,13 @@ impl Retries {
         Some(index)
     }
 
+    /// Makes the mirror at `index` the current one of a download.
+    pub(super) fn move_to(&mut self, index: usize) {
+        if let Self::Download(download) = self {
+            download.position = index;
+        }
+    }
+
     /// Restores the budget, because new bytes have arrived.
     pub(super) fn record_progress(&mut self) {
         match self {

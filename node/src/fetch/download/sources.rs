@@ -1,17 +1,20 @@
 //! The peers and mirrors from which one file can come. A [`Sources`] value owns everything that determines the next
-//! source: the peers that have been tried, the position in the list of mirrors, the download lease and the retry
-//! budget. The first request, missing ranges and uncached streams all take their sources from such a value.
+//! source: the peers that have been tried, the position in the list of mirrors, the place in the relay chain, the
+//! download lease and the retry budget. The first request, missing ranges and uncached streams all take their sources
+//! from such a value.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
+use imirror_protocol::chains::Assignment;
 use imirror_protocol::transfer::DelegatedDownload;
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId, SourcePeer};
 use parking_lot::Mutex;
 
 use super::retries::{DownloadRetries, Retries};
 use super::timeouts::PEER_FIRST_BYTE_TIMEOUT;
-use crate::cluster::site::{DownloadLease, DownloadLeaseOutcome, Site};
+use crate::cluster::site::{ChainLink, DownloadLease, DownloadLeaseOutcome, Site};
 use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 
@@ -69,15 +72,18 @@ pub(crate) enum PeerScope {
 pub struct Sources {
     /// The upstream URLs, in order of preference.
     mirrors: Vec<Url>,
+    /// The mirrors to which the download may change merely because they are faster.
+    comparable_mirrors: Vec<Url>,
     has_original_mirror_first: bool,
-    may_use_peers: bool,
     /// The peer that sent the original response, and the cache key under which that peer has the content.
     original_peer: Option<(NodeId, KeyHash)>,
     state: Mutex<SourcesState>,
 }
 
-/// Releasing a lease locks the cluster state, so a lease is always moved out of this state before it is dropped.
+/// Dropping a lease or a chain link locks the cluster state, so both are always moved out of this state first.
 struct SourcesState {
+    may_use_peers: bool,
+    chain: Option<Arc<ChainLink>>,
     tried_peers: BTreeSet<(NodeId, KeyHash)>,
     lease: Option<DownloadLease>,
     /// Whether the lease covers reading from a peer for this node's zone, rather than downloading from upstream.
@@ -88,14 +94,33 @@ struct SourcesState {
 impl Sources {
     pub(crate) fn new(mirrors: Vec<Url>, may_use_peers: bool) -> Self {
         let retries = Retries::Download(DownloadRetries::default());
-        let state = Mutex::new(SourcesState { tried_peers: BTreeSet::new(), lease: None, is_relay: false, retries });
-        Self { mirrors, has_original_mirror_first: true, may_use_peers, original_peer: None, state }
+        let state = Mutex::new(SourcesState {
+            may_use_peers,
+            chain: None,
+            tried_peers: BTreeSet::new(),
+            lease: None,
+            is_relay: false,
+            retries,
+        });
+        Self { mirrors, comparable_mirrors: Vec::new(), has_original_mirror_first: true, original_peer: None, state }
+    }
+
+    /// Lets the download change to any of the first `count` mirrors if that is faster.
+    pub(crate) fn comparing_first_mirrors(self, count: usize) -> Self {
+        Self { comparable_mirrors: self.mirrors.iter().take(count).cloned().collect(), ..self }
+    }
+
+    /// Returns the sources for a download with these `mirrors`. The place in the chain moves to the result.
+    fn for_download(&self, mirrors: Vec<Url>) -> Self {
+        let mut sources = Self::new(mirrors, self.may_use_peers());
+        sources.state.get_mut().chain = self.take_chain();
+        Self { comparable_mirrors: self.comparable_mirrors.clone(), ..sources }
     }
 
     /// Returns the sources for a download that starts with a response from `mirror`. The lease moves to the result.
     pub(crate) fn for_download_from_mirror(&self, mirror: &Url) -> Self {
         let others = self.mirrors.iter().filter(|other| *other != mirror);
-        let mut sources = Self::new(std::iter::once(mirror).chain(others).cloned().collect(), self.may_use_peers);
+        let mut sources = self.for_download(std::iter::once(mirror).chain(others).cloned().collect());
         sources.state.get_mut().lease = self.take_lease();
         sources
     }
@@ -103,7 +128,7 @@ impl Sources {
     /// Returns the sources for a download that starts with a response from a peer. The lease moves to the result.
     /// Content with a digest may have reached the peer from any mirror, and other content came from the first.
     pub(crate) fn for_download_from_peer(&self, peer: NodeId, key: KeyHash, has_digest: bool) -> Self {
-        let sources = Self::new(self.mirrors.clone(), self.may_use_peers);
+        let sources = self.for_download(self.mirrors.clone());
         sources.state.lock().tried_peers.insert((peer, key));
         sources.relay_with_lease(self.take_lease());
         Self { has_original_mirror_first: !has_digest, original_peer: Some((peer, key)), ..sources }
@@ -112,7 +137,8 @@ impl Sources {
     /// Returns the sources for one reader that continues this download without the cache.
     pub(super) fn for_stream(&self, has_digest: bool) -> Self {
         let sources = Self::for_stream_from_mirrors(self.mirrors.clone(), has_digest);
-        Self { may_use_peers: self.may_use_peers, original_peer: self.original_peer, ..sources }
+        sources.state.lock().may_use_peers = self.may_use_peers();
+        Self { original_peer: self.original_peer, ..sources }
     }
 
     /// Returns the sources for an uncached stream that uses no peers.
@@ -125,6 +151,65 @@ impl Sources {
     /// Returns the upstream URLs, in order of preference.
     pub(crate) fn mirrors(&self) -> &[Url] {
         &self.mirrors
+    }
+
+    /// Returns the mirrors to which the download may change merely because they are faster.
+    pub(super) fn comparable_mirrors(&self) -> &[Url] {
+        &self.comparable_mirrors
+    }
+
+    fn may_use_peers(&self) -> bool {
+        self.state.lock().may_use_peers
+    }
+
+    /// Leaves the chain, and uses only mirrors from now on.
+    pub(super) fn abandon_peers(&self) {
+        self.state.lock().may_use_peers = false;
+        drop(self.take_chain());
+    }
+
+    /// Joins the relay chain for `key`, and returns whether that was possible.
+    pub(crate) fn join_chain(&self, site: &Site, key: &KeyHash, size: Option<u64>) -> bool {
+        let Some(link) = site.join_chain(key, size) else { return false };
+        self.state.lock().chain = Some(Arc::new(link));
+        true
+    }
+
+    pub(super) fn chain(&self) -> Option<Arc<ChainLink>> {
+        self.state.lock().chain.clone()
+    }
+
+    pub(super) fn take_chain(&self) -> Option<Arc<ChainLink>> {
+        self.state.lock().chain.take()
+    }
+
+    /// Returns whether the source is this node's predecessor in the chain.
+    pub(super) fn is_following(&self) -> bool {
+        self.chain().is_some_and(|chain| chain.predecessor().is_some())
+    }
+
+    /// Runs `work` with the current source. Returns `None` as soon as the tracker assigns another source.
+    pub(crate) async fn unless_reassigned<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let Some(chain) = self.chain() else { return Some(work.await) };
+        tokio::select! {
+            biased;
+            () = chain.wait_until_reassigned() => {}
+            output = work => return Some(output),
+        }
+        self.forget_tried_peers();
+        None
+    }
+
+    /// Lets all peers be tried again, after the download has left a source that has not failed.
+    pub(super) fn forget_tried_peers(&self) {
+        self.state.lock().tried_peers.clear();
+    }
+
+    /// Returns the peers in this node's zone that have the complete file and have not been tried, best first.
+    pub(super) fn untried_holders(&self, site: &Site, key: KeyHash) -> Vec<SourcePeer> {
+        let (mut holders, state) = (site.peers_to_fetch_from(&key).sources, self.state.lock());
+        holders.retain(|holder| state.may_use_peers && state.tried_peers.iter().all(|(peer, _)| *peer != holder.peer));
+        holders
     }
 
     /// Starts a search through the peers in `scope` that probably have the content under any of `keys`, best first.
@@ -155,6 +240,7 @@ impl Sources {
             candidates,
             last_resort: None,
             coordinator: None,
+            has_asked_chain: false,
             route: None,
             usable_mirrors,
         }
@@ -164,6 +250,13 @@ impl Sources {
     pub(super) fn current_mirror(&self) -> Option<Mirror> {
         let index = self.state.lock().retries.current_mirror(self.mirrors.len())?;
         self.mirror_at(index)
+    }
+
+    /// Makes later upstream requests use `mirror`.
+    pub(super) fn prefer_mirror(&self, mirror: &Url) {
+        if let Some(index) = self.mirrors.iter().position(|known| known == mirror) {
+            self.state.lock().retries.move_to(index);
+        }
     }
 
     /// Returns the source for a request that runs in parallel with the main transfer. That is the first mirror, or the
@@ -245,7 +338,8 @@ impl Sources {
         }
     }
 
-    fn hold_lease(&self, lease: DownloadLease, is_relay: bool) {
+    /// Holds `lease`. If `is_relay` is set, the lease ends when the current peer fails.
+    pub(super) fn hold_lease(&self, lease: DownloadLease, is_relay: bool) {
         let mut state = self.state.lock();
         state.is_relay = is_relay;
         let previous = state.lease.replace(lease);
@@ -268,14 +362,16 @@ impl Sources {
     }
 }
 
-/// Yields the sources for one request in order: peers known to have the content, then peers that the file's coordinator
-/// names, then upstream. Each call means that the previous source has failed.
+/// Yields the sources for one request in order: the predecessor in the chain, peers known to have the content, peers
+/// that the file's coordinator names, and upstream. Each call means that the previous source has failed, unless the
+/// tracker has replaced it.
 pub(crate) struct SourceSearch<'a> {
     sources: &'a Sources,
     site: &'a Site,
     candidates: VecDeque<PeerCandidate>,
     last_resort: Option<PeerCandidate>,
     coordinator: Option<CoordinatorRequests>,
+    has_asked_chain: bool,
     route: Option<DownloadRoute>,
     usable_mirrors: usize,
 }
@@ -300,7 +396,8 @@ impl SourceSearch<'_> {
         Self { last_resort: candidate, ..self }
     }
 
-    /// Requests the download lease for `key` before going upstream. `failed_peer` is the source that has just failed.
+    /// Follows the chain, and requests the download lease for `key` before going upstream. `failed_peer` is the source
+    /// that has just failed.
     pub(crate) fn asking_coordinator(
         self,
         key: KeyHash,
@@ -338,12 +435,35 @@ impl SourceSearch<'_> {
     /// Returns the next peer, or `None` if upstream is next. A lease that is granted meanwhile stays in the
     /// [`Sources`].
     pub(crate) async fn next_peer(&mut self) -> Option<PeerCandidate> {
-        if !self.sources.may_use_peers {
+        if !self.sources.may_use_peers() {
             return None;
         }
         self.route = None;
         // A lease that was granted for reading from a peer ends when that peer has failed.
         self.sources.release_relay_lease();
+        let Some((chain, coordinator)) = self.sources.chain().zip(self.coordinator.as_mut()) else {
+            return self.next_peer_outside_chain().await;
+        };
+        if std::mem::replace(&mut self.has_asked_chain, true) {
+            chain.report_failed_predecessor();
+        }
+        let was_following = chain.predecessor().is_some();
+        let replaces = match chain.accept_assignment().await {
+            Assignment::Follow(peer) => {
+                drop(self.sources.take_lease());
+                return Some(PeerCandidate::new(peer, coordinator.key));
+            }
+            Assignment::Lead { replaces } => replaces,
+        };
+        coordinator.failed_peer = coordinator.failed_peer.filter(|_| !was_following).or(replaces);
+        let mut candidate = self.next_peer_outside_chain().await?;
+        chain.set_source(Some(candidate.peer));
+        // The former leader has kept no copy for the nodes that come later.
+        candidate.is_worth_a_copy |= replaces.is_some();
+        Some(candidate)
+    }
+
+    async fn next_peer_outside_chain(&mut self) -> Option<PeerCandidate> {
         while let Some(listed) = self.candidates.pop_front() {
             let candidate = PeerCandidate { key: self.sources.key_at_peer(listed.peer, listed.key), ..listed };
             if self.sources.begin_attempt(&candidate) {

@@ -45,6 +45,8 @@ pub(super) struct UncachedStream {
     total: Option<u64>,
     /// The digest of everything received so far, or `None` if no check is possible.
     verifier: Option<StreamVerifier>,
+    /// Whether the client has unverified bytes from an untrusted peer that could not be read again for the digest.
+    has_unverifiable_start: bool,
     /// Whether this stream adds received bytes to the traffic statistics. False if the stream began as a pass-through
     /// response, because the `server` module counts those bytes.
     counts_bytes: bool,
@@ -102,18 +104,20 @@ impl UncachedStream {
             withheld: Bytes::new(),
             position,
             verifier: None,
+            has_unverifiable_start: false,
             counts_bytes: true,
         }
     }
 
     async fn start(mut self, fault: Fault) -> Result<Self, Fault> {
         self.verifier = hash_download_prefix(self.download.partial.clone(), self.position).await;
+        self.has_unverifiable_start = self.verifier.is_none() && self.download.has_unverified_peer_bytes();
         self.connect(fault).await?;
         Ok(self)
     }
 
     pub(super) fn skip_digest_check(&mut self) {
-        self.verifier = None;
+        (self.verifier, self.has_unverifiable_start) = (None, false);
     }
 
     /// Returns whether the next read may start at `offset`. The stream cannot seek backwards. If nothing has been read
@@ -128,6 +132,9 @@ impl UncachedStream {
     /// # Errors
     /// No source can deliver the rest of this version, or the content does not match its digest.
     pub(super) async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+        if self.has_unverifiable_start {
+            return Err(Fault::internal("the start of the file came from a peer, and can no longer be verified"));
+        }
         loop {
             self.take_buffered(range.start.saturating_sub(self.position));
             if !self.buffer.is_empty() {

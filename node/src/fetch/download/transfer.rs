@@ -68,7 +68,7 @@ impl ResponseBodyReceiver {
         loop {
             let next = self.next_chunk(download, writes.buffer.end);
             let Some(mut chunk) = writes.flush_while_waiting(next).await?? else { break };
-            download.report_progress();
+            download.report_progress(chunk.len());
             let buffer = &mut writes.buffer;
             buffer.skip(self.verify_and_strip_overlap(&download.partial, buffer.end, &mut chunk, &host)?);
             if chunk.is_empty() {

@@ -22,7 +22,7 @@ use crate::cluster::transfer::{
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::ContentClass;
 use crate::fetch::tests::components_caching_in;
-use crate::fetch::{Destination, Download, DownloadParameters, DownloadSource, WITHHELD_TAIL_BYTES};
+use crate::fetch::{Destination, Download, DownloadParameters, DownloadSource};
 use crate::os::clock::Timestamp;
 use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use crate::upstream::{self, UpstreamClient};
@@ -434,20 +434,21 @@ async fn running_download_is_streamed_as_it_arrives() {
 }
 
 #[tokio::test]
-async fn last_bytes_are_withheld_if_the_digest_is_wrong() {
+async fn relay_withholds_the_last_byte_and_retracts_the_rest_if_the_digest_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin, content) = (TestNode::new(&dir), MockUpstream::start().await, example_content(3 * BLOCK_BYTES));
     let digest = Digest::new(Algorithm::Sha256, &[7; 32]);
     let (download, mut server) = node.start_cached_download(&origin, Some(content.len()), digest).await;
     let handle_response = async |reply| {
         let (mut partial_transfer, mut received) = (expect_running_download_response(reply), Vec::new());
-        server.write_all(&content).await.unwrap();
-        read_partial_until_length(&mut partial_transfer, &mut received, content.len() - WITHHELD_TAIL_BYTES as usize)
-            .await;
+        let (start, last_byte) = content.split_at(content.len() - 1);
+        server.write_all(start).await.unwrap();
+        read_partial_until_length(&mut partial_transfer, &mut received, start.len()).await;
+        server.write_all(last_byte).await.unwrap();
         (partial_transfer.next_chunk().await, received)
     };
     let ((end, received), outcome) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
-    assert_eq!(end, Err(TransferError { peer: OTHER_NODE_ID, kind: TransferErrorKind::Broken }));
+    assert_eq!(end, Err(TransferError { peer: OTHER_NODE_ID, kind: TransferErrorKind::Retracted }));
     assert_eq!((received == content[..received.len()], outcome), (true, TransferOutcome::Interrupted));
     download.wait_for_completion().await;
     assert!(download.committed_cache_entry().is_none());

@@ -1,0 +1,97 @@
+//! Reads a download for another node. A chain can have hundreds of hops, so no hop may add a noticeable delay.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::reader::read_received_range;
+use super::{Download, DownloadReader, Ending, WITHHELD_TAIL_BYTES};
+use crate::fault::Cause;
+
+/// The size of the pieces in which a download is relayed. Each hop waits for a whole piece before it passes that piece
+/// on, whereas smaller pieces cost every hop more CPU time.
+pub const RELAY_PIECE_BYTES: usize = 16 * 1024;
+
+/// How long the first node of a chain waits for upstream's packets to add up to a piece.
+const PIECE_COLLECTION_TIME_MAX: Duration = Duration::from_millis(50);
+
+/// A cursor with which a download is relayed to another node. It lacks the protections that a client needs.
+pub struct PeerReader {
+    reader: DownloadReader,
+    /// How often the download had started over when this reader was created.
+    restarts: u32,
+}
+
+/// The reason why a download cannot be relayed any further.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RelayFailure {
+    /// The download has failed, or its file cannot be read.
+    Interrupted,
+    /// The bytes that have been relayed so far are wrong.
+    WrongContent,
+}
+
+impl PeerReader {
+    pub(super) fn new(download: &Arc<Download>) -> Self {
+        download.peer_readers.fetch_add(1, Ordering::Relaxed);
+        Self { restarts: download.restart_count(), reader: download.unprotected_reader() }
+    }
+
+    /// Returns the download that is being relayed.
+    pub fn download(&self) -> &Download {
+        &self.reader.download
+    }
+
+    /// Has `range` fetched at once if the download is still far from it.
+    pub fn request_early(&self, range: Range<u64>) {
+        self.download().queue_range_if_far_ahead(range);
+    }
+
+    /// Waits for the next bytes of `range`, and returns them in memory. Returns `None` at the end of the content.
+    ///
+    /// # Errors
+    /// Fails if the download fails or starts over. This reader never falls back to another source.
+    pub async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, RelayFailure> {
+        let mut end = self.wait_for_bytes(range.start, 1).await?;
+        let piece = (range.end - range.start).min(RELAY_PIECE_BYTES as u64);
+        if end - range.start < piece && self.download().source_peer().is_none() {
+            let _ = tokio::time::timeout(PIECE_COLLECTION_TIME_MAX, self.wait_for_bytes(range.start, piece)).await;
+            end = self.wait_for_bytes(range.start, 1).await?;
+        }
+        if end == range.start {
+            return Ok(None);
+        }
+        let bytes = read_received_range(self.download(), range.start..end.min(range.end), true).await;
+        bytes.map(Some).map_err(|_| RelayFailure::Interrupted)
+    }
+
+    /// Waits until `count` bytes from `offset` can be relayed or the download has ended, and returns where they end.
+    async fn wait_for_bytes(&mut self, offset: u64, count: u64) -> Result<u64, RelayFailure> {
+        let (download, restarts) = (&*self.reader.download, self.restarts);
+        // The peer verifies the digest too, so one withheld byte is enough to show that this node does not vouch for the
+        // file yet. A longer tail would cross each hop only after the previous one had finished.
+        let withheld = if download.object_metadata().has_byte_exact_digest() { 1 } else { WITHHELD_TAIL_BYTES };
+        let check = || {
+            let (ending, end) = (download.ending.get(), download.end_without_tail(offset, withheld));
+            match ending {
+                _ if download.restart_count() != restarts => Some(Err(RelayFailure::WrongContent)),
+                Some(Ending::Failed(fault)) if matches!(fault.cause, Cause::WrongDigest { .. }) => {
+                    Some(Err(RelayFailure::WrongContent))
+                }
+                None => (end - offset >= count).then_some(Ok(end)),
+                Some(Ending::Complete(_)) => Some(Ok(end)),
+                Some(_) => Some(if end > offset { Ok(end) } else { Err(RelayFailure::Interrupted) }),
+            }
+        };
+        download.wait_until(check).await
+    }
+}
+
+impl Drop for PeerReader {
+    fn drop(&mut self) {
+        self.download().peer_readers.fetch_sub(1, Ordering::Relaxed);
+    }
+}
