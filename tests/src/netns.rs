@@ -146,9 +146,14 @@ impl Lan {
 
     /// Limits the link of host `index` in both directions. `rate` uses `tc` syntax, such as `10mbit`.
     pub fn limit_host_bandwidth(&self, index: usize, rate: &str) {
-        let line = "tc qdisc replace dev \"p$1\" root tbf rate \"$2\" burst 64kb latency 200ms
-            tc -n \"h$1\" qdisc replace dev eth0 root tbf rate \"$2\" burst 64kb latency 200ms";
-        self.shell(line, &[&host_number(index), rate]);
+        self.limit_host_bandwidth_with_queue(index, rate, "200ms");
+    }
+
+    /// Like [`Self::limit_host_bandwidth`], with a queue that delays packets by up to `queue`, such as `50ms`.
+    pub fn limit_host_bandwidth_with_queue(&self, index: usize, rate: &str, queue: &str) {
+        let line = "tc qdisc replace dev \"p$1\" root tbf rate \"$2\" burst 64kb latency \"$3\"
+            tc -n \"h$1\" qdisc replace dev eth0 root tbf rate \"$2\" burst 64kb latency \"$3\"";
+        self.shell(line, &[&host_number(index), rate, queue]);
     }
 
     /// Limits the rate of all traffic from the uplink.
