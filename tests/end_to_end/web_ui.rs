@@ -141,13 +141,9 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     assert_eq!(download.read(4_500_000).len(), 4_500_000);
     browser.wait_for("document.querySelector('#downloads').hidden");
     browser.wait_for("document.querySelector('#figures').innerText.includes('2 files')");
-    browser.open(&format!("{url}activity"));
-    browser.wait_for("document.querySelector('#plot canvas')");
-    for span in ["days", "month", "hour"] {
-        let canvas = "document.querySelector('#plot canvas')";
-        browser.eval(&format!("window.before = {canvas}; document.querySelector('[data-span={span}]').click()"));
-        browser.wait_for(&format!("{canvas} && {canvas} !== window.before"));
-        assert_eq!(browser.eval(&format!("document.querySelector('[data-span={span}]').ariaPressed")), "true");
+    for (span, label) in [("days", "Two days"), ("month", "Month"), ("hour", "Hour")] {
+        browser.open(&format!("{url}activity?span={span}"));
+        assert_eq!(browser.element_text(".spans [aria-current]"), label);
     }
     // The first tab stop is a link that skips the navigation.
     browser.eval("document.activeElement.blur()");
@@ -155,6 +151,15 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     assert_eq!(browser.eval("document.activeElement.className"), "skip");
     browser.press_key("Enter");
     assert_eq!(browser.eval("document.activeElement.id"), "main");
+    // The keyboard and the pointer both show a bar's values.
+    let shows_bar = |index: usize| {
+        format!("plot.querySelector('figcaption').textContent === plot.querySelectorAll('title')[{index}].textContent")
+    };
+    ["Tab", "Tab", "Tab", "Tab", "Home", "ArrowRight"].iter().for_each(|key| browser.press_key(key));
+    browser.wait_for(&shows_bar(1));
+    browser.eval("plot.querySelectorAll('g')[9].dispatchEvent(new PointerEvent('pointerover', { bubbles: true }))");
+    browser.wait_for(&shows_bar(9));
+    check_appearance(&mut browser, "traffic");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
     let node_url = format!("http://{}/", node.address());
     let foreign_urls: Vec<String> =
@@ -293,7 +298,6 @@ fn web_ui_responses_have_strict_security_headers() {
     let condition = format!("If-None-Match: {}", script.header("etag").unwrap());
     let again = node.request("GET", "/-/assets/page.js", &host, &[&condition]);
     assert_eq!((again.status, again.body.len()), (304, 0));
-    assert!(node.request("GET", "/-/assets/uplot.LICENSE", &host, &[]).body.starts_with(b"The MIT License"));
 }
 
 #[test]

@@ -58,7 +58,12 @@ pub(super) async fn serve_authorised_request(
         Endpoint::LivePage => {
             let Some(page) = AutoUpdatingPage::at_path(target.path) else { return Refusal::NotFound.into_response() };
             backend.refresh_peer_status_reports().await;
-            html_response(with_site_snapshot(backend, |snapshot| page.render(snapshot)))
+            let span = ChartTimeSpan::from_name(form_parameter(query, "span").as_deref().unwrap_or("hour"));
+            let traffic = match span.filter(|_| page.has_traffic_chart()) {
+                Some(span) => Some((span, backend.series(span).await)),
+                None => None,
+            };
+            html_response(with_site_snapshot(backend, |snapshot| page.render(snapshot, traffic)))
         }
         Endpoint::SetupPage => {
             let status = backend.status();

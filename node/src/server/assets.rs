@@ -10,12 +10,9 @@ const JAVASCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 const CSS_CONTENT_TYPE: &str = "text/css; charset=utf-8";
 
 /// The name under `/-/assets/`, the content type and the content of each file.
-const WEB_UI_ASSETS: [(&str, &str, &str); 6] = [
+const WEB_UI_ASSETS: [(&str, &str, &str); 3] = [
     ("page.css", CSS_CONTENT_TYPE, include_str!("assets/page.css")),
     ("page.js", JAVASCRIPT_CONTENT_TYPE, include_str!("assets/page.js")),
-    ("uplot.css", CSS_CONTENT_TYPE, include_str!("assets/uplot.css")),
-    ("uplot.js", JAVASCRIPT_CONTENT_TYPE, include_str!("assets/uplot.js")),
-    ("uplot.LICENSE", "text/plain; charset=utf-8", include_str!("assets/uplot.LICENSE")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 

@@ -1,9 +1,10 @@
-// Keeps pages up to date, sorts tables, draws the live chart and adds copy buttons. All pages work without this script.
+// Keeps pages up to date, sorts tables, shows the values of charts and adds copy buttons. All pages work without this script.
 "use strict";
 
 (() => {
   const byId = (id) => document.getElementById(id);
   const RETRY_MS = 15_000;
+  const CHART_RELOAD_MS = 10_000;
 
   // ---- Copy buttons ----
 
@@ -81,11 +82,39 @@
 
   offerSorting(document);
 
+  // ---- Charts ----
+
+  // The index of the bar whose values the caption shows. A page has at most one chart.
+  let selectedBar = null;
+
+  const selectBar = (chart, index) => {
+    const bars = chart.querySelectorAll("g");
+    selectedBar = Math.max(0, Math.min(index, bars.length - 1));
+    bars.forEach((bar, i) => bar.classList.toggle("selected", i === selectedBar));
+    chart.querySelector("figcaption").textContent = bars[selectedBar].textContent;
+  };
+
+  document.addEventListener("pointerover", ({ target }) => {
+    const bar = target.closest(".days g");
+    if (bar) selectBar(bar.closest(".days"), [...bar.parentNode.querySelectorAll("g")].indexOf(bar));
+  });
+
+  document.addEventListener("focusin", ({ target }) => {
+    if (target.matches(".days")) selectBar(target, selectedBar ?? Infinity);
+  });
+
+  document.addEventListener("keydown", (event) => {
+    const index = { ArrowLeft: selectedBar - 1, ArrowRight: selectedBar + 1, Home: 0, End: Infinity }[event.key];
+    if (index === undefined || event.altKey || !event.target.matches(".days")) return;
+    event.preventDefault();
+    selectBar(event.target, index);
+  });
+
   // ---- Live updates ----
 
   const live = byId("live");
   const shown = new Map();
-  const listeners = [];
+  let chartLoadedAt = Date.now();
   let source = null;
   let retry = 0;
   let isReloading = false;
@@ -114,6 +143,7 @@
     part.hidden = markup === "";
     offerCopies(body);
     offerSorting(body);
+    if (selectedBar !== null && body.querySelector(".days")) selectBar(body.querySelector(".days"), selectedBar);
     if (scrolled) body.querySelector(".rows")?.scrollTo({ left: scrolled });
     // Restore the keyboard focus: find the new version of the focused button or link by its ID or `href`.
     const same = active?.id ? `#${CSS.escape(active.id)}` : `[href="${CSS.escape(active?.getAttribute("href") ?? "")}"]`;
@@ -125,7 +155,10 @@
   const reloadSections = async () => {
     if (isReloading) return;
     isReloading = true;
-    const html = await fetch(location.pathname + location.search).then((response) => (response.ok ? response.text() : "")).catch(() => "");
+    // The node queries all its peers for the traffic chart, so most reloads leave the chart out.
+    const skipsChart = byId("chart") && Date.now() - chartLoadedAt < CHART_RELOAD_MS;
+    if (!skipsChart) chartLoadedAt = Date.now();
+    const html = await fetch(location.pathname + (skipsChart ? "?span=none" : location.search)).then((response) => (response.ok ? response.text() : "")).catch(() => "");
     isReloading = false;
     for (const body of new DOMParser().parseFromString(html, "text/html").querySelectorAll("section[id] > .body")) {
       replaceSection(body.parentNode.id, body.innerHTML);
@@ -143,7 +176,6 @@
         reloadSections();
       }
       byId("up").textContent = event.up;
-      for (const told of listeners) told(event);
       tellState("Live", "on");
     };
     source.onerror = () => {
@@ -163,154 +195,4 @@
     });
     addEventListener("pagehide", () => source.close());
   }
-
-  // ---- Live chart ----
-
-  // The stacked series of the traffic chart, from bottom to top: bytes from upstream first, then the bytes that came
-  // from a cache.
-  const SOURCES = [
-    ["upstream", "Upstream"],
-    ["peers", "Other nodes"],
-    ["disk", "Disk"],
-    ["memory", "Memory"],
-  ];
-  const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
-  const BARS_MIN = 30;
-  // The allowed intervals between ticks on the time axis, in minutes. None is shorter, because the labels do not show
-  // seconds.
-  const MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880, 5760, 11520];
-  const POWERS = Array.from({ length: 50 }, (_, i) => 2 ** i);
-
-  const rate = (bytes) => {
-    if (bytes == null) return "–";
-    let unit = 0;
-    while (bytes >= 1000 && unit + 1 < UNITS.length) {
-      bytes /= 1024;
-      unit += 1;
-    }
-    return `${bytes.toFixed(unit && bytes < 100 ? 1 : 0)} ${UNITS[unit]}/s`;
-  };
-
-  // Formats a rate for the vertical axis. A trailing ".0" is dropped to save space.
-  const tick = (bytes) => rate(bytes).replace(".0 ", " ");
-
-  // On the time axis, label midnight with the date instead of the time.
-  const clock = (seconds) => {
-    const at = new Date(seconds * 1000);
-    const time = at.toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit" });
-    return time === "00:00" ? at.toLocaleDateString("en-GB", { day: "numeric", month: "short" }) : time;
-  };
-
-  const chart = (section) => {
-    const plot = byId("plot");
-    let span = "hour";
-    let series = null;
-    let fetched = 0;
-    let drawn = null;
-
-    // Returns the chart data. The series are stacked, so each value includes the values of the series below it. The top
-    // series comes first, so that the lower series are drawn over it.
-    const data = () => {
-      const times = series.upstream.map((_, i) => series.start + i * series.step);
-      let below = times.map(() => 0);
-      const bands = SOURCES.map(([name]) => {
-        below = below.map((sum, i) => (series[name][i] == null ? null : sum + series[name][i]));
-        return below;
-      });
-      return [times, ...bands.reverse()];
-    };
-
-    // Returns the time of the first sample, where the time axis starts. `draw` extends the axis to at least BARS_MIN
-    // bars.
-    const begun = () => Math.max(series.upstream.findIndex((rate) => rate != null), 0) * series.step + series.start;
-
-    const draw = () => {
-      const colours = getComputedStyle(document.documentElement);
-      const colour = (name) => colours.getPropertyValue(`--${name}`).trim();
-      const axis = { stroke: colour("quiet"), grid: { stroke: colour("line"), width: 1 }, ticks: { show: false }, font: "13px system-ui, sans-serif" };
-      const bands = [...SOURCES].reverse().map(([name, label]) => ({
-        label,
-        fill: colour(name),
-        stroke: colour(name),
-        width: 0,
-        // Each bar fills its whole interval, without gaps between bars.
-        paths: uPlot.paths.bars({ size: [1, 1000], gap: 0, align: 1 }),
-        points: { show: false },
-        value: (_, __, ___, at) => rate(series[name][at]),
-      }));
-      drawn?.destroy();
-      drawn = new uPlot(
-        {
-          width: plot.clientWidth,
-          height: 240,
-          padding: [8, 0, 0, 0],
-          cursor: { drag: { x: false, y: false }, points: { show: false } },
-          legend: { isolate: false, markers: { width: 0, fill: (u, i) => u.series[i].fill?.() ?? "" } },
-          scales: { x: { range: (_, __, max) => [begun(), Math.max(max + series.step, begun() + BARS_MIN * series.step)] }, y: { range: (_, __, max) => [0, Math.max(max * 1.1, 1024)] } },
-          axes: [
-            { ...axis, grid: { show: false }, space: 80, incrs: MINUTES.map((minutes) => minutes * 60), values: (_, ticks) => ticks.map(clock) },
-            { ...axis, size: 84, incrs: POWERS, space: 44, values: (_, ticks) => ticks.map(tick) },
-          ],
-          series: [{ label: "Time", value: "{YYYY}-{MM}-{DD} {HH}:{mm}" }, ...bands],
-        },
-        data(),
-        plot,
-      );
-      tellLatest();
-    };
-
-    // When the pointer is not over the chart, the legend shows the latest values.
-    const tellLatest = () => {
-      if (drawn.cursor.left == null || drawn.cursor.left < 0) drawn.setLegend({ idx: series.upstream.length - 1 });
-    };
-
-    const load = async () => {
-      fetched = Date.now();
-      const wanted = span;
-      const response = await fetch(`/-/api/history?span=${wanted}`).catch(() => null);
-      if (!response?.ok) return;
-      const loaded = await response.json();
-      if (wanted !== span) return;
-      series = loaded;
-      section.hidden = false;
-      draw();
-    };
-
-    const take = (recent) => {
-      recent.upstream.forEach((_, i) => {
-        const at = (recent.start - series.start) / series.step + i;
-        if (at < 0 || !Number.isInteger(at)) return;
-        for (const [name] of SOURCES) series[name][at] = recent[name][i];
-      });
-      const excess = series.upstream.length - 360;
-      if (excess > 0) {
-        for (const [name] of SOURCES) series[name].splice(0, excess);
-        series.start += excess * series.step;
-      }
-    };
-
-    listeners.push(({ recent }) => {
-      const gap = series && recent.start - (series.start + series.upstream.length * series.step);
-      if (span === "hour" && series && gap <= 0) {
-        take(recent);
-        drawn.setData(data());
-        tellLatest();
-      } else if (Date.now() - fetched > 60_000) {
-        load();
-      }
-    });
-
-    for (const button of section.querySelectorAll("button[data-span]")) {
-      button.addEventListener("click", () => {
-        span = button.dataset.span;
-        for (const other of section.querySelectorAll("button[data-span]")) other.setAttribute("aria-pressed", String(other === button));
-        load();
-      });
-    }
-    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => drawn && draw());
-    new ResizeObserver(() => drawn && drawn.width !== plot.clientWidth && drawn.setSize({ width: plot.clientWidth, height: 240 })).observe(plot);
-    load();
-  };
-
-  if (byId("chart")) chart(byId("chart"));
 })();

@@ -1,7 +1,8 @@
-//! The pages of the web UI. They work without JavaScript, which adds live updates, sorting and one chart. Pages contain
+//! The pages of the web UI. They work without JavaScript, which adds live updates and sorting. Pages contain
 //! no inline scripts or styles, and all untrusted text is escaped. Every figure covers the whole site.
 
 mod activity;
+mod chart;
 mod clients;
 mod files;
 mod markup;
@@ -11,13 +12,14 @@ mod repositories;
 mod savings;
 mod setup;
 mod table;
+mod traffic;
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::{TrafficRateSeries, TrafficTotals};
+use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{Health, Status};
 use crate::telemetry::text::format_rough_duration;
 pub(super) use clients::clients_page;
@@ -158,19 +160,6 @@ const NAVIGATION_LINKS: [(&str, &str); 8] = [
     ("/-/clients", "Set up a client"),
 ];
 
-/// Renders the frame of the live traffic chart, which stays hidden without JavaScript.
-fn render_traffic_chart() -> Markup {
-    html!(
-        "<link rel=stylesheet href=/-/assets/uplot.css><script src=/-/assets/uplot.js defer></script>\
-         <section id=chart aria-labelledby=chart-heading hidden><div class=head><h2 id=chart-heading>Traffic by source</h2>\
-         <div class=spans role=group aria-label=\"Time span\">\
-         <button type=button data-span=hour aria-pressed=true>Hour</button>\
-         <button type=button data-span=days aria-pressed=false>Two days</button>\
-         <button type=button data-span=month aria-pressed=false>Month</button></div></div>\
-         <div id=plot></div><p class=unseen>The Savings page shows the traffic as tables.</p></section>\n"
-    )
-}
-
 impl AutoUpdatingPage {
     /// Returns the automatically updating page at the URL path `path`, which must not have a query string.
     pub(super) fn at_path(path: &str) -> Option<&'static Self> {
@@ -179,10 +168,20 @@ impl AutoUpdatingPage {
             .find(|page| page.path == path || page.path == OVERVIEW_PAGE.path && matches!(path, "/" | "/-"))
     }
 
-    pub(super) fn render(&self, snapshot: &SiteSnapshot<'_>) -> String {
+    pub(super) fn has_traffic_chart(&self) -> bool {
+        self.path == ACTIVITY_PAGE.path
+    }
+
+    /// Renders the page, which starts with a chart of the `traffic` if that is given.
+    pub(super) fn render(
+        &self,
+        snapshot: &SiteSnapshot<'_>,
+        traffic: Option<(ChartTimeSpan, TrafficRateSeries)>,
+    ) -> String {
+        let chart = traffic.map(|(span, rates)| traffic::render_traffic_chart(span, &rates));
         let content = html!(
             "{}{}<noscript><p class=note>Reload the page to update the numbers.</p></noscript>",
-            (self.path == ACTIVITY_PAGE.path).then(render_traffic_chart),
+            chart.map(|chart| render_section("chart", Plain("Traffic by source"), chart)),
             self.sections.iter().map(|it| render_section(it.id, it.heading, (it.render)(snapshot))).collect::<Markup>()
         );
         render_page(snapshot.status, snapshot.now, self.path, self.title, content)
@@ -214,7 +213,7 @@ struct LiveUpdateEvent<'a> {
     /// The current HTML of each section, by element ID.
     sections: BTreeMap<&'static str, Markup>,
     up: String,
-    /// The latest data points for the chart of the last hour's traffic.
+    /// The latest data points of `/-/api/history?span=hour`, for scripts.
     recent: &'a TrafficRateSeries,
 }
 
@@ -233,7 +232,6 @@ fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content
     };
     let is_live = AutoUpdatingPage::at_path(path).is_some() || path == clients::CLIENT_LIST_URL_PATH;
     let is_overview = path == OVERVIEW_PAGE.path;
-    // `page.js` comes last, because deferred scripts run in document order and it needs the chart library.
     html!(
         "<!doctype html>\n<html lang=en><head><meta charset=utf-8>\
          <meta name=viewport content=\"width=device-width, initial-scale=1\">\

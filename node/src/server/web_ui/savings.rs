@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use super::SiteSnapshot;
+use super::chart::BarChart;
 use super::markup::{Markup, format_bytes, format_percent, html, render_small_print};
 use super::table::Column::{Minor, Number, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
@@ -17,10 +18,6 @@ const CHART_DAY_COUNT: usize = 30;
 /// The number of hours in the savings chart of a site that has no earlier traffic.
 const CHART_HOUR_COUNT: u64 = 24;
 const HOUR_MILLIS: u64 = 3_600_000;
-
-/// The width of one bar in the savings chart, in SVG units. The browser stretches the chart to the available space.
-const CHART_BAR_WIDTH: usize = 10;
-const CHART_HEIGHT: f64 = 100.0;
 
 /// The number of requests, the bytes sent and the bytes saved for one client, upstream server, day or hour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -188,49 +185,26 @@ impl ChartPeriods {
 
 /// Draws one bar per period, with the bytes from upstream below the bytes saved.
 fn render_savings_chart(ChartPeriods { periods, unit, axis_format, title_format, latest }: &ChartPeriods) -> Markup {
-    let highest = periods.iter().map(|(_, totals)| totals.bytes_saved.saturating_add(totals.bytes_from_upstream)).max();
-    // Powers of two give round labels in binary units. The vertical axis covers at least 4 MiB.
-    let highest = highest.unwrap_or(0).clamp(4 << 20, 1 << 60);
-    let step = highest.div_ceil(4).next_power_of_two();
-    let steps = highest.div_ceil(step);
-    let height_of = |bytes: u64| bytes as f64 / (steps * step) as f64 * CHART_HEIGHT;
-    let width = periods.len() * CHART_BAR_WIDTH;
-    let label = |i: u64| html!("<span>{}</span>", format_bytes(i * step).replace(".0 ", " "));
-    let line = |i: u64| html!("<line x2={0} y1={1:.2} y2={1:.2}></line>", width, height_of(i * step));
-    let bar = |(i, (start, totals)): (usize, &(Timestamp, TrafficTotals))| {
-        let rectangle = |class: &str, below: u64, height: f64| {
-            let (x, y) = (i * CHART_BAR_WIDTH + 1, CHART_HEIGHT - height_of(below) - height);
-            html!("<rect class={} x={} y={:.2} width={} height={:.2}></rect>", class, x, y, CHART_BAR_WIDTH - 2, height)
-        };
-        html!(
-            "<g><title>{}: {} saved, {} from upstream</title>{}{}{}</g>",
-            start.format_local(title_format),
-            format_bytes(totals.bytes_saved),
-            format_bytes(totals.bytes_from_upstream),
-            rectangle("day", 0, CHART_HEIGHT),
-            rectangle("upstream", 0, height_of(totals.bytes_from_upstream)),
-            rectangle("saved", totals.bytes_from_upstream, height_of(totals.bytes_saved)),
-        )
+    let bar = |(start, totals): &(Timestamp, TrafficTotals)| {
+        (start.format_local(title_format), [totals.bytes_from_upstream, totals.bytes_saved])
     };
     let date = |periods_ago: usize| {
         periods.get(periods_ago).map(|(start, _)| start.format_local(axis_format)).unwrap_or_default()
     };
     let all = periods.iter().fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals));
+    let chart = BarChart {
+        id: "savings-chart",
+        description: &format!("Bytes per {unit}"),
+        series: [("upstream", "from upstream"), ("saved", "saved")],
+        suffix: "",
+        top_min: 4 << 20,
+        bars: periods.iter().rev().map(bar).collect(),
+        axis: [date(periods.len() - 1), date(periods.len() / 2), (*latest).into()],
+    };
     html!(
-        "<figure class=days><div class=scale aria-hidden=true>{scale}</div><div class=bars>\
-         <svg viewBox=\"0 0 {width} {height}\" preserveAspectRatio=none role=img \
-         aria-label=\"Bytes per {unit}. The Savings page has a table.\">{lines}{bars}</svg></div>\
-         <div class=dates aria-hidden=true><span>{first}</span><span>{middle}</span><span>{latest}</span></div>\
-         </figure><p class=legend><span>Last {count} {unit}s:</span><span class=saved><b>{saved}</b> saved</span>\
+        "{chart}<p class=legend><span>Last {count} {unit}s:</span><span class=saved><b>{saved}</b> saved</span>\
          <span class=upstream><b>{upstream}</b> from upstream</span></p>",
-        scale = (0..=steps).map(label).collect::<Markup>(),
-        width = width,
-        height = CHART_HEIGHT,
-        lines = (0..=steps).map(line).collect::<Markup>(),
-        bars = periods.iter().rev().enumerate().map(bar).collect::<Markup>(),
-        first = date(periods.len() - 1),
-        middle = date(periods.len() / 2),
-        latest = latest,
+        chart = chart.render(),
         unit = unit,
         count = periods.len(),
         saved = format_bytes(all.bytes_saved),

@@ -13,7 +13,7 @@ const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
 fn render_live_page(path: &str, status: &Status, health: &Health) -> String {
     let hours = [(NOW, TrafficTotals { bytes_saved: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
-    AutoUpdatingPage::at_path(path).unwrap().render(&SiteSnapshot { status, health, hours: &hours, now: NOW })
+    AutoUpdatingPage::at_path(path).unwrap().render(&SiteSnapshot { status, health, hours: &hours, now: NOW }, None)
 }
 
 fn assert_contains(page: &str, parts: &[&str]) {
@@ -82,7 +82,7 @@ fn chart_shows_hours_until_the_site_has_traffic_from_an_earlier_day() {
     let overview = |hours_ago: u64| {
         let traffic = TrafficTotals { bytes_saved: 5 << 20, ..TrafficTotals::default() };
         let hours = [(Timestamp(NOW.0 - hours_ago * 3_600_000), traffic)];
-        OVERVIEW_PAGE.render(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: NOW })
+        OVERVIEW_PAGE.render(&SiteSnapshot { status: &status, health: &health, hours: &hours, now: NOW }, None)
     };
     assert_contains(&overview(23), &["Last 24 hours:</span><span class=saved><b>5.0 MiB"]);
     assert_contains(&overview(24), &["Last 30 days:"]);
@@ -252,7 +252,8 @@ fn live_update_has_limited_size_and_every_section_of_the_overview_page() {
     let json =
         render_live_update_json(&view, &TrafficHistory::default().latest_two_intervals(ChartTimeSpan::Hour, NOW));
     assert!(json.len() < 128 * 1024 && !json.contains('\n'), "{}", json.len());
-    let (event, page): (serde_json::Value, _) = (serde_json::from_str(&json).unwrap(), OVERVIEW_PAGE.render(&view));
+    let (event, page): (serde_json::Value, _) =
+        (serde_json::from_str(&json).unwrap(), OVERVIEW_PAGE.render(&view, None));
     for (id, body) in event["sections"].as_object().unwrap() {
         assert_contains(&page, &[&format!("id={id}"), body.as_str().unwrap()]);
     }
