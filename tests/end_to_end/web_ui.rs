@@ -132,6 +132,8 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     assert!(browser.element_text("#errors").contains("lost_1_amd64.deb"));
     browser.wait_for("document.querySelector('#figures').innerText.includes('75 %')");
     assert!(browser.element_text("#state").contains("Healthy") && browser.element_text("#map").contains("lab1"));
+    let band = |class: &str| format!("Number(document.querySelector('#map g .{class}').getAttribute('stroke-width'))");
+    browser.wait_for(&format!("{} > {}", band("to-clients"), band("upstream")));
     check_appearance(&mut browser, "overview");
     let dark = browser.eval("getComputedStyle(document.body).backgroundColor");
     browser.set_colour_scheme("light");

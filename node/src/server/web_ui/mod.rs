@@ -82,7 +82,11 @@ const OVERVIEW_PAGE: AutoUpdatingPage = AutoUpdatingPage {
             Linked("Internet traffic saved", "/-/savings", "Details"),
             savings::render_total_savings_and_chart,
         ),
-        page_section("map", Linked("Traffic today", "/-/site", "All nodes"), nodes::render_site_diagram_preview),
+        page_section(
+            "map",
+            Linked("Traffic today", "/-/site", "All nodes"),
+            nodes::diagram::render_site_diagram_preview,
+        ),
         page_section("figures", Unseen("Key figures"), overview::render_summary_statistics),
         page_section(
             "requests",
@@ -123,7 +127,7 @@ static AUTO_UPDATING_PAGES: [AutoUpdatingPage; 5] = [
         sections: &[
             page_section("nodes", Unseen("All nodes"), nodes::node_table),
             page_section("zones", Plain("Zones and link speeds"), nodes::zone_table),
-            page_section("map", Plain("Traffic today"), nodes::render_full_site_diagram),
+            page_section("map", Plain("Traffic today"), nodes::diagram::render_full_site_diagram),
         ],
     },
     AutoUpdatingPage {

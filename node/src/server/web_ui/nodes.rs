@@ -1,23 +1,19 @@
 //! Renders the nodes of the site as tables and as a diagram. The diagram groups the nodes by zone, which is a set of
 //! nodes with a fast network between them.
 
+pub(super) mod diagram;
+
 use std::collections::BTreeMap;
 
 use super::SiteSnapshot;
 use super::markup::{Markup, format_bytes, html, render_small_print};
 use super::table::Column::{Number, Prose, Text};
-use super::table::{Cell, TABLE_ROWS_MAX, Table, render_omitted_count};
+use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{
     CacheUsage, DownNode, DownloadProgress, NodeDownReason, NodeVersionAndNetwork, SiteMemberStatus,
 };
 use crate::telemetry::text::format_link_speed;
-
-/// Maximum number of nodes in the diagram of the site on the Overview page.
-const OVERVIEW_DIAGRAM_NODES_MAX: usize = 6;
-
-/// Maximum number of nodes in the diagram of the site on the Nodes page.
-const FULL_DIAGRAM_NODES_MAX: usize = 100;
 
 /// A node that is up or down, with the data that the web UI shows about it.
 struct DisplayedNode<'a> {
@@ -64,12 +60,12 @@ impl<'a> DisplayedNode<'a> {
         all
     }
 
-    /// Renders the node's name. The name of a running server links to its web UI.
-    fn name_with_web_ui_link(&self, snapshot: &SiteSnapshot<'_>) -> Markup {
+    /// Renders `text`, as a link to the node's web UI if the node is another running server.
+    fn link_to_web_ui(&self, snapshot: &SiteSnapshot<'_>, text: &str) -> Markup {
         let is_peer = self.member.is_some_and(|member| member.id != snapshot.status.node.id);
         match is_peer && !self.details.is_workstation && !self.address.is_empty() {
-            true => html!("<a href=\"http://{}/-/\">{}</a>", self.address, self.name),
-            false => html!("{}", self.name),
+            true => html!("<a href=\"http://{}/-/\">{}</a>", self.address, text),
+            false => html!("{}", text),
         }
     }
 
@@ -87,7 +83,12 @@ pub(super) fn node_table(snapshot: &SiteSnapshot<'_>) -> Markup {
         };
         let round_trip = |ms: f64| Cell::text(&format!("{ms:.1} ms")).with_sort_value((ms * 1e3) as u64);
         vec![
-            Cell::from_html(html!("{}<small>{}{}</small>", node.name_with_web_ui_link(snapshot), node.address, suffix)),
+            Cell::from_html(html!(
+                "{}<small>{}{}</small>",
+                node.link_to_web_ui(snapshot, node.name),
+                node.address,
+                suffix
+            )),
             Cell::from_html(node.with_state_indicator(html!("{}", node.state.1))),
             Cell::text(node.details.version_label()),
             Cell::text(&node.details.zone),
@@ -163,61 +164,4 @@ pub(super) fn zone_table(snapshot: &SiteSnapshot<'_>) -> Markup {
         + render_small_print(html!(
             "A zone is a group of nodes that are near each other. Speeds are the highest recently measured."
         ))
-}
-
-pub(super) fn render_site_diagram_preview(snapshot: &SiteSnapshot<'_>) -> Markup {
-    render_site_diagram(snapshot, OVERVIEW_DIAGRAM_NODES_MAX)
-}
-
-pub(super) fn render_full_site_diagram(snapshot: &SiteSnapshot<'_>) -> Markup {
-    render_site_diagram(snapshot, FULL_DIAGRAM_NODES_MAX)
-}
-
-/// Renders the diagram of the site. Each node has one line to a bar that represents upstream, and one line to a bar
-/// that represents the other nodes. A line is labelled with today's bytes, and is animated during a download.
-fn render_site_diagram(snapshot: &SiteSnapshot<'_>, nodes_max: usize) -> Markup {
-    let mut nodes = DisplayedNode::all(snapshot);
-    let omitted = nodes.drain(nodes_max.min(nodes.len())..).count();
-    let (today, has_peers) = (&snapshot.status.site.history.today, snapshot.status.has_peers());
-    let peer_bytes = |today: &TrafficTotals| today.bytes_from_peers.saturating_add(today.bytes_to_peers);
-    let busiest = nodes.iter().map(|node| node.today.bytes_from_upstream.max(peer_bytes(&node.today))).max();
-    let link = |kind: &str, bytes: u64, is_active: bool, labels: Markup| {
-        let width = (bytes as f64 / busiest.unwrap_or(0).max(1) as f64 * 4.0).ceil();
-        html!("<div class=\"link {} w{}{}\">{}</div>", kind, width, is_active.then_some(" active"), labels)
-    };
-    let label = |meaning: &str, text: String| html!("<span><span class=unseen>{} </span>{}</span>", meaning, text);
-    let draw_node = |node: &&DisplayedNode<'_>| {
-        let TrafficTotals { bytes_from_upstream, bytes_from_peers, bytes_to_peers, bytes_to_clients, .. } = node.today;
-        let is_downloading = |from_peer: bool| node.downloads.iter().any(|it| it.is_from_peer() == from_peer);
-        let upstream = label("From upstream:", format!("{} →", format_bytes(bytes_from_upstream)));
-        let upstream = link("upstream", bytes_from_upstream, is_downloading(false), upstream);
-        let peers = label("From other nodes:", format!("← {}", format_bytes(bytes_from_peers)))
-            + label("To other nodes:", format!("{} →", format_bytes(bytes_to_peers)));
-        let peers = has_peers.then(|| link("peers", peer_bytes(&node.today), is_downloading(true), peers));
-        html!(
-            "<li>{}<div class=node>{}{}<small>{} to clients</small></div>{}</li>",
-            upstream,
-            node.with_state_indicator(node.name_with_web_ui_link(snapshot)),
-            (node.state.0 != "alive").then(|| html!("<small>{}</small>", node.state.1)),
-            format_bytes(bytes_to_clients),
-            peers,
-        )
-    };
-    let draw_zone = |(zone, nodes): (&str, Vec<&DisplayedNode<'_>>)| {
-        let link_rate = nodes.iter().filter_map(|node| node.details.link_rate).max();
-        let link_rate = link_rate.map(|rate| html!(", link {}", format_link_speed(rate)));
-        let heading = has_peers.then(|| html!("<h3>Zone {}{}</h3>", zone, link_rate));
-        html!("<div class=zone>{}<ul>{}</ul></div>", heading, nodes.iter().map(draw_node).collect::<Markup>())
-    };
-    let rail = |class: &str, label: &str, bytes: u64| {
-        html!("<p class=\"rail {}\">{} <b>{}</b></p>", class, label, format_bytes(bytes))
-    };
-    html!(
-        "<div class=\"map{}\">{}<div class=zones>{}</div>{}</div>{}",
-        (!has_peers).then_some(" alone"),
-        rail("upstream", "Upstream", today.bytes_from_upstream),
-        group_nodes_by_zone(&nodes).into_iter().map(draw_zone).collect::<Markup>(),
-        has_peers.then(|| rail("peers", "Between nodes", today.bytes_from_peers)),
-        render_omitted_count(omitted)
-    )
 }
