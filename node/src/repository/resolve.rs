@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use super::name_index::PackageNameIndex;
 use crate::family::MetadataFormat;
 use crate::family::relation::{Dependency, ProvidedName, Requirement};
+use crate::telemetry::text::matches_wildcard_pattern;
 
 /// Maximum number of packages that dependency resolution selects. A full desktop with recommended packages has about
 /// four thousand.
@@ -258,31 +259,6 @@ impl<'r, P: PackageSet> DependencyResolver<'r, P> {
             false => self.resolution.is_truncated = true,
         }
     }
-}
-
-/// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
-pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
-    let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
-    let (mut p, mut n) = (0, 0);
-    // For backtracking, remember the position of the last `*` and where its match currently ends in `name`.
-    let mut star: Option<(usize, usize)> = None;
-    while n < name.len() {
-        match pattern.get(p) {
-            Some(b'*') => {
-                star = Some((p, n));
-                p += 1;
-            }
-            Some(c) if *c == b'?' || *c == name[n] => (p, n) = (p + 1, n + 1),
-            _ => match star {
-                Some((at, taken)) => {
-                    star = Some((at, taken + 1));
-                    (p, n) = (at + 1, taken + 1);
-                }
-                None => return false,
-            },
-        }
-    }
-    pattern[p..].iter().all(|c| *c == b'*')
 }
 
 #[cfg(test)]

@@ -2,6 +2,31 @@
 
 use std::time::Duration;
 
+/// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
+pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
+    let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
+    let (mut p, mut n) = (0, 0);
+    // For backtracking, remember the position of the last `*` and where its match currently ends in `name`.
+    let mut star: Option<(usize, usize)> = None;
+    while n < name.len() {
+        match pattern.get(p) {
+            Some(b'*') => {
+                star = Some((p, n));
+                p += 1;
+            }
+            Some(c) if *c == b'?' || *c == name[n] => (p, n) = (p + 1, n + 1),
+            _ => match star {
+                Some((at, taken)) => {
+                    star = Some((at, taken + 1));
+                    (p, n) = (at + 1, taken + 1);
+                }
+                None => return false,
+            },
+        }
+    }
+    pattern[p..].iter().all(|c| *c == b'*')
+}
+
 /// Returns `word` as one argument of a shell command that is printed for pasting.
 pub fn quote_for_shell(word: &str) -> String {
     // Quoting fails only for a null byte, which is a control character.

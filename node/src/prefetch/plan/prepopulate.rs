@@ -6,6 +6,7 @@ use super::{PlannedFile, PrefetchReason, planned_file_for_package, release_from_
 use crate::family::Family;
 use crate::repository::catalogue::{CatalogueSet, PackageCatalogue};
 use crate::repository::{ListedFile, RepositoryView, resolve};
+use crate::telemetry::text::matches_wildcard_pattern;
 
 /// Maximum number of packages that are reported as missing because `prepopulate` needs them but no repository has them.
 const REPORTED_MISSING_PACKAGES_MAX: usize = 100;
@@ -62,12 +63,12 @@ pub(super) fn plan_prepopulate_packages(
     }
     for file in &mut planned {
         let name = file.name.rsplit_once(':').map_or("", |(name, _)| name);
-        if names.iter().any(|pattern| resolve::matches_wildcard_pattern(pattern, name)) {
+        if names.iter().any(|pattern| matches_wildcard_pattern(pattern, name)) {
             (file.reason, file.needed_by) = (PrefetchReason::Listed, None);
         }
     }
     let images = plan_installer_images(views, &names);
-    let is_image = |name: &str| images.iter().any(|image| resolve::matches_wildcard_pattern(name, &image.name));
+    let is_image = |name: &str| images.iter().any(|image| matches_wildcard_pattern(name, &image.name));
     // Report a package name as missing only if no combination of package format, release and architecture has the
     // package.
     let is_unknown = |name: &str| groups.is_empty() || unknown.get(name) == Some(&groups.len());
@@ -84,7 +85,7 @@ fn plan_installer_images(views: &[&RepositoryView], names: &[&str]) -> Vec<Plann
         let name = image.url.as_str().rsplit('/').next()?;
         let (url, checksum, name) = (image.url.clone(), Some(image.checksum.clone()), name.to_owned());
         let size = image.checksum.size.unwrap_or_default();
-        let is_listed = names.iter().any(|pattern| resolve::matches_wildcard_pattern(pattern, &name));
+        let is_listed = names.iter().any(|pattern| matches_wildcard_pattern(pattern, &name));
         is_listed.then_some(PlannedFile {
             url,
             name,
