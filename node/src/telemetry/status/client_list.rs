@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, Status};
 use crate::os::clock::Timestamp;
+use crate::telemetry::text::matches_wildcard_pattern;
 
 /// A client that has made no request for this long counts as silent.
 const SILENCE_MIN: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -16,7 +17,8 @@ const SILENCE_MIN: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Selects and orders clients. A client must meet all conditions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct ClientQuery {
-    /// Show only clients whose host name or address contains this text. Letter case is ignored.
+    /// A host name, an address, a pattern such as `room3*`, or a subnet such as `10.0.3.0/24`. If no client matches,
+    /// those whose name or address contains this text are shown. Letter case is ignored.
     #[arg(default_value = "", hide_default_value = true)]
     pub search: String,
     /// Show only clients whose system contains this text, such as `ubuntu` or `Fedora Linux 42`.
@@ -86,11 +88,11 @@ impl ClientQuery {
 
         let (search, system) = (self.search.to_lowercase(), self.system.to_lowercase());
         let contains = |text: Option<&str>, part: &str| text.unwrap_or_default().to_lowercase().contains(part);
-        // A complete address selects only that client, although 192.0.2.1 is also a part of 192.0.2.10.
-        let is_complete_address = clients.iter().any(|(_, client)| client.name == search);
+        // A complete name or address selects only that client, although 192.0.2.1 is also a part of 192.0.2.10.
+        let has_match = clients.iter().any(|(_, client)| client.matches(&search));
         clients.retain(|(_, client)| {
-            let is_named = match is_complete_address {
-                true => client.name == search,
+            let is_named = match has_match {
+                true => client.matches(&search),
                 false => client.name.contains(&search) || contains(client.host_name.as_deref(), &search),
             };
             is_named
@@ -147,6 +149,16 @@ impl ClientQuery {
 }
 
 impl ClientStatistics {
+    /// Returns whether the lower-case `search` is a subnet that contains this client, or a pattern for its whole address
+    /// or its host name, with or without the domain.
+    fn matches(&self, search: &str) -> bool {
+        if let Ok(subnet) = search.parse::<ipnet::IpNet>() {
+            return self.name.parse().is_ok_and(|address: IpAddr| subnet.contains(&address));
+        }
+        let host_names = self.host_name.iter().flat_map(|name| [name.as_str(), name.split('.').next().unwrap_or(name)]);
+        host_names.chain([self.name.as_str()]).any(|name| matches_wildcard_pattern(search, &name.to_lowercase()))
+    }
+
     /// Returns the client's host name, or its address if it has none.
     pub fn display_name(&self) -> &str {
         self.host_name.as_ref().unwrap_or(&self.name)
@@ -190,14 +202,17 @@ mod tests {
         let mut status = Status::example();
         status.node.version = "0.10.0+98765432".into();
         status.clients = vec![
-            client(1, "Lab-B", "Ubuntu noble", "0.10.0+12345678", 0),
-            client(10, "lab-c", "Ubuntu jammy", "0.9.1+99999999", 6),
+            client(1, "Lab-B.example.org", "Ubuntu noble", "0.10.0+12345678", 0),
+            client(10, "lab-b2", "Ubuntu jammy", "0.9.1+99999999", 6),
             client(11, "Desk", "Fedora Linux 42", "", 7),
         ];
         let all = ClientQuery::default;
         for (query, expected) in [
             (all(), &[1, 10, 11][..]),
             (ClientQuery { search: "LAB-".into(), ..all() }, &[1, 10]),
+            (ClientQuery { search: "lab-b".into(), ..all() }, &[1]),
+            (ClientQuery { search: "l*2".into(), ..all() }, &[10]),
+            (ClientQuery { search: "192.0.2.8/29".into(), ..all() }, &[10, 11]),
             (ClientQuery { search: ".2.1".into(), ..all() }, &[1, 10, 11]),
             (ClientQuery { search: "192.0.2.1".into(), ..all() }, &[1]),
             (ClientQuery { system: "ubuntu".into(), ..all() }, &[1, 10]),
