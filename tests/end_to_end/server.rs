@@ -252,3 +252,30 @@ fn compressed_binary_is_smaller_and_unpacks_to_the_running_binary() {
     shell.args(["-ec", script, "sh", &node.address()]).arg(imirror_tests::node::imirror_binary());
     crate::clients::run_command(shell.current_dir(node.dir()));
 }
+
+#[test]
+fn node_that_serves_only_repositories_refuses_pages_uploads_and_tunnels_to_unlisted_hosts() {
+    let origin = Origin::start();
+    let (host, port) = (origin.address(), origin.address().rsplit(':').next().unwrap());
+    let config =
+        format!("[clients]\nrepositories_only = true\nconnect_hosts = [\"127.0.0.1\"]\nconnect_ports = [{port}]\n");
+    let node = Node::start(&[host], &config);
+    for (path, status) in
+        [("/a_1_all.deb", 200), ("/key.asc", 200), ("/page.html", 403), ("/page?a_1_all.deb", 403), ("/", 403)]
+    {
+        origin.put(path, Page::new(vec![1; 100]));
+        assert_eq!(node.get(&origin.url(path)).status, status, "{path}");
+        assert_eq!(
+            node.request("GET", &format!("/{host}{path}"), &node.address(), &["User-Agent: pip/1"]).status,
+            status
+        );
+    }
+    assert_eq!(node.request("POST", &origin.url("/a_1_all.deb"), host, &[]).status, 403);
+    let by_digest = format!("/by-digest/sha256:{}/{host}/page.html", "0".repeat(64));
+    assert_eq!(node.request("GET", &by_digest, &node.address(), &[]).status, 403);
+    for (host, status) in [("127.0.0.1", 200), ("localhost", 403)] {
+        let mut connection = Connection::open(&node.address());
+        connection.send(&format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"));
+        assert_eq!(connection.read_response(true).unwrap().status, status, "{host}");
+    }
+}

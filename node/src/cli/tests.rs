@@ -326,6 +326,8 @@ seeds = []                              # default
 [clients]
 allow = ["private"]                     # default
 connect_ports = [443, 8443]             # default
+connect_hosts = []                      # default
+repositories_only = false               # default
 
 [upstream]
 proxy = "http://(secret)@squid:3128"    # flag --set

@@ -109,6 +109,15 @@ section! {
         )?.concat());
         /// The ports to which clients can open CONNECT tunnels. Tunnelled traffic is not cached.
         connect_ports: Vec<u16> = [443, 8443], ConfigKeyReader::parse_ports;
+        /// Allow CONNECT tunnels only to these hosts, for example ["apt.example.org", "*.example.net"]. An empty list
+        /// allows every host, or none if repositories_only is set.
+        connect_hosts: Vec<String> = [], |key| key.parse_text_list(
+            units::parse_host_pattern,
+            "a host without a port, such as \"apt.example.org\", \"*.example.org\" or \"*\"",
+        );
+        /// Serve only the files of package repositories. Web pages and uploads are refused, and so are tunnels to hosts
+        /// that are not in connect_hosts.
+        repositories_only: bool = false, ConfigKeyReader::parse_bool;
     }
 }
 
@@ -382,6 +391,13 @@ impl ClientNetwork {
 impl Clients {
     pub fn permits(&self, address: IpAddr) -> bool {
         self.allow.iter().any(|network| network.contains(address))
+    }
+
+    /// Returns whether clients may open a CONNECT tunnel to `host`, on one of the `connect_ports`.
+    pub fn permits_tunnel_to(&self, host: &str) -> bool {
+        let host = host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
+        let matches = |pattern: &String| pattern.strip_prefix('*').map_or(*pattern == host, |end| host.ends_with(end));
+        if self.connect_hosts.is_empty() { !self.repositories_only } else { self.connect_hosts.iter().any(matches) }
     }
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.

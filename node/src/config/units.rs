@@ -295,6 +295,14 @@ pub fn parse_base_url(text: &str) -> Option<String> {
     parse_http_url(text.trim().trim_end_matches('/')).filter(|url| !url.contains('?'))
 }
 
+/// Parses a host name, an IP address, `*.DOMAIN` or `*`, and returns it in lower case.
+pub fn parse_host_pattern(text: &str) -> Option<String> {
+    let is_label =
+        |label: &str| !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let is_name = text.strip_prefix("*.").unwrap_or(text).split('.').all(is_label);
+    (is_name || text == "*" || text.parse::<std::net::Ipv6Addr>().is_ok()).then(|| text.to_ascii_lowercase())
+}
+
 /// Parses an absolute `http` or `https` URL that contains no credentials.
 pub fn parse_http_url(text: &str) -> Option<String> {
     let text = text.trim();

@@ -22,6 +22,7 @@ pub mod peer;
 mod pipeline;
 pub mod queries;
 pub mod redirected;
+mod repositories_only;
 pub(crate) mod response;
 mod routes;
 pub mod setup;

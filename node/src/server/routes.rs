@@ -69,6 +69,7 @@ impl ClientService {
                 // Rewrite the links in a Python index page only if the client addressed the node directly. A client
                 // that uses the node as its proxy needs the original links.
                 if is_addressed_to_node && indexes::is_python_index_request(&url, headers) {
+                    self.check_repositories_only(method, &url)?;
                     let (client_request, _) = into_client_request(request, url, resolved, recorder);
                     return Ok(indexes::serve_python_index_page(&self.proxy, &client_request).await);
                 }
@@ -80,7 +81,7 @@ impl ClientService {
                     .filter(|_| is_addressed_to_node)
                     .and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
                 let server = manager.filter(|manager| !manager.falls_back).map(|_| url.clone());
-                let response = self.serve_through_cache(request, url, resolved, recorder).await;
+                let response = self.serve_through_cache(request, url, resolved, recorder).await?;
                 Ok(match server {
                     Some(server) => response.or_redirect_to_upstream(&server),
                     None => response,
@@ -88,7 +89,7 @@ impl ClientService {
             }
             ParsedTarget::Repo { name, rest } => {
                 let resolved = self.repos.resolve_path(&name, &rest)?;
-                Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await)
+                self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await
             }
             ParsedTarget::AboveRepo(path) => {
                 self.forward_path_outside_repository(request, client, &path, recorder).await
@@ -111,6 +112,7 @@ impl ClientService {
             }
             ParsedTarget::ByDigest(cache_url) => {
                 let resolved = self.repos.resolve(&cache_url);
+                self.check_repositories_only(method, &resolved.sources[0])?;
                 Ok(self.proxy.handle_by_digest(into_client_request(request, cache_url, resolved, recorder).0).await)
             }
             ParsedTarget::MirrorList { list, rest } => {
@@ -215,7 +217,7 @@ impl ClientService {
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
             return Ok(into_proxy_response(text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
-        Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await)
+        self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await
     }
 
     /// Serves a request whose path starts with neither a repository name nor a fully qualified host name. Either the
@@ -229,14 +231,14 @@ impl ClientService {
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
         if let Some(resolved) = self.proxy.resolve_path_outside_repository(client.connection, path) {
-            return Ok(self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await);
+            return self.serve_through_cache(request, resolved.sources[0].clone(), resolved, recorder).await;
         }
         let url = url_for_unqualified_host(path).ok_or_else(|| unknown_path_error(path))?;
         if self.proxy.components().upstreams.resolved_addresses(url.host()).await.is_empty() {
             return Err(unknown_path_error(path));
         }
         let resolved = self.repos.resolve(&url);
-        Ok(self.serve_through_cache(request, url, resolved, recorder).await)
+        self.serve_through_cache(request, url, resolved, recorder).await
     }
 
     async fn serve_through_cache(
@@ -245,20 +247,21 @@ impl ClientService {
         url: Url,
         resolved: ResolvedUrl,
         recorder: &mut ResponseRecorder,
-    ) -> ProxyResponse {
+    ) -> Result<ProxyResponse, Fault> {
         if let Some(repo) = self.repos.find_by_repomd_url(&resolved.key) {
             self.mirror_lists.refresh_if_stale(&repo).await;
         }
         let (client_request, body) = into_client_request(request, url, resolved, recorder);
-        match body.filter(|body| !hyper::body::Body::is_end_stream(body)) {
+        self.check_repositories_only(&client_request.method, &client_request.url)?;
+        Ok(match body.filter(|body| !hyper::body::Body::is_end_stream(body)) {
             Some(body) => {
                 self.proxy.handle(client_request, Some(MinimumRateRequestBody::new(body).boxed_unsync())).await
             }
             None => self.handle_with_one_wait(client_request, recorder.client().address).await,
-        }
+        })
     }
 
-    /// Opens an uncached CONNECT tunnel, if the port is allowed and the node is below its limit on tunnels.
+    /// Opens an uncached CONNECT tunnel, if its host and port are allowed and the node is below its limit on tunnels.
     async fn open_connect_tunnel(
         &self,
         request: Request<Option<Incoming>>,
@@ -269,6 +272,10 @@ impl ClientService {
         if !self.clients.connect_ports.contains(&port) {
             let detail =
                 format!("CONNECT to port {port} (the administrator can allow it with `[clients] connect_ports`)");
+            return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
+        }
+        if !self.clients.permits_tunnel_to(host) {
+            let detail = format!("CONNECT to {host} (the administrator can allow it with `[clients] connect_hosts`)");
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
         self.proxy.check_for_forwarding_loop(request.headers())?;

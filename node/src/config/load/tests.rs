@@ -111,6 +111,8 @@ seeds = ["10.0.0.12:3142"]
 [clients]
 allow = ["private", "192.0.2.0/24", "2001:db8::1"]
 connect_ports = [443, 8443]
+connect_hosts = ["registry.example.org"]
+repositories_only = true
 [upstream]
 proxy = "http://user:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@squid:3128"
 allow = ["127.0.0.1:8000", "10.0.0.0/8", "[::1]:81", "192.0.2.0/24:99"]
@@ -119,6 +121,7 @@ http2 = false
 rate_limit = "2MiB/s"
 [repos.fedora]
 upstreams = ["https://mirror1.example.org/pub/fedora/", "http://mirror2.example.org/fedora"]
+aliases = ["http://mirror3.example.org/fedora"]
 [freshness]
 metadata = "60s"
 package = "immutable"

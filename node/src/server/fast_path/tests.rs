@@ -62,7 +62,8 @@ impl TestNode {
             (components.store.clone(), components.telemetry.clone(), components.options.repos.clone());
         let proxy = Proxy::new(components);
         let allow = vec![ClientNetwork::Net("127.0.0.0/8".parse().unwrap())];
-        let clients = config::Clients { allow, connect_ports: Vec::new() };
+        let clients =
+            config::Clients { allow, connect_ports: Vec::new(), connect_hosts: Vec::new(), repositories_only: false };
         let upstreams = proxy.components().upstreams.clone();
         let mirror_lists =
             MirrorListRefresher::new(repos.clone(), upstreams.clone(), dir.path().join("lists"), clock.clone());
