@@ -279,3 +279,17 @@ fn node_that_serves_only_repositories_refuses_pages_uploads_and_tunnels_to_unlis
         assert_eq!(connection.read_response(true).unwrap().status, status, "{host}");
     }
 }
+
+#[test]
+fn alias_of_a_repository_is_served_from_its_mirror_and_never_contacted() {
+    let (alias, mirror) = (Origin::start(), Origin::start());
+    let config =
+        format!("[repos.lab]\nupstreams = [\"{}\"]\naliases = [\"{}\"]\n", mirror.url("/d"), alias.url("/old/"));
+    let node = Node::start(&[alias.address(), mirror.address()], &config);
+    for file in ["/a_1_all.deb", "/README"] {
+        assert_eq!(node.get(&alias.url(&format!("/old{file}"))).status, 404);
+        mirror.put(&format!("/d{file}"), Page::new(vec![1; 100]));
+        assert_eq!(node.get(&alias.url(&format!("/old{file}"))).status, 200);
+        assert!(alias.requests(&format!("/old{file}")).is_empty());
+    }
+}

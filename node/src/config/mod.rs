@@ -281,6 +281,10 @@ section! {
                 units::parse_http_url,
                 "a URL such as \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without a user name",
             );
+        /// Other base URLs that clients use for this repository. The node serves them from the repository's mirrors,
+        /// and never contacts these servers.
+        aliases: Vec<String> = unset like ["http://blocked.example.org/fedora"],
+            |key| key.parse_text_list(units::parse_base_url, "base URLs such as \"http://example.org/fedora\"");
         /// A file of OpenPGP keys. Metadata is served only if one of these keys signed it. Requires gpgv or sqv.
         keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", ConfigKeyReader::parse_file_path;
     }

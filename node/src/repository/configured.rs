@@ -1,6 +1,6 @@
 //! Repositories whose mirrors are known, either from the configuration or from a mirror list that a client uses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,6 +44,8 @@ pub struct KnownRepository {
     /// The OpenPGP keyring. The repository's top-level metadata, such as `InRelease`, must be signed with one of its
     /// keys.
     keyring: Option<PathBuf>,
+    /// The base URLs, without a trailing slash, that are served from the mirrors but never contacted.
+    aliases: BTreeSet<String>,
     mirrors: RwLock<MirrorListState>,
     /// When a client last used this repository, in milliseconds since the Unix epoch.
     used_at: AtomicU64,
@@ -81,7 +83,9 @@ impl KnownRepository {
         };
         let (name, keyring) = (Some(name.to_owned()), repo.keyring.clone());
         let mirrors = MirrorListState { bases, ..MirrorListState::default() };
-        Ok(Self { name, keyring, ..Self::new(base_url, list, mirrors) })
+        let aliases =
+            repo.aliases.iter().map(|alias| parse(alias).map(|url| url.as_str().trim_end_matches('/').to_owned()));
+        Ok(Self { name, keyring, aliases: aliases.collect::<Result<_, _>>()?, ..Self::new(base_url, list, mirrors) })
     }
 
     fn new(base_url: Url, list: Option<Url>, mirrors: MirrorListState) -> Self {
@@ -90,6 +94,7 @@ impl KnownRepository {
             name: None,
             mirror_list_url: list,
             keyring: None,
+            aliases: BTreeSet::new(),
             mirrors: RwLock::new(mirrors),
             used_at: AtomicU64::default(),
             attempts: Mutex::default(),
@@ -163,13 +168,16 @@ impl KnownRepository {
         change(&mut self.mirrors.write());
     }
 
-    /// Returns the path of `url` relative to this repository or one of its mirrors, including the leading slash.
+    /// Returns the path of `url` relative to this repository or one of its mirrors or aliases, with the leading slash.
     fn relative_path<'u>(&self, url: &'u Url) -> Option<&'u str> {
         let path_under = |base: &Url| {
             url.as_str().strip_prefix(base.as_str().trim_end_matches('/')).filter(|rest| rest.starts_with('/'))
         };
-        path_under(&self.base_url)
-            .or_else(|| self.read_mirror_state(|mirrors| mirrors.bases.iter().find_map(path_under)))
+        let under_mirror = path_under(&self.base_url)
+            .or_else(|| self.read_mirror_state(|mirrors| mirrors.bases.iter().find_map(path_under)));
+        let mut splits = url.as_str().rmatch_indices('/').map(|(at, _)| url.as_str().split_at(at));
+        let under_alias = splits.find_map(|(base, path)| self.aliases.contains(base).then_some(path));
+        under_mirror.into_iter().chain(under_alias).min_by_key(|path| path.len())
     }
 }
 
@@ -320,6 +328,7 @@ mod tests {
     #[test]
     fn mirrors_of_one_repository_share_their_cache_keys() {
         let repo = Repo {
+            aliases: Vec::new(),
             upstreams: vec![
                 "https://mirror1.example.org/pub/fedora/".into(),
                 "http://mirror2.example.org/fedora".into(),
@@ -340,6 +349,7 @@ mod tests {
     #[test]
     fn innermost_of_overlapping_repositories_provides_the_keyring() {
         let repo = |upstream: &str, keyring: Option<&str>| Repo {
+            aliases: Vec::new(),
             upstreams: vec![upstream.into()],
             metalink: None,
             keyring: keyring.map(Into::into),
@@ -366,7 +376,7 @@ mod tests {
     #[test]
     fn cache_keys_stay_the_same_when_the_mirrors_of_a_metalink_change() {
         let metalink = "https://lists.example.org/metalink?repo=fedora-41&arch=x86_64".to_owned();
-        let repo = Repo { upstreams: vec![], metalink: Some(metalink.clone()), keyring: None };
+        let repo = Repo { aliases: Vec::new(), upstreams: vec![], metalink: Some(metalink.clone()), keyring: None };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
         let fedora = repos.repositories_with_mirror_lists().pop().unwrap();
         assert_eq!((fedora.name(), fedora.mirror_list_url()), (Some("fedora"), Some(&url(&metalink))));

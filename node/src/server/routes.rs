@@ -66,6 +66,8 @@ impl ClientService {
         match target? {
             ParsedTarget::Resource(url) => {
                 let resolved = self.repos.resolve(&url);
+                // A repository's alias is never contacted, even for a request that bypasses the cache.
+                let url = if resolved.sources.contains(&url) { url } else { resolved.sources[0].clone() };
                 // Rewrite the links in a Python index page only if the client addressed the node directly. A client
                 // that uses the node as its proxy needs the original links.
                 if is_addressed_to_node && indexes::is_python_index_request(&url, headers) {

@@ -5,6 +5,7 @@ use crate::config::Repo;
 
 fn example_repositories() -> KnownRepositories {
     let repo = Repo {
+        aliases: Vec::new(),
         upstreams: vec!["https://one.example.org/pub/lab".into(), "http://two.example.org".into()],
         metalink: None,
         keyring: None,
