@@ -45,6 +45,8 @@ chown -Rh imirror:imirror /var/lib/imirror /var/cache/imirror
 if [ -d /run/systemd/system ]; then
     /usr/lib/systemd/systemd-sysctl 10-imirror.conf || :
     systemctl daemon-reload || :
+    # A node from `imirror install` may be running.
+    [ "$1" -ne 1 ] || systemctl try-restart imirror.service || :
 fi
 if [ "$1" -eq 1 ] && [ -x /usr/bin/systemctl ]; then
     # As is usual for RPM packages, the distribution's presets decide whether the service is enabled.

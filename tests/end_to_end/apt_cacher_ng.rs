@@ -13,7 +13,7 @@ use imirror_tests::requirements::require_download;
 use imirror_tests::tls::CertificateAuthority;
 
 use super::clients::{apt_command, find_files, run_command};
-use super::packages::source_tree_path;
+use super::packages::{build_package, source_tree_path};
 use super::prefetch_upgrades::publish_debs;
 
 const MIRROR: &str = "mirror.example.org";
@@ -59,9 +59,10 @@ fn start_server(lan: &Lan, authority: &CertificateAuthority) -> Machine {
          cat ca.pem >> /etc/ssl/certs/ca-certificates.crt
          echo '{} {MIRROR}' >> /etc/hosts
          echo 'nameserver 127.0.0.1' > /etc/resolv.conf
+         echo http://alias.example.org/merged/ | gzip > /etc/apt-cacher-ng/lab_mirrors.gz
          printf '%s\\n' 'CAfile: /etc/ssl/certs/ca-certificates.crt' 'AllowUserPorts: 80 443' \\
              'Remap-lab: /remapped ; http://{MIRROR}/remapped' \\
-             'Remap-both: alias.example.org/merged ; http://{MIRROR}/merged' > /etc/apt-cacher-ng/lab.conf
+             'Remap-both: file:lab_mirror*.gz ; http://{MIRROR}/merged' > /etc/apt-cacher-ng/lab.conf
          systemctl daemon-reload
          systemctl enable --now apt-cacher-ng",
         lan.internet_host().address()
@@ -93,13 +94,21 @@ fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
     let its_files =
         || machine.shell("find /etc/apt-cacher-ng /var/cache/apt-cacher-ng -type f | sort | xargs sha256sum");
     let before = its_files();
-    let refused = machine.command("./imirror install").output().unwrap();
-    let steps = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success() && steps.contains("apt-cacher-ng is using the node's port"), "{steps}");
-    assert!(machine.shell_succeeds("systemctl is-active apt-cacher-ng") && !machine.path("/etc/imirror").exists());
-    let commands: Vec<&str> = steps.split("\n\n").filter(|paragraph| paragraph.starts_with("sudo ")).collect();
-    let output = machine.shell(&format!("sudo() {{ \"$@\"; }}\n{}", commands.join("\n")));
-    assert!(output.contains("6 imported"), "{steps}\n{output}");
+    let follow_steps = |install: &str| {
+        let refused = machine.command(install).output().unwrap();
+        let steps = String::from_utf8(refused.stderr).unwrap();
+        assert!(!refused.status.success() && steps.contains("apt-cacher-ng is using the node's port"), "{steps}");
+        machine.shell("systemctl is-active apt-cacher-ng; test ! -e /etc/imirror/conf.d/apt-cacher-ng.toml");
+        let commands: Vec<&str> = steps.split("\n\n").filter(|paragraph| paragraph.starts_with("sudo ")).collect();
+        // The service must be able to read the settings in the mode that they have with a password.
+        let commands = commands.join("\n").replace("-m 644", "-m 640");
+        let output = machine.shell(&format!("sudo() {{ \"$@\"; }}\n{commands}"));
+        assert!(output.contains("6 imported"), "{steps}\n{output}");
+    };
+    follow_steps("./imirror install");
+    let status_of = |request: &str| machine.shell(&format!("curl -sLo /dev/null -w '%{{http_code}}' {request}"));
+    assert_eq!(status_of(&format!("-x {SERVER} http://{MIRROR}/page.html")), "403");
+    assert_eq!(status_of(&format!("{SERVER}/acng-report.html")), "200");
 
     run_clients(lan.host(1), dir.path());
     assert_eq!(package_bytes_sent(), sent_to_apt_cacher_ng, "no package crosses the uplink again");
@@ -111,4 +120,13 @@ fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
     machine.shell("imirror uninstall < /dev/null; systemctl enable --now apt-cacher-ng");
     run_clients(lan.host(1), dir.path());
     assert_eq!(package_bytes_sent(), sent_to_apt_cacher_ng, "apt-cacher-ng still has its cache");
+
+    // The package's service neither starts nor waits for the port until the steps have been followed.
+    build_package("imirror", "deb", "1.0", "", &machine.shared_dir());
+    assert!(machine.shell("dpkg --install imirror_*.deb").contains("sudo imirror install"));
+    assert!(!machine.shell_succeeds("systemctl is-enabled imirror || systemctl start imirror"));
+    assert_eq!(machine.shell("systemctl show -P ActiveState imirror"), "failed\n");
+    follow_steps("imirror install");
+    run_clients(lan.host(1), dir.path());
+    assert_eq!(package_bytes_sent(), sent_to_apt_cacher_ng);
 }

@@ -140,7 +140,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             if let Some(problem) = loaded.token_problem {
                 return Err(ConfigError(vec![problem]).into());
             }
-            daemon::run(loaded.config)?;
+            let listen = loaded.config.listen;
+            daemon::run(loaded.config).map_err(|error| install::apt_cacher_ng::explain_port_conflict(error, listen))?;
         }
         Command::Status(output) => {
             let socket = socket_for_read_only_command()?;

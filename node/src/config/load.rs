@@ -138,6 +138,14 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     })
 }
 
+/// Returns whether a node would accept `text` as its only configuration file.
+pub fn is_valid_toml(text: &str) -> bool {
+    let (mut raw, process_env) = (RawSettings::defaults(), ProcessEnvironment::capture());
+    set_machine_dependent_defaults(&mut raw, &process_env, &process_env.default_dirs());
+    raw.read_toml(Path::new(""), text);
+    Config::read(&mut raw, "").is_ok() && raw.problems.is_empty()
+}
+
 fn set_machine_dependent_defaults(raw: &mut RawSettings, process_env: &ProcessEnvironment, dirs: &DefaultDirs) {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     let host_label: String =

@@ -25,7 +25,9 @@ use crate::os::net;
 use raw::RawSettings;
 use section::{ConfigKeyReader, InvalidValue, section};
 
-pub use load::{CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, load, public_socket_path};
+pub use load::{
+    CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, is_valid_toml, load, public_socket_path,
+};
 pub use section::{Key, ValueKind};
 pub use surroundings::ProcessEnvironment;
 

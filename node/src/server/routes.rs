@@ -59,6 +59,13 @@ impl ClientService {
             IntendedServer::Node => None,
         };
         let is_addressed_to_node = request.uri().authority().is_none() && server.is_none();
+        // Bookmarks and scripts that test for apt-cacher-ng request its report page.
+        if is_addressed_to_node && request.uri().path() == "/acng-report.html" {
+            recorder.set_request_target(RequestTarget::Text(request.uri().path().into()), RequestedContentKind::Own);
+            let mut response = ProxyResponse::text(StatusCode::FOUND, "See /-/ for the web UI.\n", Outcome::Own);
+            response.headers.insert(LOCATION, HeaderValue::from_static("/-/"));
+            return Ok(response);
+        }
         let target = match server.map(|url| url.as_str().parse()) {
             Some(uri) => parse(&uri.map_err(|_| Fault::bad_request("the request target is malformed"))?),
             None => by_path,

@@ -91,7 +91,7 @@ pub(super) fn documented_commands<const N: usize>(heading: &str) -> [String; N] 
 }
 
 /// Packages the binary under test as `version`. If `new_line` is not empty, it is added to the shipped configuration.
-fn build_package(package: &str, kind: &str, version: &str, new_line: &str, out: &Path) {
+pub(super) fn build_package(package: &str, kind: &str, version: &str, new_line: &str, out: &Path) {
     let [command] = documented_commands::<1>("Build the packages");
     let tree = tempfile::tempdir().unwrap();
     run_command(

@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use super::screen::format_bytes;
 use super::{control, detect, install, readers, site};
+use crate::cli::install::apt_cacher_ng;
 use crate::config::{Config, LoadedConfig};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
@@ -289,6 +290,9 @@ pub(super) fn check_listen_port(config: &Config, is_running: bool) -> Finding {
     }
     match TcpListener::bind(listen) {
         Ok(_) => ok_finding("port", format!("{listen} is free")),
+        Err(error) if apt_cacher_ng::is_listening(listen) => {
+            failure_finding("port", format!("{listen}: {error}"), apt_cacher_ng::SWITCH_ADVICE)
+        }
         Err(error) => {
             let advice = "Stop the program that uses this port, which may be another imirror or apt-cacher-ng, or \
                 set `listen` to another address.";

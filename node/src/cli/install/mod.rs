@@ -1,7 +1,7 @@
 //! Implements `imirror install` and `imirror uninstall`. The binary installs itself as a service with the same files as
 //! the distribution packages, and can remove all of them again.
 
-mod apt_cacher_ng;
+pub(super) mod apt_cacher_ng;
 mod files;
 mod machine;
 pub(super) mod takeover;
@@ -23,6 +23,7 @@ use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architectur
 use crate::server::endpoint::Endpoint;
 use crate::server::setup;
 use crate::telemetry::status::Status;
+use crate::telemetry::text::quote_for_shell;
 pub(super) use files::SYSTEMD_UNIT_PATH;
 use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
 use machine::{PackageManager, User, command_output, run_system_tool};
@@ -72,14 +73,20 @@ impl InstallArgs {
     /// Returns the command with which the user has started the installation, without its options.
     fn command(&self) -> String {
         match &self.from {
-            Some(from) => format!("curl -fsSL {from}/install | sudo sh -s --"),
-            None => format!("sudo {} install", std::env::args().next().as_deref().unwrap_or("imirror")),
+            Some(from) => format!("curl -fsSL {} | sudo sh -s --", quote_for_shell(&format!("{from}/install"))),
+            None => {
+                format!("sudo {} install", quote_for_shell(std::env::args().next().as_deref().unwrap_or("imirror")))
+            }
         }
     }
 
     /// Returns a message with the command that moves the cache and site membership of `user`'s node to the service.
     fn takeover_hint(&self, user: &str) -> String {
-        format!("To take over the cache and site of {user}'s node, run: {} --take-over {user}", self.command())
+        format!(
+            "To take over the cache and site of {user}'s node, run: {} --take-over {}",
+            self.command(),
+            quote_for_shell(user)
+        )
     }
 }
 
@@ -151,6 +158,10 @@ pub(super) fn install(
     }
     machine::check_installable()?;
     let package_manager = PackageManager::owner_of_installed_binary();
+    if load().is_ok_and(|loaded| apt_cacher_ng::is_listening(loaded.config.listen)) {
+        let command = (package_manager.is_none() || options.workstation).then(|| options.command());
+        bail!(apt_cacher_ng::switching_steps(Path::new(apt_cacher_ng::CONFIG_DIR), command.as_deref()));
+    }
     if let Some(package_manager) = package_manager.filter(|_| options.take_over.is_none() && !options.workstation) {
         bail!(
             "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `imirror \
@@ -313,9 +324,6 @@ fn ensure_listen_port_is_free(config: &Config, options: &InstallArgs) -> anyhow:
     let Some(problem) = doctor::check_listen_port(config, is_service_active()).describe_problem() else {
         return Ok(());
     };
-    if apt_cacher_ng::is_listening(config.listen) {
-        bail!(apt_cacher_ng::switching_steps(Path::new(apt_cacher_ng::CONFIG_DIR), &options.command()));
-    }
     match takeover::unprivileged_node_owner() {
         Some(user) => bail!("{problem} A node is already running as user {user}. {}", options.takeover_hint(&user)),
         None => bail!(problem),

@@ -1,0 +1,56 @@
+use std::fs;
+
+use super::*;
+
+#[test]
+fn proxy_and_used_or_own_rules_are_carried_over_without_the_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+    fs::create_dir_all(dir.path().join("old  cache/debrep")).unwrap();
+    write(
+        "acng.conf",
+        "# Proxy: http://commented.example.org\nProxy: http://overridden.example.org\n\
+             Remap-debrep: file:deb_mirror*.gz /debian ; file:backends_debian # Debian Archives\n\
+             Remap-uburep: /ubuntu ; unused.example.org/ubuntu\n",
+    );
+    write("backends_debian", "# The operator has chosen no mirror.\n");
+    write("backends_debian.default", "http://a.example.org/debian/\n\nSite: b.example.org\nArchive-http: /pub/\n");
+    let own = "proxy = http://ann:se#cret@squid.example.org:3128\nRemap-lab: /lab /lab/old\n\
+                   Remap-lab: ; https://lab.example.org/apt ; keyfile=x\n\
+                   remap-tools: http://tools.example.org ; https://tools.example.org\nRemap-merged: file:mirrors\n";
+    write("zz.conf", &format!("CacheDir: {}/old  cache\n{own}", dir.path().display()));
+    write("ignored.conf.bak", "Proxy: http://backup.example.org");
+    write("more.conf", "MaxDlSpeed: 500\nAdminAuth: ann:secret\nRemap-own: /own ; http://ann:secret@example.org");
+    write("deb_mirrors.gz", "http://a.example.org/debian/\nhttp://blocked.example.org/debian/");
+    let steps = switching_steps(dir.path(), None);
+    assert!(!steps.contains("cret"), "{steps}");
+    insta::assert_snapshot!(steps.replace(dir.path().to_str().unwrap(), "/DIR"));
+}
+
+#[test]
+fn missing_configuration_yields_the_default_steps() {
+    let steps = switching_steps(Path::new("/nonexistent"), Some("sudo imirror install"));
+    assert!(steps.contains("repositories_only = true") && steps.contains("import /var/cache/apt-cacher-ng"), "{steps}");
+}
+
+#[test]
+fn tunnel_pattern_is_converted_only_if_it_lists_hosts() {
+    for (pattern, expected) in [
+        (r"^(a|b)\.example\.org:443$", Some("a.example.org:443 b.example.org:443")),
+        (r"example\.org:8443$|^example.net", Some("example.org:8443 *.example.org:8443 example.net:0")),
+        (r"^(.*\.)?example\.org:443$", Some("*.example.org:443 example.org:443")),
+        (".*", Some("*:0")),
+        ("^(.*):443$", Some("*:443")),
+        ("^$", Some("")),
+        (r"^a[0-9]+\.example\.org", None),
+        (r"^a\d\.example\.org", None),
+        ("(a", None),
+        ("a)", None),
+        (&"(a|b)".repeat(100), None),
+    ] {
+        let format = |(host, port): (String, Option<u16>)| format!("{host}:{}", port.unwrap_or(0));
+        let found =
+            tunnel_pattern::destinations(pattern).map(|all| Vec::from_iter(all.into_iter().map(format)).join(" "));
+        assert_eq!(found.as_deref(), expected, "{pattern}");
+    }
+}
