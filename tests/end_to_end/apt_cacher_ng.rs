@@ -129,4 +129,6 @@ fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
     follow_steps("imirror install");
     run_clients(lan.host(1), dir.path());
     assert_eq!(package_bytes_sent(), sent_to_apt_cacher_ng);
+    let check = machine.shell("imirror config check; chmod 600 /etc/imirror/conf.d/*; ! imirror config check 2>&1");
+    assert!(check.contains("the service's user cannot read"), "{check}");
 }

@@ -43,7 +43,7 @@ use crate::server::queries::percent_encode;
 use crate::telemetry::status::{
     CacheVerificationProgress, DrainProgress, Health, PurgeSummary, Status, UrlLookupResult,
 };
-use crate::telemetry::text::{replace_control_character, replace_control_characters};
+use crate::telemetry::text::{quote_for_shell, replace_control_character, replace_control_characters};
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
@@ -356,6 +356,12 @@ struct ConfigCheckOutput<'a> {
 fn check_config(loaded: &LoadedConfig, output: OutputFormat) -> anyhow::Result<()> {
     if let Some(problem) = &loaded.token_problem {
         return Err(ConfigError(vec![problem.clone()]).into());
+    }
+    let mut service_files = loaded.files.iter().filter(|file| file.starts_with("/etc/imirror"));
+    if let Some(file) = service_files.find(|file| install::is_unreadable_for_service(file)) {
+        let file = quote_for_shell(&file.to_string_lossy());
+        let remedy = format!("sudo chgrp imirror {file} && sudo chmod 640 {file}");
+        return Err(UsageError(format!("the service's user cannot read {file}. Run: {remedy}")).into());
     }
     print_config_warnings(loaded);
     let checked = ConfigCheckOutput { files: &loaded.files, warnings: &loaded.warnings };

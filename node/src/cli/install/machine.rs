@@ -99,6 +99,13 @@ impl User {
     }
 }
 
+/// Returns whether the service's user is unable to read a file. Returns false if that cannot be tested, because the
+/// caller is not root or the user does not exist.
+pub(in crate::cli) fn is_unreadable_for_service(file: &Path) -> bool {
+    let as_service = ["--reuid", SERVICE_USER, "--regid", SERVICE_USER, "--init-groups", "test", "!", "-r"];
+    system_tool_command("setpriv", &as_service).arg(file).output().is_ok_and(|output| output.status.success())
+}
+
 /// Recursively changes the ownership of the directories to `user` and that user's primary group.
 pub(super) fn chown_recursive(dirs: &[&Path], user: &str) -> anyhow::Result<()> {
     let dirs = dirs.iter().filter_map(|dir| dir.to_str());

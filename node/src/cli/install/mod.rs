@@ -26,6 +26,7 @@ use crate::telemetry::status::Status;
 use crate::telemetry::text::quote_for_shell;
 pub(super) use files::SYSTEMD_UNIT_PATH;
 use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
+pub(super) use machine::is_unreadable_for_service;
 use machine::{PackageManager, User, command_output, run_system_tool};
 use takeover::{ManuallyStartedNode, Takeover};
 
