@@ -131,4 +131,14 @@ fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
     assert_eq!(package_bytes_sent(), sent_to_apt_cacher_ng);
     let check = machine.shell("imirror config check; chmod 600 /etc/imirror/conf.d/*; ! imirror config check 2>&1");
     assert!(check.contains("the service's user cannot read"), "{check}");
+
+    let report = machine.shell(&format!(
+        "rm -f /etc/apt/sources.list.d/*
+         printf 'deb [trusted=yes] %s stable main\\n' http://HTTPS///{MIRROR}/secure {SERVER}/{MIRROR}/prefixed \\
+             {SERVER}/remapped > /etc/apt/sources.list
+         curl -fsS {SERVER}/-/setup | sh -s -- --family apt 2>&1"
+    ));
+    for plain in [&format!("https://{MIRROR}/secure"), &format!("http://{MIRROR}/prefixed"), "the URL of a mirror"] {
+        assert!(report.contains(&format!("Replace it with {plain}")), "{report}");
+    }
 }

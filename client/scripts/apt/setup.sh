@@ -96,12 +96,29 @@ END
   done <"$work/apt/files"
 }
 
+# Succeeds if a source's URL has one of apt-cacher-ng's forms, for which apt cannot fall back to upstream.
+# Sets $plain_url.
+apt_plain_url() { # URL
+  case $1 in
+    http://HTTPS/* | http://*/HTTPS///*) plain_url=$(say "$1" | sed 's,.*/HTTPS//*,https://,') ;;
+    http://*:3142/*)
+      plain_url=${1#*:3142/}
+      case ${plain_url%%/*} in *.*) plain_url=http://$plain_url ;; *) plain_url='the URL of a mirror' ;; esac
+      ;;
+    *) return 1 ;;
+  esac
+}
+
 # Reports whether a source is cached, given the transport's message about its Release file.
 # Reads $alive, $user_agent. Sets $node, $why.
 apt_report_source() { # URL MESSAGE
   why=$2 host=${1#*://}
   host=${host%%/*}
   source_name=$(say "${1%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')
+  if apt_plain_url "${source_name%% *}"; then
+    leave "[$source_name]: this URL works only through a cache. Replace it with $plain_url" 'No fallback'
+    return
+  fi
   case $why in
     'from '*)
       ready "$host"
