@@ -117,7 +117,13 @@ fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
     machine.wait_for("the node announces `_apt_proxy._tcp`", announced);
 
     assert_eq!(its_files(), before);
-    machine.shell("imirror uninstall < /dev/null; systemctl enable --now apt-cacher-ng");
+    machine.shell("imirror uninstall < /dev/null");
+    let trial =
+        machine.shell("./imirror run > /dev/null 2>&1 & until ./imirror status; do :; done > /dev/null 2>&1; echo $!");
+    assert!(!announced(), "a trial does not attract other machines");
+    machine.shell(&format!("kill {trial}"));
+    machine.wait_for("the trial has ended", || !machine.shell_succeeds(&format!("kill -0 {trial}")));
+    machine.shell("systemctl enable --now apt-cacher-ng");
     run_clients(lan.host(1), dir.path());
     assert_eq!(package_bytes_sent(), sent_to_apt_cacher_ng, "apt-cacher-ng still has its cache");
 

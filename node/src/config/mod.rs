@@ -64,6 +64,8 @@ section! {
         /// The path of the Unix socket on which all local users can make read-only queries. It is not a configuration
         /// key, so `config::load` sets it after parsing.
         public_socket: PathBuf = |_| Ok(PathBuf::new());
+        /// Whether the node was started manually and without a configuration file. `config::load` sets it.
+        is_trial: bool = |_| Ok(false);
         site: Site = |raw| Site::read(raw, "");
         clients: Clients = |raw| Clients::read(raw, "");
         upstream: Upstream = |raw| Upstream::read(raw, "");

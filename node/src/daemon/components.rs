@@ -203,7 +203,7 @@ impl Components {
         let config::Site { mdns, seeds, .. } = self.config.site.clone();
         let (remembered_file, searches_on_demand) =
             (self.config.state_dir.join("peers"), self.role.network.searches_on_demand);
-        DiscoveryOptions { mdns, seeds, remembered_file, searches_on_demand }
+        DiscoveryOptions { mdns, seeds, remembered_file, searches_on_demand, hides_from_apt: self.config.is_trial }
     }
 
     pub(super) fn display_address(&self) -> String {

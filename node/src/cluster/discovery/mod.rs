@@ -62,6 +62,8 @@ pub struct DiscoveryOptions {
     /// Whether to avoid periodic work. The mDNS queries then stop after a few seconds, until
     /// [`Discovery::search_again_after`] is called. The node still responds to queries, so later nodes find it.
     pub searches_on_demand: bool,
+    /// Whether to leave out the announcement by which apt discovers a proxy.
+    pub hides_from_apt: bool,
 }
 
 /// An address at which a node may be reachable.
@@ -111,9 +113,10 @@ impl Discovery {
     /// Starts discovery, and announces this node if `options.mdns` is set. The receiver yields each address of a node
     /// separately and can yield the same address repeatedly. Requires a Tokio runtime.
     pub fn start(
-        announcement: MdnsAnnouncement,
+        mut announcement: MdnsAnnouncement,
         options: DiscoveryOptions,
     ) -> (Self, mpsc::Receiver<DiscoveredAddress>) {
+        announcement.client_port.take_if(|_| options.hides_from_apt);
         let (discovered, candidates) = mpsc::channel(DISCOVERED_ADDRESS_QUEUE_CAPACITY);
         let (member_addresses, receiver) = watch::channel(MemberAddresses::default());
         let (leaving, leaving_receiver) = watch::channel(false);

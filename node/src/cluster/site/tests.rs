@@ -91,7 +91,7 @@ impl TestNode {
         let sharing_nodes = callbacks.0.clone();
         site.start(
             Arc::new(callbacks),
-            DiscoveryOptions { mdns: false, seeds, remembered_file, searches_on_demand: false },
+            DiscoveryOptions { mdns: false, seeds, remembered_file, searches_on_demand: false, hides_from_apt: false },
         );
         Self { site, address, sharing_nodes, _dir: dir }
     }
