@@ -33,6 +33,10 @@ const FINISHED_NODES_MAX: usize = 4;
 /// After this many of its sources have failed, a node is told to lead.
 const FAILED_SOURCES_MAX: usize = 4;
 
+/// After this many downloads in a row have ended without a byte, all nodes are told to lead. The file is probably
+/// missing, and the last node would otherwise learn that only after each of the others had asked upstream in turn.
+const EMPTY_DOWNLOADS_MAX: u8 = 2;
+
 #[derive(Debug)]
 pub(super) struct Chain {
     pub(super) members: Vec<Member>,
@@ -40,6 +44,8 @@ pub(super) struct Chain {
     finished: VecDeque<NodeId>,
     /// The node that was last told to lead, unless it has cached the file.
     last_leader: Option<NodeId>,
+    /// The number of downloads in a row that have ended while no node had a byte.
+    empty_downloads: u8,
     /// No sources are assigned before this time.
     settles_at: Instant,
     reported_at: Instant,
@@ -107,7 +113,14 @@ impl Chain {
         // report too, and one of them already leads.
         let is_inherited = matches!(event, ChainEvent::Joined(Some(Assignment::Follow(_))));
         let settles_at = if is_inherited { now + 2 * REPORT_INTERVAL } else { now };
-        Self { members: Vec::new(), finished: VecDeque::new(), last_leader: None, settles_at, reported_at: now }
+        Self {
+            members: Vec::new(),
+            finished: VecDeque::new(),
+            last_leader: None,
+            empty_downloads: 0,
+            settles_at,
+            reported_at: now,
+        }
     }
 
     pub(super) fn index_of(&self, node: NodeId) -> Option<usize> {
@@ -125,7 +138,12 @@ impl Chain {
         self.reported_at = now;
         self.finished.retain(|finished| *finished != node);
         if let ChainEvent::Ended { is_stored } = event {
+            let has_bytes = progress.received > 0 || self.members.iter().any(|member| member.progress.received > 0);
+            self.empty_downloads = if has_bytes { 0 } else { self.empty_downloads.saturating_add(1) };
             return self.record_end(node, is_stored);
+        }
+        if progress.received > 0 {
+            self.empty_downloads = 0;
         }
         let index = self.index_of(node).unwrap_or_else(|| {
             let failed_sources = Vec::new();
@@ -247,6 +265,9 @@ impl Chain {
     }
 
     fn source_for(&self, index: usize, is_crowded: bool, relays: &Relays) -> Option<NodeId> {
+        if self.empty_downloads >= EMPTY_DOWNLOADS_MAX {
+            return None;
+        }
         let (member, predecessors) = (&self.members[index], &self.members[..index]);
         let is_healthy = |node: NodeId| relays.get(node).demotion.is_none();
         // A source whose download has ended still sends the rest. If it cannot, its reader reports that. A

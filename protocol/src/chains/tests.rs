@@ -66,6 +66,22 @@ fn banned_source_is_reported_instead_of_used() {
     assert_eq!(reporter.take_report(START, node(0), Duration::ZERO).events[0].1, ChainEvent::SourceFailed(node(1)));
 }
 
+#[test]
+fn nodes_do_not_take_turns_to_request_a_missing_file() {
+    let mut tracker = Tracker::default();
+    let mut new_leaders_after = |number: u8, event| {
+        let mut report = waiting_reporter().0.take_report(START, node(1), Duration::ZERO);
+        report.events = BoundedVec::truncated([(report.events[0].0, event)]);
+        tracker.handle_report(START, node(number), number.into(), &report);
+        let plans = core::iter::from_fn(|| tracker.poll_plan(START));
+        plans.filter(|(_, plan)| matches!(plan.assignments[..], [(_, Assignment::Lead { .. })])).count()
+    };
+    assert_eq!((0..20).map(|number| new_leaders_after(number, ChainEvent::Joined(None))).sum::<usize>(), 1);
+    assert_eq!(new_leaders_after(0, ChainEvent::Ended { is_stored: false }), 0);
+    assert_eq!(new_leaders_after(1, ChainEvent::SourceFailed(node(0))), 1);
+    assert_eq!(new_leaders_after(1, ChainEvent::Ended { is_stored: false }), 18);
+}
+
 fn any_amount() -> impl Strategy<Value = u64> {
     prop_oneof![0..10_000_000u64, Just(0), Just(u64::MAX)]
 }
