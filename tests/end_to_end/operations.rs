@@ -222,10 +222,7 @@ fn startup_failure_reports_cause_and_remedy() {
         std::fs::write(&config, text.replace("cache_size = \"1GiB\"", wrong)).unwrap();
         expect(&node, &[expected], 2);
     }
-    let missing_config = Command::new(imirror_tests::node::imirror_binary())
-        .args(["run", "--config", "/nowhere.toml"])
-        .output()
-        .unwrap();
+    let missing_config = Command::new(imirror_binary()).args(["run", "--config", "/nowhere.toml"]).output().unwrap();
     assert_eq!(missing_config.status.code(), Some(2), "{missing_config:?}");
 }
 
@@ -258,8 +255,11 @@ fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
 fn unresponsive_configured_upstream_is_reported_as_unreachable_but_a_mistyped_host_name_is_not() {
     // Nothing listens on this port.
     let silent = reserve_loopback_port().to_string();
-    let node = Node::start(&[&silent], &format!("[repos.own]\nupstreams = [\"http://{silent}/\"]\n"));
-    // A mistyped host name is not reported as a problem of the site.
+    let origin = Origin::start();
+    let node = Node::start(&[&silent, origin.address()], &format!("[repos.own]\nupstreams = [\"http://{silent}/\"]\n"));
+    // Once any upstream server has worked, a mistyped host name is not reported as a problem of the site.
+    origin.put("/p_1.deb", Page::new(pseudo_random_bytes(1, 2048)));
+    assert_eq!(node.get(&origin.url("/p_1.deb")).status, 200);
     assert_eq!(node.get("http://mirrror.invalid/p_1.deb").status, 504);
     assert!(!output_of(&node, &["status"]).contains("UNREACHABLE"), "{}", output_of(&node, &["status"]));
     assert!(
