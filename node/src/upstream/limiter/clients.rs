@@ -94,8 +94,8 @@ impl Client {
             return allowance > 0 && self.lanes.is_empty() && self.paused_requests == 0;
         }
         // No package manager requests metadata while it downloads packages, so such a request comes from another
-        // machine behind the same address.
-        self.due_lanes().take(allowance).count() < allowance
+        // machine behind the same address. A paused request keeps its share, so that later ones do not overtake it.
+        self.due_lanes().take(allowance).count() + self.paused_requests.unsigned_abs() < allowance
             || next.priority == Priority::Metadata && self.running_metadata == 0
     }
 

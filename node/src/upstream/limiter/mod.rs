@@ -126,6 +126,7 @@ struct Lane {
     transport: Transport,
     requests: Vec<(RequestId, RequestProfile)>,
     opened_at: Instant,
+    opened_by: RequestId,
     was_opened_alone: bool,
 }
 
@@ -273,7 +274,7 @@ impl HostLimiter {
         let transport = if is_pipeline { Transport::Pipeline } else { Transport::Exclusive };
         self.last_lane += 1;
         let (lane, was_opened_alone) = (self.last_lane, self.lanes.is_empty());
-        self.lanes.insert(lane, Lane { transport, requests: Vec::new(), opened_at: now, was_opened_alone });
+        self.lanes.insert(lane, Lane { transport, requests: vec![], opened_at: now, opened_by: id, was_opened_alone });
         self.change_request(id, now, |request| request.place = Place::Lane(lane));
     }
 

@@ -2,10 +2,10 @@
 //!
 //! A refusal lowers the limit to the lanes that remain. The limit then rises in growing steps until the next refusal,
 //! or until it expires. The refusal may concern only one file, so at first the limit applies only to extra work. It
-//! applies to demand too if a retry has confirmed it, and demand alone then exceeds it.
+//! applies to demand too if a retry has confirmed it, and demand alone then exceeds it with a file that exists.
 //!
 //! Refused extra work is sent again, at the latest when it has become demand. Refused demand takes the place of extra
-//! work and is retried once, or a few times if the host evidently has a limit.
+//! work and is retried once, or a few times if the host evidently has a limit or extra work can still be the cause.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,6 +48,11 @@ pub(crate) struct Refusal {
 pub(super) struct RefusalHistory {
     pub(super) total: u32,
     as_demand: u32,
+    /// Whether demand alone exceeded a confirmed limit. This counts only if a retry shows that the file exists.
+    suggests_overload: bool,
+    /// The number of lanes that the host was serving at the last refusal.
+    served_lanes: usize,
+    pause_ends_at: Option<Instant>,
     expires_at: Option<Instant>,
 }
 
@@ -136,7 +141,10 @@ impl HostLimiter {
         let evidence = &mut self.evidence;
         evidence.served_lanes.insert(*lane_id);
         evidence.limit = evidence.limit.map(|(lanes, at)| (lanes.max(evidence.served_lanes.len()), at));
-        evidence.confirmed_at = evidence.refused.remove(&id).then_some(now).or(evidence.confirmed_at);
+        if let Some(request) = evidence.refused.take(&id).and_then(|id| self.requests.get(&id)) {
+            evidence.confirmed_at = Some(now);
+            evidence.overloaded_at = request.refusals.suggests_overload.then_some(now).or(evidence.overloaded_at);
+        }
     }
 
     /// Records a refusal, and returns whether the request now waits for a retry. Otherwise it keeps its lane.
@@ -151,15 +159,17 @@ impl HostLimiter {
         let confirmed = self.confirmed_limit(now);
         let are_many_refused = is_file && self.evidence.refused.len() > 1;
         let is_above_limit = confirmed.is_some_and(|limit| other_lanes >= limit);
-        if is_above_limit && is_file && is_first && !self.has_extra_lanes() {
-            self.evidence.overloaded_at = Some(now);
-        }
+        // A request that has joined a lane is not a further connection.
+        let has_opened_lane = self.lanes.get(&lane).is_some_and(|lane| lane.opened_by == id);
+        history.suggests_overload |= is_above_limit && is_file && has_opened_lane && !self.has_extra_lanes();
         let mut is_excess = is_above_limit && self.limits_demand(now);
         for key in self.clients_of(id) {
             is_excess |= is_file && is_first && self.clients.update(key, |it| it.lower_ceiling(are_others_refused));
             is_excess |= !self.is_demand(&lane);
         }
-        let may_be_final = !is_excess && !refusal.needs_retry;
+        // Only time relieves a limit on the request rate, so a retry before the end of its pause is not an attempt.
+        history.pause_ends_at.take_if(|end| now >= *end || !refusal.retry_after.is_zero());
+        let may_be_final = !is_excess && !refusal.needs_retry && history.pause_ends_at.is_none();
         history.as_demand += u32::from(may_be_final);
         if may_be_final && !self.deserves_retry(id, history, are_many_refused, now) {
             if !are_others_refused && confirmed.is_none() || other_lanes == 0 && !self.is_serving(now) {
@@ -171,13 +181,16 @@ impl HostLimiter {
             self.displace_extra_lane(now);
         }
         let is_silent_limit = refusal.is_silent && is_recent(self.evidence.served_at, now);
+        let remaining_lanes = other_lanes + usize::from(self.evidence.served_lanes.contains(&lane));
         // A file that is refused again and again must not lower the limit each time.
-        let lanes = other_lanes.max(confirmed.filter(|_| !is_first).unwrap_or(1));
+        let lanes = remaining_lanes.max(confirmed.filter(|_| !is_first).unwrap_or(1));
         self.evidence.limit = Some((lanes, now + SILENT_LIMIT_EXTENSION * u32::from(is_silent_limit)));
         self.evidence.refused.insert(id);
         self.set_transport(id, Transport::Exclusive);
+        history.served_lanes = self.evidence.served_lanes.len();
+        let pause_end = *history.pause_ends_at.get_or_insert(now + RETRY_PAUSE * history.as_demand.max(1));
         self.change_request(id, now, |request| {
-            request.place = Place::PausedUntil(now + refusal.retry_after.max(RETRY_PAUSE * history.as_demand.max(1)));
+            request.place = Place::PausedUntil(pause_end.max(now + refusal.retry_after));
             request.profile.can_pipeline &= is_first && request.waiters.iter().all(|waiter| waiter.is_early);
             (request.profile.can_multiplex, request.refusals) = (false, history);
         });
@@ -187,7 +200,10 @@ impl HostLimiter {
     fn deserves_retry(&self, id: RequestId, history: RefusalHistory, are_many_refused: bool, now: Instant) -> bool {
         let is_limit_likely = are_many_refused && (self.lanes.len() > 1 || self.is_serving(now));
         let has_extra_work = self.has_extra_lanes() || is_recent(self.evidence.extra_work_at, now);
-        self.confirmed_limit(now).is_some() && history.as_demand < ATTEMPTS_UNDER_LIMIT_MAX
+        let may_be_caused_by_extra_work = self.has_extra_lanes()
+            && (self.evidence.served_lanes.len() >= history.served_lanes || !self.evidence.refused.is_empty());
+        (self.confirmed_limit(now).is_some() || may_be_caused_by_extra_work)
+            && history.as_demand < ATTEMPTS_UNDER_LIMIT_MAX
             || is_limit_likely && history.total < ATTEMPTS_UNDER_LIMIT_MAX
             || history.as_demand == 1 && (has_extra_work || !self.is_alone(id))
     }

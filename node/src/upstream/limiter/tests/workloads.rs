@@ -10,6 +10,8 @@ use super::super::*;
 use super::model::*;
 
 const USUAL_SEED_COUNT: u64 = 300;
+/// Seeds with rare sequences of refusals, which run in addition to the usual seeds.
+const REGRESSION_SEEDS: [u64; 10] = [6927, 11_853, 15_722, 16_758, 43_721, 48_312, 50_930, 59_604, 90_323, 92_067];
 const RECOVERY_TIME: Millis = 10_000;
 
 /// The SplitMix64 generator, with which a seed gives the same workload in every version.
@@ -111,6 +113,6 @@ fn violations(seed: u64) -> Vec<String> {
 #[test]
 fn generated_workloads_are_as_fast_and_polite_as_direct_connections() {
     let seeds = std::env::var("IMIRROR_LIMITER_SEEDS").map_or(USUAL_SEED_COUNT, |count| count.parse().unwrap());
-    let found: Vec<_> = (0..seeds).flat_map(violations).collect();
+    let found: Vec<_> = (0..seeds).chain(REGRESSION_SEEDS).flat_map(violations).collect();
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
