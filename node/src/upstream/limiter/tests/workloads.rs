@@ -3,8 +3,9 @@
 //!
 //! Each client has its own files, which is the worst case for a cache. The uplink is never the bottleneck.
 //!
-//! Of the first 100,000 seeds, 35 are known to fail, beginning with 6927. In 31 of them, the mirror limits the rate of
-//! requests, which the limiter can follow only by lowering the number of lanes.
+//! Of the first 100,000 seeds, four are known to fail. In 39725, 70600 and 90432, the mirror limits the rate of
+//! requests, which the limiter can follow only by lowering the number of lanes. In 50948, a request uses up its
+//! attempts while another client occupies the only connection that the mirror accepts.
 
 use super::super::*;
 use super::model::*;
