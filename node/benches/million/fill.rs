@@ -10,7 +10,7 @@ use imirror::content::Url;
 use imirror::family::classify_url;
 use imirror::os::clock::Clock;
 use imirror::os::tasks;
-use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions};
+use imirror::store::{CachedResponseHead, NewObjectMetadata, Store, StoreOptions, WritePurpose};
 
 use super::url;
 
@@ -66,7 +66,7 @@ async fn put_object(store: &Store, number: u64) {
         return;
     }
     let content = content(number);
-    let partial = store.begin_download(metadata).unwrap();
+    let partial = store.begin_download(metadata, WritePurpose::Needed).unwrap();
     partial.write_at(0, &content).unwrap();
     partial.finish_and_verify_hashes(content.len() as u64).unwrap();
     partial.commit_to_cache().unwrap();

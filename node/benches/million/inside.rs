@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::time::Instant;
 
+use imirror::store::WritePurpose;
+
 use super::fill::{object_metadata, open_store, runtime};
 use super::{percentile, pseudo_random_numbers};
 
@@ -41,7 +43,7 @@ pub(super) fn measure_store(dir: &Path, objects: u64) {
         metadata.total = Some(incoming);
         let before = store.usage().evictions;
         let start = Instant::now();
-        let partial = store.begin_download(metadata).unwrap();
+        let partial = store.begin_download(metadata, WritePurpose::Needed).unwrap();
         let (elapsed, evicted) = (start.elapsed(), store.usage().evictions - before);
         println!("freeing space for {label}: {elapsed:?}, {evicted} objects evicted");
         partial.discard();
