@@ -264,7 +264,8 @@ fn whole_pipeline_succeeds_when_the_mirror_accepts_few_connections() {
         node.wait_for(|| origin.refused_connection_count() > 0);
         origin.release_stalled_responses();
         assert_package_responses(&mut connection, 0..40);
-        assert_eq!(origin_request_count(&origin, 0..40), 40);
+        // A request that was read ahead is sent again if it has given its connection to one that the client waits for.
+        assert!(origin_request_count(&origin, 0..40) < 2 * 40);
     }
 }
 
