@@ -188,7 +188,9 @@ impl Proxy {
                     }
                 }
                 let outcome = outcome_of_download(&download, has_joined, cached.is_some());
-                return Ok(self.respond_from_running_download(request, &fetch.expected, &download, outcome));
+                let response = self.respond_from_running_download(request, &fetch.expected, &download, outcome);
+                let Some(response) = response else { return Ok(None) };
+                response
             }
             Rfc9111Outcome::Unshared(response, _) => {
                 // The uncacheable response was requested without the client's `If-Match` or `If-Unmodified-Since`. If
