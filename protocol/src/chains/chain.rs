@@ -85,6 +85,10 @@ impl Member {
     /// Returns whether `other` can replace this node as the leader cheaply. A new leader downloads the former leader's
     /// lead a second time.
     pub(super) fn can_hand_lead_to(&self, other: &Self, relays: &Relays) -> bool {
+        // Without a rate, the leader may have received all of a small file since its last report.
+        if relays.get(self.node).rate.is_none() && self.progress.size / TRIAL_SHARE_DIVISOR < IN_FLIGHT_BYTES {
+            return false;
+        }
         // The two nodes report at different times, so estimate how far each has come by the later report.
         let latest = self.reported_at.max(other.reported_at);
         let [own, others] = [self, other].map(|member| {
@@ -138,7 +142,9 @@ impl Chain {
         self.reported_at = now;
         self.finished.retain(|finished| *finished != node);
         if let ChainEvent::Ended { is_stored } = event {
-            let has_bytes = progress.received > 0 || self.members.iter().any(|member| member.progress.received > 0);
+            let has_bytes = progress.received > 0
+                || !self.finished.is_empty()
+                || self.members.iter().any(|member| member.progress.received > 0);
             self.empty_downloads = if has_bytes { 0 } else { self.empty_downloads.saturating_add(1) };
             return self.record_end(node, is_stored);
         }

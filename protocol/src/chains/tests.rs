@@ -82,6 +82,21 @@ fn nodes_do_not_take_turns_to_request_a_missing_file() {
     assert_eq!(new_leaders_after(1, ChainEvent::Ended { is_stored: false }), 18);
 }
 
+#[test]
+fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
+    for (size, leader) in [(260_000, 0), (50_000_000, 1)] {
+        let (mut relays, mut chain) = (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None)));
+        relays.record_report(START, node(0), 0, None);
+        relays.record_slow_sender(START, node(0), node(1));
+        for number in 0..2 {
+            let progress = DownloadProgress { key: KEY, size, received: 0, source: None };
+            chain.record(START, node(number), (progress, ChainEvent::Joined(None)), &relays);
+            chain.assign(START, true, &relays);
+        }
+        assert_eq!(chain.members[0].node, node(leader));
+    }
+}
+
 fn any_amount() -> impl Strategy<Value = u64> {
     prop_oneof![0..10_000_000u64, Just(0), Just(u64::MAX)]
 }
