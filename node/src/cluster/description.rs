@@ -13,7 +13,7 @@ use crate::store::CachedResponseHead;
 const CONTENT_CLASSES_BY_WIRE_CODE: [ContentClass; 4] =
     [ContentClass::Package, ContentClass::ImmutableMetadata, ContentClass::MutableMetadata, ContentClass::Other];
 
-const DIGEST_ALGORITHMS_BY_WIRE_CODE: [Algorithm; 8] = [
+const DIGEST_ALGORITHMS_BY_WIRE_CODE: [Algorithm; 9] = [
     Algorithm::Md5,
     Algorithm::Sha1,
     Algorithm::Sha256,
@@ -22,6 +22,7 @@ const DIGEST_ALGORITHMS_BY_WIRE_CODE: [Algorithm; 8] = [
     Algorithm::Blake2b256,
     Algorithm::OstreeFile,
     Algorithm::GoModule,
+    Algorithm::Sha3_384,
 ];
 
 /// The URL, response headers, content class and digest of a cached object, as received from a peer.

@@ -71,7 +71,7 @@ impl FetchPlan {
         let is_shared_within_site = expected.class.is_repository_content();
         // A peer cannot forge content that has a collision-resistant digest from upstream or from the client.
         let is_verifiable = !is_top_level
-            && expected.digest().is_some_and(|digest| digest.content_cache_key().is_some())
+            && expected.digest().is_some_and(|digest| digest.is_collision_resistant())
             && expected.digest_origin() != Some(DigestOrigin::Peer);
         // Metadata whose signature is verified must come from the same mirror as that signature. A replica of such
         // metadata is harmless, because every cached copy is verified before it is served.

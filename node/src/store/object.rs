@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use imirror_common::by_digest::DigestRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::content::{Digest, KeyHash, Url};
@@ -168,6 +169,7 @@ pub(super) struct EntryOnDisk {
     pub(super) size: u64,
     status: u16,
     fields: Vec<(String, Vec<u8>)>,
+    /// A digest that earlier releases cannot decode is left out, and is read from the URL instead.
     digest: Option<Digest>,
     stored_at: Timestamp,
     confirmed_at: Timestamp,
@@ -186,7 +188,7 @@ impl From<&CacheEntry> for EntryOnDisk {
             size: entry.size,
             status,
             fields: headers,
-            digest: entry.digest.clone(),
+            digest: entry.digest.clone().filter(Digest::is_known_to_all_releases),
             stored_at: entry.stored_at,
             confirmed_at: entry.revalidated_at(),
             used_at: entry.last_used_at(),
@@ -213,13 +215,20 @@ impl EntryOnDisk {
             object: self.object,
             size: self.size,
             head: decode_status_and_headers(self.status, &self.fields)?,
-            digest: self.digest,
+            digest: self.digest.or_else(|| omitted_digest(&self.url, self.class)),
             stored_at: self.stored_at,
             confirmed_at: AtomicU64::new(confirmed_at.0),
             used_at: AtomicU64::new(self.used_at.0),
             uses: AtomicU64::new(self.uses),
         })
     }
+}
+
+/// Returns the digest that [`EntryOnDisk`] has left out. Only a package has been verified against the digest in its
+/// URL, because an earlier release that is asked for such a URL caches the response as other content.
+fn omitted_digest(url: &str, class: ContentClass) -> Option<Digest> {
+    let digest = DigestRequest::from_cache_url(url)?.digest;
+    (class == ContentClass::Package && !digest.is_known_to_all_releases()).then_some(digest)
 }
 
 pub(super) fn encode_status_and_headers(head: &CachedResponseHead) -> (u16, Vec<(String, Vec<u8>)>) {
@@ -233,4 +242,26 @@ pub(super) fn decode_status_and_headers(status: u16, headers: &[(String, Vec<u8>
         map.append(HeaderName::try_from(name.as_str()).ok()?, HeaderValue::from_bytes(value).ok()?);
     }
     Some(CachedResponseHead { status: StatusCode::from_u16(status).ok()?, headers: map })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::DiskUsageCategory;
+
+    #[test]
+    fn snap_is_stored_and_counted_as_earlier_releases_expect() {
+        let request = DigestRequest::parse(&format!("/sha3-384:{}/example.org/a_1.snap", "1".repeat(96))).unwrap();
+        let (url, now) = (request.cache_url().unwrap(), Timestamp::default());
+        assert_eq!(request.digest.content_cache_key(), None);
+        assert_eq!(DiskUsageCategory::from_url(url.as_str()), DiskUsageCategory::Distributions);
+        for (class, digest) in [(ContentClass::Package, Some(request.digest)), (ContentClass::Other, None)] {
+            let head = CachedResponseHead { status: StatusCode::OK, headers: HeaderMap::new() };
+            let metadata =
+                NewObjectMetadata { digest, ..NewObjectMetadata::new(url.clone(), url.key_hash(), class, head, None) };
+            let on_disk = EntryOnDisk::from(&CacheEntry::new(&metadata, ObjectId([0; 32]), 1, now));
+            assert_eq!(on_disk.digest, None);
+            assert_eq!(on_disk.into_entry(now).unwrap().digest, metadata.digest);
+        }
+    }
 }

@@ -16,7 +16,8 @@ pub const REQUEST_PATH_SEGMENT: &str = "by-digest";
 /// The path segment that separates the client's URL from the digest in the URL under which a node caches the content.
 pub const CACHE_KEY_PATH_SEGMENT: &str = "imirror-by-digest";
 
-const ACCEPTED_DIGEST_ALGORITHMS: [Algorithm; 3] = [Algorithm::Sha256, Algorithm::Sha512, Algorithm::GoModule];
+const ACCEPTED_DIGEST_ALGORITHMS: [Algorithm; 4] =
+    [Algorithm::Sha256, Algorithm::Sha512, Algorithm::Sha3_384, Algorithm::GoModule];
 
 /// A path segment of at least this many hexadecimal digits is a commit or a hash, and is left out of displayed names.
 const HASH_SEGMENT_DIGITS_MIN: usize = 32;
@@ -34,7 +35,7 @@ pub struct DigestRequest {
 pub enum BadDigestRequest {
     /// The digest in the request is missing or malformed. The message must contain `ALGORITHM:HEX`, because the client
     /// setup script looks for that text to detect whether a node supports `/by-digest/`.
-    #[error("expected /by-digest/ALGORITHM:HEX/HOST/PATH, with a complete sha256, sha512 or h1 digest")]
+    #[error("expected /by-digest/ALGORITHM:HEX/HOST/PATH, with a complete sha256, sha512, sha3-384 or h1 digest")]
     Digest,
     #[error("a request by digest must not have a query, because only public content is shared")]
     Query,
@@ -42,7 +43,7 @@ pub enum BadDigestRequest {
     Url(#[from] BadUrl),
 }
 
-/// Parses `ALGORITHM:HEX` if the algorithm is one that `/by-digest/` requests accept: SHA-256, SHA-512 or Go's `h1`.
+/// Parses `ALGORITHM:HEX` if the algorithm is one that `/by-digest/` requests accept.
 pub fn parse_digest(text: &str) -> Option<Digest> {
     let (name, hex) = text.split_once(':')?;
     Digest::from_hex(ACCEPTED_DIGEST_ALGORITHMS.into_iter().find(|algorithm| algorithm.name() == name)?, hex)

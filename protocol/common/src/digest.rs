@@ -20,6 +20,8 @@ pub enum Algorithm {
     OstreeFile,
     /// Go's `h1`: the SHA-256 of a listing of the files in a module's ZIP archive.
     GoModule,
+    /// The digest of snaps. See [`Digest::is_known_to_all_releases`].
+    Sha3_384,
 }
 
 /// The algorithms that can be identified by digest length, which is different for each of them.
@@ -34,7 +36,7 @@ impl Algorithm {
             Self::Sha1 => 20,
             Self::Sha256 | Self::Blake2b256 | Self::OstreeFile | Self::GoModule => 32,
             Self::Sha512 => 64,
-            Self::Sha384 => 48,
+            Self::Sha384 | Self::Sha3_384 => 48,
         }
     }
 
@@ -49,6 +51,7 @@ impl Algorithm {
             Self::Blake2b256 => "blake2b-256",
             Self::OstreeFile => "ostree-file",
             Self::GoModule => "h1",
+            Self::Sha3_384 => "sha3-384",
         }
     }
 }
@@ -93,15 +96,25 @@ impl Digest {
             .and_then(|it| Self::from_hex(*it, hex))
     }
 
-    /// Returns the cache key for content with this digest, independent of its URL. Returns `None` for MD5 and SHA-1,
-    /// for which collisions can be constructed.
+    /// Returns false for MD5 and SHA-1, for which collisions can be constructed.
+    pub fn is_collision_resistant(&self) -> bool {
+        !matches!(self.algorithm, Algorithm::Md5 | Algorithm::Sha1)
+    }
+
+    /// Returns false for an algorithm that earlier releases cannot decode. They would ban a peer that offers content
+    /// under the key of such a digest, and would take an index entry with it for corruption. The content is therefore
+    /// cached only under its [cache URL](crate::by_digest), which contains the digest.
+    pub fn is_known_to_all_releases(&self) -> bool {
+        self.algorithm != Algorithm::Sha3_384
+    }
+
+    /// Returns the cache key for content with this digest, independent of its URL. Returns `None` unless the digest is
+    /// collision-resistant and [known to all releases](Self::is_known_to_all_releases).
     pub fn content_cache_key(&self) -> Option<KeyHash> {
-        match self.algorithm {
-            Algorithm::Md5 | Algorithm::Sha1 => None,
-            // The cache key of a digest cannot collide with the cache key of a URL, because no URL starts with an
-            // algorithm name.
-            _ => Some(KeyHash::of(self.to_string().as_bytes())),
-        }
+        // The cache key of a digest cannot collide with the cache key of a URL, because no URL starts with an
+        // algorithm name.
+        (self.is_collision_resistant() && self.is_known_to_all_releases())
+            .then(|| KeyHash::of(self.to_string().as_bytes()))
     }
 
     /// Returns whether the digest identifies the exact bytes of a file. An OSTree or Go digest is the same for any

@@ -70,7 +70,7 @@ fn add_file_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::R
     let is_package_or_metadata = classification
         .is_ok_and(|classification| classification.class.is_repository_content() && !classification.is_installer);
     // A file can be listed with several digests. Keep the first digest whose algorithm is stronger than MD5 and SHA-1.
-    let has_strong_digest = files.get(&path).is_some_and(|known| known.digest.content_cache_key().is_some());
+    let has_strong_digest = files.get(&path).is_some_and(|known| known.digest.is_collision_resistant());
     if !is_package_or_metadata && !has_strong_digest {
         files.insert(path, ExpectedChecksum { digest, size: None });
     }

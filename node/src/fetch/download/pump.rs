@@ -247,7 +247,7 @@ async fn commit_download(
         fault
     })?;
     // A strong digest outranks the hash that a peer has reported.
-    let is_proven = download.content_version().digest.is_some_and(|digest| digest.content_cache_key().is_some());
+    let is_proven = download.content_version().digest.is_some_and(|digest| digest.is_collision_resistant());
     if !is_proven && download.expected_object_id().is_some_and(|expected| expected != object) {
         return Err(Fault::new(Cause::Changed { host: (*download.source_host()).into() }));
     }

@@ -9,7 +9,7 @@ use redb::{Database, ReadableTable, Table};
 
 use super::database::{ENTRIES_TABLE, TOTALS_TABLE};
 use super::{Index, parse_entry};
-use crate::content::{KeyHash, Url};
+use crate::content::{Algorithm, KeyHash, Url};
 use crate::family::{Family, classify_url};
 
 const BY_DIGEST_TOTAL_KEY: &str = "bytes by digest";
@@ -64,9 +64,12 @@ impl DiskUsageCategory {
 }
 
 /// Returns whether `cache_url` names a distribution's package by its digest, as apt does for an unsigned repository.
+/// Snaps, which are the only content with SHA3-384, count as such packages.
 fn is_distribution_package_by_digest(cache_url: &str) -> bool {
-    let family = DigestRequest::from_cache_url(cache_url).and_then(|request| classify_url(&request.url).family);
-    matches!(family, Some(Family::Deb | Family::Rpm))
+    DigestRequest::from_cache_url(cache_url).is_some_and(|DigestRequest { digest, url }| {
+        digest.algorithm() == Algorithm::Sha3_384
+            || matches!(classify_url(&url).family, Some(Family::Deb | Family::Rpm))
+    })
 }
 
 /// Counts the bytes of [`DiskUsageCategory::ByDigest`] again from the entries.

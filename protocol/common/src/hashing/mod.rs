@@ -30,6 +30,7 @@ impl DigestHasher {
             Algorithm::Sha256 => AlgorithmHasher::Sha2(Box::new(Context::new(&SHA256))),
             Algorithm::Sha512 => AlgorithmHasher::Sha2(Box::new(Context::new(&SHA512))),
             Algorithm::Sha384 => AlgorithmHasher::Sha2(Box::new(Context::new(&SHA384))),
+            Algorithm::Sha3_384 => AlgorithmHasher::Other(Box::new(sha3::Sha3_384::default())),
             Algorithm::Blake2b256 => AlgorithmHasher::Other(Box::new(blake2::Blake2b::<U32>::default())),
             Algorithm::OstreeFile => AlgorithmHasher::Filez(Box::default()),
             Algorithm::GoModule => AlgorithmHasher::GoModule(Box::default()),

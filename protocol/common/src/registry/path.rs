@@ -55,6 +55,6 @@ impl<'p> RegistryPath<'p> {
 
     /// Returns the digest in the reference, unless the reference is a tag or uses MD5 or SHA-1.
     pub fn digest(&self) -> Option<Digest> {
-        Digest::parse(self.reference).filter(|digest| digest.content_cache_key().is_some())
+        Digest::parse(self.reference).filter(|digest| digest.is_collision_resistant())
     }
 }

@@ -81,7 +81,7 @@ async fn serve_manifest_by_tag(proxy: &Arc<Proxy>, request: &Request, url: &Url)
     let resolve = || {
         let digest = response.headers.get(CONTENT_DIGEST_HEADER)?.to_str().ok()?;
         let url = url.with_path_and_query(&format!("{}/{digest}", url.path().rsplit_once('/')?.0)).ok()?;
-        Some((Digest::parse(digest).filter(|digest| digest.content_cache_key().is_some())?, url))
+        Some((Digest::parse(digest).filter(|digest| digest.is_collision_resistant())?, url))
     };
     let (digest, url) =
         resolve().ok_or_else(|| invalid_content_failure("the registry sent no digest for the image tag"))?;
