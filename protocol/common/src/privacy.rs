@@ -6,6 +6,8 @@
 
 use std::borrow::Cow;
 
+use crate::by_digest::{CACHE_KEY_PATH_SEGMENT, parse_digest};
+
 /// The placeholder that replaces a secret.
 const SECRET_PLACEHOLDER: &str = "***";
 
@@ -80,17 +82,22 @@ fn redact_url(url: &str) -> Option<String> {
 
 fn redact_path(path: &str) -> Option<String> {
     let segments: Vec<&str> = path.split('/').collect();
+    // A node appends two segments to the URL of content that was requested by its digest.
+    let source_length = match segments.as_slice() {
+        [source @ .., CACHE_KEY_PATH_SEGMENT, digest] if parse_digest(digest).is_some() => source.len(),
+        all => all.len(),
+    };
     let before = |i: usize, back: usize| i.checked_sub(back).map_or("", |i| segments[i]);
     let is_secret = |i: usize| {
         let segment = segments[i];
         // Digests, timestamps and package file names look random but are not secret.
         let is_public = before(i, 2) == "by-hash"
             || matches!(before(i, 1), "guids" | "blobstore")
-            || i + 1 == segments.len() && segment.contains('.')
+            || i + 1 == source_length && segment.contains('.')
             || segment.starts_with("sha256:");
         before(i, 1) == "priv" && !segment.is_empty() || !is_public && looks_like_token(without_timestamp(segment))
     };
-    let end = segments.iter().position(|segment| *segment == "pool").map_or(segments.len(), |pool| pool + 1);
+    let end = segments.iter().position(|segment| *segment == "pool").map_or(source_length, |pool| pool + 1);
     let secrets: Vec<usize> = (0..end).filter(|i| is_secret(*i)).collect();
     let segment = |(i, segment): (usize, &&str)| {
         if secrets.contains(&i) { SECRET_PLACEHOLDER.into() } else { (*segment).to_owned() }
@@ -222,7 +229,8 @@ mod tests {
         }
         let layer =
             "https://example.org/v2/a/blobs/sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
-        for text in ["", "://", "http://", "no URL at all: hV7sQ2pLx9KdTz4R", layer] {
+        let snap = format!("https://example.org/hV7sQ2pLx9KdTz4R_2.snap/imirror-by-digest/sha3-384:{}", "a".repeat(96));
+        for text in ["", "://", "http://", "no URL at all: hV7sQ2pLx9KdTz4R", layer, &snap] {
             assert_eq!(redact_secrets_in_urls(text), text);
         }
     }
