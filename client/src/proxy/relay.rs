@@ -1,7 +1,9 @@
 //! Passes requests and responses between a client and the origin without caching or verifying them. This is for
 //! requests that cannot be redirected to the origin, such as those of the Hugging Face client.
 
-use http::header::{EXPECT, HOST};
+use bytes::Bytes;
+use http::HeaderMap;
+use http::header::{CONTENT_LENGTH, EXPECT, HOST};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use imirror_common::headers::strip_hop_by_hop;
@@ -9,7 +11,7 @@ use imirror_common::url::Url;
 
 use super::failure::{Failure, FailureKind};
 use super::http_client::UpstreamResponse;
-use super::response::{Response, streaming_body};
+use super::response::{Response, full_body, streaming_body};
 use super::{Proxy, Request};
 
 /// Sends a client's request to the origin's HTTPS `url`, with its method, credentials and body. Redirects are not
@@ -43,5 +45,14 @@ pub(super) fn stream_origin_response(upstream: UpstreamResponse) -> Response {
     });
     let mut response = Response::new(streaming_body(chunks));
     (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    response
+}
+
+/// Returns a 200 response with an origin's `headers` and a rewritten `body`.
+pub(super) fn rewritten_origin_response(mut headers: HeaderMap, body: Bytes) -> Response {
+    strip_hop_by_hop(&mut headers);
+    headers.insert(CONTENT_LENGTH, body.len().into());
+    let mut response = Response::new(full_body(body));
+    *response.headers_mut() = headers;
     response
 }

@@ -28,8 +28,8 @@ use super::{
 use crate::proxy::deliver::{VerifiableContent, forwardable_request_headers};
 use crate::proxy::failure::{Failure, FailureKind};
 use crate::proxy::http_client::UpstreamResponse;
-use crate::proxy::relay::{relay_request_to_origin, stream_origin_response};
-use crate::proxy::response::{self, Body, ERROR_HEADER, Response, full_body, sanitised_header_value, streaming_body};
+use crate::proxy::relay::{relay_request_to_origin, rewritten_origin_response, stream_origin_response};
+use crate::proxy::response::{self, Body, ERROR_HEADER, Response, sanitised_header_value, streaming_body};
 use crate::proxy::{Proxy, Request};
 
 pub(super) const ADAPTER: EcosystemAdapter = EcosystemAdapter {
@@ -254,7 +254,7 @@ fn rewrite_hub_links_to_proxy(headers: &mut HeaderMap, hub_url: &str, proxy_url:
 /// the client would download the file without requesting it from the local proxy. A file that is not cacheable still
 /// uses Xet, because the response to its HEAD request keeps the hash.
 async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -> Result<Response, Failure> {
-    let UpstreamResponse { mut headers, body, .. } = upstream;
+    let UpstreamResponse { headers, body, .. } = upstream;
     let mut listing = body.read_to_end(FILE_LISTING_BYTES_MAX, &proxy.memory).await?;
     let value_count = listing.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
     if value_count <= FILE_LISTING_VALUES_MAX
@@ -269,11 +269,7 @@ async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -
         let rewritten = rewritten.map_err(|error| Failure::new(FailureKind::InvalidContent, error.to_string()))?;
         listing = proxy.memory.reserve_for_buffer(rewritten)?;
     }
-    imirror_common::headers::strip_hop_by_hop(&mut headers);
-    headers.insert(CONTENT_LENGTH, listing.len().into());
-    let mut response = Response::new(full_body(listing));
-    *response.headers_mut() = headers;
-    Ok(response)
+    Ok(rewritten_origin_response(headers, listing))
 }
 
 impl LfsFile {

@@ -9,6 +9,7 @@ mod huggingface;
 mod images;
 mod ostree;
 mod python;
+mod snap;
 
 use std::sync::Arc;
 
@@ -36,6 +37,7 @@ const ADAPTERS: &[EcosystemAdapter] = &[
     images::ADAPTER,
     ostree::ADAPTER,
     python::ADAPTER,
+    snap::ADAPTER,
 ];
 
 /// The role and name of each listening port, in the order of the systemd socket unit's `ListenStream=` lines.

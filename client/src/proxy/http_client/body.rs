@@ -22,6 +22,8 @@ const BODY_DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
 pub(in crate::proxy) struct ResponseBody {
     url: Url,
     incoming: Incoming,
+    /// The bytes that [`Self::peek_to_end`] has read ahead.
+    peeked: Bytes,
     length: Option<u64>,
     connection: Option<PooledConnection>,
     timeout: Duration,
@@ -29,8 +31,14 @@ pub(in crate::proxy) struct ResponseBody {
 
 impl ResponseBody {
     pub(super) fn new(url: Url, incoming: Incoming, connection: PooledConnection, timeout: Duration) -> Self {
-        let mut body =
-            Self { url, length: incoming.size_hint().exact(), incoming, connection: Some(connection), timeout };
+        let mut body = Self {
+            url,
+            length: incoming.size_hint().exact(),
+            incoming,
+            peeked: Bytes::new(),
+            connection: Some(connection),
+            timeout,
+        };
         if body.incoming.is_end_stream() {
             body.release_connection();
         }
@@ -54,6 +62,9 @@ impl ResponseBody {
 
     /// Returns the next chunk of the body, which is never empty, or `None` at the end.
     pub(in crate::proxy) async fn next_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
+        if !self.peeked.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.peeked)));
+        }
         let (url, incoming) = (&self.url, &mut self.incoming);
         let interrupted = |error: hyper::Error| {
             let context = format!("the response from {} was interrupted", url.authority());
@@ -89,6 +100,22 @@ impl ResponseBody {
             bytes.extend_from_slice(&chunk);
         }
         Ok(reservation.attach_to_buffer(bytes))
+    }
+
+    /// Returns the whole body, or `None` if it exceeds `max_bytes` or the limit of `memory`. In both cases, the body
+    /// can still be read from its start.
+    pub(in crate::proxy) async fn peek_to_end(
+        &mut self,
+        max_bytes: usize,
+        memory: &MemoryBudget,
+    ) -> Result<Option<Bytes>, Failure> {
+        let (mut bytes, mut reservation, mut fits) = (Vec::new(), memory.empty_reservation(), true);
+        while fits && let Some(chunk) = self.next_chunk().await? {
+            bytes.extend_from_slice(&chunk);
+            fits = reservation.grow(chunk.len()).is_ok() && bytes.len() <= max_bytes;
+        }
+        self.peeked = reservation.attach_to_buffer(bytes);
+        Ok(fits.then(|| self.peeked.clone()))
     }
 
     pub(in crate::proxy) fn size_limit_failure(&self, max_bytes: u64) -> Failure {

@@ -7,3 +7,4 @@ mod languages;
 mod mock;
 mod ostree;
 mod python;
+mod snaps;
