@@ -152,6 +152,15 @@ revert_containerd() { revert_file remove_containerd_path /etc/containerd/config.
 revert_pip() { is_ours /etc/pip.conf || revert_file remove_pip_index /etc/pip.conf; }
 revert_flatpak() { revert_file remove_mirror_lists /var/lib/flatpak/repo/config; }
 
+# A running snapd depends on the local proxy until it is restarted, which must not interrupt a change.
+# Sets $edited and $why.
+revert_snap() {
+  [ -z "$root" ] && systemctl is-active --quiet snapd.service || return 0
+  edited=snap why="snapd is in the middle of a change; see \`snap changes\`"
+  ! snap changes | grep -Eq '^[0-9]+ +(Do|Doing|Undo|Undoing|Abort|Wait) ' && on_accept restart_snapd
+} </dev/null 2>/dev/null
+restart_snapd() { systemctl try-restart snapd.service </dev/null; }
+
 revert_ostree() {
   each "$root/etc/ostree/remotes.d" '*.conf' say >"$work/remotes"
   while IFS= read -r remote; do revert_file remove_mirror_lists "${remote#"$root"}" || return; done <"$work/remotes"

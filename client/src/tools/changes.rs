@@ -110,14 +110,14 @@ impl FileChangeSet {
         };
         let remaining: Vec<_> =
             SUPPORTED_TOOLS.iter().filter_map(|tool| Some((*tool, own_paths(tool.name())?))).collect();
-        let extra_addresses: Vec<&str> = remaining.iter().filter_map(|(tool, _)| tool.extra_listen_address()).collect();
+        let remaining_tools: Vec<_> = remaining.iter().map(|(tool, _)| *tool).collect();
 
         let mut change_set = Self::default();
         for (tool, paths) in remaining {
             let files = change_set.files.entry(tool.name()).or_default();
             files.extend(paths.iter().map(|path| (*path).to_owned()));
             if !keeps_shared_files {
-                let shared = units::files_shared_between_tools(machine, &paths, &extra_addresses);
+                let shared = units::files_shared_between_tools(machine, &paths, &remaining_tools);
                 files.extend(shared.keys().cloned());
                 desired_files.extend(shared);
             }

@@ -16,10 +16,11 @@ use super::inventory::{FILE_LIST_PATH, InstalledFiles};
 use super::journal::restore_from_journal;
 use super::lock::acquire_setup_lock;
 use super::machine::Machine;
-use super::refresh::regenerate_files_of_all_tools;
+use super::refresh::{regenerate_files_of_all_tools, repeat_until_settings_are_stable};
 use super::report::SetupReport;
 use super::results::{Action, RunResults};
 use super::setup::SetupRun;
+use super::uncached::report_uncached_updates;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ToolCommand {
@@ -118,6 +119,9 @@ impl ToolSetupArguments {
         }
         match self.results {
             Some(directory) => {
+                if action != Action::Undo && run.covers_default_group() {
+                    report_uncached_updates(&machine, &change_set, &mut report);
+                }
                 RunResults::new(action, &run, &report, &change_set).conclude(&run, &directory, self.require_tool)
             }
             None => Ok(io::stdout().write_all(report.to_string().as_bytes())?),
@@ -135,10 +139,13 @@ fn read_installed_file_list(path: &Path) -> Result<InstalledFiles> {
 }
 
 fn run_refresh_command() -> Result<ExitCode> {
-    // A setup script is often running, because it edits settings files whose changes make systemd start this command.
-    let _lock = acquire_setup_lock()?;
+    let read_inventory = || read_installed_file_list(Path::new(FILE_LIST_PATH));
     let errors =
-        regenerate_files_of_all_tools(&machine_at_root(None), &read_installed_file_list(Path::new(FILE_LIST_PATH))?);
+        repeat_until_settings_are_stable(&machine_at_root(None), &read_inventory().unwrap_or_default(), || {
+            // A setup script is often running, because it edits settings whose changes make systemd start this command.
+            let _lock = acquire_setup_lock()?;
+            anyhow::Ok(regenerate_files_of_all_tools(&machine_at_root(None), &read_inventory()?))
+        })?;
     for error in &errors {
         writeln!(io::stderr(), "imirror: {error:#}")?;
     }

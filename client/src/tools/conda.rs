@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 
 use anyhow::{Context, Result, ensure};
+use imirror_common::digest::Algorithm;
 
 use super::environment::{check_login_https_proxy, check_login_proxy_variables};
 use super::installations::{find_installations, installation_prefix, plan_installation_list, require_plain_host_name};
@@ -165,5 +166,5 @@ fn read_pixi_channel_host(machine: &Machine, path: &str) -> Option<String> {
 }
 
 fn add_channel_test_request(plan: &mut ToolSetupPlan, host: &str) {
-    plan.add_by_digest_test_request(format!("packages of {}", PUBLIC_CHANNELS.join(" and ")), host);
+    plan.add_by_digest_test_request(format!("packages of {}", PUBLIC_CHANNELS.join(" and ")), Algorithm::Sha256, host);
 }

@@ -1,6 +1,7 @@
 //! Sets up Go. The local proxy comes first in `GOPROXY`, and after any error there, `go` uses its default proxy.
 
 use anyhow::{Context, Result, ensure};
+use imirror_common::digest::Algorithm;
 
 use super::environment::{check_login_does_not_set, check_login_https_proxy};
 use super::formats::shell::parse_environment_file;
@@ -59,7 +60,7 @@ impl Tool for Go {
         );
         plan.add_proxy_dependent_file("go.sh", &profile);
         plan_installation_list(&mut plan, "go", &installations);
-        plan.add_by_digest_test_request(format!("public modules of {proxy_host}"), proxy_host);
+        plan.add_by_digest_test_request(format!("public modules of {proxy_host}"), Algorithm::Sha256, proxy_host);
         plan.notes.push("Go will use the cache after your next login.".to_owned());
         Ok(plan)
     }

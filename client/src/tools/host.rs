@@ -43,6 +43,8 @@ pub(super) trait Host {
         Vec::new()
     }
 
+    fn sleep(&self, duration: Duration);
+
     /// Starts the local proxy on a free port.
     fn start_temporary_proxy(&self) -> Result<RunningProxy>;
 }
@@ -69,6 +71,10 @@ pub(super) struct RunningProxy {
 pub(super) struct RealHost;
 
 impl Host for RealHost {
+    fn sleep(&self, duration: Duration) {
+        thread::sleep(duration);
+    }
+
     fn search_path(&self) -> Vec<String> {
         let path = std::env::var("PATH").unwrap_or_default();
         path.split(':').filter(|directory| directory.starts_with('/')).map(str::to_owned).collect()

@@ -2,6 +2,7 @@
 //! a separate port for this client.
 
 use anyhow::Result;
+use imirror_common::digest::Algorithm;
 
 use super::Tool;
 use super::environment::{check_login_does_not_set, check_login_proxy_variables};
@@ -42,7 +43,11 @@ impl Tool for HuggingFace {
         let profile = format!("export HF_ENDPOINT=\"${{HF_ENDPOINT:-http://{ENDPOINT_ADDRESS}}}\"\n");
         let mut plan = ToolSetupPlan::default();
         plan.add_proxy_dependent_file("huggingface.sh", &profile);
-        plan.add_by_digest_test_request("public models and datasets".to_owned(), HUGGINGFACE_HUB_HOST);
+        plan.add_by_digest_test_request(
+            "public models and datasets".to_owned(),
+            Algorithm::Sha256,
+            HUGGINGFACE_HUB_HOST,
+        );
         plan.notes.push("Hugging Face clients will use the cache after your next login.".to_owned());
         Ok(plan)
     }

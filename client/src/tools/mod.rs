@@ -1,4 +1,4 @@
-//! Points container tools, language package managers, Flatpak and OSTree at the local proxy.
+//! Points container tools, language package managers, snapd, Flatpak and OSTree at the local proxy.
 //!
 //! Each tool is one file that implements [`Tool`]. A tool only reads the machine and returns a [`ToolSetupPlan`]. The
 //! `setup` module turns the plans into file changes, applies them through a journal, starts the proxy, and tests the
@@ -23,6 +23,7 @@ mod report;
 mod results;
 mod service_settings;
 mod setup;
+mod uncached;
 mod units;
 mod verify;
 
@@ -35,6 +36,7 @@ mod pip;
 mod podman;
 mod registries;
 mod remotes;
+mod snap;
 mod uv;
 
 #[cfg(test)]
@@ -61,22 +63,26 @@ const SUPPORTED_TOOLS: &[&dyn Tool] = &[
     &huggingface::HuggingFace,
     &remotes::FLATPAK,
     &remotes::OSTREE,
+    &snap::Snap,
 ];
 
 /// The first line of every file that the setup creates. Later runs and `--undo` recognise their files by it.
 const WRITTEN_BY_IMIRROR_COMMENT: &str = "# Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.";
 
 /// The groups of tools that `--family` accepts.
+const ALL_GROUP: &str = "all";
 const DEFAULT_GROUP: &str = "default";
 const CONTAINER_GROUP: &str = "containers";
 
 /// Returns the shell variables that list the tools. On a machine without the binary, the script takes a default tool
-/// for installed if one of its paths exists.
+/// or snapd for installed if one of its paths exists.
 pub(crate) fn tool_lists_for_setup_script() -> String {
     let members = |group| SUPPORTED_TOOLS.iter().filter(move |tool| tool.is_selected_by(group));
-    let [all, default, containers] = ["all", DEFAULT_GROUP, CONTAINER_GROUP]
+    let all: String = SUPPORTED_TOOLS.iter().flat_map(|tool| [" ", tool.name()]).collect();
+    let [default, containers] = [DEFAULT_GROUP, CONTAINER_GROUP]
         .map(|group| members(group).flat_map(|tool| [" ", tool.name()]).collect::<String>());
     let paths: String = members(DEFAULT_GROUP)
+        .chain(members(snap::Snap.name()))
         .flat_map(|tool| tool.watched_paths().iter().flat_map(|path| [" ", tool.name(), ":", path]))
         .collect();
     format!(
@@ -96,7 +102,7 @@ trait Tool {
 
     /// Returns whether `--family` with this value selects the tool.
     fn is_selected_by(&self, family: &str) -> bool {
-        family == "all" || family == self.name() || Some(family) == self.group()
+        family == ALL_GROUP || family == self.name() || Some(family) == self.group()
     }
 
     fn is_installed(&self, machine: &Machine) -> bool;
@@ -153,6 +159,24 @@ trait Tool {
         _refresh_mode: remotes::MirrorListRefreshMode,
     ) -> Result<OwnedFiles> {
         Ok(self.plan(machine).map(|plan| plan.files).unwrap_or_default())
+    }
+
+    /// For a daemon that cannot fall back to upstream, waits a few seconds for its current work to end.
+    ///
+    /// # Errors
+    /// Fails if the daemon stays busy. Its setup must then not be removed.
+    fn wait_until_idle(&self, _machine: &Machine) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns whether the tool's daemon is running with outdated imirror settings, which [`Self::restart`] replaces.
+    fn needs_restart(&self, _machine: &Machine) -> bool {
+        false
+    }
+
+    /// Restarts the tool's daemon. Fails instead of interrupting its work.
+    fn restart(&self, _machine: &Machine) -> Result<()> {
+        Ok(())
     }
 
     /// Returns an additional address on which the local proxy must listen, if this tool cannot share the main port.

@@ -44,6 +44,8 @@ pub(super) struct ToolSetupPlan {
     pub(super) test_requests: Vec<TestRequest>,
     /// The container registries or OSTree remotes that bypass the cache, each as `SUBJECT: REASON`.
     pub(super) skipped: Vec<String>,
+    /// The remotes that bypass the cache until this plan is applied, by the names of their test requests.
+    pub(super) new_remotes: Vec<String>,
     /// Sentences that are printed if the setup changes the tool's settings.
     pub(super) notes: Vec<String>,
 }
@@ -79,10 +81,11 @@ impl ToolSetupPlan {
         self.test_requests.push(TestRequest { name: name.into(), path: path.into() });
     }
 
-    /// Adds a request that tests whether the node can serve files from `host` under `/by-digest/`, which older nodes
-    /// cannot.
-    pub(super) fn add_by_digest_test_request(&mut self, name: String, host: &str) {
-        self.add_test_request(name, format!("/by-digest/sha256:{}/{host}/", "0".repeat(64)));
+    /// Adds a request that tests whether the node can serve files from `host` by a digest of this `algorithm`, which
+    /// older nodes cannot.
+    pub(super) fn add_by_digest_test_request(&mut self, name: String, algorithm: Algorithm, host: &str) {
+        let hex = "00".repeat(algorithm.digest_len());
+        self.add_test_request(name, format!("/by-digest/{}:{hex}/{host}/", algorithm.name()));
     }
 
     /// Records that `subject` bypasses the cache because something else has removed the `key` that an earlier setup of

@@ -12,7 +12,9 @@ use super::formats::toml::parse_toml;
 use super::formats::{array_elements, array_strings, object_entries, parse_json};
 use super::machine::Machine;
 use super::plan::ToolSetupPlan;
-use super::registries::{MirrorRestriction, read_certs_d_restrictions, select_unrestricted_registries};
+use super::registries::{
+    MirrorRestriction, check_is_unrestricted, read_certs_d_restrictions, select_unrestricted_registries,
+};
 use super::service_settings::ServiceFlagsAndEnvironment;
 use super::{PROXY_ADDRESS, Tool};
 
@@ -103,6 +105,12 @@ impl Tool for Podman {
             "/etc/containers/registries.d",
         ]
     }
+}
+
+/// Fails with the reason if the setup of podman would leave out `registry`. bootc and rpm-ostree use the same settings.
+pub(super) fn check_can_mirror(machine: &Machine, registry: &str) -> Result<()> {
+    check_upstream_proxy_settings(machine)?;
+    check_is_unrestricted(machine, &read_registry_restrictions(machine)?, registry)
 }
 
 fn check_upstream_proxy_settings(machine: &Machine) -> Result<()> {

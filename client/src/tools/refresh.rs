@@ -10,6 +10,32 @@ use super::machine::{Machine, split_path};
 use super::remotes::MirrorListRefreshMode;
 use super::{SUPPORTED_TOOLS, Tool, units};
 
+/// The maximum number of times that a refresh is repeated because settings keep changing.
+const REFRESH_REPETITIONS_MAX: u32 = 10;
+
+/// Calls `refresh` until no watched path has changed during the call, and returns the last result. snapd triggers a
+/// refresh as soon as it begins to change an option, and systemd ignores further triggers while the refresh is running.
+pub(super) fn repeat_until_settings_are_stable<T>(
+    machine: &Machine,
+    inventory: &InstalledFiles,
+    refresh: impl Fn() -> T,
+) -> T {
+    let tools = || SUPPORTED_TOOLS.iter().filter(|tool| inventory.is_tool_set_up(tool.name()));
+    let modified_at = |path: &&str| machine.host_path_no_follow(path).ok()?.metadata().ok()?.modified().ok();
+    let modification_times = || Vec::from_iter(tools().flat_map(|tool| tool.watched_paths()).map(modified_at));
+    let mut repetitions = 0;
+    loop {
+        let before = modification_times();
+        // Ignore a daemon that stays busy, because it triggers another refresh when it has finished.
+        tools().for_each(|tool| drop(tool.wait_until_idle(machine)));
+        let result = refresh();
+        if modification_times() == before || repetitions == REFRESH_REPETITIONS_MAX {
+            return result;
+        }
+        repetitions += 1;
+    }
+}
+
 /// Regenerates imirror's files for every tool that is set up, from the tool's current settings. Returns an error for
 /// each tool that failed.
 pub(super) fn regenerate_files_of_all_tools(machine: &Machine, inventory: &InstalledFiles) -> Vec<anyhow::Error> {
@@ -49,6 +75,11 @@ fn regenerate_files_of_tool(
         if desired_content.is_none() && inventory.has_created_directory(directory) {
             machine.remove_directory_if_empty(directory);
         }
+    }
+    // A daemon is restarted only to take it off the local proxy. A restart triggers another refresh, so a daemon that
+    // ignored imirror's settings would otherwise be restarted without end.
+    if tool.needs_restart(machine) && tool.plan(machine).is_err() {
+        tool.restart(machine)?;
     }
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Selects the container registries to cache, and writes their `hosts.toml` files. The setups of podman, containerd and
 //! Docker share this module.
 
+use anyhow::{Result, ensure};
+
 use super::PROXY_ADDRESS;
 use super::exclusions::EXCLUDED_REASON;
 use super::machine::{Machine, split_path};
@@ -56,9 +58,7 @@ pub(super) fn select_unrestricted_registries(
     plan: &mut ToolSetupPlan,
 ) -> Vec<&'static str> {
     let mut selected = PUBLIC_REGISTRIES.to_vec();
-    let exclusions: Vec<_> =
-        machine.exclusions.entries().map(|entry| MirrorRestriction::new(entry, EXCLUDED_REASON)).collect();
-    for restriction in exclusions.iter().chain(restrictions) {
+    for restriction in exclusions_as_restrictions(machine).iter().chain(restrictions) {
         let covered: Vec<&str> =
             selected.extract_if(.., |registry| restriction.applies_to_registry(registry)).collect();
         if !covered.is_empty() {
@@ -69,6 +69,23 @@ pub(super) fn select_unrestricted_registries(
         plan.add_test_request(format!("images of {}", selected.join(", ")), "/v2/");
     }
     selected
+}
+
+/// Fails with the reason if [`select_unrestricted_registries`] would not select `registry`.
+pub(super) fn check_is_unrestricted(
+    machine: &Machine,
+    restrictions: &[MirrorRestriction],
+    registry: &str,
+) -> Result<()> {
+    ensure!(PUBLIC_REGISTRIES.contains(&registry), "{registry} is not one of the public registries that are cached");
+    for restriction in exclusions_as_restrictions(machine).iter().chain(restrictions) {
+        ensure!(!restriction.applies_to_registry(registry), "{}", restriction.reason);
+    }
+    Ok(())
+}
+
+fn exclusions_as_restrictions(machine: &Machine) -> Vec<MirrorRestriction> {
+    machine.exclusions.entries().map(|entry| MirrorRestriction::new(entry, EXCLUDED_REASON)).collect()
 }
 
 /// Returns the registries that must not get a mirror because the `certs.d` `directory` has files for them that imirror

@@ -99,6 +99,9 @@ impl Tool for OstreeBasedTool {
                         );
                     }
                     Ok(servers) => {
+                        if remote.generated_mirror_list_path().is_none() {
+                            plan.new_remotes.push(remote.name.to_owned());
+                        }
                         plan.add_test_request(
                             remote.name,
                             format!("{}/config", local_proxy_path_for_url(servers[0].trim_end_matches('/'))),
@@ -223,6 +226,7 @@ impl<'a> Remote<'a> {
         if let Some(key) = UNSUPPORTED_REMOTE_KEYS.iter().find(|key| self.get(key).is_some()) {
             bail!("the remote sets {key}, which the local proxy does not support");
         }
+        ensure!(!self.url().starts_with("oci+"), "the remote is an OCI registry, and only OSTree remotes are cached");
         let (source, list_url) = (self.original_content_url(), self.original_content_url().strip_prefix("mirrorlist="));
         let is_https = |url: &str| url.starts_with("https://");
         ensure!(
@@ -295,6 +299,11 @@ fn parse_generated_list_path(content_url: &str) -> Option<&str> {
 
 fn remote_name<'a>(line: &Line<'a>) -> Option<&'a str> {
     line.section.strip_prefix("remote \"")?.strip_suffix('"')
+}
+
+/// Returns the names of the enabled remotes in the `text` of a repository's configuration.
+pub(super) fn enabled_remote_names(text: &str) -> impl Iterator<Item = &str> {
+    parse_remotes(text).into_iter().filter(|remote| !remote.is_disabled()).map(|remote| remote.name)
 }
 
 /// Parses the remotes in a file. As in GLib, sections with the same name are merged, and the last value of a key

@@ -22,6 +22,8 @@ pub(super) enum ReportLineKind {
     Cached,
     /// `SUBJECT: REASON` for content that bypasses the cache.
     Skipped,
+    /// `SUBJECT: REASON` for a source of updates that bypasses the cache and belongs to none of this run's tools.
+    Uncovered,
     /// The reason why the setup has declined to configure the tool at all.
     Refused,
     /// Why the tool's setup, undo or test failed. The tool's files are as they were before this run.
@@ -43,6 +45,10 @@ impl SetupReport {
         // the report or send escape sequences to the terminal.
         let text = redact_secrets_in_urls(&format!("{text:#}")).replace(char::is_control, " ");
         self.lines.push((tool, kind, text));
+    }
+
+    pub(super) fn remove(&mut self, tool: &str, kind: ReportLineKind) {
+        self.lines.retain(|line| (line.0, line.1) != (tool, kind));
     }
 
     pub(super) fn append(&mut self, other: Self) {

@@ -47,7 +47,7 @@ impl RunResults {
                     ("warnings", format!("{tool}: the earlier settings were restored: {text}"))
                 }
                 Kind::Failed | Kind::Refused => ("messages", format!("Not cached: {tool}: {text}")),
-                Kind::Skipped => ("messages", format!("Not cached: {text}")),
+                Kind::Skipped | Kind::Uncovered => ("messages", format!("Not cached: {text}")),
                 Kind::Cached => ("cached", format!("{tool}: {text}")),
                 Kind::Changed if !run.is_dry_run => ("changed", text.to_owned()),
                 Kind::Unit if !run.is_dry_run => ("added", format!("systemd unit {text}")),

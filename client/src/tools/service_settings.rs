@@ -10,6 +10,7 @@ use super::formats::shell::{
     Variables, expand_variables, join_continued_lines, parse_environment_file, split_assignment, split_words,
 };
 use super::machine::{Machine, split_path};
+use super::units::PROXY_DEPENDENT_SETTINGS_LINK;
 
 /// The directories in which systemd looks for units, in order of precedence.
 const UNIT_DIRECTORIES: [&str; 5] = [
@@ -28,7 +29,7 @@ pub(super) struct ServiceFlagsAndEnvironment {
 }
 
 impl ServiceFlagsAndEnvironment {
-    /// Reads `unit` with its drop-ins and environment files. A missing unit has no settings.
+    /// Reads `unit` with its drop-ins and environment files, except imirror's own. A missing unit has no settings.
     ///
     /// # Errors
     /// Fails if the unit starts something else than `program`, such as a script that may add flags.
@@ -39,7 +40,8 @@ impl ServiceFlagsAndEnvironment {
         for word in values("Environment").flat_map(|line| split_words(line)) {
             variables.extend(split_assignment(&word).map(|(name, value)| (name.to_owned(), value.to_owned())));
         }
-        for path in values("EnvironmentFile").flat_map(|pattern| machine.glob(pattern.trim_start_matches('-'))) {
+        let paths = values("EnvironmentFile").flat_map(|pattern| machine.glob(pattern.trim_start_matches('-')));
+        for path in paths.filter(|path| !path.starts_with(PROXY_DEPENDENT_SETTINGS_LINK)) {
             variables.extend(parse_environment_file(&machine.read_lossy(&path)?));
         }
         let Some(command) = values("ExecStart").last() else { return Ok(Self { arguments: Vec::new(), variables }) };

@@ -10,7 +10,7 @@ use super::machine::Machine;
 use super::plan::ToolSetupPlan;
 use super::report::{ReportLineKind, SetupReport};
 use super::verify::ProxyUnderTest;
-use super::{SUPPORTED_TOOLS, Tool, units};
+use super::{ALL_GROUP, DEFAULT_GROUP, SUPPORTED_TOOLS, Tool, units};
 
 /// One run of `imirror client setup`, `undo` or `status`.
 pub(super) struct SetupRun<'a> {
@@ -23,6 +23,7 @@ pub(super) struct SetupRun<'a> {
     /// Whether the run updates the list of installed files. The scripts of earlier releases do that themselves.
     pub(super) updates_file_list: bool,
     /// Whether to leave out the tools that failed their test during the last setup, and would probably fail again.
+    /// `--status` and `--check` set this, because they describe the installed setup.
     pub(super) skips_failed_tools: bool,
 }
 
@@ -57,6 +58,10 @@ impl SetupRun<'_> {
                     ToolSetupPlan::default()
                 });
                 plan.skipped.iter().for_each(|skipped| report.add(name, ReportLineKind::Skipped, skipped));
+                for remote in plan.new_remotes.iter().filter(|_| is_set_up && self.skips_failed_tools) {
+                    let reason = "it was added or enabled after the setup. Run `imirror-setup` to add it";
+                    report.add(name, ReportLineKind::Skipped, format!("{name} remote [{remote}]: {reason}"));
+                }
                 plans.push((tool, plan));
             }
         }
@@ -75,8 +80,10 @@ impl SetupRun<'_> {
         let proxy = ProxyUnderTest::connect_to_systemd_service(self.machine);
         for tool in self.selected_tools_that_are_set_up() {
             let result = match &proxy {
-                Ok(proxy) => tool.plan(self.machine).and_then(|plan| {
+                Ok(proxy) => tool.plan(self.machine).and_then(|mut plan| {
                     units::check_settings_are_visible(self.machine, &plan.files)?;
+                    ensure!(!tool.needs_restart(self.machine), "its service has not been restarted since the setup");
+                    plan.test_requests.retain(|request| !plan.new_remotes.contains(&request.name));
                     proxy.test_tool_setup(tool, &plan, &mut report)
                 }),
                 Err(error) => Err(anyhow::anyhow!("{error:#}")),
@@ -92,8 +99,16 @@ impl SetupRun<'_> {
         if self.is_dry_run { Ok(()) } else { restore_from_journal(self.machine) }
     }
 
+    /// Returns whether the run is about the whole machine's updates, and not only about some named tools.
+    pub(super) fn covers_default_group(&self) -> bool {
+        self.requested_tools.is_empty()
+            || self.requested_tools.iter().any(|name| name == DEFAULT_GROUP || name == ALL_GROUP)
+    }
+
     fn is_tool_selected(&self, tool: &dyn Tool) -> bool {
-        self.requested_tools.is_empty() || self.requested_tools.iter().any(|name| tool.is_selected_by(name))
+        let is_set_up = self.inventory.is_tool_set_up(tool.name());
+        let selects = |name: &String| tool.is_selected_by(name) || name == ALL_GROUP && is_set_up;
+        self.requested_tools.is_empty() || self.requested_tools.iter().any(selects)
     }
 
     fn selected_tools_that_are_set_up(&self) -> impl Iterator<Item = &'static dyn Tool> {
@@ -134,7 +149,9 @@ impl SetupRun<'_> {
         let mut targets = Vec::new();
         for (tool, plan) in plans {
             report.add(tool.name(), ReportLineKind::Selected, "yes");
-            match ToolWithPlan::new(self.machine, self.inventory, tool, plan) {
+            let is_removed = !self.is_dry_run && plan.files.is_empty() && self.inventory.is_tool_set_up(tool.name());
+            let idle = if is_removed { tool.wait_until_idle(self.machine) } else { Ok(()) };
+            match idle.and_then(|()| ToolWithPlan::new(self.machine, self.inventory, tool, plan)) {
                 Ok(target) => targets.push(target),
                 Err(reason) => report.add(tool.name(), ReportLineKind::Failed, reason),
             }
@@ -156,12 +173,27 @@ impl SetupRun<'_> {
                     units::remove_runtime_files(self.machine);
                 }
                 report.append(test_report);
+                if is_applied {
+                    self.restart_outdated_daemons(&targets, &mut report);
+                }
                 self.add_changes_to_report(&targets, &change_set, &mut report);
                 return Ok((report, change_set));
             }
             restore_from_journal(self.machine)?;
             targets.retain(|target| failures.iter().all(|(name, _)| *name != target.tool.name()));
             failures.into_iter().for_each(|(name, reason)| report.add(name, ReportLineKind::Failed, reason));
+        }
+    }
+
+    /// Runs after all tests have passed, so that a rollback never leaves a daemon with settings that were reverted.
+    fn restart_outdated_daemons(&self, targets: &[ToolWithPlan], report: &mut SetupReport) {
+        for target in targets.iter().filter(|target| target.tool.needs_restart(self.machine)) {
+            if let Err(reason) = target.tool.restart(self.machine) {
+                let name = target.tool.name();
+                let kind = if target.will_be_set_up() { ReportLineKind::Skipped } else { ReportLineKind::Note };
+                report.remove(name, ReportLineKind::Cached);
+                report.add(name, kind, format!("{name}: its service still has the earlier settings: {reason:#}"));
+            }
         }
     }
 

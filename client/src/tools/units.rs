@@ -1,19 +1,19 @@
 //! The systemd units and the login script that the setup installs once for all tools that use the local proxy.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
 use super::journal::FileChange;
 use super::machine::{FileOrSymlink, Machine, split_path};
 use super::plan::{OwnedFiles, file_with_imirror_header};
-use super::{PROXY_ADDRESS, SUPPORTED_TOOLS, environment};
+use super::{PROXY_ADDRESS, Tool, environment};
 use crate::INSTALLED_BINARY_PATH;
 
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const PROXY_SOCKET: &str = "imirror-proxy.socket";
 const PROXY_SERVICE: &str = "imirror-proxy.service";
-const SETTINGS_SYMLINK_SERVICE: &str = "imirror-settings.service";
+pub(super) const SETTINGS_SYMLINK_SERVICE: &str = "imirror-settings.service";
 const CONFIG_REFRESH_SERVICE: &str = "imirror-refresh.service";
 const CONFIG_REFRESH_PATH_UNIT: &str = "imirror-refresh.path";
 const CONFIG_REFRESH_TIMER: &str = "imirror-refresh.timer";
@@ -37,7 +37,8 @@ const FLUSH_PENDING_SYSTEMD_VERSION_MIN: u32 = 247;
 /// Returns whether `path` is installed for all tools together: a systemd unit, the login script, or the Python-based
 /// local proxy of earlier releases.
 pub(super) fn is_shared_between_tools(path: &str) -> bool {
-    Path::new(path).starts_with(UNIT_DIRECTORY) || path == LOGIN_PROFILE || path == LEGACY_PYTHON_PROXY_PATH
+    let is_imirror_unit = Path::new(path).starts_with(UNIT_DIRECTORY) && split_path(path).1.starts_with("imirror-");
+    is_imirror_unit || path == LOGIN_PROFILE || path == LEGACY_PYTHON_PROXY_PATH
 }
 
 /// Returns the name of the unit that `path` defines.
@@ -46,18 +47,16 @@ pub(super) fn unit_name(path: &str) -> Option<&str> {
     (directory == UNIT_DIRECTORY).then_some(name)
 }
 
-/// Returns the systemd units and the login script that a tool needs. `own_paths` are the paths of the tool's own files.
-pub(super) fn files_shared_between_tools(
-    machine: &Machine,
-    own_paths: &[&str],
-    extra_addresses: &[&str],
-) -> OwnedFiles {
+/// Returns the systemd units and the login script that a tool needs. `own_paths` are the paths of the tool's own files,
+/// and `all_tools` are all tools that are set up.
+pub(super) fn files_shared_between_tools(machine: &Machine, own_paths: &[&str], all_tools: &[&dyn Tool]) -> OwnedFiles {
+    let extra_addresses: Vec<&str> = all_tools.iter().filter_map(|tool| tool.extra_listen_address()).collect();
     let can_flush = systemd_version(machine).is_some_and(|version| version >= FLUSH_PENDING_SYSTEMD_VERSION_MIN);
     let mut units = vec![
-        (PROXY_SOCKET, proxy_socket_unit_text(extra_addresses, can_flush), Some("sockets.target")),
+        (PROXY_SOCKET, proxy_socket_unit_text(&extra_addresses, can_flush), Some("sockets.target")),
         (PROXY_SERVICE, proxy_service_unit_text(can_flush), None),
         (CONFIG_REFRESH_SERVICE, refresh_service_unit_text(), Some("multi-user.target")),
-        (CONFIG_REFRESH_PATH_UNIT, refresh_path_unit_text(), Some("multi-user.target")),
+        (CONFIG_REFRESH_PATH_UNIT, refresh_path_unit_text(all_tools), Some("multi-user.target")),
         (CONFIG_REFRESH_TIMER, refresh_timer_unit_text(), Some("timers.target")),
     ];
     let mut files = OwnedFiles::new();
@@ -162,8 +161,8 @@ ProtectHome=read-only
     )
 }
 
-fn refresh_path_unit_text() -> String {
-    let mut paths: Vec<&str> = SUPPORTED_TOOLS.iter().flat_map(|tool| tool.watched_paths()).copied().collect();
+fn refresh_path_unit_text(tools: &[&dyn Tool]) -> String {
+    let mut paths: Vec<&str> = tools.iter().flat_map(|tool| tool.watched_paths()).copied().collect();
     paths.extend(environment::PROXY_VARIABLE_PATHS);
     paths.sort_unstable();
     paths.dedup();
@@ -217,6 +216,8 @@ pub(super) fn apply_unit_changes(machine: &Machine, changes: &[FileChange]) -> R
         // Ignore errors, because `stop` and `reset-failed` fail for units that systemd has not loaded.
         let _ = systemctl(machine, "stop", &changed);
         let _ = systemctl(machine, "reset-failed", &changed);
+    }
+    if changes.iter().any(|change| Path::new(&change.path).starts_with(UNIT_DIRECTORY)) {
         systemctl(machine, "daemon-reload", &[])?;
     }
     if is_proxy_binary_replaced(machine) {
@@ -260,14 +261,20 @@ pub(super) fn check_settings_are_visible(machine: &Machine, files: &OwnedFiles) 
 }
 
 fn is_proxy_binary_replaced(machine: &Machine) -> bool {
-    let output = systemctl(machine, "show", &["--property=MainPID", PROXY_SERVICE]).unwrap_or_default();
-    let Some(pid) = output.trim().strip_prefix("MainPID=") else { return false };
-    // The link is read directly, because `Machine` refuses the files of the service's user.
-    let executable = std::fs::read_link(machine.root.join(format!("proc/{pid}/exe")));
-    executable.is_ok_and(|target| target.to_string_lossy().ends_with(" (deleted)"))
+    let executable = main_process_directory(machine, PROXY_SERVICE).and_then(|path| path.join("exe").read_link().ok());
+    executable.is_some_and(|target| target.to_string_lossy().ends_with(" (deleted)"))
 }
 
-fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<String> {
+/// Returns the directory under /proc of a service's main process, or `None` if the service is not running. The result
+/// is a real path, because `Machine` refuses the files of a service's user.
+pub(super) fn main_process_directory(machine: &Machine, service: &str) -> Option<PathBuf> {
+    let output =
+        machine.is_running_system.then(|| systemctl(machine, "show", &["--property=MainPID", service]))?.ok()?;
+    let pid = output.trim().strip_prefix("MainPID=").filter(|pid| *pid != "0")?;
+    Some(machine.root.join("proc").join(pid))
+}
+
+pub(super) fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<String> {
     machine.host.run(&[&["systemctl", command], arguments].concat())
 }
 

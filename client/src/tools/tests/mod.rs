@@ -10,6 +10,8 @@ mod python;
 mod remotes;
 mod results;
 mod shared_rules;
+mod snaps;
+mod uncached;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,6 +37,7 @@ const PIP_INDEX_SOURCE_FILE: (&str, &str) = (
 const FAKE_PIP_BINARY: (&str, &str) = ("/usr/bin/pip3", "");
 const EMPTY_REGISTRIES_CONF: (&str, &str) = ("/etc/containers/registries.conf", "");
 const FAKE_CONTAINERD_BINARY: (&str, &str) = ("/usr/bin/containerd", "");
+const FAKE_SNAPD_BINARY: (&str, &str) = ("/usr/lib/snapd/snapd", "");
 const FAKE_DOCKERD_BINARY: (&str, &str) = ("/usr/bin/dockerd", "");
 
 /// The tools that `--family containers --family flatpak` selects.
@@ -58,7 +61,7 @@ struct TestMachine {
     commands: RefCell<Vec<String>>,
     /// Commands and URLs that contain one of these texts fail.
     failing: RefCell<Vec<&'static str>>,
-    /// The response body that the simulated network returns for each URL.
+    /// The response body that the simulated network returns for each URL, and the output of each command line.
     responses: RefCell<BTreeMap<&'static str, &'static str>>,
     /// While this is set, the local proxy's service reaches no node. Stopping the service clears it.
     service_remembers_old_node: Cell<bool>,
@@ -204,7 +207,7 @@ impl Host for TestMachine {
             ["systemctl", "show", "--property=Version"] => "Version=252\n".to_owned(),
             [.., "config", "dump"] if self.path_exists(CONTAINERD_DROP_IN_PATH) => self.read(CONTAINERD_DROP_IN_PATH),
             [_, "--config", path, "config", "dump"] => self.machine().read_lossy(path)?,
-            _ => String::new(),
+            _ => self.responses.borrow().get(line.as_str()).copied().unwrap_or_default().to_owned(),
         })
     }
 
@@ -225,6 +228,8 @@ impl Host for TestMachine {
         let status = if body == FAILURE_BODY { 502 } else { 200 };
         Ok(HttpResponse { status, error: None, body: body.to_owned() })
     }
+
+    fn sleep(&self, _duration: std::time::Duration) {}
 
     fn is_listening(&self, _address: &str) -> bool {
         self.is_port_taken
