@@ -12,14 +12,14 @@ use tempfile::NamedTempFile;
 use super::site::{configure_site_node, live_node_count};
 
 /// An HTTPS server, and a site of nodes that trust it.
-struct SiteWithHttpsOrigin {
-    origin: Origin,
-    nodes: Vec<Node>,
-    _bundle: NamedTempFile,
+pub(crate) struct SiteWithHttpsOrigin {
+    pub(crate) origin: Origin,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) bundle: NamedTempFile,
 }
 
 impl SiteWithHttpsOrigin {
-    fn start(nodes: usize, cache_size: &str) -> Self {
+    pub(crate) fn start(nodes: usize, cache_size: &str) -> Self {
         let (authority, bundle) = (CertificateAuthority::default(), NamedTempFile::new().unwrap());
         std::fs::write(bundle.path(), authority.pem()).unwrap();
         let origin = Origin::start_tls(authority.server_config("127.0.0.1", (2000, 2100)));
@@ -33,7 +33,7 @@ impl SiteWithHttpsOrigin {
         };
         let started: Vec<_> = (0..nodes).map(start).collect();
         started.iter().for_each(|node| node.wait_for(|| nodes == 1 || live_node_count(node) == nodes));
-        Self { origin, nodes: started, _bundle: bundle }
+        Self { origin, nodes: started, bundle }
     }
 
     /// Requests `body` from a node by its digest, and names `path` on the origin as the place to download it from.

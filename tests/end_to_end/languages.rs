@@ -64,10 +64,9 @@ fn hf_conda_pixi_and_go_use_the_node_leave_no_trace_and_fall_back_to_upstream() 
     let (bundle, hosts) = (dir.path().join("ca.pem"), dir.path().join("hosts"));
     std::fs::write(&bundle, authority.pem()).unwrap();
     std::fs::write(&hosts, "").unwrap();
-    let with_hosts = format!("mount --bind {} /etc/hosts; exec \"$@\"", hosts.display());
     let mut node = Node::on_host(lan.host(0), "node", "")
         .with_env_var("SSL_CERT_FILE", bundle.to_str().unwrap())
-        .wrapped_in(&["unshare", "--mount", "sh", "-ec", &with_hosts, "sh"]);
+        .with_hosts_file(&hosts);
     node.run();
 
     let client = Machine::start_with_directory(Path::new("/"), &tools, lan.host(1), "client");

@@ -73,6 +73,7 @@ mod signatures;
 mod site;
 mod site_views;
 mod slow_links;
+mod snaps;
 mod snapshots;
 mod soak;
 mod source_checks;

@@ -14,6 +14,7 @@ pub mod node;
 pub mod origin;
 pub mod registry;
 pub mod requirements;
+pub mod snap_store;
 pub mod squid;
 pub mod terminal;
 pub mod tls;

@@ -18,9 +18,14 @@ pub struct LocalProxy {
 impl LocalProxy {
     /// Starts a proxy that uses `node` and trusts the certificate authorities in the file `authorities`.
     pub fn start(node: &Node, authorities: &Path) -> Self {
+        Self::start_for_address(&node.address(), authorities)
+    }
+
+    /// Like [`Self::start`], for a real or mock node at the address `node`.
+    pub fn start_for_address(node: &str, authorities: &Path) -> Self {
         let dir = TempDir::new().unwrap();
         let mut command = Command::new(imirror_binary());
-        command.args(["client", "proxy", "--listen", "127.0.0.1:0", "--node", &node.address()]);
+        command.args(["client", "proxy", "--listen", "127.0.0.1:0", "--node", node]);
         command.env_clear().env("SSL_CERT_FILE", authorities).env("CACHE_DIRECTORY", dir.path().join("cache"));
         // Empty values override any proxy in this machine's /etc/environment.
         command.env("https_proxy", "").env("all_proxy", "");
@@ -35,6 +40,10 @@ impl LocalProxy {
 
     pub fn address(&self) -> &str {
         &self.address
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process.id()
     }
 
     pub fn log(&self) -> String {

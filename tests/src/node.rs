@@ -95,6 +95,12 @@ impl Node {
         self
     }
 
+    /// Gives the node the file `hosts` in place of /etc/hosts.
+    pub fn with_hosts_file(self, hosts: &Path) -> Self {
+        let script = format!("mount --bind {} /etc/hosts; exec \"$@\"", hosts.display());
+        self.wrapped_in(&["unshare", "--mount", "sh", "-ec", &script, "sh"])
+    }
+
     pub fn namespace(&self) -> &Namespace {
         self.namespace.as_ref().expect("a namespace")
     }
@@ -169,11 +175,9 @@ impl Node {
         self.process.as_ref().unwrap().id()
     }
 
-    /// Returns the memory field `name`, such as `VmRSS`, from the node's `/proc/PID/status`, in MiB.
+    /// Returns [`memory_mib`] for the node's process.
     pub fn memory_mib(&self, name: &str) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the node runs");
-        let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).expect(name);
-        line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
+        memory_mib(self.pid(), name)
     }
 
     pub fn log(&self) -> String {
@@ -354,4 +358,11 @@ mod tests {
         }
         assert_ne!(reserve_loopback_port(), address);
     }
+}
+
+/// Returns the memory field `name`, such as `VmRSS`, from `/proc/PID/status`, in MiB.
+pub fn memory_mib(pid: u32, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
+    let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).expect(name);
+    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Duration;
 
 use crate::sha256_hex;
@@ -77,10 +77,13 @@ pub struct RecordedRequest {
 #[derive(Clone)]
 pub struct Origin(Arc<OriginState>);
 
+type RequestHandler = Box<dyn Fn(&RecordedRequest) -> Page + Send + Sync>;
+
 struct OriginState {
     address: String,
     scheme: &'static str,
     pages: Mutex<HashMap<String, Page>>,
+    handler: OnceLock<RequestHandler>,
     requests: Mutex<Vec<RecordedRequest>>,
     released: (Mutex<bool>, Condvar),
     down: AtomicBool,
@@ -156,6 +159,7 @@ impl Origin {
             address: listener.local_addr().unwrap().to_string(),
             scheme: if tls_config.is_some() { "https" } else { "http" },
             pages: Mutex::default(),
+            handler: OnceLock::new(),
             requests: Mutex::default(),
             released: (Mutex::new(false), Condvar::new()),
             down: AtomicBool::new(false),
@@ -189,6 +193,11 @@ impl Origin {
 
     pub fn put(&self, path: &str, page: Page) {
         self.0.pages.lock().unwrap().insert(path.into(), page);
+    }
+
+    /// Lets `handler` choose the response to every request, whatever its method and path.
+    pub fn set_handler(&self, handler: impl Fn(&RecordedRequest) -> Page + Send + Sync + 'static) {
+        assert!(self.0.handler.set(Box::new(handler)).is_ok(), "the server already has a handler");
     }
 
     /// Returns the response that is currently configured for a path.
@@ -290,6 +299,7 @@ impl Origin {
                 requests.push(request.clone());
                 (requests.len() - 1, self.0.pages.lock().unwrap().get(&request.path).cloned())
             };
+            let page = self.0.handler.get().map(|handler| handler(&request)).or(page);
             let record_sent = |total| self.0.requests.lock().unwrap()[index].sent = total;
             if !self.respond(reader.get_mut(), &request, page, record_sent) {
                 return;
@@ -324,7 +334,7 @@ impl Origin {
             self.wait_for_release();
         }
         let mut head = String::new();
-        if request.method == "POST" || request.method == "PUT" {
+        if matches!(request.method.as_str(), "POST" | "PUT") && self.0.handler.get().is_none() {
             page.headers.iter().for_each(|line| head.push_str(&format!("{line}\r\n")));
             let text = format!("{} {}", request.method, sha256_hex(&request.body));
             let head = format!("HTTP/1.1 201 Created\r\n{head}Content-Length: {}\r\n\r\n{text}", text.len());
