@@ -6,7 +6,9 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
+use imirror_common::privacy::redact_login;
 
 /// Connect this machine to an imirror site.
 ///
@@ -53,11 +55,22 @@ pub fn client_arguments(mut command_line: impl Iterator<Item = OsString>) -> Opt
 /// Runs the subcommand in `arguments`, which are the words after `imirror client`. Returns the subcommand's exit code,
 /// or 1 after an error. Exits with 2 if the arguments are invalid.
 pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
-    run_command(ClientArguments::parse_from(arguments).command).unwrap_or_else(|error| {
+    let arguments = ClientArguments::try_parse_from(arguments).unwrap_or_else(|error| redact_usage_error(error).exit());
+    run_command(arguments.command).unwrap_or_else(|error| {
         // Ignore write errors, because there is nowhere left to report them.
         let _ = writeln!(io::stderr(), "imirror: {error:#}");
         ExitCode::FAILURE
     })
+}
+
+/// Removes logins from the arguments that a usage error repeats.
+pub fn redact_usage_error(mut error: clap::Error) -> clap::Error {
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand, ContextKind::InvalidValue] {
+        if let Some(ContextValue::String(argument)) = error.get(kind) {
+            error.insert(kind, ContextValue::String(redact_login(argument).into_owned()));
+        }
+    }
+    error
 }
 
 fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {

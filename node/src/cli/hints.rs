@@ -2,6 +2,7 @@
 
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue};
+use imirror_common::privacy::redact_login;
 
 /// Subcommands that users know from other programs, each with a hint that names the imirror equivalent.
 const UNKNOWN_SUBCOMMAND_HINTS: [(&[&str], &str); 12] = [
@@ -67,6 +68,7 @@ pub(super) fn add_subcommand_hint(mut error: clap::Error) -> clap::Error {
 /// Returns a hint to print after an error if one of the arguments contains curly quotes.
 pub(super) fn curly_quote_hint(mut arguments: impl Iterator<Item = String>) -> Option<String> {
     let argument = arguments.find(|argument| argument.contains(CURLY_QUOTES))?;
+    let argument = redact_login(&argument);
     Some(format!("{argument} has curly quotes, which the shell does not treat as quotes. Use \" or ' instead."))
 }
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::IpAddr;
 
+use imirror_common::privacy::redact_login;
+
 use super::screen::{format_bytes, format_percent, truncate};
 use crate::os::clock::Timestamp;
 use crate::repository::IMPORTED_PACKAGES_BASE;
@@ -164,7 +166,7 @@ pub(super) fn format_cached_files(listing: &FileListing, pattern: &str, now: Tim
         (true, "") => "Nothing has been cached yet.\n".into(),
         (true, _) => format!(
             "No cached file matches {}. Run `imirror why NAME` to see why a file was not cached.\n",
-            replace_control_characters(pattern)
+            replace_control_characters(&redact_login(pattern))
         ),
         _ => format_table(
             ["SIZE", "COPIES", "HITS", "LAST USED", "SERVER", "FILE"],

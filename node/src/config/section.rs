@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use imirror_common::privacy::redact_secrets_in_urls;
+
 use super::mistakes::pasted_character_hint;
 use super::raw::{ConfigProblem, RawSettings, RawValue, SettingOrigin};
 use super::units;
@@ -235,7 +237,10 @@ impl<'a> ConfigKeyReader<'a> {
 
     fn report_invalid_value(&mut self, value: &str, expected: &str) -> InvalidValue {
         let hint = pasted_character_hint(value).map(|hint| format!("; the value {hint}")).unwrap_or_default();
-        self.report_problem(format!("`{}` = {value:?}: expected {expected}{hint}", self.name))
+        // The whole list is checked, because a comma in a password splits a URL that comes from a flag or a variable.
+        let has_login = self.value().is_some_and(|value| value.to_string().contains('@'));
+        let shown = if has_login { String::new() } else { format!(" = {:?}", redact_secrets_in_urls(value)) };
+        self.report_problem(format!("`{}`{shown}: expected {expected}{hint}", self.name))
     }
 
     fn report_problem(&mut self, message: String) -> InvalidValue {

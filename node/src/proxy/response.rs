@@ -9,6 +9,7 @@ use http::header::{
     ACCEPT_RANGES, AGE, CONTENT_LENGTH, CONTENT_TYPE, DATE, ETAG, EXPIRES, HeaderName, LOCATION, RETRY_AFTER,
 };
 use http::{HeaderMap, HeaderValue, StatusCode};
+use imirror_common::privacy::redact_login;
 
 use super::{ClientRequest, RemainingBodySegments};
 use crate::content::Url;
@@ -78,7 +79,7 @@ impl ProxyResponse {
     /// Creates the error response for a failed request. `subject` is the requested resource and `name` is this node's
     /// name.
     pub fn from_fault(fault: &Fault, subject: &str, name: &str) -> Self {
-        let status = fault.http_status();
+        let (status, subject) = (fault.http_status(), redact_login(subject));
         let title = fault.error_page_title().or(status.canonical_reason()).unwrap_or("Error");
         let outcome = if status == StatusCode::FORBIDDEN { Outcome::Denied } else { Outcome::Error };
         let mut response =

@@ -6,6 +6,7 @@ use http::header::{HOST, VIA};
 use http::uri::Uri;
 use http::{HeaderMap, HeaderValue, Method};
 use imirror_common::by_digest::{self, DigestRequest};
+use imirror_common::privacy::redact_login;
 
 use crate::content::Url;
 use crate::fault::Fault;
@@ -128,6 +129,7 @@ pub fn url_for_unqualified_host(path: &str) -> Option<Url> {
 
 /// Returns the error for a path that matches no repository or host.
 pub fn unknown_path_error(path: &str) -> Fault {
+    let path = redact_login(path);
     let first = path.trim_start_matches('/').split(['/', '?']).next().unwrap_or_default();
     Fault::bad_request(format!(
         "/{first} is neither a configured repository nor a host name. Request /HOST/PATH or \

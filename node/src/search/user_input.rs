@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use http::{HeaderMap, Method, Uri};
+use imirror_common::privacy::redact_login;
 
 use super::FileSearch;
 use crate::content::Url;
@@ -15,11 +16,12 @@ impl FileSearch {
     /// Parses a URL that an administrator entered, and returns the upstream URL that it refers to. For example,
     /// `http://NODE:3142/HOST/PATH` becomes `http://HOST/PATH` if `NODE` is a node of this site.
     pub(crate) async fn upstream_url_from_user_input(&self, text: &str) -> Result<Url, Fault> {
-        let bad_request = |reason: String| Fault::bad_request(format!("{text}: {reason}"));
+        let shown = redact_login(text);
+        let bad_request = |reason: String| Fault::bad_request(format!("{shown}: {reason}"));
         if !text.contains("://") {
             return Err(bad_request(format!(
                 "a URL must start with http:// or https://. To search by name, run `imirror why {}`.",
-                quote_for_shell(text)
+                quote_for_shell(&shown)
             )));
         }
         Url::parse(text).map_err(|e| bad_request(e.to_string()))?;

@@ -5,6 +5,7 @@ mod local;
 
 use std::time::Duration;
 
+use imirror_common::privacy::redact_login;
 use serde::{Deserialize, Serialize};
 
 use super::FileSearch;
@@ -63,7 +64,7 @@ impl FileSearch {
         let is_partial = !name.contains("://") && !files.iter().any(|file| pattern.matches_full_name(&file.url));
         files.retain(|file| is_partial || name.contains("://") || pattern.matches_full_name(&file.url));
         let mut result = WhyCommandResult {
-            name: name.into(),
+            name: redact_login(name).into(),
             is_partial,
             more: files.len().saturating_sub(EXPLAINED_FILES_MAX) as u64,
             ..WhyCommandResult::default()

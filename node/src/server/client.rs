@@ -18,6 +18,7 @@ use hyper::ext::ReasonPhrase;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use imirror_common::privacy::redact_login;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -299,7 +300,8 @@ impl ClientConnectionState {
         let mut recorder = ResponseRecorder::start(self, self.service.clock.now(), request.method(), header);
         // Record the request target before parsing it, so that an invalid target is logged too. Administrators search
         // the access log for mistyped URLs.
-        recorder.set_request_target(RequestTarget::Text(request.uri().to_string()), RequestedContentKind::Other);
+        let target = redact_login(&request.uri().to_string()).into_owned();
+        recorder.set_request_target(RequestTarget::Text(target), RequestedContentKind::Other);
         recorder.set_has_credentials(has_credentials(request.headers()));
         recorder
     }

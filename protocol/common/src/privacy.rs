@@ -11,6 +11,9 @@ use crate::by_digest::{CACHE_KEY_PATH_SEGMENT, parse_digest};
 /// The placeholder that replaces a secret.
 const SECRET_PLACEHOLDER: &str = "***";
 
+/// How far a text is searched for the end of a login with unencoded symbols. The limit keeps the search linear.
+const MALFORMED_LOGIN_CHARS_MAX: usize = 512;
+
 /// A query parameter is treated as a secret if its name contains one of these words.
 const SECRET_PARAMETER_KEYWORDS: [&str; 9] =
     ["token", "key", "auth", "passw", "pwd", "sig", "secret", "credential", "session"];
@@ -40,11 +43,40 @@ fn has_secret(url: &str) -> bool {
     redact_url(url.split_once("://").map_or(url, |(_, rest)| rest)).is_some()
 }
 
+/// Replaces the login in one URL, address or request target with `***`, so that a message can repeat the value. The
+/// value can be malformed, and does not need a scheme.
+pub fn redact_login(value: &str) -> Cow<'_, str> {
+    let after = |marker: &str| value.split_once(marker).filter(|(before, _)| !before.contains(':')).map(|it| it.1);
+    let rest = after("://").or_else(|| after("HTTPS///")).unwrap_or(value).trim_start_matches('/');
+    let prefix = &value[..value.len() - rest.len()];
+    login_length(rest).map_or(value.into(), |length| format!("{prefix}{SECRET_PLACEHOLDER}@{}", &rest[length..]).into())
+}
+
+/// Returns the length of `USER:PASSWORD@` at the start of `url`, even if the password has symbols that end a host name.
+fn login_length(url: &str) -> Option<usize> {
+    let authority = url.split(['/', '?', '#']).next().filter(|it| it.contains(':') && !it.starts_with('['))?;
+    let address = authority.rsplit('@').next()?;
+    let is_malformed = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
+    // After a valid address, `@` is usually part of the path, as in `/@v/list`. It ends a login only before a host name.
+    let starts_with_host = |rest: &str| {
+        let domain = rest.split_once(['/', ':']).and_then(|(host, _)| host.rsplit_once('.'));
+        domain.is_some_and(|(_, top_level)| top_level.bytes().all(|byte| byte.is_ascii_alphabetic()))
+    };
+    let mut ends = url.rmatch_indices('@').map(|(at, _)| at + 1).filter(|end| !url[*end..].starts_with("sha256:"));
+    ends.find(|end| *end <= authority.len() || is_malformed || starts_with_host(&url[*end..]))
+}
+
 /// Redacts all URLs in `text`. Credentials are removed, and anything else that looks like a secret becomes `***`.
 pub fn redact_secrets_in_urls(text: &str) -> Cow<'_, str> {
     let mut out = String::new();
     let (mut copied, mut from) = (0, 0);
-    while let Some(start) = text[from..].find("://").map(|at| from + at + 3) {
+    while let Some(mut start) = text[from..].find("://").map(|at| from + at + 3) {
+        let word = text[start..].chars().take(MALFORMED_LOGIN_CHARS_MAX).take_while(|c| !c.is_whitespace());
+        if let Some(length) = login_length(&text[start..start + word.map(char::len_utf8).sum::<usize>()]) {
+            out.push_str(&text[copied..start]);
+            start += length;
+            copied = start;
+        }
         let is_end = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '<' | '>' | '\\' | '`');
         let end = text[start..].find(is_end).map_or(text.len(), |len| start + len);
         let url = text[start..end].trim_end_matches([',', ';', ':', '.', ')']);
@@ -241,6 +273,24 @@ mod tests {
             let (kind, url) = line.split_once(' ').unwrap();
             assert_eq!(is_private_url(url), kind != "public", "{line}");
             assert_eq!(is_private_mirror_list_url(url), matches!(kind, "private" | "query"), "{line}");
+        }
+    }
+
+    #[test]
+    fn at_sign_in_a_path_or_an_image_name_is_not_a_login() {
+        for url in ["http://example.org:81/a/@v/list", "http://[::1]/a@b", "http://a:81/sr@latin.gz", "a:b@sha256:0"] {
+            assert_eq!((&*redact_login(url), &*redact_secrets_in_urls(url)), (url, url));
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn password_with_any_symbols_is_redacted(password in "[!-~é]{0,9}") {
+            let url = format!("CORP\\tom:1{password}@example.org/a");
+            assert_eq!(redact_secrets_in_urls(&format!("see http://{url} now")), "see http://example.org/a now");
+            for prefix in ["", "/", "/HTTPS///", "http://"] {
+                assert_eq!(redact_login(&format!("{prefix}{url}")), format!("{prefix}***@example.org/a"));
+            }
         }
     }
 }

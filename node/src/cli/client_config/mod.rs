@@ -10,6 +10,7 @@ use std::process::{Command, ExitCode};
 use anyhow::Context;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use imirror_common::privacy::redact_login;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::{UsageError, local_node_address, running_node_addresses, write_stdout};
@@ -125,8 +126,9 @@ fn setup_script_command(
 /// Normalises a node address to `HOST:PORT`. The address is later written to package manager configuration files, so
 /// only characters that need no escaping in any of those files are accepted.
 fn normalise_node_address(text: &str) -> Result<String, String> {
+    let shown = redact_login(text);
     let invalid =
-        |reason: &str| Err(format!("--node {text}: {reason}; expected HOST:PORT, such as lab1.example.org:3142"));
+        |reason: &str| Err(format!("--node {shown}: {reason}; expected HOST:PORT, such as lab1.example.org:3142"));
     let name = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)) {
         return invalid("not a valid host name");
