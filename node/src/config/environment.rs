@@ -49,10 +49,7 @@ fn usable_proxy_url(name: &str, raw: &mut RawSettings, environment: &ProcessEnvi
 /// Normalises a proxy URL by adding the default scheme and port. The error message omits the URL, because it may
 /// contain a password.
 fn normalise_proxy_url(text: &str) -> Result<String, String> {
-    let proxy = text.parse::<ProxyUrl>().map_err(|error| error.to_string())?;
-    let (scheme, default_port) = if proxy.is_tls { ("https", 443) } else { ("http", DEFAULT_HTTP_PROXY_PORT) };
-    let login = proxy.login.as_ref().map(|login| format!("{login}@")).unwrap_or_default();
-    Ok(format!("{scheme}://{login}{}", proxy.address(default_port)))
+    text.parse::<ProxyUrl>().map(|proxy| proxy.to_full_url(DEFAULT_HTTP_PROXY_PORT)).map_err(|error| error.to_string())
 }
 
 /// Returns whether the proxy URL points at this node. That happens when the node is started from a shell in which

@@ -360,9 +360,9 @@ pub enum CacheSize {
     Percent(u8),
 }
 
-/// A string that is hidden in `Debug` output, so that it cannot leak into logs.
+/// Bytes that are hidden in `Debug` output, so that they cannot leak into logs.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(pub String);
+pub struct Secret(pub Vec<u8>);
 
 impl std::fmt::Debug for Secret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use imirror_common::proxy_url::proxy_variable_text;
+
 /// The properties of the machine and the user that affect the configuration.
 #[derive(Debug, Clone)]
 pub struct ProcessEnvironment {
@@ -24,7 +26,9 @@ impl ProcessEnvironment {
     /// Captures the environment and user of this process. Environment variables that are not valid UTF-8 are ignored.
     pub fn capture() -> Self {
         let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
+            let name = name.into_string().ok()?;
+            let is_proxy = name.to_ascii_lowercase().ends_with("_proxy");
+            Some((name, if is_proxy { proxy_variable_text(&value) } else { value.into_string().ok()? }))
         };
         Self {
             variables: std::env::vars_os().filter_map(text).collect(),

@@ -234,15 +234,12 @@ pub fn parse_upstream_allow_entry(text: &str) -> Option<AllowedDestination> {
     Some(AllowedDestination { net: parse_network(host)?, port: Some(port.parse().ok()?) })
 }
 
-/// Parses `http://[USER:PASSWORD@]HOST:PORT`, or the same with `https://`. Special characters in the credentials are
-/// percent-encoded, as in `http_proxy`.
+/// Parses a [`ProxyUrl`] that has a port, because programs disagree on the default.
 pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {
-    let proxy: ProxyUrl = text.parse().ok()?;
     // A URL with a path probably names a PAC file.
-    let address = text.trim().split_once("://")?.1.rsplit('@').next()?;
-    let port = proxy.port.filter(|_| !address.trim_end_matches('/').contains('/'))?;
-    let credentials = proxy.credentials().and_then(|bytes| String::from_utf8(bytes).ok()).or(proxy.login);
-    Some(ParentProxy { is_tls: proxy.is_tls, host: proxy.host, port, credentials: credentials.map(Secret) })
+    let proxy = text.parse::<ProxyUrl>().ok().filter(|proxy| !proxy.has_path)?;
+    let credentials = proxy.credentials().map(Secret);
+    Some(ParentProxy { is_tls: proxy.is_tls, host: proxy.host, port: proxy.port?, credentials })
 }
 
 /// Parses the `HOST:PORT` of the central proxy, the existing proxy such as Squid to which the node forwards requests.
@@ -414,18 +411,24 @@ mod tests {
         assert_eq!(allowed("example.org"), None);
         let proxy = parse_parent_proxy("http://user:p@ss@[2001:db8::1]:3128/").unwrap();
         assert_eq!(
-            (proxy.host.as_str(), proxy.port, proxy.credentials.unwrap().0.as_str()),
-            ("2001:db8::1", 3128, "user:p@ss")
+            (proxy.host.as_str(), proxy.port, proxy.credentials.unwrap().0),
+            ("2001:db8::1", 3128, "user:p@ss".into())
         );
         for (encoded, decoded) in
-            [("a:p%40ss%3a", "a:p@ss:"), ("a:100%", "a:100%"), ("a:%4", "a:%4"), ("a:%zz", "a:%zz"), ("a:%ff", "a:%ff")]
+            [("a:p%40ss%3a", "a:p@ss:"), ("a:100%", "a:100%"), ("a:%4", "a:%4"), ("a:%zz", "a:%zz")]
         {
             let proxy = parse_parent_proxy(&format!("http://{encoded}@squid:3128")).unwrap();
-            assert_eq!(proxy.credentials.unwrap().0, decoded);
+            assert_eq!(proxy.credentials.unwrap().0, decoded.as_bytes());
         }
-        for invalid in
-            ["socks5://squid:3128", "squid:3128", "http://squid", "http://:3128", "http://squid:0", "http://a b:1"]
-        {
+        assert_eq!(parse_parent_proxy("a:%ff@squid:3128").unwrap().credentials.unwrap().0, b"a:\xff");
+        for invalid in [
+            "socks5://squid:3128",
+            "http://squid:80/proxy.pac",
+            "http://squid",
+            "http://:3128",
+            "http://squid:0",
+            "http://a b:1",
+        ] {
             assert_eq!(parse_parent_proxy(invalid), None, "{invalid}");
         }
         assert_eq!(parse_base_url("https://example.org/fedora//").as_deref(), Some("https://example.org/fedora"));

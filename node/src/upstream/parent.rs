@@ -255,7 +255,7 @@ fn proxy_authorization_line(parent: &ParentProxy) -> String {
 
 /// Returns the `Proxy-Authorization` value (Basic, RFC 7617) for the parent proxy, if credentials are configured.
 pub(super) fn proxy_authorization(parent: &ParentProxy) -> Option<String> {
-    parent.credentials.as_ref().map(|secret| format!("Basic {}", BASE64.encode(secret.0.as_bytes())))
+    parent.credentials.as_ref().map(|secret| format!("Basic {}", BASE64.encode(&secret.0)))
 }
 
 /// Returns whether requests for `host` bypass the parent proxy. `no_proxy` contains addresses, CIDR ranges, `*` and

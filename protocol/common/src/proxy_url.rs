@@ -1,12 +1,13 @@
 //! Parses the address of an HTTP proxy, in the forms that curl accepts in variables such as `https_proxy`.
 
+use std::ffi::OsStr;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
-use percent_encoding::percent_decode_str;
+use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
 
-/// `[SCHEME://][USER[:PASSWORD]@]HOST[:PORT][/PATH]`. The path is ignored. The type has no `Debug` implementation,
-/// because it can contain a password.
+/// `[SCHEME://][USER[:PASSWORD]@]HOST[:PORT][/PATH]`. The type has no `Debug` implementation, because it
+/// can contain a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ProxyUrl {
     /// Whether the connection to the proxy itself uses TLS.
@@ -17,6 +18,8 @@ pub struct ProxyUrl {
     pub port: Option<u16>,
     /// The login as it was written. Symbols in it can be percent-encoded, but do not have to be.
     pub login: Option<String>,
+    /// Whether the URL has a path other than `/`, which curl ignores.
+    pub has_path: bool,
 }
 
 /// Why a proxy cannot be used. The message follows the name of the setting, and never contains the login.
@@ -43,8 +46,15 @@ impl FromStr for ProxyUrl {
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let address = rest.split(['/', '?', '#']).next().and_then(parse_address);
         let (host, port) = address.ok_or(InvalidProxyUrl::Malformed)?;
-        Ok(Self { is_tls, host: host.to_owned(), port, login: (!login.is_empty()).then(|| login.to_owned()) })
+        let (login, has_path) =
+            ((!login.is_empty()).then(|| login.to_owned()), rest.trim_end_matches('/').contains('/'));
+        Ok(Self { is_tls, host: host.to_owned(), port, login, has_path })
     }
+}
+
+/// Converts the value of a proxy variable to text. A login that is not UTF-8 keeps its bytes, by percent-encoding.
+pub fn proxy_variable_text(value: &OsStr) -> String {
+    value.to_str().map_or_else(|| percent_encode(value.as_encoded_bytes(), CONTROLS).to_string(), str::to_owned)
 }
 
 fn parse_address(address: &str) -> Option<(&str, Option<u16>)> {
@@ -60,6 +70,13 @@ impl ProxyUrl {
     pub fn address(&self, default_port: u16) -> String {
         let (host, port) = (&self.host, self.port.unwrap_or(default_port));
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+
+    /// Returns the URL with its scheme, login and port. The default port is `http_port`, or 443 with TLS.
+    pub fn to_full_url(&self, http_port: u16) -> String {
+        let (scheme, default_port) = if self.is_tls { ("https", 443) } else { ("http", http_port) };
+        let login = self.login.as_ref().map(|login| format!("{login}@")).unwrap_or_default();
+        format!("{scheme}://{login}{}", self.address(default_port))
     }
 
     /// Returns `USER:PASSWORD` for Basic authentication (RFC 7617), if the URL has a login.
@@ -81,6 +98,12 @@ mod tests {
     #[test]
     fn login_without_a_password_gets_an_empty_one() {
         assert_eq!("ann@proxy.example.org".parse::<ProxyUrl>().unwrap().credentials().unwrap(), b"ann:");
+    }
+
+    #[test]
+    fn login_in_latin_1_keeps_its_bytes() {
+        let text = proxy_variable_text(std::os::unix::ffi::OsStrExt::from_bytes(b"a:\xe9@example.org"));
+        assert_eq!(text.parse::<ProxyUrl>().unwrap().credentials().unwrap(), b"a:\xe9");
     }
 
     proptest::proptest! {

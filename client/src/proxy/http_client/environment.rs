@@ -2,7 +2,7 @@
 
 use http::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
-use imirror_common::proxy_url::{InvalidProxyUrl, ProxyUrl};
+use imirror_common::proxy_url::{InvalidProxyUrl, ProxyUrl, proxy_variable_text};
 
 use crate::tools::parse_environment_file;
 
@@ -36,7 +36,8 @@ impl ProxyVariables {
         let in_file = |name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
         let value = |name: &str| {
             let upper_case = name.to_ascii_uppercase();
-            let value = environment(name).or_else(|| environment(&upper_case));
+            // As in curl, an empty variable does not hide the other spelling. It does override the file.
+            let value = [name, &upper_case].into_iter().filter_map(&environment).min_by_key(String::is_empty);
             value.or_else(|| in_file(name)).or_else(|| in_file(&upper_case)).filter(|value| !value.is_empty())
         };
         let proxy =
@@ -63,7 +64,7 @@ pub(crate) fn parse_supported_proxy(setting: &str, url: &str) -> Result<ProxyUrl
 }
 
 fn read_variable(name: &str) -> Option<String> {
-    std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
+    std::env::var_os(name).map(|value| proxy_variable_text(&value))
 }
 
 fn read_etc_environment() -> String {
@@ -98,5 +99,11 @@ mod tests {
         for proxy in ["http://a b", "ftp://example.org", "https://example.org", "example.org:port"] {
             assert!(proxy_for(Some(proxy), "https://example.org").unwrap_err().starts_with("https_proxy "));
         }
+    }
+
+    #[test]
+    fn empty_variable_does_not_hide_its_upper_case_form() {
+        let environment = |name: &str| Some(if name == "HTTPS_PROXY" { "example.org" } else { "" }.to_owned());
+        assert!(ProxyVariables::parse(environment, "").proxy.is_some());
     }
 }

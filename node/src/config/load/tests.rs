@@ -153,7 +153,7 @@ access = "json"
     assert_eq!(config.cache_size, CacheSize::Percent(80));
     assert_eq!(config.upstream.rate_limit, Some(2 << 20));
     assert_eq!(
-        config.upstream.proxy.as_ref().unwrap().credentials.as_ref().unwrap().0,
+        str::from_utf8(&config.upstream.proxy.as_ref().unwrap().credentials.as_ref().unwrap().0).unwrap(),
         "user:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72"
     );
     assert_eq!(config.upstream.allow.len(), 4);

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use imirror_common::proxy_url::ProxyUrl;
 use toml::{Table, Value};
 
-use super::settings::{Settings, with_scheme};
+use super::settings::Settings;
 use super::tunnel_pattern;
 use crate::config::{self, units};
 
@@ -22,6 +23,9 @@ const CONVERTED_OPTIONS: [&str; 5] = ["cachedir", "maxdlspeed", "passthroughpatt
 
 /// The default of `PassThroughPattern`, from `acng.conf`.
 const DEFAULT_TUNNEL_PATTERN: &str = r"^(bugs\.debian\.org|changelogs\.ubuntu\.com):443$";
+
+/// The port that apt-cacher-ng assumes for an `http://` proxy.
+const DEFAULT_PROXY_PORT: u16 = 80;
 
 /// Lists are wrapped at this width, because a terminal truncates a pasted line with hundreds of mirrors.
 const LINE_WIDTH: usize = 160;
@@ -74,17 +78,22 @@ impl Converter<'_> {
     }
 
     fn convert_upstream(&mut self) {
-        if let Some(mut proxy) = self.settings.option("proxy").map(with_scheme) {
-            if let Some((_, host)) = proxy.rsplit_once('@') {
-                self.notes.push(format!(
-                    "Replace {LOGIN_PLACEHOLDER} in step 1 with the login from the Proxy line in {}. Percent-encode a \
-                     backslash as %5C and a double quote as %22.",
-                    self.settings.config_dir.display()
-                ));
-                let scheme = if proxy.starts_with("https://") { "https" } else { "http" };
-                proxy = format!("{scheme}://{LOGIN_PLACEHOLDER}@{host}");
+        match self.settings.option("proxy").map(str::parse::<ProxyUrl>) {
+            Some(Ok(mut proxy)) => {
+                if let Some(login) = &mut proxy.login {
+                    *login = LOGIN_PLACEHOLDER.into();
+                    self.notes.push(format!(
+                        "Replace {LOGIN_PLACEHOLDER} in step 1 with the login from the Proxy line in {}. \
+                         Percent-encode a backslash as %5C and a double quote as %22.",
+                        self.settings.config_dir.display()
+                    ));
+                }
+                self.set("Proxy", "upstream", "proxy", proxy.to_full_url(DEFAULT_PROXY_PORT));
             }
-            self.set("Proxy", "upstream", "proxy", proxy);
+            Some(Err(error)) => {
+                self.notes.push(format!("Proxy {error}. Set `[upstream] proxy`, or the node will connect directly."));
+            }
+            None => {}
         }
         if let Some(rate) = self.settings.option("maxdlspeed").filter(|rate| *rate != "0") {
             self.set("MaxDlSpeed", "upstream", "rate_limit", format!("{rate}KiB/s"));

@@ -92,6 +92,6 @@ fn lines_without_comments(path: &Path) -> Vec<String> {
     String::from_utf8_lossy(if is_gzip { &unpacked } else { &bytes }).lines().map(without_comment).collect()
 }
 
-pub(super) fn with_scheme(url: &str) -> String {
+fn with_scheme(url: &str) -> String {
     if url.contains("://") { url.to_owned() } else { format!("http://{url}") }
 }

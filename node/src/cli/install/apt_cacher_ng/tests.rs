@@ -1,6 +1,7 @@
 use std::fs;
 
 use super::*;
+use crate::config::{self, CommandLineOverrides, ProcessEnvironment};
 
 #[test]
 fn proxy_and_used_or_own_rules_are_carried_over_without_the_password() {
@@ -52,5 +53,35 @@ fn tunnel_pattern_is_converted_only_if_it_lists_hosts() {
         let found =
             tunnel_pattern::destinations(pattern).map(|all| Vec::from_iter(all.into_iter().map(format)).join(" "));
         assert_eq!(found.as_deref(), expected, "{pattern}");
+    }
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config {
+        cases: 32,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..Default::default()
+    })]
+
+    /// A real shell runs the printed commands. Its `sudo` only saves the settings and prints the imported directory.
+    #[test]
+    fn logins_and_paths_survive_the_printed_steps(login in "[!-$&-~é]{1,9}:[ !\"$&-~é]{0,9}", path in "/[ !\"$-~é]{0,20}x") {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = format!("Proxy: http://{login}@proxy.example.org\nCacheDir: {path}\n");
+        fs::write(dir.path().join("acng.conf"), settings).unwrap();
+        let typed_login = login.replace('\\', "%5C").replace('"', "%22");
+        let steps = switching_steps(dir.path(), None).replace(LOGIN_PLACEHOLDER, &typed_login);
+        let commands = Vec::from_iter(steps.split("\n\n").filter(|it| it.starts_with("sudo "))).join("\n");
+        let script = format!("sudo() {{ case $1 in tee) cat >a.toml ;; imirror) printf %s \"$4\" ;; esac; }}\n{commands}");
+        let output = std::process::Command::new("sh").args(["-ec", &script]).current_dir(&dir).output().unwrap();
+        assert_eq!(String::from_utf8(output.stdout).unwrap(), path);
+
+        let settings = vec![("--set".into(), "cache_dir".into(), path.clone())];
+        let flags = CommandLineOverrides { file: Some(dir.path().join("a.toml")), socket: None, settings };
+        let loaded = config::load(&flags, &ProcessEnvironment::capture()).unwrap();
+        let proxy = loaded.config.upstream.proxy.unwrap();
+        assert_eq!((proxy.port, proxy.credentials.unwrap().0), (80, login.into_bytes()));
+        let shown = loaded.settings.into_iter().find(|it| it.key == "cache_dir").unwrap().value.unwrap();
+        assert_eq!(shown.parse::<toml::Value>().unwrap().as_str(), Some(&*path));
     }
 }
