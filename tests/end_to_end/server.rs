@@ -260,9 +260,15 @@ fn node_that_serves_only_repositories_refuses_pages_uploads_and_tunnels_to_unlis
     let config =
         format!("[clients]\nrepositories_only = true\nconnect_hosts = [\"127.0.0.1\"]\nconnect_ports = [{port}]\n");
     let node = Node::start(&[host], &config);
-    for (path, status) in
-        [("/a_1_all.deb", 200), ("/key.asc", 200), ("/page.html", 403), ("/page?a_1_all.deb", 403), ("/", 403)]
-    {
+    for (path, status) in [
+        ("/a_1_all.deb", 200),
+        ("/key.asc", 200),
+        ("/mirrors.txt", 200),
+        ("/repo/summary", 200),
+        ("/page.html", 403),
+        ("/page?a_1_all.deb", 403),
+        ("/", 403),
+    ] {
         origin.put(path, Page::new(vec![1; 100]));
         assert_eq!(node.get(&origin.url(path)).status, status, "{path}");
         assert_eq!(

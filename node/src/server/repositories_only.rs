@@ -6,11 +6,25 @@ use super::client::ClientService;
 use crate::content::Url;
 use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
+use crate::telemetry::text::matches_wildcard_pattern;
 
-/// The endings and beginnings of the names of files that package managers download, but that a node does not cache:
-/// signing keys, changelogs and Ubuntu's release announcements.
-const AUXILIARY_FILE_SUFFIXES: [&str; 7] = [".asc", "gpg", ".key", ".pub", "changelog", "copyright", "NEWS.Debian"];
-const AUXILIARY_FILE_PREFIXES: [&str; 3] = ["RPM-GPG-KEY", "meta-release", "ReleaseAnnouncement"];
+/// Patterns for the paths that package managers and installers download, but that a node does not cache. They are
+/// separated by spaces, and follow the files that apt-cacher-ng serves by default.
+const UNCACHED_PATH_PATTERNS: [&str; 6] = [
+    // Signing keys and signatures
+    "*.asc *gpg *.key *.pub *.sig */RPM-GPG-KEY* /pks/lookup",
+    // Changelogs, and Ubuntu's installer and release upgrader
+    "*changelog */changelog.txt *copyright *NEWS.Debian */meta-release* */ReleaseAnnouncement* */dist-upgrader-all/* \
+     /connectivity-check.html",
+    // Indexes and mirror lists
+    "*/simple/*/ */Translation-* */Contents-* */repoindex.xml */mirrors.txt */mirrors.lst",
+    // OSTree and Flatpak
+    "*/repo/config */summary */summary.idx */summaries/* */refs/heads/* */deltas/* */delta-indexes/* *.commitmeta",
+    // Cygwin and Gentoo
+    "*/setup.ini */setup.bz2 *.tar.?z *.tar.bz2 *.tar.lzma *.tar.zst",
+    // debdelta, jigdo and the installer of the core fonts
+    "*.debdelta *.jigdo *.template *fonts/*32.exe",
+];
 
 impl ClientService {
     /// # Errors
@@ -28,14 +42,6 @@ impl ClientService {
 }
 
 fn looks_like_repository_file(url: &Url) -> bool {
-    let is_uncached_file = match url.path().rsplit('/').collect::<Vec<_>>()[..] {
-        // These are a Python index page and Ubuntu's release upgrader.
-        ["", _, "simple", ..] | [_, _, "dist-upgrader-all", ..] => true,
-        [name, ..] => {
-            AUXILIARY_FILE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
-                || AUXILIARY_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-        }
-        [] => false,
-    };
-    is_uncached_file || classify_url(url).class.is_repository_content()
+    let mut patterns = UNCACHED_PATH_PATTERNS.iter().flat_map(|group| group.split(' '));
+    classify_url(url).class.is_repository_content() || patterns.any(|it| matches_wildcard_pattern(it, url.path()))
 }
