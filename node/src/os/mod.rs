@@ -15,4 +15,5 @@ pub mod process;
 pub mod rate;
 pub mod sendfile;
 pub mod tasks;
+pub mod terminal;
 pub mod workers;

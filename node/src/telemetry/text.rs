@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use crate::os::terminal::{quote_for_shell, replace_control_character, replace_control_characters};
+
 /// Returns whether `name` matches `pattern`, in which `*` matches any text and `?` matches any single byte.
 pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
     let (pattern, name) = (pattern.as_bytes(), name.as_bytes());
@@ -27,30 +29,11 @@ pub fn matches_wildcard_pattern(pattern: &str, name: &str) -> bool {
     pattern[p..].iter().all(|c| *c == b'*')
 }
 
-/// Returns `word` as one argument of a shell command that is printed for pasting.
-pub fn quote_for_shell(word: &str) -> String {
-    // Quoting fails only for a null byte, which is a control character.
-    shlex::try_quote(&replace_control_characters(word)).unwrap_or_default().into_owned()
-}
-
 /// A run of at least this many hexadecimal digits counts as a digest. MD5, the shortest in use, has 32.
 const DIGEST_DIGITS_MIN: usize = 32;
 
 /// The number of digits to which a digest is shortened, as in the output of `docker images`.
 const SHOWN_DIGEST_DIGITS: usize = 12;
-
-/// Returns `c`, or U+FFFD if `c` is a control character or changes the text direction. With such characters, untrusted
-/// text could forge a line, control a terminal, or reverse the text around it.
-pub fn replace_control_character(c: char) -> char {
-    let is_layout =
-        matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    if c.is_control() || is_layout { char::REPLACEMENT_CHARACTER } else { c }
-}
-
-/// Makes untrusted text safe to print on one line of a terminal.
-pub fn replace_control_characters(text: &str) -> String {
-    text.chars().map(replace_control_character).collect()
-}
 
 /// Shortens a file name or an error message for display. Digests are cut to their first digits, and the `(os error N)`
 /// that follows the description of a system error is removed.
@@ -87,11 +70,6 @@ pub fn format_link_speed(bytes_per_second: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn control_and_direction_characters_are_replaced() {
-        assert_eq!(replace_control_characters("a\n\x1b[2J\u{9b}\u{202e}é"), "a\u{fffd}\u{fffd}[2J\u{fffd}\u{fffd}é");
-    }
 
     #[test]
     fn digests_are_shortened_and_error_numbers_are_removed() {
