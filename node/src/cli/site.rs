@@ -189,6 +189,8 @@ pub(super) fn node_install_command(token: &str, node: SocketAddr, binary_info: &
     let name = node.to_string();
     let sha256 = Sha256::digest(binary::install_script(binary_info, &name));
     let steps = [
+        // The brackets of an IPv6 address must not match file names.
+        "set -f",
         r#"no() { echo "imirror: $*" >&2; exit 1; }"#,
         &format!("u={}", binary::install_script_url(&name)),
         "unset http_proxy all_proxy ALL_PROXY",

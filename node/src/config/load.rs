@@ -12,6 +12,7 @@ use super::raw::{ConfigProblem, RawSettings, RawValue, Setting, SettingOrigin};
 use super::surroundings::{DefaultDirs, ProcessEnvironment};
 use super::{Config, Repo, environment, keys, mistakes, units};
 use crate::os::disk;
+use crate::os::terminal::quote_for_shell;
 
 /// The default `cache_size` is capped at this percentage of the file system.
 const DEFAULT_CACHE_DISK_PERCENT_MAX: u64 = 80;
@@ -214,7 +215,8 @@ fn read_token(raw: &mut RawSettings) -> Result<Option<Token>, ConfigProblem> {
         Ok((token, _)) if token.is_empty() => Err(problem("the file is empty".into())),
         Ok((token, is_private)) => {
             if !is_private {
-                raw.warnings.push(format!("other users can read the site token. Run: chmod 600 {}", path.display()));
+                let path = quote_for_shell(&path.to_string_lossy());
+                raw.warnings.push(format!("other users can read the site token. Run: chmod 600 {path}"));
             }
             Token::parse(&token).map(Some).map_err(|bad| problem(bad.to_string()))
         }

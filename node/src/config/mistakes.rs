@@ -54,7 +54,8 @@ pub(super) fn prefetch_package_list_warnings(settings: &RawSettings, config: &Co
         let separate: Vec<&str> = name.split(is_separator).filter(|part| !part.is_empty()).collect();
         format!(
             "{origin}: `{key}` has several package names in one string, {name:?}. Quote each package name separately: \
-             {separate:?}"
+             {}",
+            toml::Value::from(separate)
         )
     });
     let unused = (!names.is_empty() && !config.prefetch.enabled).then(|| {

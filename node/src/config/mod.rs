@@ -421,7 +421,7 @@ impl Clients {
         };
         let texts = keyword.into_iter().chain(self.allow.iter().filter_map(other));
         let texts: Vec<String> = texts.chain(addresses.into_iter().map(|address| address.to_string())).collect();
-        format!("allow = {texts:?}")
+        format!("allow = {}", toml::Value::from(texts))
     }
 }
 

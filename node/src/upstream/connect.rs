@@ -233,7 +233,7 @@ fn blocked_address_message(host: &str, address: SocketAddr, reason: &str) -> Str
     let message = if ip == host { ip } else { format!("{host} is {ip}") };
     match reason {
         destination::OWN_ADDRESS_BLOCKED_REASON => format!("{message}: {reason}"),
-        _ => format!("{message}: {reason} (the administrator can allow it with `[upstream] allow = [\"{address}\"]`)"),
+        _ => format!("{message}: {reason} (the administrator can add \"{address}\" to `[upstream] allow`)"),
     }
 }
 

@@ -165,8 +165,8 @@ pub(super) fn install(
     }
     if let Some(package_manager) = package_manager.filter(|_| options.take_over.is_none() && !options.workstation) {
         bail!(
-            "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `imirror \
-             join TOKEN` and `systemctl restart imirror`. To remove imirror, run {}",
+            "imirror was installed from a package. Upgrade it with a newer package. To join a site, run `sudo imirror \
+             join TOKEN` and `sudo systemctl restart imirror`. To remove imirror, run {}",
             package_manager.removal_command()
         );
     }
@@ -355,7 +355,7 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, notes: &st
         "imirror {} is installed and running as a {role}{site}.\n{notes}\
          {next_step}\n\
          Web UI:           http://{address}/-/\n\
-         Uninstall:        imirror uninstall\n{}",
+         Uninstall:        sudo imirror uninstall\n{}",
         imirror_common::build::version_with_commit(),
         problems.concat(),
     )

@@ -481,3 +481,12 @@ fn workstation_is_modest_and_serves_only_its_own_machine_by_default() {
     assert_eq!(config.address_for_own_machine().to_string(), "127.0.0.1:3142");
     assert!(load_from_text("role = \"laptop\"").is_err_and(|error| error.contains("\"server\" or \"workstation\"")));
 }
+
+#[test]
+fn advice_for_a_readable_token_quotes_its_path() {
+    let machine = Machine::new();
+    let path = machine.write("my site/token", "x");
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
+    let loaded = machine.load(&[("IMIRROR_SITE_TOKEN_FILE", path.to_str().unwrap())]).unwrap();
+    assert!(machine.strip_temp_dir_prefix(&loaded.warnings[0]).ends_with("chmod 600 'my site/token'"));
+}

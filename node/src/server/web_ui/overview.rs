@@ -11,7 +11,7 @@ use super::setup::loopback_address_warning;
 use crate::server::setup;
 use crate::telemetry::STATUS_CLIENTS_MAX;
 use crate::telemetry::status::{Health, NodeDownReason};
-use crate::telemetry::text::shorten_for_display;
+use crate::telemetry::text::{quote_for_shell, shorten_for_display};
 
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
 const LISTED_PROBLEMS_MAX: usize = 6;
@@ -63,7 +63,8 @@ fn problem_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
             NodeDownReason::Missing => ("has been ", "Check that the node's machine is up and reachable"),
         };
         html!(
-            "<strong>{name} {verb}{state}.</strong> {advice}, or run <code>sudo imirror nodes remove {name}</code>.",
+            "<strong>{name} {verb}{state}.</strong> {advice}, or run <code>sudo imirror nodes remove {word}</code>.",
+            word = quote_for_shell(&node.name),
             name = node.name,
             verb = verb,
             state = node.describe_state(),
