@@ -206,7 +206,8 @@ fn failure_finding(subject: &'static str, found: impl Into<String>, advice: &'st
 
 /// Returns `path` or its nearest ancestor that is an existing directory.
 fn nearest_existing_dir(path: &Path) -> Option<&Path> {
-    path.ancestors().find(|dir| dir.is_dir())
+    // The last ancestor of a relative path is empty, and stands for the working directory.
+    path.ancestors().chain([Path::new(".")]).find(|dir| dir.is_dir())
 }
 
 fn check_dir_is_writable(subject: &'static str, path: &Path) -> Finding {
@@ -223,7 +224,9 @@ fn check_dir_is_writable(subject: &'static str, path: &Path) -> Finding {
     let writable = rustix::fs::access(nearest, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK);
     match writable {
         Ok(()) if nearest == path => ok_finding(subject, format!("{displayed} is writable")),
-        Ok(()) if Some(nearest) == path.parent() => ok_finding(subject, format!("{displayed} will be created")),
+        Ok(()) if Some(nearest) == path.parent() || path.is_relative() => {
+            ok_finding(subject, format!("{displayed} will be created"))
+        }
         Ok(()) => {
             let advice = "If the directory belongs on a separate disk, is that disk mounted? Otherwise the node \
                 creates the directory when it starts.";
@@ -605,5 +608,10 @@ FAIL  CA certificates none found (cannot be read), so HTTPS downloads will fail
         let findings = ["cache directory", "state directory", "disk space", "port"].map(|it| ok_finding(it, ""));
         let subjects = findings.map(|finding| serde_json::to_value(finding).unwrap()["what"].clone());
         assert_eq!(subjects, ["cache folder", "state folder", "room", "port"]);
+    }
+
+    #[test]
+    fn new_relative_directory_is_created_in_the_working_directory() {
+        assert_eq!(nearest_existing_dir(Path::new("new cache")), Some(Path::new(".")));
     }
 }

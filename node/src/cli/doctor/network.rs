@@ -128,6 +128,9 @@ fn nft_input_policy_is_drop(chains: &str) -> bool {
 /// Builds the finding for the firewall, which lists the ports that must be open. `front` is `[central_proxy] listen`,
 /// the extra address on which the node accepts clients in place of an existing proxy such as Squid.
 fn firewall_finding(firewall: DetectedFirewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
+    // The installed firewall profiles open only the default ports.
+    let has_default_ports = listen.port() == 3142 && front.is_none();
+    let advice = |command| if has_default_ports { command } else { "Open these ports if they are not open yet." };
     let front =
         front.map(|front| format!(", {}/tcp for clients of the central proxy", front.port())).unwrap_or_default();
     let ports = format!("{port}/tcp for clients{front}, {port}/udp and 5353/udp for other nodes", port = listen.port());
@@ -137,12 +140,14 @@ fn firewall_finding(firewall: DetectedFirewall, listen: SocketAddr, front: Optio
         DetectedFirewall::Firewalld => warning_finding(
             "firewall",
             format!("firewalld is running and must allow {ports}"),
-            "If the ports are not open yet, run `firewall-cmd --permanent --add-service=imirror && firewall-cmd --reload`.",
+            advice(
+                "If the ports are not open yet, run `firewall-cmd --permanent --add-service=imirror && firewall-cmd --reload`.",
+            ),
         ),
         DetectedFirewall::Ufw => warning_finding(
             "firewall",
             format!("ufw is enabled and must allow {ports}"),
-            "If the ports are not open yet, run `ufw allow imirror`.",
+            advice("If the ports are not open yet, run `ufw allow imirror`."),
         ),
         DetectedFirewall::DropByDefault => warning_finding(
             "firewall",
@@ -189,6 +194,7 @@ mod tests {
             let finding = firewall_finding(firewall, listen, Some("[::]:3128".parse().unwrap()));
             assert!(finding.verdict == Verdict::Warn && !finding.advice.is_empty(), "{finding:?}");
             assert!(finding.found.contains("3142/tcp") && finding.found.contains("3142/udp"), "{finding:?}");
+            assert!(!finding.advice.contains("ufw allow imirror"), "the profile does not open port 3128");
             assert!(finding.found.contains("3128/tcp for clients of the central proxy"), "{finding:?}");
             assert_eq!(firewall_finding(firewall, "127.0.0.1:3142".parse().unwrap(), None).verdict, Verdict::Ok);
         }

@@ -36,16 +36,11 @@ impl ServiceUnit {
     fn parse(output: &str) -> Self {
         let property =
             |name: &str| output.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
-        let dirs_under = |parent: &'static str, name: &str| {
-            property(name)
-                .split(' ')
-                .filter(|it| !it.is_empty())
-                .map(|it| Path::new(parent).join(it))
-                .collect::<Vec<_>>()
-        };
+        // `systemctl show` quotes the items of a list as a shell would.
+        let list = |name: &str| shlex::split(property(name)).unwrap_or_default().into_iter();
+        let dirs_under = |parent: &'static str, name: &str| list(name).map(move |it| Path::new(parent).join(it));
         // Strip systemd's path prefixes, such as `-` for an optional path.
-        let paths = property("ReadWritePaths").split(' ').map(|path| path.trim_start_matches(['-', '+']));
-        let paths = paths.filter(|path| !path.is_empty()).map(PathBuf::from);
+        let paths = list("ReadWritePaths").map(|path| PathBuf::from(path.trim_start_matches(['-', '+'])));
         Self {
             user: property("User").into(),
             is_strict: property("ProtectSystem") == "strict",
@@ -83,7 +78,9 @@ impl ServiceUnit {
     }
 
     fn protect_system_problem(&self, path: &Path) -> Option<String> {
-        let is_permitted = !self.is_strict || self.writable.iter().any(|dir| path.starts_with(dir));
+        let resolve = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let contains_path = |dir: &PathBuf| path.starts_with(dir) || resolve(path).starts_with(resolve(dir));
+        let is_permitted = !self.is_strict || self.writable.iter().any(contains_path);
         (!is_permitted).then(|| format!("the systemd unit does not allow the service to write to {}", path.display()))
     }
 }
@@ -123,5 +120,18 @@ mod tests {
         assert!(unit.protect_system_problem(Path::new("/srv/imirror")).unwrap().ends_with("to write to /srv/imirror"));
         assert_eq!(ServiceUnit::parse("User=\nProtectSystem=no\n").protect_system_problem(Path::new("/srv")), None);
         assert_eq!(ServiceUnit::parse(""), ServiceUnit::default());
+    }
+
+    #[test]
+    fn quoted_directory_and_a_link_to_it_are_writable() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, link) = (dir.path().join("New $Volume"), dir.path().join("link"));
+        std::fs::create_dir(&disk).unwrap();
+        std::os::unix::fs::symlink(&disk, &link).unwrap();
+        let unit = ServiceUnit::parse(&format!(
+            "ProtectSystem=strict\nReadWritePaths=/a \"-{}/New \\$Volume\"",
+            dir.path().display()
+        ));
+        assert_eq!([disk, link].map(|path| unit.protect_system_problem(&path)), [None, None]);
     }
 }
