@@ -245,7 +245,10 @@ fn missing_keyring_warnings(raw: &RawSettings, config: &Config) -> Vec<String> {
 fn read_token_file(path: &Path) -> io::Result<(String, bool)> {
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() || metadata.len() > TOKEN_FILE_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "not a regular file, or too large"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("not a regular file of at most {TOKEN_FILE_BYTES_MAX} bytes"),
+        ));
     }
     let text = std::fs::read_to_string(path)?;
     Ok((text.trim().to_owned(), metadata.permissions().mode() & 0o077 == 0))

@@ -125,7 +125,7 @@ fn read_extended_header_data(content: &mut impl Read, max_bytes: u64) -> io::Res
     content.take(max_bytes + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= max_bytes {
         true => Ok(bytes),
-        false => Err(invalid_data_error("a file name in the tar archive is too long")),
+        false => Err(invalid_data_error(&format!("a file name in the tar archive exceeds {max_bytes} bytes"))),
     }
 }
 
@@ -146,7 +146,7 @@ fn parse_number_field(field: &[u8]) -> Option<u64> {
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()
 }
 
-fn invalid_data_error(message: &'static str) -> io::Error {
+fn invalid_data_error(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 

@@ -38,22 +38,22 @@ pub(super) fn decompress<'r>(input: impl Read + 'r, max_bytes: u64) -> io::Resul
         start if start.starts_with(zchunk::MAGIC) => Box::new(ZchunkReader::new(input)?),
         _ => Box::new(input),
     };
-    Ok(SizeLimitedReader { inner: decompressed, remaining: max_bytes })
+    Ok(SizeLimitedReader { inner: decompressed, remaining: max_bytes, max_bytes })
 }
 
 /// A reader that fails when its limit is exceeded. `Take` would silently report the end of the file instead.
 struct SizeLimitedReader<R> {
     inner: R,
     remaining: u64,
+    max_bytes: u64,
 }
 
 impl<R: Read> Read for SizeLimitedReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(buf)?;
-        self.remaining = self
-            .remaining
-            .checked_sub(read as u64)
-            .ok_or_else(|| io::Error::other("the decompressed repository metadata exceeds the size limit"))?;
+        self.remaining = self.remaining.checked_sub(read as u64).ok_or_else(|| {
+            io::Error::other(format!("the decompressed repository metadata exceeds {} bytes", self.max_bytes))
+        })?;
         Ok(read)
     }
 }
@@ -103,7 +103,8 @@ mod tests {
         }
         let zck = zchunk::tests::build_zchunk_file(0, true, &[b"", &text[..100], &text[100..]]);
         assert_eq!(decompress_all(&zck, text.len() as u64).unwrap(), text);
-        assert!(decompress_all(&zck, text.len() as u64 - 1).is_err(), "the size limit is exceeded");
+        let limit = text.len() as u64 - 1;
+        assert!(decompress_all(&zck, limit).unwrap_err().to_string().ends_with(&format!("exceeds {limit} bytes")));
         assert_eq!(decompress_all(b"", 0).unwrap(), b"");
     }
 

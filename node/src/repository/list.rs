@@ -29,8 +29,9 @@ pub fn read_package_index(
     let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, DECOMPRESSED_INDEX_BYTES_MAX)?);
     let mut remaining = PACKAGES_PER_INDEX_MAX;
     metadata_format.read_packages(&mut input, &mut |package: Package| {
-        remaining =
-            remaining.checked_sub(1).ok_or_else(|| invalid_data_error("the package index lists too many packages"))?;
+        remaining = remaining.checked_sub(1).ok_or_else(|| {
+            invalid_data_error(format!("the package index exceeds the limit of {PACKAGES_PER_INDEX_MAX} packages"))
+        })?;
         on_package(package)
     })
 }

@@ -106,9 +106,9 @@ pub fn read_top_level_metadata(content: impl Read) -> io::Result<Vec<u8>> {
     content.take(TOP_LEVEL_METADATA_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= TOP_LEVEL_METADATA_BYTES_MAX {
         true => Ok(bytes),
-        false => Err(invalid_data_error(
-            "the repository's top-level metadata file (such as InRelease or repomd.xml) is too large",
-        )),
+        false => Err(invalid_data_error(format!(
+            "the top-level metadata file (such as InRelease or repomd.xml) exceeds {TOP_LEVEL_METADATA_BYTES_MAX} bytes"
+        ))),
     }
 }
 

@@ -171,7 +171,7 @@ fn create_memory_file(bytes: &[u8]) -> io::Result<OwnedFd> {
 /// Loads a keyring in binary form, because `gpgv` cannot read ASCII armour (RFC 9580 6.2).
 fn read_keyring(path: &Path) -> io::Result<Vec<u8>> {
     if std::fs::metadata(path)?.len() > KEYRING_BYTES_MAX {
-        return Err(io::Error::other("the file is too large to be a keyring"));
+        return Err(io::Error::other(format!("the file exceeds the limit of {KEYRING_BYTES_MAX} bytes for a keyring")));
     }
     let bytes = std::fs::read(path)?;
     match std::str::from_utf8(&bytes).ok().filter(|text| text.contains(BEGIN_PUBLIC_KEY_LINE)) {

@@ -142,7 +142,7 @@ fn parse_chunk_index(header: &mut &[u8], checksum_bytes: u64) -> io::Result<(boo
             usize::try_from(read_varint(&mut index)?)
                 .ok()
                 .filter(|n| *n <= CHUNK_BYTES_MAX)
-                .ok_or_else(|| invalid_zchunk_error("a chunk is too long"))
+                .ok_or_else(|| invalid_zchunk_error(&format!("a chunk exceeds {CHUNK_BYTES_MAX} bytes")))
         };
         chunks.push(ChunkSizes { compressed: length()?, decompressed: length()? });
     }
@@ -182,7 +182,7 @@ fn skip_bytes(input: &mut impl Read, length: u64) -> io::Result<()> {
     }
 }
 
-fn invalid_zchunk_error(message: &'static str) -> io::Error {
+fn invalid_zchunk_error(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("invalid zchunk file: {message}"))
 }
 

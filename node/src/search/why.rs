@@ -52,7 +52,9 @@ impl FileSearch {
     ) -> Result<WhyCommandResult, Fault> {
         let name = name.trim();
         if name.is_empty() || name.len() > SEARCH_NAME_LEN_MAX {
-            return Err(Fault::bad_request("specify a package name, a file name or a URL"));
+            return Err(Fault::bad_request(format!(
+                "specify a package name, a file name or a URL of at most {SEARCH_NAME_LEN_MAX} bytes"
+            )));
         }
         let _turn = self.wait_for_turn(audience).await?;
         let (local, peer_histories) =

@@ -26,7 +26,7 @@ use tokio::task::coop;
 
 use super::backend::NodeQueries;
 use super::body::ResponseBody;
-use super::client_quota::ClientQuota;
+use super::client_quota::{CONNECTIONS_PER_CLIENT_MAX, ClientQuota};
 use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT, reject_with_503};
 use super::fast_path::{FastPathConnection, FastPathExit};
 use super::head_timer::HeaderTimeoutTimer;
@@ -134,7 +134,9 @@ impl ClientService {
                     let (service, limiter, stop) = (self.clone(), limiter.clone(), stop.clone());
                     tasks::spawn("client", async move {
                         let Some(_quota) = service.client_quota.try_acquire(peer.ip().to_canonical()) else {
-                            let reason = "this client has too many open connections to this node".into();
+                            let reason = format!(
+                                "this client has reached the limit of {CONNECTIONS_PER_CLIENT_MAX} connections"
+                            );
                             return service.reject_connection(stream, reason).await;
                         };
                         match limiter.acquire_connection_slot(queue_permit).await {

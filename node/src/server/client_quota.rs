@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 /// The maximum number of connections and CONNECT tunnels from one IP address, together. The limit is high because one
 /// address can be a NAT gateway or another proxy. It leaves 1,024 connections and 1,024 tunnels for the other clients.
-const CONNECTIONS_PER_CLIENT_MAX: usize = 7168;
+pub(super) const CONNECTIONS_PER_CLIENT_MAX: usize = 7168;
 
 /// Counts the open connections and tunnels of each client.
 #[derive(Default)]

@@ -111,7 +111,10 @@ impl HttpClient {
             }
             url = target;
         }
-        Err(Failure::new(FailureKind::NoResponse, format!("{} redirects too many times", url.authority())))
+        Err(Failure::new(
+            FailureKind::NoResponse,
+            format!("{} redirects more than {REDIRECTS_MAX} times", url.authority()),
+        ))
     }
 
     async fn send(

@@ -50,7 +50,9 @@ fn parse_apkindex_text(
         let read = (&mut *content).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
         line_number += 1;
         if read == LINE_BYTES_MAX {
-            return Err(invalid_data_error(format!("line {line_number} of APKINDEX is too long")));
+            return Err(invalid_data_error(format!(
+                "line {line_number} of APKINDEX reaches the limit of {LINE_BYTES_MAX} bytes"
+            )));
         }
         // Replace invalid UTF-8 instead of failing, because package descriptions can be in any encoding.
         let text = String::from_utf8_lossy(line.trim_ascii_end());

@@ -24,7 +24,9 @@ pub(super) fn read_packages(
         bytes.clear();
         content.take(DESC_FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > DESC_FILE_BYTES_MAX {
-            return Err(invalid_data_error(format!("{path:?} exceeds the size limit for a package description")));
+            return Err(invalid_data_error(format!(
+                "{path:?} exceeds the limit of {DESC_FILE_BYTES_MAX} bytes for a package description"
+            )));
         }
         // Replace invalid UTF-8 instead of failing, because packager names can be in any encoding.
         match parse_desc_file(&String::from_utf8_lossy(&bytes))

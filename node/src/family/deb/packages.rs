@@ -152,7 +152,9 @@ pub(super) fn for_each_paragraph(
         let read = input.by_ref().take(DEB822_FIELD_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
         line_number += 1;
         if read == DEB822_FIELD_BYTES_MAX {
-            return Err(invalid_data_error(format!("line {line_number} of the metadata file is too long")));
+            return Err(invalid_data_error(format!(
+                "line {line_number} of the metadata file reaches the limit of {DEB822_FIELD_BYTES_MAX} bytes"
+            )));
         }
         let text = line.trim_ascii_end();
         if text.is_empty() && is_in_paragraph {
@@ -176,7 +178,7 @@ pub(super) fn for_each_paragraph(
                 };
                 if value.len() + rest.len() >= DEB822_FIELD_BYTES_MAX {
                     return Err(invalid_data_error(format!(
-                        "the field at line {line_number} of the metadata file is too long"
+                        "the field at line {line_number} of the metadata file reaches the limit of {DEB822_FIELD_BYTES_MAX} bytes"
                     )));
                 }
                 value.push('\n');

@@ -81,7 +81,7 @@ pub(super) fn read_packages(
                 depth += usize::from(!is_empty);
                 if depth > XML_DEPTH_MAX {
                     return Err(invalid_data_error(format!(
-                        "the elements at byte {offset} of primary.xml are nested too deeply"
+                        "the elements at byte {offset} of primary.xml exceed the limit of {XML_DEPTH_MAX} levels"
                     )));
                 }
                 text_element = None;
@@ -151,7 +151,9 @@ impl<R: BufRead> Read for XmlEventSizeLimiter<R> {
 impl<R: BufRead> BufRead for XmlEventSizeLimiter<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.remaining == 0 {
-            return Err(invalid_data_error("an XML tag or text in primary.xml is too long or is not terminated"));
+            return Err(invalid_data_error(format!(
+                "an XML tag or text in primary.xml does not end within the limit of {XML_EVENT_BYTES_MAX} bytes"
+            )));
         }
         self.input.fill_buf()
     }

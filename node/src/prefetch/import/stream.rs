@@ -61,7 +61,7 @@ impl PackageDirectory {
 
     fn add_directory(&mut self, dir: &Path, depth: usize) -> io::Result<()> {
         if depth > DIRECTORY_DEPTH_MAX {
-            return Err(io::Error::other("the directory is nested too deeply"));
+            return Err(io::Error::other(format!("the directory exceeds the limit of {DIRECTORY_DEPTH_MAX} levels")));
         }
         for entry in fs::read_dir(dir)? {
             if self.packages.len() > IMPORTED_FILES_MAX {
