@@ -216,11 +216,19 @@ pub(super) fn format_percent(fraction: Option<f64>) -> String {
     fraction.map_or_else(|| "-".into(), |fraction| format!("{:.0} %", fraction * 100.0))
 }
 
-/// Truncates `text` to `width` characters, ending it with `..` if anything was removed.
+/// Returns the number of terminal columns that `text` takes. Chinese and Japanese characters take two.
+pub(super) fn text_width(text: &str) -> usize {
+    ratatui::text::Span::raw(text).width()
+}
+
+/// Truncates `text` to `width` columns, ending it with `..` if anything was removed.
 pub(super) fn truncate(text: &str, width: usize) -> String {
-    match text.char_indices().nth(width) {
-        None => text.to_owned(),
-        Some(_) if width < 3 => String::new(),
-        Some(_) => text.chars().take(width - 2).chain("..".chars()).collect(),
+    if text_width(text) <= width {
+        return text.to_owned();
     }
+    let starts = text.char_indices().skip(1).take(width).map(|(end, _)| &text[..end]);
+    starts
+        .take_while(|start| text_width(start) + 2 <= width)
+        .last()
+        .map_or_else(String::new, |start| format!("{start}.."))
 }

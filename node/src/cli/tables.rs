@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use imirror_common::privacy::redact_login;
 
-use super::screen::{format_bytes, format_percent, truncate};
+use super::screen::{format_bytes, format_percent, text_width, truncate};
 use crate::os::clock::Timestamp;
 use crate::repository::IMPORTED_PACKAGES_BASE;
 use crate::telemetry::status::{
@@ -199,7 +199,7 @@ fn format_table<const N: usize>(
         rows.map(|row| row.map(|cell| if cell.is_empty() { "-".into() } else { replace_control_characters(&cell) }));
     let rows: Vec<[String; N]> = std::iter::once(headings.map(str::to_owned)).chain(rows).collect();
     let mut widths: BTreeMap<usize, usize> =
-        (0..N).map(|column| (column, rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0))).collect();
+        (0..N).map(|column| (column, rows.iter().map(|row| text_width(&row[column])).max().unwrap_or(0))).collect();
     let mut optional = optional.iter();
     while widths.values().map(|width| width + 2).sum::<usize>() > width.saturating_add(2) {
         match (optional.next(), widths.values_mut().max()) {
@@ -209,7 +209,10 @@ fn format_table<const N: usize>(
         }
     }
     let line = |row: &[String; N]| {
-        let cell = |(column, width): (&usize, &usize)| format!("{:<width$}", truncate(&row[*column], *width));
+        let cell = |(column, width): (&usize, &usize)| {
+            let text = truncate(&row[*column], *width);
+            format!("{text}{}", " ".repeat(width - text_width(&text)))
+        };
         format!("{}\n", widths.iter().map(cell).collect::<Vec<_>>().join("  ").trim_end())
     };
     let hint = if widths.len() < N { "(For all columns, add `| cat`.)\n" } else { "" };
@@ -226,12 +229,12 @@ pub(super) fn wrap_lines(text: &str, width: usize, indent: usize) -> String {
             c == ' ' && !is_in_command
         };
         for word in line.split_inclusive(ends_word) {
-            if column > indent && column + word.trim_end().chars().count() > width {
+            if column > indent && column + text_width(word.trim_end()) > width {
                 wrapped = format!("{}\n{:indent$}", wrapped.trim_end(), "");
                 column = indent;
             }
             wrapped += word;
-            column += word.chars().count();
+            column += text_width(word);
         }
         wrapped.push('\n');
     }
@@ -288,5 +291,11 @@ mod tests {
             text.contains("  fixed list  1\u{fffd}forged\u{fffd}[2J") && text.contains("does not find new"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn wide_characters_keep_the_columns_aligned() {
+        let table = |width| format_table(["A", "B"], [["図書館".into(), "1".into()]].into_iter(), width, &[]);
+        assert_eq!([table(9), table(8)], ["A       B\n図書館  1\n", "A      B\n図..   1\n"]);
     }
 }

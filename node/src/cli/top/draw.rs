@@ -10,7 +10,7 @@ use ratatui::widgets::{Clear, Paragraph, Sparkline};
 
 use super::model::{Panel, PanelState, StatusSnapshot, ViewState};
 use super::sheet::{Column, PanelTable, Severity};
-use crate::cli::screen::{format_bytes, format_duration, format_percent, truncate};
+use crate::cli::screen::{format_bytes, format_duration, format_percent, text_width, truncate};
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::ChartTimeSpan;
 use crate::telemetry::status::DailyAndAllTimeTraffic;
@@ -367,7 +367,7 @@ fn draw_table(
 /// Returns the width of each column. If the table is too wide, the widest text columns are shrunk first.
 fn column_widths(table: &PanelTable, sort: Option<usize>, available_width: usize) -> Vec<usize> {
     let natural = |(i, column): (usize, &Column)| {
-        let cells = table.rows.iter().map(|line| line.cells[i].text().chars().count());
+        let cells = table.rows.iter().map(|line| text_width(line.cells[i].text()));
         let title = column.title().len() + if sort == Some(i) { 2 } else { 0 };
         cells.max().unwrap_or(0).max(title)
     };
