@@ -398,7 +398,8 @@ fn demo_ignores_the_environment_shows_its_web_ui_and_leaves_nothing_behind() {
     assert!(screen.contains("MIRROR") && screen.contains("was verified"), "{screen}");
     let address = screen.split("http://").nth(1).and_then(|url| url.split('/').next()).unwrap();
     let page = imirror_tests::http::request(address, "GET", "/-/", address, &[]).body;
-    assert!(String::from_utf8(page).unwrap().contains("2 of 3 nodes are running"));
+    let page = String::from_utf8(page).unwrap();
+    assert!(page.contains("2 of 3 nodes are running") && page.contains("127.0.2.4"), "{page}");
     terminal.press_keys("\x03");
     assert_eq!(terminal.wait_for_exit(), Some(0));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

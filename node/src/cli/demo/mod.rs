@@ -14,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures_util::future::select_all;
 use rustix::process::{Signal, set_parent_process_death_signal};
+use socket2::{Domain, Socket, Type};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -131,8 +132,9 @@ async fn upgrade(mirror: &Arc<Mirror>, servers: &[SocketAddr]) -> anyhow::Result
         tasks::run_blocking("demo client", move || {
             let packages = mirror.packages.iter().cycle().skip(client).take(mirror.packages.len());
             let mut files = mirror.metadata.iter().chain(packages);
-            files
-                .all(|file| sender.blocking_send((client, file.name, download(&servers, mirror.address, file))).is_ok())
+            files.all(|file| {
+                sender.blocking_send((client, file.name, download(client, &servers, mirror.address, file))).is_ok()
+            })
         });
     }
     drop(sender);
@@ -156,9 +158,9 @@ async fn upgrade(mirror: &Arc<Mirror>, servers: &[SocketAddr]) -> anyhow::Result
 }
 
 /// Downloads and verifies a file, and returns the name of the node that supplied it, or `MIRROR`.
-fn download(servers: &[SocketAddr], mirror: SocketAddr, file: &MirrorFile) -> anyhow::Result<String> {
+fn download(client: usize, servers: &[SocketAddr], mirror: SocketAddr, file: &MirrorFile) -> anyhow::Result<String> {
     let NodeResponse { status, cache_status, body } =
-        get(servers, mirror, &format!("http://{mirror}/debian/{}", file.path))?;
+        get(client, servers, mirror, &format!("http://{mirror}/debian/{}", file.path))?;
     ensure!(status == 200, "status {status}: {}", String::from_utf8_lossy(&body).trim_end());
     ensure!(body == file.content, "the content differs from the mirror's file");
     // The first entry of `Cache-Status` is that of the cache nearest to the mirror (RFC 9211).
@@ -167,9 +169,16 @@ fn download(servers: &[SocketAddr], mirror: SocketAddr, file: &MirrorFile) -> an
     Ok(node.map_or("MIRROR", |(name, _)| name).to_owned())
 }
 
-/// Sends a request to the first of `servers` that accepts a connection.
-fn get(servers: &[SocketAddr], host: SocketAddr, target: &str) -> io::Result<NodeResponse> {
-    http_client::send_request(&mut BufReader::new(TcpStream::connect(servers)?), "GET", target, &host.to_string())
+/// Sends a request to the first of `servers` that accepts a connection. Each `client` has its own loopback address,
+/// so that the nodes and their web UI see separate machines.
+fn get(client: usize, servers: &[SocketAddr], host: SocketAddr, target: &str) -> io::Result<NodeResponse> {
+    let connect = |server: &SocketAddr| {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.bind(&SocketAddr::from(([127, 0, 2, client as u8 + 1], 0)).into())?;
+        socket.connect(&(*server).into()).map(|()| TcpStream::from(socket))
+    };
+    let stream = servers.iter().find_map(|server| connect(server).ok()).ok_or(io::ErrorKind::ConnectionRefused)?;
+    http_client::send_request(&mut BufReader::new(stream), "GET", target, &host.to_string())
 }
 
 #[cfg(test)]
@@ -180,8 +189,8 @@ mod tests {
     fn download_with_wrong_content_fails() {
         let mirror = Mirror::start().unwrap();
         let (servers, file) = ([mirror.address], &mirror.metadata[0]);
-        assert_eq!(download(&servers, mirror.address, file).unwrap(), "MIRROR");
+        assert_eq!(download(0, &servers, mirror.address, file).unwrap(), "MIRROR");
         let other = MirrorFile { name: file.name, path: file.path.clone(), content: vec![0; file.content.len()] };
-        assert!(download(&servers, mirror.address, &other).is_err());
+        assert!(download(0, &servers, mirror.address, &other).is_err());
     }
 }
