@@ -1,6 +1,8 @@
 //! Renders the sections that appear only on the Overview page: the health of the site, the instructions for setting up
 //! the first client, and the summary statistics.
 
+use std::time::Duration;
+
 use super::SiteSnapshot;
 use super::clients::link_to_client;
 use super::markup::{
@@ -15,6 +17,9 @@ use crate::telemetry::text::{quote_for_shell, shorten_for_display};
 
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
 const LISTED_PROBLEMS_MAX: usize = 6;
+
+/// How long the Overview page mentions a refused client. The Clients page keeps listing it.
+const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Renders "Healthy" or "Needs attention" for the whole site, followed by any problems.
 pub(super) fn render_site_health(snapshot: &SiteSnapshot<'_>) -> Markup {
@@ -112,7 +117,8 @@ fn informational_messages(snapshot: &SiteSnapshot<'_>) -> Vec<Markup> {
             note.first.why
         )
     }));
-    if !snapshot.status.site_refused_clients().is_empty() {
+    let refused = snapshot.status.site_refused_clients();
+    if refused.iter().any(|(_, client)| snapshot.now.since(client.last_seen) < REFUSAL_NOTE_LIFETIME) {
         notices.push(html!(
             "<a href=/-/machines>Some clients were refused</a>, because <code>[clients] allow</code> does not \
              include their addresses."
