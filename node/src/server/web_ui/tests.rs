@@ -57,6 +57,8 @@ fn overview_shows_a_warning_if_any_node_has_a_problem() {
         ["Needs attention", "2 of 3 nodes are running", "lab3 stopped 4 min ago", "lab2 cannot reach example.net:80"];
     assert_contains(&page, &expected);
     assert!(!page.contains("Healthy"), "{page}");
+    status.site.down.push(stopped_node("lab4.physics.example.org"));
+    assert_contains(&render_live_page("/-/", &status, &Health::default()), &["lab4.ph…ple.org"]);
 }
 
 #[test]

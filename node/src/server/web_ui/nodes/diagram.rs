@@ -115,10 +115,13 @@ fn render_node(snapshot: &SiteSnapshot<'_>, node: &DisplayedNode<'_>, busiest: u
     )
 }
 
-/// Keeps the end of a long name, because the machines of a site often differ only in a final number.
+/// Keeps both ends of a long name, because the machines of a site often differ only in a number at one of them.
 fn shorten(name: &str) -> String {
     match name.chars().count().saturating_sub(NAME_CHARS_MAX) {
         0 => name.to_owned(),
-        excess => std::iter::once('…').chain(name.chars().skip(excess + 1)).collect(),
+        excess => {
+            let kept = NAME_CHARS_MAX / 2;
+            name.chars().take(kept).chain(['…']).chain(name.chars().skip(kept + excess + 1)).collect()
+        }
     }
 }
