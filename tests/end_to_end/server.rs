@@ -299,3 +299,12 @@ fn alias_of_a_repository_is_served_from_its_mirror_and_never_contacted() {
         assert!(alias.requests(&format!("/old{file}")).is_empty());
     }
 }
+
+#[test]
+fn every_configured_upstream_is_tried() {
+    let origin = Origin::start();
+    origin.put("/9/a_1_all.deb", Page::new(vec![1; 100]));
+    let upstreams: Vec<String> = (1..=9).map(|mirror| origin.url(&format!("/{mirror}"))).collect();
+    let node = Node::start(&[origin.address()], &format!("[repos.lab]\nupstreams = {upstreams:?}\n"));
+    assert_eq!(node.request("GET", "/lab/a_1_all.deb", &node.address(), &[]).status, 200);
+}

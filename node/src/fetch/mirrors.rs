@@ -27,7 +27,7 @@ use crate::upstream::{Request, UpstreamResponse};
 /// Maximum body size, in bytes, of an error response that is shared among waiting requests.
 const BUFFERED_RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// Maximum number of upstream URLs that a fetch or download tries. A metalink may list more.
+/// Maximum number of upstream URLs that a fetch or download tries, unless the administrator has configured more.
 const MIRRORS_TRIED_MAX: usize = 6;
 
 /// How long upstream may send no body data if the response may turn out to be uncacheable. The value equals the timeout
@@ -213,10 +213,7 @@ impl Fetcher {
         };
         let mut responses = HedgedAttempts::new(
             MIRROR_HEDGE_DELAY,
-            self.components()
-                .order_by_health(fetch.sources.clone(), fetch.expected.digest())
-                .into_iter()
-                .map(request_from),
+            self.components().order_by_health(fetch.sources.clone(), fetch).into_iter().map(request_from),
         );
         while let Some((response, url)) = responses.next().await {
             match response {
@@ -309,16 +306,17 @@ impl SharedComponents {
         mirrors.retain(|mirror| {
             fetch.sources.contains(mirror) || !self.has_sent_wrong_content(mirror, fetch.expected.digest())
         });
-        self.order_by_health(mirrors, fetch.expected.digest())
+        self.order_by_health(mirrors, fetch)
     }
 
-    /// Returns up to `MIRRORS_TRIED_MAX` mirrors. Mirrors that have sent wrong bytes come after healthy mirrors, and
+    /// Returns the mirrors that are worth trying. Mirrors that have sent wrong bytes come after healthy mirrors, and
     /// mirrors that are known to be down come last.
-    fn order_by_health(&self, mut mirrors: Vec<Url>, digest: Option<&Digest>) -> Vec<Url> {
+    fn order_by_health(&self, mut mirrors: Vec<Url>, fetch: &FetchRequest) -> Vec<Url> {
+        let digest = fetch.expected.digest();
         mirrors.sort_by_cached_key(|mirror| {
             (self.upstreams.known_outage_error(mirror).is_some(), self.has_sent_wrong_content(mirror, digest))
         });
-        mirrors.truncate(MIRRORS_TRIED_MAX);
+        mirrors.truncate(MIRRORS_TRIED_MAX.max(self.options.repos.configured_upstream_count(&fetch.url)));
         mirrors
     }
 

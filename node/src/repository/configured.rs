@@ -270,6 +270,12 @@ impl KnownRepositories {
         self.find_configured_for_url(url)?.1.keyring.as_deref()
     }
 
+    /// Returns the number of `upstreams` that are configured for the repository that contains `url`.
+    pub fn configured_upstream_count(&self, url: &Url) -> usize {
+        let repo = self.find_configured_for_url(url).filter(|(_, repo, _)| repo.mirror_list_url.is_none());
+        repo.map_or(0, |(_, repo, _)| repo.read_mirror_state(|mirrors| mirrors.bases.len()))
+    }
+
     /// Returns the name of the configured repository that contains `url`.
     pub fn configured_name_for_url(&self, url: &Url) -> Option<&str> {
         let base = format!("{}/", url.as_str().trim_end_matches('/'));
