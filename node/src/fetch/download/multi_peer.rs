@@ -158,7 +158,8 @@ impl<'a> MultiPeerDownload<'a> {
         let chunks = match initial_response {
             Some(source) => peer_chunk_stream(source).boxed(),
             None => {
-                tracing::debug!(url = %self.download.object_metadata().url, %peer, ?bytes, "requesting a range from a peer");
+                let (url, name) = (&self.download.object_metadata().url, site.node_display_name(peer));
+                tracing::debug!(%url, peer = %name, ?bytes, "requesting a range from a peer");
                 let (site, key, known_hashes) = (
                     site.clone(),
                     self.download.sources.key_at_peer(peer, self.download.cache_key()),

@@ -207,7 +207,8 @@ async fn request_next_missing_range(download: &Download) -> Result<ControlFlow<u
 async fn resume(download: &Download, gap: Range<u64>) -> Result<ResponseBodyReceiver, Fault> {
     let response = download.open_gap(&gap).await?;
     let (url, from) = (&download.object_metadata().url, response.position.at);
-    match (&response.supplier.peer, &response.supplier.mirror) {
+    let peer = response.supplier.peer.map(|peer| download.engine.site.node_display_name(peer));
+    match (peer, &response.supplier.mirror) {
         (Some(peer), _) if download.sources.is_following() => {
             tracing::debug!(%url, from, %peer, "following another peer")
         }
