@@ -20,7 +20,7 @@ fn site_keeps_serving_through_faults_and_recovers() {
     let mut unmounted = node(0);
     disk.mount_tmpfs(&unmounted.dir().join("cache"), "size=64m");
     unmounted = unmounted.in_mount_namespace(disk);
-    let mut site = [unmounted, node(1), node(2).with_env_var("http_proxy", "socks5://proxy.example.org")];
+    let mut site = [unmounted, node(1), node(2)];
     site.iter_mut().for_each(Node::run);
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
 

@@ -137,9 +137,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             log::init_logging(arguments.log.as_deref())?;
             let loaded = load()?;
             loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-            if let Some(problem) = loaded.token_problem {
-                return Err(ConfigError(vec![problem]).into());
-            }
+            loaded.check_node_can_start()?;
             let listen = loaded.config.listen;
             daemon::run(loaded.config).map_err(|error| install::apt_cacher_ng::explain_port_conflict(error, listen))?;
         }
@@ -250,8 +248,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             print_text_or_json(&findings, output, |findings| {
                 tables::wrap_lines(&doctor::format_findings(findings), terminal_width(), doctor::TEXT_COLUMN)
             })?;
-            let has_warning =
-                !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.describe_problem().is_some());
+            let has_warning = !loaded.warnings.is_empty()
+                || loaded.proxy_problem.is_some()
+                || findings.iter().any(|finding| finding.describe_problem().is_some());
             return Ok(ExitCode::from(if !doctor::has_no_failed_check(&findings) || strict && has_warning {
                 4
             } else {
@@ -341,7 +340,7 @@ fn print_config_warnings(loaded: &LoadedConfig) {
     for warning in &loaded.warnings {
         let _ = writeln!(io::stderr(), "imirror: warning: {warning}");
     }
-    if let Some(problem) = &loaded.token_problem {
+    for problem in loaded.token_problem.iter().chain(&loaded.proxy_problem) {
         let _ = writeln!(io::stderr(), "imirror: warning: {problem}");
     }
 }
@@ -354,9 +353,7 @@ struct ConfigCheckOutput<'a> {
 }
 
 fn check_config(loaded: &LoadedConfig, output: OutputFormat) -> anyhow::Result<()> {
-    if let Some(problem) = &loaded.token_problem {
-        return Err(ConfigError(vec![problem.clone()]).into());
-    }
+    loaded.check_node_can_start()?;
     let mut service_files = loaded.files.iter().filter(|file| file.starts_with("/etc/imirror"));
     if let Some(file) = service_files.find(|file| install::is_unreadable_for_service(file)) {
         let file = quote_for_shell(&file.to_string_lossy());

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use imirror_common::proxy_url::ProxyUrl;
 
-use super::raw::{RawSettings, RawValue, SettingOrigin};
+use super::raw::{ConfigProblem, RawSettings, RawValue, SettingOrigin};
 use super::surroundings::ProcessEnvironment;
 use super::units;
 use crate::os::net;
@@ -17,33 +17,38 @@ const PROXY_VARIABLES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "
 const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
 
 /// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
-/// `no_proxy`. A variable with an invalid or unsupported proxy URL causes only a warning, because it may be meant for
-/// other programs.
-pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &ProcessEnvironment) -> Vec<String> {
+/// `no_proxy`.
+///
+/// # Errors
+/// Fails if the variables require a proxy and the node can use none of them, because it must not bypass that proxy.
+pub(super) fn apply_proxy_variables(
+    raw: &mut RawSettings,
+    environment: &ProcessEnvironment,
+) -> Result<Vec<String>, ConfigProblem> {
     if raw.settings.contains_key("upstream.proxy") {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    let Some((name, url)) =
-        PROXY_VARIABLES.iter().find_map(|name| Some((*name, usable_proxy_url(name, raw, environment)?)))
-    else {
-        return Vec::new();
-    };
-    raw.set("upstream.proxy", RawValue::Text(url), SettingOrigin::Variable(name.into()));
     let exceptions = environment.variable("no_proxy").or_else(|| environment.variable("NO_PROXY")).unwrap_or_default();
-    exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
-}
-
-/// Returns the proxy URL from the variable `name` in the form that `upstream.proxy` requires. Adds a warning if the
-/// variable is set but unusable.
-fn usable_proxy_url(name: &str, raw: &mut RawSettings, environment: &ProcessEnvironment) -> Option<String> {
-    let normalised = normalise_proxy_url(environment.variable(name)?);
-    let warning = match &normalised {
-        Ok(url) if proxy_points_at_this_node(url, raw) => "points to this node itself".to_owned(),
-        Ok(_) => return normalised.ok(),
-        Err(reason) => reason.clone(),
-    };
-    raw.warnings.push(format!("{name} {warning}, so the node ignores this environment variable"));
-    None
+    let mut unusable = Vec::new();
+    for name in PROXY_VARIABLES {
+        match environment.variable(name).map(normalise_proxy_url) {
+            None => {}
+            Some(Err(reason)) => unusable.push((name, reason)),
+            Some(Ok(url)) if proxy_points_at_this_node(&url, raw) => {
+                raw.warnings.push(format!("{name} points to this node itself, so the node ignores this variable"));
+            }
+            Some(Ok(url)) => {
+                raw.warnings
+                    .extend(unusable.iter().map(|(other, why)| format!("{other} {why}, so the node uses {name}")));
+                raw.set("upstream.proxy", RawValue::Text(url), SettingOrigin::Variable(name.into()));
+                return Ok(exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect());
+            }
+        }
+    }
+    let Some((name, reason)) = unusable.into_iter().next().filter(|_| exceptions != "*") else { return Ok(Vec::new()) };
+    let message =
+        format!("the value {reason}. Set `[upstream] proxy` to an HTTP proxy, or to \"\" to connect directly");
+    Err(ConfigProblem { origin: SettingOrigin::Variable(name.into()), message })
 }
 
 /// Normalises a proxy URL by adding the default scheme and port. The error message omits the URL, because it may
