@@ -406,3 +406,21 @@ fn demo_ignores_the_environment_shows_its_web_ui_and_leaves_nothing_behind() {
     assert_eq!(terminal.wait_for_exit(), Some(0));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
+
+#[test]
+fn password_in_a_refused_url_is_neither_printed_nor_logged() {
+    let node = Node::start(&[], "");
+    let url = "http://ann:sesame/\\,sesame@example.org/a_1.deb";
+    let commands =
+        ["", "lookup ", "why ", "list ", "config --set ", "config --set repos.a.upstreams=", "client exec --site "];
+    for command in commands {
+        let line = format!("{command}{url}");
+        let output = node.command(&Vec::from_iter(line.split(' '))).output().unwrap();
+        assert!(!format!("{output:?}").contains("sesame"), "{output:?}");
+    }
+    assert_eq!(node.request("GET", url, "example.org", &[]).status, 400);
+    let access_log = || std::fs::read_to_string(node.dir().join("state/access.log")).unwrap_or_default();
+    node.wait_for(|| access_log().contains("a_1.deb"));
+    let shown = access_log() + &node.log() + &output_of(&node, &["status", "--json"]);
+    assert!(!shown.contains("sesame"), "{shown}");
+}

@@ -31,6 +31,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
+use imirror_common::privacy::redact_login;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -75,7 +76,7 @@ pub fn main() -> ExitCode {
 
 /// Prints a usage error, or the requested help or version, and exits.
 fn exit_with_usage(error: clap::Error) -> ! {
-    let error = hints::add_subcommand_hint(error);
+    let error = hints::add_subcommand_hint(imirror_client::cli::redact_usage_error(error));
     if error.use_stderr() {
         let _ = error.print();
         print_curly_quote_hint();
@@ -281,8 +282,9 @@ fn load_config(settings: &ConfigFlags, environment: &ProcessEnvironment) -> anyh
         }
     };
     for pair in &settings.set {
-        let (key, value) =
-            pair.split_once('=').ok_or_else(|| UsageError(format!("--set {pair}: expected KEY=VALUE")))?;
+        let (key, value) = pair
+            .split_once('=')
+            .ok_or_else(|| UsageError(format!("--set {}: expected KEY=VALUE", redact_login(pair))))?;
         set("--set", key.trim(), &Some(value.to_owned()));
     }
     set("--listen", "listen", &settings.listen);
