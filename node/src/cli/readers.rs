@@ -102,7 +102,7 @@ pub(super) fn show_why_output(socket: &Path, name: &str, output: OutputFormat) -
     let explanation: WhyCommandResult =
         request_node_api(socket, "GET", &Endpoint::Why.with_query(&percent_encode(name)))?;
     print_text_or_json(&explanation, output, |explanation| {
-        screen::format_why_output(explanation, Clock::system().now())
+        screen::format_why_output(explanation, Clock::system().now(), terminal_width())
     })?;
     if explanation.found.iter().flat_map(|file| &file.requests).any(|request| request.client.is_empty()) {
         let _ = writeln!(io::stderr(), "imirror: to see which clients made these requests, run this command as root");

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::tables::wrap_lines;
 use crate::config::{DisplayedSetting, LoadedConfig};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
@@ -23,7 +24,7 @@ fn format_download(download: &DownloadProgress) -> String {
 }
 
 /// Formats the output of `imirror why`, with one section per matching file.
-pub(super) fn format_why_output(explanation: &WhyCommandResult, now: Timestamp) -> String {
+pub(super) fn format_why_output(explanation: &WhyCommandResult, now: Timestamp, width: usize) -> String {
     if explanation.found.is_empty() {
         return format!(
             "No client has requested {}, and no known repository lists it. Check the spelling.\n",
@@ -35,7 +36,7 @@ pub(super) fn format_why_output(explanation: &WhyCommandResult, now: Timestamp) 
         let lines = found
             .describe_as_labelled_lines(ago, format_bytes)
             .into_iter()
-            .map(|(name, line)| format!("  {name:<13} {}\n", replace_control_characters(&line)));
+            .map(|(name, line)| wrap_lines(&format!("  {name:<13} {}", replace_control_characters(&line)), width, 18));
         format!("{}\n\n{}", replace_control_characters(&found.now.url), lines.collect::<String>())
     };
     let mut screen = explanation.found.iter().map(file).collect::<Vec<_>>().join("\n");
