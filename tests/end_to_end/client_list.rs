@@ -136,6 +136,30 @@ fn all_10000_clients_of_a_peer_can_be_searched_and_a_page_stays_small() {
 }
 
 #[test]
+fn machine_keeps_its_row_at_a_new_address_and_node_until_it_is_removed() {
+    let origin = Origin::start();
+    origin.put("/a_1_all.deb", Page::new(pseudo_random_bytes(1, 1000)));
+    let mut nodes = start_site(2, &origin);
+    for (node, address) in [(&nodes[0], "127.0.0.2"), (&nodes[0], "127.0.0.3"), (&nodes[1], "127.0.0.1")] {
+        let urls = ["-/machine?token", &format!("{}/a_1_all.deb", origin.address())];
+        let mut curl = std::process::Command::new("curl");
+        curl.args(["-qf", "--noproxy", "*", "--interface", address]);
+        assert!(
+            curl.args(urls.map(|path| format!("http://{}/{path}", node.address()))).output().unwrap().status.success()
+        );
+    }
+    nodes[0].wait_for(|| matches!(&clients(&nodes[0], &[])[..], [row] if row["requests"] == 3));
+    let id = clients(&nodes[0], &[])[0]["machine_id"].as_str().unwrap().to_owned();
+    assert!(page_text(&nodes[1], "/-/nodes").contains(&id));
+
+    let remove = |name| nodes[0].command(&["clients", "remove", name]).output().unwrap().status.code();
+    assert_eq!([remove("127.0.0"), remove(&id), remove(&id)], [Some(1), Some(0), Some(1)]);
+    nodes[1].stop();
+    nodes[1].run();
+    assert!(nodes.iter().all(|node| clients(node, &[]).is_empty()));
+}
+
+#[test]
 fn server_that_has_never_worked_is_a_note_and_one_that_stops_working_is_an_alarm() {
     let (server, retired) = (TcpListener::bind("127.0.0.1:0").unwrap(), reserve_loopback_port().to_string());
     let address = server.local_addr().unwrap().to_string();

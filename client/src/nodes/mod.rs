@@ -14,6 +14,7 @@
 mod command;
 mod decision;
 mod fixed;
+mod machine;
 mod mdns;
 mod network;
 mod order;
@@ -26,6 +27,7 @@ mod source;
 mod state;
 mod transport;
 
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use base64::Engine;
@@ -110,10 +112,15 @@ fn choose_node_of_pinned_site(
 ) -> anyhow::Result<NodeChoice> {
     let saved_state = state_directories.load(pinned_site.key);
     let mut state = saved_state.clone();
-    let choice =
+    let (choice, recorded_machine) =
         search::find_best_node(&mut SocketTransport::new(), pinned_site, &mut state, query, new_nonce()?, unix_time());
     if state != saved_state {
         state_directories.save(&state, state.key != saved_state.key);
+    }
+    if let Some(recorded) = recorded_machine
+        && let Some(token) = machine::derive_machine_token(Path::new("/"), pinned_site.key)
+    {
+        recorded.correct(&mut SocketTransport::new(), &token);
     }
     Ok(choice)
 }

@@ -9,6 +9,7 @@ use imirror_common::node_list::{ListedNode, NodeListRequest};
 use imirror_common::site_key::SiteKey;
 
 use super::decision::{NodeListResponse, NodeSearchSnapshot, NodeSearchStep, UsableNode};
+use super::machine::RecordedMachine;
 use super::probes::{AddressProbes, format_milliseconds};
 use super::source::PinnedSite;
 use super::state::{DiscoveryState, NetworkSearchHistory};
@@ -38,6 +39,7 @@ const SITE_KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Chooses a node of the site in `pinned_site`, and records the nodes and round-trip times that it has seen in `state`.
 /// `unix_time` is used only to shorten the timeout after a recent failed search, so a wrong clock does no harm.
+/// Also returns the chosen node's record of this machine, if that node is verified.
 pub(super) fn find_best_node(
     transport: &mut impl Transport,
     pinned_site: &PinnedSite,
@@ -45,7 +47,7 @@ pub(super) fn find_best_node(
     query: &NodeQuery,
     nonce: String,
     unix_time: u64,
-) -> NodeChoice {
+) -> (NodeChoice, Option<RecordedMachine>) {
     let request = NodeListRequest { nonce, key: Some(state.key), last_node: state.last_node_id.clone() };
     let mut probes = AddressProbes::new(Some(request.path_and_query()));
     let last_node = state.history_of_network(&transport.network().id()).last_node;
@@ -96,9 +98,12 @@ pub(super) fn find_best_node(
                 };
                 let choice = decide_and_explain_route(transport, &snapshot, chosen, query);
                 let used_node_id = chosen.filter(|_| choice.node().is_some()).map(|chosen| chosen.node.id.clone());
+                let recorded_machine = chosen
+                    .filter(|it| !it.is_forwarded && it.list.signer == it.node.id)
+                    .and_then(|it| Some(RecordedMachine { node: it.address, id: it.list.machine.clone()? }));
                 *state = state_after_search(&snapshot, chosen, unix_time);
                 state.last_node_id = used_node_id.or(state.last_node_id.take());
-                return choice;
+                return (choice, recorded_machine);
             }
         };
         probes.wait(transport, until.min(deadline), |response| parse_node_list_response(&request, response));

@@ -17,7 +17,7 @@ Exit codes:
   1  failure
   2  invalid usage or configuration
   3  no node is running
-  4  problems were found (doctor, verify, purge, drain, prefetch, client-config --undo)
+  4  problems were found (doctor, verify, purge, drain, prefetch, clients, client-config --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml
@@ -118,9 +118,12 @@ pub(super) enum Command {
     /// client, its recent requests and errors follow. If clients were refused, the output includes the configuration
     /// lines that would allow them.
     #[command(
-        after_help = "Examples:\n  imirror clients\n  imirror clients pc17\n  imirror clients --system ubuntu --silent"
+        after_help = "Examples:\n  imirror clients\n  imirror clients pc17\n  imirror clients --system ubuntu --silent",
+        disable_help_subcommand = true
     )]
     Clients {
+        #[command(subcommand)]
+        command: Option<readers::ClientsCommand>,
         #[command(flatten)]
         query: ClientQuery,
         #[command(flatten)]

@@ -160,7 +160,12 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 format!("Removed {} from the list of nodes.\n", replace_control_characters(&it.name))
             })?;
         }
-        Command::Clients { query, output } => readers::show_clients(&socket_for_read_only_command()?, &query, output)?,
+        Command::Clients { command: Some(readers::ClientsCommand::Remove { client }), output, .. } => {
+            return readers::remove_client(&load()?.config.socket, &client, output);
+        }
+        Command::Clients { command: None, query, output } => {
+            readers::show_clients(&socket_for_read_only_command()?, &query, output)?
+        }
         Command::List(arguments) => readers::list_files(&socket_for_read_only_command()?, arguments)?,
         Command::Why { name, output } => {
             return readers::show_why_output(&socket_for_read_only_command()?, &name, output);

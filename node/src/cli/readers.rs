@@ -16,8 +16,9 @@ use crate::os::clock::Clock;
 use crate::server::endpoint::Endpoint;
 use crate::server::queries::{file_list_query_string, percent_encode};
 use crate::telemetry::status::{
-    ClientQuery, FileListQuery, FileListing, FileSortOrder, RemovedNode, Status, WhyCommandResult,
+    ClientQuery, FileListQuery, FileListing, FileSortOrder, RemovedClient, RemovedNode, Status, WhyCommandResult,
 };
+use crate::telemetry::text::replace_control_characters;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NodesCommand {
@@ -33,6 +34,19 @@ pub(super) enum NodesCommand {
         /// Remove this node, which is about to be stopped for good.
         #[arg(long = "self", conflicts_with = "node")]
         is_self: bool,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ClientsCommand {
+    /// Remove a client from the list on all nodes.
+    ///
+    /// The client's traffic remains part of the site's totals, and the client is listed again if it returns. Exits with
+    /// 4 if a node does not confirm the removal. Requires root or the node's user.
+    #[command(after_help = "Example:\n  sudo imirror clients remove pc17")]
+    Remove {
+        /// The host name, address or machine ID of the client.
+        client: String,
     },
 }
 
@@ -86,6 +100,23 @@ pub(super) fn show_clients(socket: &Path, query: &ClientQuery, output: OutputFor
         found.activity = request_node_api(socket, "GET", &Endpoint::ClientActivity.with_query(&client.to_string()))?;
     }
     print_text_or_json(&found, output, |found| tables::format_clients(found, now, terminal_width()))
+}
+
+pub(super) fn remove_client(socket: &Path, client: &str, output: OutputFormat) -> anyhow::Result<ExitCode> {
+    let removed: RemovedClient =
+        request_node_api(socket, "POST", &Endpoint::RemoveClient.with_query(&percent_encode(client)))?;
+    print_text_or_json(&removed, output, |removed| {
+        let mut text = format!("Removed {} from the list of clients.\n", replace_control_characters(&removed.name));
+        if !removed.unanswered.is_empty() {
+            text += &format!(
+                "These nodes are down or run an earlier version, and may list it again: {}\n\
+                 In that case, repeat this command when they are up and upgraded.\n",
+                replace_control_characters(&Vec::from_iter(removed.unanswered.clone()).join(", "))
+            );
+        }
+        text
+    })?;
+    Ok(ExitCode::from(if removed.unanswered.is_empty() { 0 } else { 4 }))
 }
 
 pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<()> {

@@ -85,7 +85,7 @@ Exit codes:
   1  failure
   2  invalid usage or configuration
   3  no node is running
-  4  problems were found (doctor, verify, purge, drain, prefetch, client-config --undo)
+  4  problems were found (doctor, verify, purge, drain, prefetch, clients, client-config --undo)
 
 Files:
   /etc/imirror, ~/.config/imirror            configuration: imirror.toml, then conf.d/*.toml

@@ -42,6 +42,8 @@ pub(crate) enum PeerQuery {
     Clients(Option<IpAddr>),
     /// Requests the recent requests and errors of a client at the peer.
     ClientActivity(IpAddr),
+    /// Removes a client from the peer's statistics, for `imirror clients remove`.
+    RemoveClient(Box<ClientStatistics>),
     /// Requests how often the peer's clients have requested each package, for the prefetcher.
     PackageRequestCounts,
     /// Asks which of these package files the peer's clients have recently requested, for the prefetcher's statistics.
@@ -64,6 +66,7 @@ impl PeerQuery {
             Self::Checksum(query) => format!("checksum {}", json(query)?),
             Self::Clients(after) => format!("clients {}", json(after)?),
             Self::ClientActivity(client) => format!("client {client}"),
+            Self::RemoveClient(client) => format!("remove-client {}", json(client)?),
             Self::PackageRequestCounts => "popularity".into(),
             Self::RequestedPackages(keys) => format!("requested {}", json(keys)?),
         })
@@ -82,7 +85,7 @@ impl PeerQuery {
             | Self::PackageRequestCounts
             | Self::RequestedPackages(_) => Some(self),
             // These queries can falsify only the status pages.
-            Self::TrafficTotals(_) | Self::RosterAndStatistics(_) => Some(self),
+            Self::TrafficTotals(_) | Self::RosterAndStatistics(_) | Self::RemoveClient(_) => Some(self),
             // The request log can contain private URLs.
             Self::FileHistory(name, _) => Some(Self::FileHistory(name, Audience::Visitor)),
             Self::ClientActivity(_) => None,
@@ -107,6 +110,7 @@ impl PeerQuery {
             Some(("checksum", query)) => json(query).ok().map(Self::Checksum),
             Some(("clients", after)) => json(after).ok().map(Self::Clients),
             Some(("client", client)) => client.parse().ok().map(Self::ClientActivity),
+            Some(("remove-client", client)) => json(client).ok().map(Self::RemoveClient),
             Some(("requested", keys)) => json(keys).ok().map(Self::RequestedPackages),
             Some(_) => None,
         }

@@ -20,8 +20,8 @@ use crate::telemetry::metrics;
 use crate::telemetry::redaction::RedactSecrets;
 use crate::telemetry::status::{
     self, Audience, CacheUsage, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing,
-    Health, NodeIdentity, PopularPackage, PurgeSummary, RemovedNode, RepositoryStatus, Status, UrlLookupResult,
-    WhyCommandResult,
+    Health, NodeIdentity, PopularPackage, PurgeSummary, RemovedClient, RemovedNode, RepositoryStatus, Status,
+    UrlLookupResult, WhyCommandResult,
 };
 
 /// When clients were refused, the node suggests a `[clients] allow` line that would admit them. At most this many
@@ -192,6 +192,14 @@ impl NodeQueries for Components {
 impl OperatorCommands for Components {
     fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
         Box::pin(self.statistics.remove_from_roster(node))
+    }
+
+    fn remove_client(&self, name: String) -> BoxFuture<'_, Result<RemovedClient, Fault>> {
+        Box::pin(async move {
+            self.refresh_peer_status_reports().await;
+            let client = self.status_with_all_clients().await.find_client(&name)?;
+            Ok(self.statistics.remove_client_from_site(client).await)
+        })
     }
 
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {

@@ -122,6 +122,10 @@ impl Components {
             PeerQuery::FileHits(keys) => json(search.look_up_file_usage(keys).await.ok()?),
             PeerQuery::Clients(after) => json(statistics.respond_to_clients_query(after)),
             PeerQuery::ClientActivity(client) => json(self.telemetry.client_activity(client)),
+            PeerQuery::RemoveClient(client) => {
+                statistics.remove_client(&client).await;
+                json(())
+            }
             PeerQuery::PackageRequestCounts => json(self.site.local_package_request_counts()),
             PeerQuery::RequestedPackages(keys) => json(self.site.recently_requested_packages(keys)),
             PeerQuery::Checksum(query) => json(proxy.snapshots.respond_to_checksum_query(query).await?),

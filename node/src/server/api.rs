@@ -146,6 +146,7 @@ async fn run_operator_command(
             let node = (query != "self").then(|| form_parameter(query, "node").unwrap_or_default());
             json_or_error_response(commands.remove_node(node).await)
         }
+        (Endpoint::RemoveClient, _) => json_or_error_response(commands.remove_client(percent_decode(query)).await),
         (Endpoint::Purge, _) => {
             let (url, prefix) = query.strip_prefix("prefix=").map_or((query, false), |rest| (rest, true));
             json_or_error_response(commands.purge(percent_decode(url), prefix).await)
@@ -318,6 +319,9 @@ pub(super) mod tests {
         fn remove_node(&self, _: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
             self.changes.fetch_add(1, Ordering::Relaxed);
             Box::pin(std::future::ready(Ok(RemovedNode::default())))
+        }
+        fn remove_client(&self, _: String) -> BoxFuture<'_, Result<RemovedClient, Fault>> {
+            Box::pin(std::future::ready(Ok(RemovedClient::default())))
         }
         fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>> {
             self.changes.fetch_add(1, Ordering::Relaxed);

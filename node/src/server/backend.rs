@@ -12,7 +12,8 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
 use crate::telemetry::status::{
     Audience, CacheVerificationProgress, ClientActivity, DrainProgress, FileListQuery, FileListing, Health,
-    ImportProgress, PrefetchPackageStatus, PurgeSummary, RemovedNode, Status, UrlLookupResult, WhyCommandResult,
+    ImportProgress, PrefetchPackageStatus, PurgeSummary, RemovedClient, RemovedNode, Status, UrlLookupResult,
+    WhyCommandResult,
 };
 
 /// Reads the state of the node and its site.
@@ -56,6 +57,8 @@ pub trait NodeQueries: Send + Sync {
 pub trait OperatorCommands: Send + Sync {
     /// Removes the node with this name, address or ID from the site's list of nodes. `None` stands for this node.
     fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>>;
+    /// Removes the client with this host name, address or machine ID from the lists of all nodes that are up.
+    fn remove_client(&self, name: String) -> BoxFuture<'_, Result<RemovedClient, Fault>>;
     /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
     /// Starts verifying all cached objects, unless a verification is already running. Returns the progress.

@@ -54,6 +54,7 @@ endpoints! {
     BareSetupScript "/-/setup.sh",        Unlisted("GET, HEAD"),              Network,  Any;
     Binaries        "/-/program/*",       Unlisted("GET, HEAD"),              Network,  Any;
     SignedNodeList  "/-/nodes",           Offered("GET, HEAD"),               Network,  Any;
+    Machine         "/-/machine",         Unlisted("GET"),                    Network,  Any;
     ProxyPac        "/-/proxy.pac",       Offered("GET, HEAD"),               Network,  Any;
     Mirrorlist      "/-/mirrorlist/*",    Offered("GET, HEAD"),               Network,  Any;
     Metalink        "/-/metalink/*",      Offered("GET, HEAD"),               Network,  Any;
@@ -65,6 +66,7 @@ endpoints! {
 
     BinaryInfo      "/-/api/program",     Unlisted("GET, HEAD"),              Operator, Own;
     RemoveNode      "/-/api/remove-node", Unlisted("POST"),                   Operator, Own;
+    RemoveClient    "/-/api/remove-client", Unlisted("POST"),                 Operator, Own;
     Purge           "/-/api/purge",       Unlisted("POST"),                   Operator, Own;
     Verify          "/-/api/verify",      Unlisted("GET, HEAD, POST"),        Operator, Own;
     Prefetch        "/-/api/prefetch",    Unlisted("GET, HEAD, POST"),        Operator, Own;
@@ -261,5 +263,6 @@ mod tests {
             assert_eq!(EndpointTarget::parse(&endpoint.with_query("a")).map(|it| it.endpoint), Some(*endpoint));
         }
         assert_eq!(Endpoint::SignedNodeList.path(), imirror_common::node_list::NODE_LIST_PATH);
+        assert_eq!(Endpoint::Machine.path(), imirror_common::node_list::MACHINE_PATH);
     }
 }

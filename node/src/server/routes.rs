@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, V
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use imirror_common::node_list::machine_id_of_token;
 
 use super::api::{self, RequestSender};
 use super::assets;
@@ -190,6 +191,12 @@ impl ClientService {
                 let nodes = lists::nodes_for_setup_script(&requester, &self.proxy.components().site);
                 let key = self.queries.site_keys().current.public_key().to_string();
                 setup::serve_setup_script(Some(setup::SetupScriptVariables { nodes, source: own_address, key })).await
+            }
+            Endpoint::Machine => {
+                let token = target.query.filter(|token| !token.is_empty());
+                let token = token.ok_or_else(|| Fault::bad_request("the query string must be a machine token"))?;
+                self.telemetry.record_machine(self.clock.now(), client.address, machine_id_of_token(token));
+                text_response(StatusCode::OK, "text/plain", "")
             }
             Endpoint::BareSetupScript => setup::serve_setup_script(None).await,
             Endpoint::Binaries => binary::serve_binary_or_install_script(target.subpath(), &own_address).await,

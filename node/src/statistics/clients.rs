@@ -1,4 +1,5 @@
-//! Collects what the peers know about clients beyond their status reports, which list only the most recent clients.
+//! Collects what the peers know about clients beyond their status reports, which list only the most recent clients,
+//! and removes a client from all nodes.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -8,13 +9,13 @@ use futures_util::future::join_all;
 use imirror_protocol::NodeId;
 use tokio::time::Instant;
 
-use super::SiteStatistics;
+use super::{SiteStatistics, member_name};
 use crate::cluster::queries::PeerQuery;
-use crate::telemetry::status::{ClientActivity, ClientStatistics, Status};
+use crate::telemetry::status::{ClientActivity, ClientStatistics, RemovedClient, Status};
 use crate::telemetry::{KNOWN_CLIENTS_MAX, STATUS_CLIENTS_MAX};
 
 /// The number of clients in one response to [`PeerQuery::Clients`]. A response is limited to 1 MiB, and a client takes
-/// at most about 400 bytes.
+/// at most about 450 bytes.
 const CLIENTS_PER_RESPONSE: usize = 2000;
 
 /// How long to wait for a peer's response to a query about clients.
@@ -44,9 +45,9 @@ impl SiteStatistics {
         let request = |peer| async move { (peer, (Instant::now(), self.request_all_clients(peer).await)) };
         lists.extend(join_all(missing.into_iter().map(request)).await);
         for (peer, reported) in truncated_reports {
-            let addresses: HashSet<String> = reported.iter().map(|client| client.name.clone()).collect();
+            let known: HashSet<String> = reported.iter().map(|client| client.identity().to_owned()).collect();
             let all = lists.get(&peer).into_iter().flat_map(|(_, clients)| clients);
-            reported.extend(all.filter(|client| !addresses.contains(&client.name)).cloned());
+            reported.extend(all.filter(|client| !known.contains(client.identity())).cloned());
         }
         if status.clients.len() >= STATUS_CLIENTS_MAX {
             status.clients = self.telemetry.all_client_statistics();
@@ -71,6 +72,29 @@ impl SiteStatistics {
     /// Returns the next part of this node's clients in the order of their addresses, for a peer.
     pub(crate) fn respond_to_clients_query(&self, after: Option<IpAddr>) -> Vec<ClientStatistics> {
         self.telemetry.client_statistics_by_address(after, CLIENTS_PER_RESPONSE)
+    }
+
+    /// Implements `imirror clients remove`.
+    pub(crate) async fn remove_client_from_site(&self, client: ClientStatistics) -> RemovedClient {
+        let (members, query) = (self.site.status().members, PeerQuery::RemoveClient(Box::new(client.clone())));
+        let confirmed = self.site.query_peers::<()>(&members, &query, CLIENT_QUERY_TIMEOUT).await;
+        self.remove_client(&client).await;
+        let mut unanswered = self.names_of_down_nodes();
+        unanswered.extend(members.iter().filter(|it| !confirmed.contains(&(it.node, ()))).map(member_name));
+        RemovedClient { name: client.display_name().to_owned(), unanswered }
+    }
+
+    /// Removes a row of the site's list of clients from this node's statistics, and from its copies of the peers'.
+    pub(crate) async fn remove_client(&self, row: &ClientStatistics) {
+        self.telemetry.remove_clients(|mut client| {
+            self.name_own_machine(&mut client.name);
+            client.is_part_of(row)
+        });
+        let remove = |clients: &mut Vec<ClientStatistics>| clients.retain(|client| !client.is_part_of(row));
+        self.peer_clients.lock().await.values_mut().for_each(|(_, clients)| remove(clients));
+        self.reports.lock_reports().values_mut().for_each(|(_, response)| remove(&mut response.report.clients));
+        self.records.statistics.lock().values_mut().for_each(|copy| remove(&mut copy.clients));
+        tokio::join!(self.save_usage_statistics(), self.save_peer_statistics());
     }
 
     /// Returns a client's recent requests and errors at all nodes that respond.

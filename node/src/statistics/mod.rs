@@ -68,6 +68,8 @@ pub(crate) struct SiteStatistics {
     peer_clients: clients::PeerClientLists,
     /// The bytes that this node had sent to clients when a periodic exchange of statistics was last due.
     bytes_at_last_exchange: AtomicU64,
+    /// Serialises writes of the usage statistics.
+    saving_usage: tokio::sync::Mutex<()>,
 }
 
 /// Statistics that a peer has sent, in a query or in a response.
@@ -92,7 +94,7 @@ impl SiteStatistics {
         let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
         let recorder = tasks::run_blocking("load the traffic history", open).await?;
         let (state_dir, records, reports) = (state_dir.to_owned(), Default::default(), Default::default());
-        let (twin, peer_clients, bytes_at_last_exchange) = Default::default();
+        let (twin, peer_clients, bytes_at_last_exchange, saving_usage) = Default::default();
         let statistics = Self {
             name,
             state_dir,
@@ -105,6 +107,7 @@ impl SiteStatistics {
             twin,
             peer_clients,
             bytes_at_last_exchange,
+            saving_usage,
         };
         statistics.restore_usage_statistics().await;
         statistics.restore_roster_and_peer_statistics().await;

@@ -186,6 +186,13 @@ impl SiteStatistics {
         }
     }
 
+    /// Saves the copies of the peers' statistics, even if their traffic totals are unchanged.
+    pub(super) async fn save_peer_statistics(&self) {
+        let _writing = self.records.saved_totals.lock().await;
+        let statistics: Vec<NodeStatistics> = self.records.statistics.lock().values().cloned().collect();
+        self.write_roster_or_statistics(PEER_STATISTICS_FILE, statistics).await;
+    }
+
     fn roster_update_for_peers(&self) -> RosterUpdate {
         self.records.roster.lock().build_update_for_peers(self.clock.now())
     }

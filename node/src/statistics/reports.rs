@@ -52,7 +52,7 @@ impl PeerStatusReports {
         self.lock_reports().insert(node, (Instant::now(), response));
     }
 
-    fn lock_reports(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, StatusReportResponse)>> {
+    pub(super) fn lock_reports(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, StatusReportResponse)>> {
         self.reports.lock()
     }
 }

@@ -54,6 +54,7 @@ impl SiteStatistics {
     }
 
     pub(super) async fn save_usage_statistics(&self) {
+        let _saving = self.saving_usage.lock().await;
         let (dir, request_counts, clients) =
             (self.state_dir.clone(), self.site.local_package_request_counts(), self.telemetry.all_client_statistics());
         let server_statistics = SavedServerStatistics {

@@ -264,6 +264,21 @@ impl Telemetry {
         self.savings.record_node_discovery_method(now, client, method);
     }
 
+    /// Records that the machine with this ID now has the address `client`. The ID is used only for display.
+    pub fn record_machine(&self, now: Timestamp, client: IpAddr, machine_id: String) {
+        self.savings.record_machine(now, client, machine_id);
+    }
+
+    /// Returns the ID of the machine that last identified itself from the address `client`.
+    pub fn machine_at(&self, client: IpAddr) -> Option<String> {
+        self.savings.machine_at(client)
+    }
+
+    /// Deletes the statistics of the clients that satisfy `is_selected`.
+    pub fn remove_clients(&self, is_selected: impl Fn(ClientStatistics) -> bool) {
+        self.savings.remove_clients(is_selected);
+    }
+
     /// Records that a client was refused because the configuration does not allow its address.
     pub fn record_refused_client(&self, now: Timestamp, client: IpAddr) {
         self.savings.record_refused_client(now, client);

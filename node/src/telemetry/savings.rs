@@ -16,9 +16,9 @@ use crate::os::clock::Timestamp;
 /// half of its clients that were seen longest ago.
 pub const KNOWN_CLIENTS_MAX: usize = 32_768;
 
-/// The maximum number of upstream servers, and of refused clients, for which statistics are kept. When a table exceeds
-/// the limit, half of its entries are dropped: the servers with the least traffic, or the clients that were seen
-/// longest ago.
+/// The maximum number of upstream servers, of refused clients, and of machines that have lost their address, for which
+/// statistics are kept. When a table exceeds the limit, half of its entries are dropped: the servers with the least
+/// traffic, or the clients that were seen longest ago.
 const USAGE_TABLE_ENTRIES_MAX: usize = 2048;
 
 /// The maximum number of notes about clients in the node's status.
@@ -60,6 +60,11 @@ struct UsageTables {
     /// Whether each client updates its list of nodes automatically. This table is separate from `clients`, because a
     /// client also contacts nodes from which it downloads nothing.
     discovery_methods: HashMap<IpAddr, (NodeDiscoveryMethod, Timestamp)>,
+    /// The ID of the machine that has each address.
+    machines: HashMap<IpAddr, (String, Timestamp)>,
+    /// The machines whose address another machine has taken, by ID. This table is separate from `clients`, so that a
+    /// client that invents IDs cannot evict the clients at other addresses.
+    displaced: HashMap<String, (ClientStatistics, Timestamp)>,
 }
 
 #[derive(Debug, Default)]
@@ -138,6 +143,39 @@ impl UsageStatistics {
         }
     }
 
+    /// Moves a machine's statistics to `address`. Statistics of that address that belong to no machine are added to
+    /// them, because they usually date from before the machine's setup or upgrade.
+    pub(super) fn record_machine(&self, now: Timestamp, address: IpAddr, id: String) {
+        let mut tables = self.0.lock();
+        match tables.machines.get(&address) {
+            Some((known, _)) if *known == id => return,
+            Some(_) => tables.displace_machine_at(address),
+            None => {}
+        }
+        if let Some(former) = tables.machines.iter().find(|(_, (known, _))| *known == id).map(|(former, _)| *former) {
+            tables.displace_machine_at(former);
+        }
+        if let Some((client, _)) = tables.displaced.remove(&id) {
+            tables.add_client(address, client);
+        }
+        tables.machines.insert(address, (id, now));
+        shrink_table_if_full(&mut tables.machines, KNOWN_CLIENTS_MAX);
+        shrink_table_if_full(&mut tables.displaced, USAGE_TABLE_ENTRIES_MAX);
+    }
+
+    pub(super) fn machine_at(&self, address: IpAddr) -> Option<String> {
+        self.0.lock().machines.get(&address).map(|(id, _)| id.clone())
+    }
+
+    pub(super) fn remove_clients(&self, is_selected: impl Fn(ClientStatistics) -> bool) {
+        let mut tables = self.0.lock();
+        tables.displaced.retain(|_, (client, _)| !is_selected(client.clone()));
+        let selected = tables.clients.iter().filter(|(address, it)| is_selected(tables.describe_client(address, it)));
+        for address in selected.map(|(address, _)| *address).collect::<Vec<_>>() {
+            tables.take_client(address);
+        }
+    }
+
     /// Records a client's system. The name of a package manager never replaces that of a release.
     pub(super) fn record_client_system(&self, now: Timestamp, client: IpAddr, evidence: SystemEvidence) {
         let systems = &mut self.0.lock().systems;
@@ -190,7 +228,12 @@ impl UsageStatistics {
     /// Returns up to `limit` clients, most recently seen first.
     pub(super) fn client_statistics(&self, limit: usize) -> Vec<ClientStatistics> {
         let tables = self.0.lock();
-        highest_priority_entries(&tables.clients, limit, |address, entry| tables.describe_client(address, entry))
+        let mut clients =
+            highest_priority_entries(&tables.clients, limit, |address, entry| tables.describe_client(address, entry));
+        clients.extend(highest_priority_entries(&tables.displaced, limit, |_, (client, _)| client.clone()));
+        clients.sort_by_key(|client| std::cmp::Reverse(client.last_seen));
+        clients.truncate(limit);
+        clients
     }
 
     /// Returns the first `limit` clients whose address is greater than `after`, in the order of their addresses.
@@ -198,7 +241,13 @@ impl UsageStatistics {
         let tables = self.0.lock();
         let mut clients: Vec<_> = tables.clients.iter().filter(|(address, _)| Some(**address) > after).collect();
         clients.sort_unstable_by_key(|(address, _)| **address);
-        clients.into_iter().take(limit).map(|(address, entry)| tables.describe_client(address, entry)).collect()
+        let current = clients.into_iter().take(limit).map(|(address, entry)| tables.describe_client(address, entry));
+        let address_of = |client: &ClientStatistics| client.name.parse::<IpAddr>().ok();
+        let displaced = tables.displaced.values().map(|(client, _)| client).filter(|it| address_of(it) > after);
+        let mut clients: Vec<_> = current.chain(displaced.cloned()).collect();
+        clients.sort_by_cached_key(address_of);
+        clients.truncate(limit);
+        clients
     }
 
     pub(super) fn refused_clients(&self) -> Vec<RefusedClient> {
@@ -239,27 +288,59 @@ impl UsageStatistics {
         tables.servers.contains_key(server) || tables.servers_of_earlier_runs.iter().any(|it| it.name == server)
     }
 
-    /// Restores the client statistics that an earlier run saved.
+    /// Restores the client statistics that an earlier run saved, most recently seen first.
     pub(super) fn restore_client_statistics(&self, clients: Vec<ClientStatistics>) {
         let mut tables = self.0.lock();
         for client in clients {
             let Ok(address) = client.name.parse() else { continue };
-            let (known, last_seen) = tables.clients.entry(address).or_default();
-            known.totals.add(UsageTotals { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
-            *last_seen = client.last_seen.max(*last_seen);
-            if let Some(system) = client.system {
-                tables.systems.entry(address).or_insert((system, client.last_seen));
-            }
-            if let Some(follows_site) = client.follows_site {
-                let method = NodeDiscoveryMethod { follows_site, is_certain: true, version: client.client_version };
-                tables.discovery_methods.entry(address).or_insert((method, client.last_seen));
+            if client.machine_id.is_some() && tables.clients.contains_key(&address) {
+                tables.add_displaced_machine(client);
+            } else {
+                tables.add_client(address, client);
             }
         }
-        shrink_table_if_full(&mut tables.clients, KNOWN_CLIENTS_MAX);
     }
 }
 
 impl UsageTables {
+    /// Adds earlier statistics to those of `address`.
+    fn add_client(&mut self, address: IpAddr, client: ClientStatistics) {
+        let (known, last_seen) = self.clients.entry(address).or_default();
+        known.totals.add(UsageTotals { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
+        *last_seen = client.last_seen.max(*last_seen);
+        if let Some(id) = client.machine_id {
+            self.machines.insert(address, (id, client.last_seen));
+        }
+        if let Some(system) = client.system {
+            self.systems.entry(address).or_insert((system, client.last_seen));
+        }
+        if let Some(follows_site) = client.follows_site {
+            let method = NodeDiscoveryMethod { follows_site, is_certain: true, version: client.client_version };
+            self.discovery_methods.entry(address).or_insert((method, client.last_seen));
+        }
+        shrink_table_if_full(&mut self.clients, KNOWN_CLIENTS_MAX);
+    }
+
+    /// Removes and returns the statistics of `address`. The discovery method stays, because a machine that takes over
+    /// an address has already recorded its own.
+    fn take_client(&mut self, address: IpAddr) -> Option<ClientStatistics> {
+        let client = self.clients.remove(&address).map(|entry| self.describe_client(&address, &entry));
+        self.machines.remove(&address);
+        self.systems.remove(&address);
+        client
+    }
+
+    fn displace_machine_at(&mut self, address: IpAddr) {
+        if let Some(client) = self.take_client(address) {
+            self.add_displaced_machine(client);
+        }
+    }
+
+    fn add_displaced_machine(&mut self, client: ClientStatistics) {
+        let last_seen = client.last_seen;
+        self.displaced.insert(client.identity().to_owned(), (client, last_seen));
+    }
+
     fn describe_client(&self, address: &IpAddr, (client, last_seen): &(ClientUsage, Timestamp)) -> ClientStatistics {
         let method = self.discovery_methods.get(address).map(|(method, _)| method);
         ClientStatistics {
@@ -269,6 +350,7 @@ impl UsageTables {
             bytes_saved: client.totals.saved,
             last_seen: *last_seen,
             host_name: None,
+            machine_id: self.machines.get(address).map(|(id, _)| id.clone()),
             follows_site: method.map(|method| method.follows_site),
             client_version: method.and_then(|method| method.version.clone()),
             system: self.systems.get(address).map(|(system, _)| system.clone()),
@@ -375,6 +457,35 @@ mod tests {
         savings.record_served_response(Timestamp(1000), example_client_address(7), None, Outcome::Miss, 10);
         let (follows, fixed) = (Some((Some(true), Some("1.2".to_owned()))), Some((Some(false), None)));
         assert_eq!([request(2, true), request(3, false), request(4000, false)], [follows.clone(), follows, fixed]);
+    }
+
+    fn download_as(savings: &UsageStatistics, at: u64, address: u32, machine: &str, bytes: u64) {
+        savings.record_machine(Timestamp(at), example_client_address(address), machine.into());
+        savings.record_served_response(Timestamp(at), example_client_address(address), None, Outcome::Hit, bytes);
+    }
+
+    #[test]
+    fn machines_that_swap_addresses_across_a_restart_keep_their_statistics() {
+        let (before, after) = (UsageStatistics::default(), UsageStatistics::default());
+        before.record_served_response(Timestamp(0), example_client_address(1), None, Outcome::Miss, 1);
+        download_as(&before, 1, 1, "a", 1);
+        download_as(&before, 2, 2, "b", 10);
+        download_as(&before, 3, 1, "b", 10);
+        assert_eq!(before.client_statistics_by_address(None, 9).len(), 2);
+        after.restore_client_statistics(before.client_statistics(9));
+        download_as(&after, 4, 2, "a", 1);
+        let clients = after.client_statistics(9);
+        let rows: Vec<_> = clients.iter().map(|it| (it.identity(), it.name.as_str(), it.bytes)).collect();
+        assert_eq!(rows, [("a", "0.0.0.2", 3), ("b", "0.0.0.1", 20)]);
+    }
+
+    #[test]
+    fn client_that_invents_machines_evicts_no_client_at_another_address() {
+        let savings = UsageStatistics::default();
+        download_as(&savings, 0, 1, "a", 1);
+        (1..40_000).for_each(|n| download_as(&savings, n, 2, &n.to_string(), 1));
+        let clients = savings.client_statistics(KNOWN_CLIENTS_MAX);
+        assert!(clients.len() <= USAGE_TABLE_ENTRIES_MAX + 2 && clients.last().unwrap().identity() == "a");
     }
 
     #[test]

@@ -16,7 +16,7 @@ use super::Outcome;
 use super::history::TrafficTotals;
 use crate::os::clock::Timestamp;
 pub use client_activity::{ClientActivity, ClientError, ClientNote, RequestsInMinute};
-pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput};
+pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput, RemovedClient};
 pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
 pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode};
 pub use results::{
@@ -306,6 +306,9 @@ pub struct ClientStatistics {
     /// The client's distribution and release, or else its package manager, as inferred from its requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system: Option<String>,
+    /// The ID under which the machine has identified itself. It is the client's own claim, and is only for display.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine_id: Option<String>,
 }
 
 impl ClientStatistics {

@@ -13,6 +13,8 @@ use crate::site_key::{SigningKey, SiteKey};
 
 /// The path at which nodes serve the node list.
 pub const NODE_LIST_PATH: &str = "/-/nodes";
+/// The path to which a client sends its machine token, as the query string.
+pub const MACHINE_PATH: &str = "/-/machine";
 /// The start of the `User-Agent` header of the client program. Its version follows.
 pub const CLIENT_USER_AGENT_PREFIX: &str = "imirror-client/";
 /// The maximum number of nodes in the signed node list that clients receive.
@@ -50,6 +52,9 @@ pub struct NodeList {
     pub signer: String,
     /// The client's address as the node sees it, which differs from the client's own address behind NAT.
     pub client: IpAddr,
+    /// The ID of the machine that last identified itself from that address, or an empty string. Nodes of earlier
+    /// versions omit this field.
+    pub machine: Option<String>,
     /// The nodes that are up, ordered by ID.
     pub nodes: Vec<ListedNode>,
 }
@@ -90,6 +95,12 @@ pub struct VerifiedNodeList {
     /// Whether the site key that the client trusts has signed the node list, as the site's current key or as a former
     /// key.
     pub is_trusted: bool,
+}
+
+/// Returns the ID under which the machine with this token is listed. Every client can read the list, so the ID is a
+/// hash, with which nobody can take over another machine's row.
+pub fn machine_id_of_token(token: &str) -> String {
+    blake3::hash(token.as_bytes()).to_hex()[..16].to_owned()
 }
 
 impl NodeListRequest {
@@ -193,7 +204,7 @@ mod tests {
         let node =
             ListedNode { id: "a".into(), name: "one".into(), address, zone: "z".into(), weight: 1000, signs: true };
         let (key, client) = (signing_key_from_seed(seed).public_key(), "192.0.2.9".parse().unwrap());
-        NodeList { nonce: "n-1".into(), key, signer: "a".into(), client, nodes: vec![node; nodes] }
+        NodeList { nonce: "n-1".into(), key, signer: "a".into(), client, machine: None, nodes: vec![node; nodes] }
     }
 
     #[test]

@@ -40,6 +40,7 @@ fn signed_node_list_body(address: SocketAddr, target: &str) -> String {
         key: signing_key_from_seed(1).public_key(),
         signer: "a".into(),
         client: address.ip(),
+        machine: Some(String::new()),
         nodes: vec![node],
     };
     list.sign(&signing_key_from_seed(1), None)
@@ -84,6 +85,20 @@ fn state_file_that_cannot_be_written_does_not_affect_the_choice() {
     let directory = directory_with_pinned_site(&node.to_string());
     fs::create_dir(directory.path().join("state.json")).unwrap();
     assert_eq!(chosen_route(&directory), DownloadRoute::Node(node.to_string()));
+}
+
+#[test]
+fn server_of_another_site_receives_no_machine_token() {
+    let (sender, targets) = std::sync::mpsc::channel();
+    let node = start_http_server(move |address, target| {
+        sender.send(target.to_owned()).unwrap();
+        signed_node_list_body(address, target)
+    });
+    let directory = tempfile::tempdir().unwrap();
+    let site = format!("key = {}\nnode = {node}", signing_key_from_seed(2).public_key());
+    fs::write(directory.path().join("site"), site).unwrap();
+    assert_eq!(chosen_route(&directory), DownloadRoute::NoNode);
+    assert_eq!(targets.try_iter().count(), 1);
 }
 
 #[test]

@@ -111,6 +111,7 @@ impl SimulatedNetwork {
             key: signing_key_from_seed(server.key).public_key(),
             signer: server.address.to_string(),
             client,
+            machine: None,
             nodes: members.map(entry).collect(),
         };
         let signing_key =
@@ -157,7 +158,7 @@ impl SimulatedClient {
 
     pub(super) fn search_for_node(&mut self, simulation: &SimulatedNetwork) -> SearchResult {
         let mut transport = simulation.connect(self);
-        let choice = search::find_best_node(
+        let (choice, _) = search::find_best_node(
             &mut transport,
             &self.pin,
             &mut self.state,

@@ -121,7 +121,13 @@ pub(super) async fn serve_node_list(
     let (content_type, body) = match list {
         NodeListKind::Signed(query) => (
             "text/plain; charset=utf-8",
-            signed::render_signed_node_list(query, requester, site, service.queries.site_keys())?,
+            signed::render_signed_node_list(
+                query,
+                requester,
+                site,
+                service.queries.site_keys(),
+                service.telemetry.machine_at(requester.address),
+            )?,
         ),
         NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes())),
         NodeListKind::Mirrorlist(path) => {

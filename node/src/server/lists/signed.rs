@@ -43,13 +43,15 @@ pub(super) fn render_signed_node_list(
     requester: &NodeListRequester<'_>,
     site: &Site,
     keys: &SiteSigningKeys,
+    machine_id: Option<String>,
 ) -> Result<String, Fault> {
     let request = NodeListRequest::parse(query)
         .ok_or_else(|| Fault::bad_request("the node list request has a malformed nonce or site key"))?;
     let site = node_list_candidates(site);
     let (signer, client) = (site.own_id.clone(), requester.address);
     let nodes = node_list_entries(site, requester.local, client);
-    let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, nodes };
+    let machine = Some(machine_id.unwrap_or_default());
+    let list = NodeList { nonce: request.nonce, key: keys.current.public_key(), signer, client, machine, nodes };
     Ok(list.sign(&keys.current, request.key.and_then(|key| keys.find_former_signing_key(key))))
 }
 

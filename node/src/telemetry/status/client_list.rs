@@ -1,6 +1,6 @@
-//! Searches, filters and sorts the clients of the site, for `imirror clients` and the web UI.
+//! Merges, searches, filters and sorts the clients of the site, for `imirror clients` and the web UI.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use clap::{Args, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use super::{ClientActivity, ClientStatistics, ClientWithLastNode, RefusedClient, Status};
+use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::text::matches_wildcard_pattern;
 
@@ -75,6 +76,61 @@ pub struct ClientsCommandOutput {
     pub refused: Vec<RefusedClient>,
     /// The `allow = [...]` line for the `[clients]` section of the configuration that would admit the refused clients.
     pub permit: String,
+}
+
+/// The result of `imirror clients remove`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RemovedClient {
+    /// The client's host name or address.
+    pub name: String,
+    /// The names of the nodes that have not confirmed the removal, and may still list the client.
+    pub unanswered: BTreeSet<String>,
+}
+
+/// Sums the statistics that the named nodes have of each machine, for [`Status::site_clients`].
+pub(super) fn sum_by_machine<'a>(mut parts: Vec<(&'a str, &ClientStatistics)>) -> Vec<(&'a str, ClientStatistics)> {
+    parts.sort_by_key(|&(_, it)| (std::cmp::Reverse(it.last_seen), &it.name));
+    // A node of an earlier version knows only the address, which counts as the machine that was last seen there.
+    let machines: HashMap<_, _> =
+        parts.iter().rev().filter_map(|&(_, it)| Some((&it.name, it.machine_id.as_ref()?))).collect();
+    let (mut positions, mut addresses) = (HashMap::new(), HashSet::new());
+    let mut rows: Vec<(&str, ClientStatistics)> = Vec::new();
+    for (node, client) in parts {
+        let id = client.machine_id.as_ref().or_else(|| machines.get(&client.name).copied());
+        let position = *positions.entry(id.unwrap_or(&client.name)).or_insert(rows.len());
+        let Some((_, sum)) = rows.get_mut(position) else {
+            let mut row = ClientStatistics { machine_id: id.cloned(), ..client.clone() };
+            if !addresses.insert(&client.name) {
+                (row.name, row.host_name) = (row.identity().to_owned(), None);
+            }
+            rows.push((node, row));
+            continue;
+        };
+        sum.requests = sum.requests.saturating_add(client.requests);
+        sum.bytes = sum.bytes.saturating_add(client.bytes);
+        sum.bytes_saved = sum.bytes_saved.saturating_add(client.bytes_saved);
+        sum.system = sum.system.take().or_else(|| client.system.clone());
+        if sum.follows_site.is_none() {
+            (sum.follows_site, sum.client_version) = (client.follows_site, client.client_version.clone());
+        }
+    }
+    rows
+}
+
+impl Status {
+    /// Returns the client of the site that has this host name, address or machine ID.
+    ///
+    /// # Errors
+    /// Fails unless exactly one client matches.
+    pub fn find_client(&self, name: &str) -> Result<ClientStatistics, Fault> {
+        let search = name.to_lowercase();
+        let mut found = self.site_clients().into_iter().filter(|(_, client)| client.matches(&search));
+        Err(Fault::bad_request(match (found.next(), found.next()) {
+            (Some((_, client)), None) => return Ok(client),
+            (None, _) => format!("no client has the name {name}. Run `imirror clients` to list the clients"),
+            _ => format!("several clients match {name}. Specify one address from `imirror clients` instead"),
+        }))
+    }
 }
 
 impl ClientQuery {
@@ -149,14 +205,26 @@ impl ClientQuery {
 }
 
 impl ClientStatistics {
-    /// Returns whether the lower-case `search` is a subnet that contains this client, or a pattern for its whole address
-    /// or its host name, with or without the domain.
+    /// Returns whether the lower-case `search` is a subnet that contains this client, or a pattern for its whole address,
+    /// its machine ID or its host name, with or without the domain.
     fn matches(&self, search: &str) -> bool {
         if let Ok(subnet) = search.parse::<ipnet::IpNet>() {
             return self.name.parse().is_ok_and(|address: IpAddr| subnet.contains(&address));
         }
         let host_names = self.host_name.iter().flat_map(|name| [name.as_str(), name.split('.').next().unwrap_or(name)]);
-        host_names.chain([self.name.as_str()]).any(|name| matches_wildcard_pattern(search, &name.to_lowercase()))
+        host_names
+            .chain([self.name.as_str(), self.identity()])
+            .any(|name| matches_wildcard_pattern(search, &name.to_lowercase()))
+    }
+
+    /// Returns the client's machine ID, or its address if it has none.
+    pub fn identity(&self) -> &str {
+        self.machine_id.as_ref().unwrap_or(&self.name)
+    }
+
+    /// Returns whether these statistics of one node belong to `row` in the site's list of clients.
+    pub fn is_part_of(&self, row: &Self) -> bool {
+        [row.identity(), &row.name].contains(&self.identity())
     }
 
     /// Returns the client's host name, or its address if it has none.
@@ -185,6 +253,22 @@ fn version_numbers(version: &str) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn machine_has_one_row_for_all_nodes_and_is_named_by_its_id_once_its_address_is_taken() {
+        let parts = [(1, "::1", Some("a")), (2, "::2", Some("b")), (3, "::2", Some("a")), (4, "::2", None)];
+        let parts = parts.map(|(at, address, id)| ClientStatistics {
+            name: address.into(),
+            machine_id: id.map(Into::into),
+            last_seen: Timestamp(at),
+            requests: 1,
+            ..ClientStatistics::default()
+        });
+        let rows = sum_by_machine(["lab1", "lab2", "lab3", "lab4"].into_iter().zip(&parts).collect());
+        let summary: Vec<_> = rows.iter().map(|(node, it)| (*node, it.name.as_str(), it.requests)).collect();
+        assert_eq!(summary, [("lab4", "::2", 3), ("lab2", "b", 1)]);
+        assert_eq!(parts.map(|part| part.is_part_of(&rows[0].1)), [true, false, true, true]);
+    }
 
     #[test]
     fn clients_are_searched_filtered_and_sorted() {

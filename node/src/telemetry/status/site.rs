@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::client_list::sum_by_machine;
 use super::{
     CacheUsage, ClientNote, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage,
     PrefetchedBytes, PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SiteStatus,
@@ -210,33 +211,13 @@ impl Status {
     }
 
     /// Returns each client with its totals over all nodes and the node that it used last, most recently seen first.
+    /// A machine whose address a later client has taken is named by its ID.
     pub fn site_clients(&self) -> Vec<(&str, ClientStatistics)> {
         let own = self.clients.iter().map(|client| (self.node.name.as_str(), client));
         let others =
             self.peer_status_reports().flat_map(|(name, it)| it.clients.iter().map(move |client| (name, client)));
-        let mut all: BTreeMap<&str, (&str, ClientStatistics)> = BTreeMap::new();
         let absent = self.site.clients_of_absent_nodes.iter().map(|it| (it.node.as_str(), &it.client));
-        for (node, client) in own.chain(others).chain(absent) {
-            let Some((last, sum)) = all.get_mut(client.name.as_str()) else {
-                all.insert(&client.name, (node, client.clone()));
-                continue;
-            };
-            sum.requests = sum.requests.saturating_add(client.requests);
-            sum.bytes = sum.bytes.saturating_add(client.bytes);
-            sum.bytes_saved = sum.bytes_saved.saturating_add(client.bytes_saved);
-            if client.follows_site.is_some() && (sum.follows_site.is_none() || client.last_seen > sum.last_seen) {
-                (sum.follows_site, sum.client_version) = (client.follows_site, client.client_version.clone());
-            }
-            if client.system.is_some() && (sum.system.is_none() || client.last_seen > sum.last_seen) {
-                sum.system.clone_from(&client.system);
-            }
-            if client.last_seen > sum.last_seen {
-                (*last, sum.last_seen) = (node, client.last_seen);
-            }
-        }
-        let mut all: Vec<_> = all.into_values().collect();
-        all.sort_by_key(|(_, client)| std::cmp::Reverse(client.last_seen));
-        all
+        sum_by_machine(own.chain(others).chain(absent).collect())
     }
 
     /// Returns whether a node may have more clients than this status lists.
