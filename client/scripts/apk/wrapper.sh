@@ -135,17 +135,12 @@ map_repository() { # URL [COMPONENT…]
   add_indexes "$@"
   first_index=${repositories#"$other_repositories#+ "}
   first_index=${first_index%%"$newline"*}
+  set -- "${first_index% *}" "${first_index#* }"
   # Each check can cost a round trip from the node to upstream, and a server's repositories usually fail together.
   case $accepted_servers in *" $server "*) return 0 ;; esac
-  accept_node_metadata "$server" "${first_index#* }" print_first_index ||
+  accept_node_metadata "$server" "${2%/*}" "${2##*/}" echo "${1%/*}" ||
     { repositories=$other_repositories && return 1; }
   accepted_servers="$accepted_servers $server "
-}
-
-# Prints the upstream URL of the current repository's first index.
-# Reads $first_index.
-print_first_index() {
-  printf '%s\n' "${first_index% *}"
 }
 
 # Substitutes each ${NAME} in TEXT, and stops at an unknown name.

@@ -87,17 +87,18 @@ check_repository() {
     save_result
   fi
   [ -n "$at" ] || return
-  accept_node_metadata "repository $id" "$(print_file_url "$at")" print_repomd_urls "$proxy" || at=''
+  accept_node_metadata "repository $id" "$at" $REPOMD echo "$upstream_urls" || at=''
   # Make the next run check again while the node's copy is stale.
   if [ -z "$at" ] || [ -n "$stale_warnings" ]; then rm -f "$cachedir/imirror-$id" 2>/dev/null; fi
   printf %s "$stale_warnings" >&2
 }
 
 # Makes curl use the repository's proxy and CA certificates. dnf uses that proxy for the node too.
-# Reads the variables of `for_each_section`. Sets $proxy, $curl_options and variables in the environment.
+# Reads the variables of `for_each_section`. Sets $proxy, $is_node_proxied, $curl_options and the environment.
 use_network_settings() {
   [ -z "$sslcacert" ] || export CURL_CA_BUNDLE="$sslcacert"
   [ "$sslverify" != 0 ] || curl_options=-k
+  is_node_proxied=$proxy${http_proxy:-}${all_proxy:-}${ALL_PROXY:-}
   [ -n "$proxy" ] || return 0
   if [ -n "$proxy_username" ]; then
     # The password goes into the environment, because other users can read a command line.
@@ -120,19 +121,6 @@ percent_encode() { # TEXT
 may_refresh() {
   case $metadata_expire in [0-9] | [0-9][0-9] | [0-9][0-9][0-9] | [1-3][0-9][0-9][0-9]) return 0 ;; esac
   [ -n "$is_refreshing" ] || [ ! -e "$cachedir/$directory/repodata/repomd.xml" ]
-}
-
-# Prints the URL of a file in a repository, by default repomd.xml. The path comes before the base URL's query string.
-# Uses no variables.
-print_file_url() { # BASE_URL [PATH]
-  place=${1%%\?*}
-  printf '%s\n' "${place%/}/${2-repodata/repomd.xml}${1#"$place"}"
-}
-
-# Prints the URL of repomd.xml on each of the repository's mirrors.
-# Reads $upstream_urls.
-print_repomd_urls() {
-  for url in $upstream_urls; do print_file_url "$url"; done
 }
 
 # Appends an `ID KEY VALUE` line to the planned setting changes of the current repository.
@@ -301,9 +289,9 @@ probe_repository() {
 }
 
 # Succeeds if the node serves a repomd.xml under $at.
-# Reads $at, $proxy. Sets the variables of `request`.
+# Reads $at. Sets the variables of `request`.
 serves_repomd() {
-  request 10 "$(print_file_url "$at")" "$proxy" || return
+  url_of_file "$at" $REPOMD && request 10 "$file_url" || return
   case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
 }
 

@@ -16,17 +16,18 @@ is_list_unneeded() {
 
 # Maps a repository with a list to the node, and renews the copy of the list. Without a new copy, this fails unless no
 # mirror works for this machine either. The node is then the repository's only source.
-# Reads $list, $countme, $proxy, $basearch. Sets $at, $upstream_urls, $list_key, $list_copy, and $why if it fails.
+# Reads $list, $countme, $basearch. Sets $at, $upstream_urls, $list_key, $list_copy, and $why if it fails.
 map_list() {
   is_cacheable "$list" yes list && list_at_node "$list" || return
   # The node sends dnf's weekly `countme` request, unless the URL forbids it.
   case $countme:$at in 1:*) ;; *\?*) at="$at&countme=0" ;; *) at="$at?countme=0" ;; esac
   node_mirrors='' base_urls=$upstream_urls list_on_node=$at
-  ! request 10 "$(print_file_url "$at" '')" "$proxy" || node_mirrors=$(print_mirrors "$answer")
+  url_of_file "$at" ''
+  ! request 10 "$file_url" || node_mirrors=$(print_mirrors "$answer")
   if ! list_text=$(run_curl -fL --connect-timeout $UPSTREAM_TIMEOUT -m 10 --max-filesize 1048576 "$list"); then
     list_text=''
     # The node skips mirrors whose URL contains $basearch, so read the list itself through the node.
-    [ -n "$node_mirrors" ] || { at_node "$list" list && request 10 "$at" "$proxy"; } || return
+    [ -n "$node_mirrors" ] || { at_node "$list" list && request 10 "$at"; } || return
   fi
   upstream_urls=$(print_mirrors "${list_text:-$answer}" | sed "s/\$basearch/$basearch/g")
   why='its mirror list cannot be downloaded or has no usable mirror' at=$list_on_node
@@ -36,7 +37,7 @@ map_list() {
   { [ "$first" != "$upstream_urls" ] && printf '%s\n' "$upstream_urls" | grep -qxF -e "$node_mirrors"; } ||
     at_node "$first" || return
   if [ -n "$list_text" ]; then write_list_copy; return; fi
-  ! find_working_url print_repomd_urls && upstream_urls=$base_urls
+  ! print_working_mirror $REPOMD echo "$upstream_urls" >/dev/null && upstream_urls=$base_urls
 }
 
 # Writes the list with the node as its first mirror. `dnf-cache` recognises the node's entries by their comments.

@@ -163,15 +163,15 @@ choose_mirror() { # URL
     *" $base=$base "*) at_node "$1" && return ;;
     *" $base="*)
       mirror=${chosen_mirrors#*" $base="}
-      mirror=$(print_database_urls | grep -F -m 1 -e "${mirror%% *}") mirror=${mirror%/*}
+      mirror=$(print_servers | grep -F -m 1 -e "${mirror%% *}")
       is_cacheable "$mirror" "$is_signed" && at_node "$mirror" && return
       ;;
   esac
   mirror=$1
   if has_current_database; then
     :
-  elif find_working_url print_database_urls; then
-    mirror=${working_url%/*}
+  elif working_mirror=$(print_working_mirror "$section.db" print_servers); then
+    mirror=$working_mirror
     [ "$mirror" != "$1" ] && is_cacheable "$mirror" "$is_signed" && has_current_database || return
   else
     warn_of_stale_metadata "repository $section"
@@ -187,11 +187,10 @@ has_current_database() {
   ! has_stale_metadata "$at/$section.db" || { why=$STALE && return 1; }
 }
 
-# Prints the URL of the current repository's database on each of its servers.
+# Prints the current repository's servers.
 # Reads $original_settings, $section.
-print_database_urls() {
-  printf '%s\n' "${original_settings#*"[$section]"}" | sed -n -e '/^\[/q' -e 's/^Server = //p' |
-    while IFS= read -r mirror; do printf '%s\n' "$mirror/$section.db"; done
+print_servers() {
+  printf '%s\n' "${original_settings#*"[$section]"}" | sed -n -e '/^\[/q' -e 's/^Server = //p'
 }
 
 # Succeeds if this SigLevel requires trusted signatures on the packages or on the database.

@@ -6,13 +6,7 @@ HERE=/usr/local/lib/imirror
 RUN=/run/imirror-client
 newline='
 '
-user_agent='' curl_options=''
-
-# Prints the fixed list of nodes in order of preference, one HOST:PORT per line.
-# Reads $HERE.
-nodes() {
-  cat "$HERE/nodes" 2>/dev/null
-}
+user_agent='' curl_options='' is_node_proxied=''
 
 # Downloads URL and prints the response body, bypassing any proxy. Fails on network and HTTP errors.
 # Uses no variables.
@@ -20,7 +14,7 @@ get() { # SECONDS URL
   if command -v curl >/dev/null; then
     curl -qgfs --noproxy '*' -m "$1" "$2"
   else
-    (use_proxy '' "$2" && run_wget "$1" -q -O - "$2")
+    (bypass_proxy "$2" && run_wget "$1" -q -O - "$2")
   fi
 } </dev/null 2>/dev/null
 
@@ -39,24 +33,20 @@ run_wget() { # SECONDS ARGUMENT…
   HOME=/nonexistent WGETRC='' timeout "$wget_timeout" wget "$@"
 }
 
-# Makes curl and wget use PROXY. If PROXY is empty, makes them connect to URL directly. `no_proxy` is needed because
-# /etc/wgetrc can also set a proxy.
+# Makes curl and wget connect to URL directly. `no_proxy` is needed because /etc/wgetrc can also set a proxy.
 # Sets the proxy variables in the environment, so call it in a subshell.
-use_proxy() { # PROXY | '' URL
-  export http_proxy="$1"
-  [ -z "$1" ] || return 0
-  direct_host=${2#*://}
+bypass_proxy() { # URL
+  direct_host=${1#*://}
   direct_host=${direct_host%%/*}
-  export HTTP_PROXY='' all_proxy='' ALL_PROXY='' no_proxy="${direct_host%:*}"
+  export http_proxy='' HTTP_PROXY='' all_proxy='' ALL_PROXY='' no_proxy="${direct_host%:*}"
 }
 
 # Sends a request to the node with the package manager's user agent, because some upstream servers accept only known
-# clients. Fails unless the status is 200. Without a PROXY argument, the request uses no proxy. With an empty PROXY, it
-# uses the proxy from the environment.
+# clients. Fails unless the status is 200. The request uses the environment's proxy only if $is_node_proxied is set.
 # Reads $node, $user_agent. Sets $answer (the start of the response), $code (its status), and $why if it fails.
-request() { # SECONDS URL [PROXY]
+request() { # SECONDS URL
   answer=$(
-    case $#:${3:-} in 2:) use_proxy '' "$2" ;; 3:?*) use_proxy "$3" ;; esac
+    [ -n "$is_node_proxied" ] || bypass_proxy "$2"
     if command -v curl >/dev/null; then
       run_curl -i -m "$1" "$2"
     else
@@ -69,7 +59,7 @@ request() { # SECONDS URL [PROXY]
   code=${code%%[!0-9]*}
   case $code:$answer in
     200:*) return 0 ;;
-    :*) why="$node does not respond${3:+ through the proxy}" ;;
+    :*) why="$node does not respond${is_node_proxied:+ through the proxy}" ;;
     *'imirror; details="'*)
       why=${answer#*'imirror; details="'}
       why=${why%%\"*}
@@ -150,7 +140,8 @@ find_node() { # [URL]
       [34]:) return 1 ;;
     esac
   fi
-  find_listed_node
+  node=''
+  find_first_passing is_node 64 <"$HERE/nodes" && node=$first_passing
 } 2>/dev/null
 
 freshness_probe=''
@@ -187,27 +178,22 @@ require_node() { # [URL]
   [ -n "$node" ] || { why='no node responds' && return 1; }
 }
 
-# Probes all nodes of the fixed list in parallel, and chooses the first one in the list that responds within two
-# seconds.
-# Reads $HERE. Sets $node, which is empty if it fails.
-find_listed_node() {
-  listed_nodes=''
-  while read -r node || [ -n "$node" ]; do listed_nodes="$listed_nodes $node"; done <"$HERE/nodes"
+# Runs TEST for the first COUNT lines of the input in parallel, and then for larger batches, until a line passes.
+# Sets $first_passing to the first such line in the order of the input. It is empty if the function fails.
+find_first_passing() { # TEST COUNT
+  parallel_test=$1 batch_size=$2 first_passing=''
   set --
-  # Disable globbing, because an IPv6 address in brackets looks like a glob pattern.
-  case $- in *f*) glob_option=-f ;; *) glob_option=+f && set -f ;; esac
-  for node in $listed_nodes; do
-    is_node "$node" &
-    set -- "$@" "$node" $!
+  while [ $# -lt $((2 * batch_size)) ] && { read -r candidate || [ -n "$candidate" ]; }; do
+    "$parallel_test" "$candidate" &
+    set -- "$@" "$candidate" $!
   done
-  set "$glob_option"
-  node=''
+  [ $# -gt 0 ] || return
   while [ $# -gt 0 ]; do
-    [ -z "$node" ] || kill "$2"
-    ! wait "$2" || node=${node:-$1}
+    [ -z "$first_passing" ] || kill "$2"
+    ! wait "$2" || first_passing=${first_passing:-$1}
     shift 2
   done
-  [ -n "$node" ]
+  [ -n "$first_passing" ] || find_first_passing "$parallel_test" 64
 } >/dev/null 2>&1
 
 # Runs COMMAND for each line of TEXT that is not empty, and stops if COMMAND fails. This avoids `read`, which makes a

@@ -1,6 +1,7 @@
 
 # --- Shared by all imirror shell programs and by the setup script: which URLs may go to a node, and in which form
 
+REPOMD=repodata/repomd.xml
 UNSIGNED='its packages are not signed: only HTTPS protects them'
 PRIVATE='its URL contains a user name, a query string or a token, which are never sent to a node'
 EXCLUDED='it is excluded with imirror-setup --exclude'
@@ -46,6 +47,12 @@ server_of() { # URL
   server=${1#*://}
   server=${server%%[/?]*}
   server=${1%%://*}://${server##*@}
+}
+
+# Sets $file_url to the URL of a file in a repository. The path comes before the base URL's query string.
+url_of_file() { # BASE_URL PATH
+  file_url=${1%%\?*}
+  file_url=${file_url%/}/$2${1#"$file_url"}
 }
 
 # Maps a URL to the equivalent URL on the node. Fails if the URL is private or unsupported.

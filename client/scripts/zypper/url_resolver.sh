@@ -43,15 +43,14 @@ load_node() {
 } 2>/dev/null
 
 # Succeeds if the node serves the repository's repomd.xml, and that file does not hide updates.
-# Reads $work, $node, $url, $list. Sets $at, $index, and $why if it fails.
+# Reads $work, $node, $url, $list. Sets $at, and $why if it fails.
 node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
-  index=${at%%\?*}
-  index=${index%/}/repodata/repomd.xml${at#"${at%%\?*}"}
+  url_of_file "$at" $REPOMD
   # Wait only once in each run for a server that is silent.
   server_of "$url$list" && set -- "$server" "$work/silent-${server#*://}"
   [ ! -e "$2" ] || return 0
-  node_serves "$url$list" "$index" && accept_node_metadata "$url$list" "$index" print_index_urls || return
+  node_serves "$url$list" "$file_url" && accept_node_metadata "$url$list" "$at" $REPOMD print_upstream_urls || return
   [ -z "$stale_warnings" ] || is_reachable "$1/" || true >"$2"
 }
 
@@ -60,12 +59,6 @@ node_has_repository() {
 print_upstream_urls() {
   printf '%s\n' "${url:-$(print_mirrors "$(run_curl -fL -m 30 "$list" || run_wget 30 -q -O - "$list")")}"
 } 2>/dev/null </dev/null
-
-# Prints the upstream URLs of the repository's repomd.xml.
-# Reads $url, $list.
-print_index_urls() {
-  print_upstream_urls | sed 's,/*$,/repodata/repomd.xml,'
-}
 
 # Appends `proxy=_none_` to the resolved URL, which makes libzypp bypass its proxy.
 # Sets $result.

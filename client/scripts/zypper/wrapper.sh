@@ -65,8 +65,8 @@ can_use_copies() {
 print_report() {
   printf '%s' "${selected#"$newline"}" | while IFS=$tab read -r alias query; do
     if resolves_to_node 2>"$work/why"; then
-      base=${at%%\?*}
-      printf '#+ %s %s\n' "$alias" "${base%/}/repodata/repomd.xml${at#"$base"}"
+      url_of_file "$at" $REPOMD
+      printf '#+ %s %s\n' "$alias" "$file_url"
     else
       printf '#- %s: %s\n' "$alias" "$(cat "$work/why")"
     fi
