@@ -21,39 +21,23 @@ sub choose_node {
   if (-e "$HERE/site") {
     my ($scheme, $server) = $uri =~ m{\A(https?)://(?:[^/]*@)?([^/?]+)};
     my @options = $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK} ? ('--server', "$scheme://$server") : ();
-    my ($status, $output) =
-      capture_output($CHOOSE_TIMEOUT, sub { exec "$HERE/imirror", qw(client choose), @options });
-    return $1 if $status == 0 && $output =~ /\A([\w.:\[\]-]+:\d+)\n\z/a;
+    my $output = run_probe(sub { exec "$HERE/imirror", qw(client choose), @options }, $CHOOSE_TIMEOUT);
+    return $1 if $? == 0 && $output =~ /\A([\w.:\[\]-]+:\d+)\n\z/a;
     # No node of the site responds, or the upstream server is nearer. Do not fall back to the fixed list, because its
     # addresses may now belong to other machines.
-    return if $status == 3 << 8 || $status == 4 << 8;
+    return if $? == 3 << 8 || $? == 4 << 8;
   }
   return choose_listed_node();
-}
-
-# Runs a function in a child process with a timeout, and returns its wait status and its output.
-sub capture_output {
-  my ($timeout, $function) = @_;
-  my $pid = open(my $pipe, q{-|}) // return (-1, q{});
-  if (!$pid) {
-    local @SIG{qw(ALRM INT TERM HUP)} = ('DEFAULT') x 4;
-    alarm $timeout;
-    exit !(open(STDIN, '<', '/dev/null') && open(STDERR, '>', '/dev/null') && eval { $function->() });
-  }
-  my $output = join q{}, readline $pipe;
-  close $pipe;
-  return ($?, $output);
 }
 
 # Probes all nodes of the fixed list in parallel, and returns the first one in the list that responds.
 sub choose_listed_node {
   return if !eval { require Socket } || has_no_node_notice();
   my $chosen;
-  my @probes = map { my $address = $_; [$address, start_probe(sub { responds_as_node($address) })] } @listed_nodes;
-  for (@probes) {
-    my ($candidate, $pid) = @$_;
-    kill KILL => $pid if $pid && defined $chosen;
-    $chosen //= $candidate if probe_succeeded($pid);
+  my @probes = map { my $address = $_; start_probe(sub { responds_as_node($address) && $address }) } @listed_nodes;
+  for my $probe (@probes) {
+    kill KILL => $probe->{pid} if defined $chosen;
+    $chosen //= finish_probe($probe) || undef;
   }
   post_no_node_notice() if !defined $chosen;
   return $chosen;
@@ -75,7 +59,7 @@ sub has_no_node_notice {
 }
 
 sub is_node_up {
-  return probe_succeeded(start_probe(sub { responds_as_node($node) }));
+  return run_probe(sub { responds_as_node($node) });
 }
 
 # Returns whether an imirror node responds at this address. Checks the response body, because on another network this
@@ -89,8 +73,8 @@ sub responds_as_node {
 # responds with 404.
 sub query_freshness {
   my ($node_url) = @_;
-  my $query = sub { print response_matches($node, freshness_path($node_url), qr/\A\S+ [^2]|\r\n\r\n.+\n/) };
-  return (capture_output($FRESHNESS_TIMEOUT, $query))[1];
+  my $query = sub { response_matches($node, freshness_path($node_url), qr/\A\S+ [^2]|\r\n\r\n.+\n/) };
+  return run_probe($query, $FRESHNESS_TIMEOUT);
 }
 
 sub freshness_path { return '/-/freshness' . substr shift, length "http://$node" }
@@ -99,16 +83,14 @@ sub freshness_path { return '/-/freshness' . substr shift, length "http://$node"
 sub is_refused_by_node {
   my ($node_url) = @_;
   my $path = substr $node_url, length "http://$node";
-  my $probe = sub { response_matches($node, $path, qr{\AHTTP/1[.]\d 403.*^Proxy-Status: imirror;}ims) };
-  return probe_succeeded(start_probe($probe));
+  return run_probe(sub { response_matches($node, $path, qr{\AHTTP/1[.]\d 403.*^Proxy-Status: imirror;}ims) });
 }
 
 # Returns whether the node can serve any of the pending requests without upstream.
 sub has_cached_pending_file {
   my @paths = map { substr $_, length "http://$node" } keys %pending;
   my $header = "Cache-Control: only-if-cached\r\n";
-  my $probe = sub { scalar grep { response_matches($node, $_, qr{\AHTTP/1[.]\d 200}, $header) } @paths };
-  return probe_succeeded(start_probe($probe));
+  return run_probe(sub { scalar grep { response_matches($node, $_, qr{\AHTTP/1[.]\d 200}, $header) } @paths });
 }
 
 # Requests a path from HOST:PORT with any additional header lines, and returns the socket.
@@ -148,24 +130,29 @@ sub upstream_timeout_settings {
 
 sub accepts_connections {
   my ($server) = @_;
-  return probe_succeeded(start_probe(sub { connect_to($server) }));
+  return run_probe(sub { defined connect_to($server) });
 }
 
-# Runs a function in a child process with a timeout, and returns the PID. A child process is needed because a blocking
-# DNS lookup cannot be interrupted otherwise.
+# Runs a function in a child process with a timeout, and makes its result the output of that process. A child process is
+# needed because a blocking DNS lookup cannot be interrupted otherwise.
 sub start_probe {
-  my ($probe) = @_;
-  my $pid = fork // return;
-  return $pid if $pid;
+  my ($function, $timeout) = @_;
+  my $pid = open(my $pipe, q{-|}) // die "cannot start a process: $!\n";
+  return {from => $pipe, pid => $pid} if $pid;
   local @SIG{qw(ALRM INT TERM HUP)} = ('DEFAULT') x 4;
-  alarm $PROBE_TIMEOUT;
-  exit(eval { $probe->() } ? 0 : 1);
+  alarm($timeout // $PROBE_TIMEOUT);
+  exit !(open(STDIN, '<', '/dev/null') && open(STDERR, '>', '/dev/null') && eval { print scalar $function->() });
 }
 
-sub probe_succeeded {
-  my ($pid) = @_;
-  return defined $pid && waitpid($pid, 0) == $pid && $? == 0;
+# Waits for a probe, and returns its output. $? is then its wait status.
+sub finish_probe {
+  my ($probe) = @_;
+  my $output = join q{}, readline $probe->{from};
+  close $probe->{from};
+  return $output;
 }
+
+sub run_probe { return finish_probe(start_probe(shift, shift)) }
 
 # Connects to all addresses of HOST:PORT in parallel, and returns the first socket that succeeds.
 sub connect_to {
