@@ -38,6 +38,8 @@ class Imirror(dnf.Plugin):
 
     def sack(self) -> None:
         """Runs after dnf has loaded the metadata, and removes the node from the mirror lists that dnf has saved."""
+        if not any(repo.metalink or repo.mirrorlist for repo in self.base.repos.iter_enabled()):
+            return
         with contextlib.suppress(OSError):
             subprocess.run([CACHE_PROGRAM, '--restore-lists', self.base.conf.cachedir], check=False)
 

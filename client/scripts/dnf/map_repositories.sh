@@ -43,14 +43,11 @@ for_each_section() { # COMMAND
 
 # Prints the planned setting changes for one repository. If the node has to be probed for the repository, the probe runs
 # in the background, so that all repositories are probed in parallel.
-# Reads the variables of `for_each_section`. Sets $changes, $at, $list_copy, $proxy, $usable, $results_of_last_hour,
-# $results_of_last_minutes.
+# Reads the variables of `for_each_section`. Sets $changes, $at, $list_copy, $proxy, $usable.
 plan_repository() {
   [ "$enabled" = 1 ] || return 0
   # The output is separated by spaces, so it cannot represent an ID that contains white space.
   case $id in *[[:space:]]*) echo '- direct' && return 0 ;; esac
-  [ -n "$results_of_last_hour" ] ||
-    results_of_last_hour=$(list_results_within 60) results_of_last_minutes=$(list_results_within 10)
   changes='' at='' list_copy=''
   may_use_node || usable=''
   case $proxy in
@@ -247,11 +244,13 @@ choose_node() {
 # Succeeds if dnf's cache directory has a recent result of probing the node for this repository. A success is valid for
 # an hour, and a failure for ten minutes. Results are saved because most dnf runs download nothing and should not wait
 # for a probe. No result is reused with a copy of a mirror list, because the copy must be renewed.
-# Reads $id, $cachedir, $original, $list, $node, $results_of_last_hour, $results_of_last_minutes. Sets $at, $directory.
+# Reads $id, $cachedir, $original, $list, $node, $IMIRROR_CHECK. Sets $at, $directory, $result_ages.
 load_result() {
-  case $results_of_last_hour in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac
+  [ -z "${IMIRROR_CHECK:-}" ] && [ -f "$cachedir/imirror-$id" ] || return
+  : "${result_ages=$(find "$cachedir/" -maxdepth 1 -mmin -60 -printf '/%f/60' -mmin -10 -printf '/%f/10' 2>/dev/null)}"
+  case $result_ages in */"imirror-$id"/60*) ;; *) return 1 ;; esac
   { IFS= read -r known && IFS= read -r directory && IFS= read -r saved_url; } <"$cachedir/imirror-$id" || return
-  case $results_of_last_minutes in *"/imirror-$id$newline"*) ;; *) [ -n "$saved_url" ] && [ -z "$list" ] ;; esac &&
+  case $result_ages in */"imirror-$id"/10*) ;; *) [ -n "$saved_url" ] && [ -z "$list" ] ;; esac &&
     case $known:$saved_url in
       "$countme$original:http://$node/"*) [ -e "$cachedir/$directory" ] && at=$saved_url ;;
       *) [ "$known:$saved_url" = "$countme$original:" ] ;;
@@ -271,13 +270,14 @@ save_result() {
     mkdir -p "$cachedir/$original_directory" || return 0
     [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   fi
-  mkdir -p "$cachedir" && printf '%s\n' "$countme$original" "$directory" "$url" >"$cachedir/imirror-$id"
+  [ -d "$cachedir" ] || mkdir -p "$cachedir"
+  printf '%s\n' "$countme$original" "$directory" "$url" >"$cachedir/imirror-$id"
 } 2>/dev/null
 
 # Prints the hash that dnf uses in the names of its cache directories.
 # Uses no variables.
 print_url_hash() { # TEXT
-  printf %s "$1" | sha256sum | cut -c 1-16
+  printf %.16s "$(printf %s "$1" | sha256sum)"
 }
 
 # Succeeds if the node can serve the repository. Tries each base URL, because the first one may be down.
@@ -293,13 +293,6 @@ probe_repository() {
 serves_repomd() {
   url_of_file "$at" $REPOMD && request 10 "$file_url" || return
   case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
-}
-
-# Prints the paths of the saved node probe results that are less than MINUTES old.
-# Reads $cachedir, $IMIRROR_CHECK.
-list_results_within() { # MINUTES
-  [ -n "${IMIRROR_CHECK:-}" ] || find "$cachedir" -maxdepth 1 -name 'imirror-*' -mmin "-$1" 2>/dev/null
-  echo .
 }
 
 # Succeeds if the dnf process runs a command that downloads nothing or that prints URLs. Such commands should not wait
@@ -326,6 +319,6 @@ downloads_nothing() { # PROCESS
 
 is_refreshing='' subcommand=''
 ! downloads_nothing "$1" || exit 0
-results_of_last_hour='' bases=''
+bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")
 { for_each_section plan_repository; wait; } | apply_plan
