@@ -101,7 +101,7 @@ generate_settings() {
 
 # Appends one line from `pacman-conf` to the generated configuration.
 # Reads $line. Sets $settings, and the parser's state: $section, $key, $level, $default_level, $is_first_server,
-# $omitted, $root_directory.
+# $omitted, $root_directory, $unsigned_servers.
 add_setting() {
   # If the previous line was an omitted default directory and this line has the same key, restore the omitted line.
   # Otherwise this value would replace the default instead of adding to it.
@@ -123,7 +123,10 @@ add_setting() {
       section=${line#?} section=${section%?} level='' is_first_server=yes
       ;;
     'SigLevel = '*) level="$level ${line#*= }" ;;
-    'Server = '*) if [ -n "$is_first_server" ]; then add_first_server "${line#*= }"; else add_next_server; fi ;;
+    'Server = '*)
+      if [ -n "$is_first_server" ]; then add_first_server "${line#*= }"; else add_next_server; fi
+      [ -n "$is_signed" ] || unsigned_servers=${unsigned_servers:-}$line
+      ;;
   esac
   key=${line%%=*} settings=$settings$line$newline
 }
@@ -311,7 +314,7 @@ run_in_parallel() { # ARGUMENT…
 MIRROR_LIST=/etc/pacman.d/mirrorlist
 
 # Writes pamac's copy of the mirror list, with the node as the first server. Creates no copy if no node responds.
-# Reads $program. Sets $node.
+# Sets the variables of `generate_settings`.
 copy_mirror_list() { # COPY
   # If pamac has regenerated the mirror list in the copy, write the new list back to the real file.
   if [ -s "$1" ] && [ -s "$1.written" ] && ! is_same "$1" "$1.written"; then
@@ -322,24 +325,13 @@ copy_mirror_list() { # COPY
     while read -r url; do case $chosen_mirrors in *"=${url%%/\$*}"*) echo "$url" && break ;; esac; done)
   require_node "$mirror" || [ -e "$1" ] || return
   first_line='# No node can serve these repositories at the moment.' is_signed=''
-  ! all_require_signatures "${mirror%%\$*}" || is_signed=yes
+  case $unsigned_servers in *"${mirror%%\$*}"*) ;; *) is_signed=yes ;; esac
   ! map_to_node "$mirror" "$is_signed" || first_line="Server = $at"
   { printf '%s\n' "$first_line" && cat $MIRROR_LIST; } >"$1.new" || return
   # COPY.written holds the content that this script last wrote. Remove that file first, so that a partially written copy
   # is not mistaken for a change by pamac.
   is_same "$1" "$1.new" || { rm -f "$1.written" && cat "$1.new" >"$1"; } || return
   mv -f "$1.new" "$1.written"
-}
-
-# Succeeds if signatures protect every repository that uses this server.
-# Reads $program.
-all_require_signatures() { # URL
-  conf=${program%/*}/pacman-conf
-  repositories=$("$conf" --repo-list) || return
-  for repository in $repositories; do
-    "$conf" --repo "$repository" Server | grep -qF -e "$1" || continue
-    requires_signatures "$("$conf" --repo "$repository" SigLevel | grep . || "$conf" SigLevel)" || return
-  done
 }
 
 find_program pacman
