@@ -121,11 +121,10 @@ print_section() {
   query=${selected#*"$newline$alias$tab"}
   if [ -n "$alias" ] && [ "$query" != "$selected" ]; then
     query=${query%%"$newline"*}
-    decode_parameter "${query#*=}"
-    url=$text repository_name=$alias
+    url=${query#*=} repository_name=$alias
     # If package signatures are off and metadata signatures are not explicitly required, the user may have accepted
     # unsigned metadata, so treat the repository as unsigned.
-    if is_off "$pkg_gpgcheck" && ! is_on "$repo_gpgcheck" && ! is_cacheable "$url" '' "${query%%=*}"; then
+    if ! is_on "${pkg_gpgcheck:-1}" && ! is_on "$repo_gpgcheck" && ! is_cacheable "$url" '' "${query%%=*}"; then
       selected=${selected%%"$newline$alias$tab"*}$newline${selected#*"$newline$alias$tab$query$newline"}
       exclude_repository "$why"
       disable_dead_proxy
@@ -158,8 +157,8 @@ print_type() {
 # the node.
 # Reads $query, $work. Sets $at.
 resolves_to_node() {
-  decode_parameter "${query#*=}"
-  at=$(printf 'RESOLVEURL\n%s:%s\n\n' "${query%%=*}" "$text" | ZYPP_CONF=$work/zypp.conf "$RESOLVER" | tr -d '\0')
+  at=$(printf 'RESOLVEURL\n%s:%s\n\n' "${query%%=*}" "${query#*=}" |
+    ZYPP_CONF=$work/zypp.conf "$RESOLVER" | tr -d '\0')
   at=${at##*"$newline"}
   at=${at%[?&]proxy=_none_}
   [ -f "$work/node" ] && read -r node _ <"$work/node" && [ "$at" != "${at#http://"$node"/}" ]
@@ -168,12 +167,13 @@ resolves_to_node() {
 # Prints the `baseurl` and `gpgkey` lines that make libzypp get a repository's URL from imirror's URL resolver plugin.
 # Reads $query, $url, $connections, $has_keys, $path.
 print_base_urls() {
-  printf 'baseurl=plugin:imirror?%s\n' "$query"
+  encode_parameter "$query"
+  printf 'baseurl=plugin:imirror?%s\n' "$text"
   # libzypp uses a different base URL for each parallel connection if it can, so list the resolver once per connection.
   number=1
   while [ "$number" -lt "$connections" ]; do
     number=$((number + 1))
-    printf ' plugin:imirror?again=%s&%s\n' "$number" "$query"
+    printf ' plugin:imirror?again=%s&%s\n' "$number" "$text"
   done
   # libzypp looks for the signing key under the first base URL, so set the upstream location explicitly.
   case $has_keys$query in url=*) printf 'gpgkey=%s%s/repodata/repomd.xml.key\n' "$url" "${path:+/${path#/}}" ;; esac
@@ -183,12 +183,6 @@ print_base_urls() {
 # Uses no variables.
 is_on() { # VALUE
   case $1 in 1* | [yY]* | [tT]* | [aA]* | [oO][nN]*) ;; *) return 1 ;; esac
-}
-
-# Succeeds if VALUE is set and libzypp reads it as false.
-# Uses no variables.
-is_off() { # VALUE
-  [ -n "$1" ] && ! is_on "$1"
 }
 
 # Deletes the temporary copies of zypper's configuration that this run has made.

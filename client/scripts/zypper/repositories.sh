@@ -54,7 +54,7 @@ load_listing() {
 
 # --- Selecting the repositories that can be cached
 
-# Sets $selected to one line per cacheable repository: its alias, a tab, and the query for the resolver. Sets $excluded
+# Sets $selected to one line per cacheable repository: its alias, a tab, and `url=URL` or `list=URL`. Sets $excluded
 # to the reasons why the other repositories are not cached, and $services to the aliases of the repository services.
 # Reads $listing, $root, $HOME, $skips_signatures.
 select_repositories() {
@@ -117,12 +117,6 @@ encode_parameter() { # TEXT
   case $1 in *[]%\&[]*) text=$(printf '%s\n' "$1" | sed 's/%/%25/g; s/&/%26/g; s/\[/%5B/g; s/]/%5D/g') ;; esac
 }
 
-# Sets $text to the percent-decoded value of a query parameter.
-decode_parameter() { # TEXT
-  text=$1
-  case $1 in *%*) text=$(printf '%s\n' "$1" | sed 's/%5B/[/g; s/%5D/]/g; s/%26/\&/g; s/%25/%/g') ;; esac
-}
-
 # Checks one URL of the current repository. Only the first URL is requested through the node, but the repository
 # bypasses the cache if any of its URLs is not cacheable.
 # Reads $is_signed. Sets $repository_name, and $query or $alias and $excluded.
@@ -134,8 +128,7 @@ check_url() { # url|list URL
   elif has_password "$2"; then
     exclude_repository 'its server requires a password, which is never sent to a node'
   elif [ -z "$query" ]; then
-    encode_parameter "$2"
-    query=$1=$text
+    query=$1=$2
   fi
 }
 
