@@ -2,14 +2,7 @@
 # === apk: a wrapper passes apk a repository list that points to a node
 
 FAMILIES="$FAMILIES apk"
-
-# Sets $place to the path that exists if apk is installed.
-# Reads $root.
-apk_place() {
-  place=/etc/apk
-  # apk 3 does not need the `repositories` file; the directory is enough.
-  [ ! -e "$root/etc/apk/repositories" ] || place=/etc/apk/repositories
-}
+apk_place=/etc/apk
 
 # Stages the apk wrapper script.
 # Sets $place.

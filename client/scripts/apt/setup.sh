@@ -3,11 +3,7 @@
 # own transport.
 
 FAMILIES="$FAMILIES apt"
-
-# Sets $place to the path that exists if apt is installed.
-apt_place() {
-  place=/etc/apt/apt.conf.d
-}
+apt_place=/etc/apt/apt.conf.d
 
 # Stages imirror's apt transport, its launcher scripts and the apt settings that select it.
 # Reads $HERE.

@@ -3,11 +3,7 @@
 # of the .repo files.
 
 FAMILIES="$FAMILIES dnf"
-
-# Sets $place to the path that exists if dnf is installed.
-dnf_place() {
-  place=/etc/dnf
-}
+dnf_place=/etc/dnf
 
 # Stages the hooks for all variants of dnf that are installed.
 # Reads $root. Sets $microdnf and $packagekit if those programs need copies of the .repo files.

@@ -2,11 +2,7 @@
 # === pacman: a wrapper passes pacman a configuration in which a node is the first server of each repository
 
 FAMILIES="$FAMILIES pacman"
-
-# Sets $place to the path that exists if pacman is installed.
-pacman_place() {
-  place=/etc/pacman.conf
-}
+pacman_place=/etc/pacman.conf
 
 # Stages the pacman wrapper script and the systemd drop-ins for PackageKit and pamac.
 # Reads $root. Sets $place, $pacman.

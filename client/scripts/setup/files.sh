@@ -258,7 +258,7 @@ fail_to_change() {
 }
 
 # Makes the applied file changes permanent and deletes the backups. No rollback is possible after this point.
-# Reads $accept_hooks. Clears $is_committed and $changes. Sets $is_accepted and $is_changed.
+# Clears $is_committed and $changes. Sets $is_accepted and $is_changed.
 accept() {
   ignore_signals
   is_committed='' is_accepted=yes number=0 has_units=''
@@ -270,16 +270,9 @@ accept() {
     case $path in /etc/systemd/*) has_units=yes ;; "$AWAY") forget_routes ;; esac
   done
   [ -z "$has_units" ] || reload_units
-  for hook in $accept_hooks; do "$hook"; done
   changes=0
   remove_leftovers
 } 2>/dev/null
-
-# Registers a function to run when `accept` makes the setup's changes permanent.
-# Appends to $accept_hooks.
-on_accept() { # FUNCTION
-  is_listed "$1" "$accept_hooks" || accept_hooks="$accept_hooks $1"
-}
 
 # Records the changed file for the final summary. A new systemd unit or drop-in is also recorded as an addition.
 # Reads $path. Sets $is_changed.
@@ -287,7 +280,8 @@ record_difference() { # BEFORE AFTER
   # Ignore the list of installed files. If nothing but that list has changed, only the saved reason for a failed test is
   # different, and the setup is the same.
   [ "$path" != "$root$HERE/files" ] || return 0
-  record_change "$path"
+  is_changed=yes
+  say "${path#"$root"}" >>"$work/changed"
   ! exists "$1" && exists "$2" || return 0
   unit_name=${path#"$root$UNITS/"}
   case $unit_name in
@@ -305,15 +299,9 @@ remove_bytecode() { # PATH
   rmdir "${1%/*}/__pycache__"
 } 2>/dev/null
 
-# Registers a function that a rollback calls after it has restored the files.
-# Appends to $rollback_hooks.
-on_rollback() { # FUNCTION
-  is_listed "$1" "$rollback_hooks" || rollback_hooks="$1 $rollback_hooks"
-}
-
 # Rolls back after an error or a signal. Changes are reverted in reverse order, so that a setting is removed before the
 # program that it refers to.
-# Reads $changes and $rollback_hooks. Clears $is_changed.
+# Reads $changes and $is_state_new. Clears $is_changed.
 roll_back() {
   remaining=$changes has_units=''
   while [ "$remaining" -gt 0 ]; do
@@ -326,7 +314,7 @@ roll_back() {
     remove "$new" "$old"
   done
   [ -z "$has_units" ] || reload_units
-  for hook in $rollback_hooks; do "$hook"; done
+  [ -z "$is_state_new" ] || remove_state
   remove_leftovers
   [ -z "$is_accepted" ] || return 0
   is_changed=''

@@ -19,8 +19,8 @@
 EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=5
 
 # The supported families (package managers and tools). Each later section of the script appends the names of its
-# families, and defines these functions for each package manager:
-#   FAMILY_place   sets $place to a path that exists if the family is installed
+# families, and defines a variable and these functions for each package manager:
+#   FAMILY_place   the variable: a path that exists if the family is installed
 #   FAMILY_files   stages the family's files
 #   FAMILY_check   tests the installed files; calls `ready` or `leave` for each repository, or fails and sets $why
 #   FAMILY_proxy   optional: prints the HTTP proxy that the family's own settings name
@@ -38,7 +38,7 @@ main() {
 '
   work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
   no_binary='' is_any_installed='' is_any_working='' is_accepted=''
-  dry_run='' json='' download='' rollback_hooks='' accept_hooks='' chosen='' left_out=''
+  dry_run='' json='' download='' is_state_new='' chosen='' left_out=''
   use_package "$@"
   trap clean_up EXIT
   trap interrupted HUP INT PIPE TERM
@@ -107,7 +107,7 @@ clean_up() {
 # --- Setting up
 
 # Performs the setup: stages all file changes, applies them, and tests each package manager. The tools come last.
-# Reads $nodes, $alive, $known_families and $is_changed. Sets $family and $is_any_working.
+# Reads $nodes, $alive, $known_families and $is_changed. Sets $family, $is_state_new and $is_any_working.
 set_up() {
   provide_binary
   recover_file_list
@@ -121,7 +121,7 @@ set_up() {
   if [ -n "$dry_run" ]; then
     for family in $chosen; do report_family; done
   else
-    [ -e "$root$STATE" ] || on_rollback remove_state
+    [ -e "$root$STATE" ] || is_state_new=yes
     old_exclusions=$(cat "$root$HERE/exclusions" 2>/dev/null)
     # Obsolete files stay in the list until they have been deleted.
     stage_file_list "$work/obsolete"
@@ -148,7 +148,6 @@ set_up() {
   describe_exclusions
   describe_bypassed_proxies
   finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
-  [ "$action" = check ] || cat "$work/notes"
   [ "$action" != check ] || [ -n "$alive" ] || fail "no node responds at $(names "$nodes")" $EXIT_NO_NODE
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
@@ -189,7 +188,7 @@ describe_exclusions() {
 prepare() { # FAMILY
   ! is_listed "$1" "$TOOLS" || return 0
   family=$1
-  "${family}_place"
+  eval "place=\$${family}_place"
   if [ ! -e "$root$place" ]; then
     ! is_listed "$family" "$requested" || leave "$family is not installed: $root$place does not exist" Skipped
     return 0
@@ -254,7 +253,7 @@ nothing_set_up() {
 # Reads $known_families and $is_changed. Sets $family, $removed and $is_reverted.
 remove_setup() {
   recover_file_list
-  is_reverted=yes removed=''
+  is_reverted=yes removed='' has_stale_units=''
   for family in ${families:-$FAMILIES}; do
     earlier "$family"
     { is_listed "$family" "$TOOLS" && is_listed "$family" "$known_families"; } || removed="$removed $family"
@@ -266,16 +265,16 @@ remove_setup() {
     show_changes
   else
     commit
-    ! is_listed dnf "$removed" || on_accept dnf_remove_results
-    [ -e "$root$HERE/files" ] || on_accept remove_state
     accept
+    [ -z "$has_stale_units" ] || stop_removed_units 2>/dev/null
+    ! is_listed dnf "$removed" || dnf_remove_results
+    [ -e "$root$HERE/files" ] || remove_state
   fi
   if [ -z "$is_reverted" ]; then
     cat "$work/messages" "$work/notes"
     fail "the setup was not removed completely. Fix the problems above and run --undo again." $EXIT_NOT_REVERTED
   fi
   finish 'imirror is not set up on this machine.' 'Setup removed.'
-  [ "$action" = check ] || cat "$work/notes"
   [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
 
@@ -350,17 +349,8 @@ each() { # DIRECTORY PATTERN COMMAND…
 }
 
 # Succeeds if FILE exists in one of the library directories under /usr.
-# Sets $found to its path.
 has_library() { # FILE
-  found=''
-  for libraries in lib lib64 'lib/*'; do each "$root/usr" "$libraries/$1" remember_found; done
-  [ -n "$found" ]
-}
-
-# The callback with which `has_library` records a matching path.
-# Sets $found.
-remember_found() { # PATH
-  found=$1
+  [ -n "$(for libraries in lib lib64 'lib/*'; do each "$root/usr" "$libraries/$1" say; done)" ]
 }
 
 # Prints a self-contained shell program: the `#!` line, the comment that marks the file as imirror's, the shared shell

@@ -61,19 +61,12 @@ record_addition() { # TEXT
   say "$1" >>"$work/added"
 }
 
-# Records that PATH has changed, or would change in a dry run. Staged changes are recorded automatically.
-# Sets $is_changed.
-record_change() { # PATH
-  is_changed=yes
-  say "${1#"$root"}" >>"$work/changed"
-}
-
 # Prints the words as a comma-separated list.
 names() { # "WORD…"
   say "$1" | sed 's/ /, /g'
 }
 
-# Prints the collected messages and then a summary, which depends on whether anything changed.
+# Prints the collected messages, a summary that depends on whether anything changed, and the notes.
 # Reads $is_changed.
 finish() { # UNCHANGED CHANGED
   cat "$work/messages"
@@ -87,6 +80,7 @@ finish() { # UNCHANGED CHANGED
   else
     say "$2"
   fi
+  [ "$action" = check ] || cat "$work/notes"
 }
 
 # --- The result for --json. docs/reference/setup-script.md describes the fields.

@@ -96,7 +96,7 @@ stop_local_proxy() {
 
 # Removes the setup of the tools. The binary runs after the deletions that a rollback can revert, and before the
 # deletion of the files that all families share, of which it is one.
-# Reads $known_families. Sets $family and $is_reverted. Appends to $removed.
+# Reads $known_families. Sets $family, $is_reverted and $has_stale_units. Appends to $removed.
 undo_tools() {
   provide_binary
   if can_run_tools; then
@@ -108,7 +108,7 @@ undo_tools() {
     ! covers_tool "$known_families" || is_reverted=''
     return
   fi
-  on_accept stop_removed_units
+  has_stale_units=yes
   for family in $known_families; do
     covers_tool "$family" || continue
     if check_edited_files && { ! command -v "revert_$family" >/dev/null || "revert_$family"; }; then

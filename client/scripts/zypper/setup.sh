@@ -3,11 +3,7 @@
 # node
 
 FAMILIES="$FAMILIES zypper"
-
-# Sets $place to the path that exists if zypper is installed.
-zypper_place() {
-  place=/etc/zypp/repos.d
-}
+zypper_place=/etc/zypp/repos.d
 
 # Stages the wrapper, the URL resolver and the settings for PackageKit.
 # Reads $root. Sets $place, $zypper.
