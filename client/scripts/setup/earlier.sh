@@ -9,11 +9,9 @@ COPY=.imirror.orig
 MADE=.made-by-imirror
 
 # Stages the reversal of all changes that an earlier imirror version made for one package manager.
-# Sets $places and $file.
+# Sets $file.
 earlier() { # FAMILY
-  earlier_places "$1"
-  has_earlier_place || return 0
-  earlier_files >"$work/earlier"
+  earlier_files "$1" >"$work/earlier"
   : >"$work/rules"
   [ ! -s "$work/earlier" ] || case $1 in
     apt) earlier_apt_rules >"$work/rules" ;;
@@ -22,9 +20,9 @@ earlier() { # FAMILY
   while IFS= read -r file; do earlier_file "$file"; done <"$work/earlier"
 }
 
-# Sets $places to the paths that an earlier setup may have changed. Configuration files are listed before the files that
-# they refer to.
-earlier_places() { # FAMILY
+# Prints the files that an earlier setup edited, created or backed up. Configuration files are listed before the files
+# that they refer to.
+earlier_files() { # FAMILY
   case $1 in
     apt)
       lists=$(grep -hrs 'mirror+file:' "$root/etc/apt" | sed -n 's,.*mirror+file:/*\(/[^[:space:]]*\).*,\1,p')
@@ -38,20 +36,8 @@ earlier_places() { # FAMILY
       places="/etc/pacman.conf /etc/pacman.d $included"
       ;;
     apk) places='/etc/apk /etc/profile.d /usr/local/bin/apk /usr/sbin/apk' ;;
-    *) places='' ;;
+    *) return 0 ;;
   esac
-}
-
-# Succeeds if any path exists that an earlier imirror version may have changed.
-# Reads $places.
-has_earlier_place() {
-  for earlier_place in $places; do [ ! -e "$root$earlier_place" ] || return 0; done
-  return 1
-}
-
-# Prints the files that an earlier setup edited, created or backed up.
-# Reads $places. Sets $place.
-earlier_files() {
   for place in $places; do
     find "$root$place" \( -type f -o -type l \) -exec grep -lse "^$BEGIN" -e "^$OFF" -e "$OURS" -e "$OURS_ONCE" \
       -e 'plugin:imirror?' -e 'mirror+file:/etc/apt/imirror/' {} +
@@ -105,13 +91,7 @@ unmark() { # FILE
 
 # Succeeds if every `# imirror begin` line in FILE is followed by an `# imirror end` line.
 has_paired_markers() { # FILE
-  next_mark=1
-  sed -n -e "s/^$BEGIN.*/1/p" -e "s/^$END.*/2/p" "$1" >"$work/marks"
-  while read -r mark; do
-    [ "$mark" = "$next_mark" ] || return
-    next_mark=$((3 - next_mark))
-  done <"$work/marks"
-  [ "$next_mark" = 1 ]
+  [ -z "$(sed -n -e "s/^$BEGIN.*/(/p" -e "s/^$END.*/)/p" "$1" | tr -d '\n' | sed 's/()//g')" ]
 }
 
 # Sets $file to the target of a symbolic link, so that an edit does not replace the link. Fails if the target is outside
@@ -188,7 +168,7 @@ earlier_service() { # BACKUP
 AWAY=/etc/NetworkManager/dispatcher.d/50-imirror
 
 # Stages the removal of the files of an earlier imirror version that belong to no single package manager.
-# Sets $family and $places.
+# Sets $family.
 end_earlier() {
   for directory in /usr /usr/lib /usr/sbin /usr/local /usr/local/sbin /usr/local/bin /etc/NetworkManager \
     /etc/NetworkManager/dispatcher.d; do
@@ -197,13 +177,7 @@ end_earlier() {
   [ ! -e "$root$AWAY" ] || change "$root$AWAY"
   if [ -n "$undo" ] && [ -z "$package" ] && ! [ -s "$work/known" ] && is_ours "$SELF"; then
     for family in $FAMILIES; do
-      case " ${families:-$FAMILIES} " in
-        *" $family "*) ;;
-        *)
-          earlier_places "$family"
-          [ -z "$(earlier_files)" ] || return 0
-          ;;
-      esac
+      is_listed "$family" "${families:-$FAMILIES}" || [ -z "$(earlier_files "$family")" ] || return 0
     done
     change "$root$SELF"
   fi

@@ -162,16 +162,10 @@ parse_node() { # TEXT
     *) host=$node port=3142 ;;
   esac
   case $host in
-    \[*:*\])
-      characters=${host#?}
-      characters=${characters%?}
-      ;;
-    '' | -* | *:*) characters=' ' ;;
-    *) characters=$host ;;
-  esac
-  case $characters in
-    *[!A-Za-z0-9:._-]*) wrong_value 'not a valid host name; expected HOST:PORT, for example lab1.example.org:3142' ;;
-  esac
+    \[*[!A-Za-z0-9:._-]*\]) false ;;
+    \[*:*\]) ;;
+    '' | -* | *[!A-Za-z0-9._-]*) false ;;
+  esac || wrong_value 'not a valid host name; expected HOST:PORT, for example lab1.example.org:3142'
   case $port in
     '' | 0* | *[!0-9]* | ??????*) port=65536 ;;
   esac
