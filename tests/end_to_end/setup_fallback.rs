@@ -69,6 +69,8 @@ fn pacman_uses_later_mirrors_through_the_node() {
     for path in ["/5/lab.db", package] {
         assert!(lab.origin.requests(path).last().unwrap().headers.contains_key("via"), "{path}: {output}");
     }
+    let output = lab.client.sh("sed -i 's,^Server.*,&/missing,' /etc/pacman.conf; ! pacman -Sy 2>&1");
+    assert!(!output.contains(STALE_WARNING), "the node has no copy: {output}");
 }
 
 #[test]

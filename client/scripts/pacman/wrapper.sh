@@ -176,7 +176,7 @@ choose_mirror() { # URL
   elif working_mirror=$(print_working_mirror "$section.db" print_servers); then
     mirror=$working_mirror
     [ "$mirror" != "$1" ] && is_cacheable "$mirror" "$is_signed" && has_current_database || return
-  else
+  elif [ "$why" = "$STALE" ]; then
     warn_of_stale_metadata "repository $section"
   fi
   chosen=$mirror/ chosen_mirrors="$chosen_mirrors $base=${chosen%/"$section"/*} "
