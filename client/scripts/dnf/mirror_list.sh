@@ -21,16 +21,22 @@ map_list() {
   is_cacheable "$list" yes list && list_at_node "$list" || return
   # The node sends dnf's weekly `countme` request, unless the URL forbids it.
   case $countme:$at in 1:*) ;; *\?*) at="$at&countme=0" ;; *) at="$at?countme=0" ;; esac
-  node_mirrors='' base_urls=$upstream_urls list_on_node=$at
+  base_urls=$upstream_urls list_on_node=$at
   url_of_file "$at" ''
-  ! request 10 "$file_url" || node_mirrors=$(print_mirrors "$answer")
-  if ! list_text=$(run_curl -fL --connect-timeout $UPSTREAM_TIMEOUT -m 10 --max-filesize 1048576 "$list"); then
-    list_text=''
-    # The node skips mirrors whose URL contains $basearch, so read the list itself through the node.
-    [ -n "$node_mirrors" ] || { at_node "$list" list && request 10 "$at"; } || return
-  fi
+  # The node and this machine download the list at the same time. The node's status and mirrors come before the `|`.
+  lists=$({ request 10 "$file_url" && print_mirrors "$answer"; printf %s "$code"; } | {
+    text=$(run_curl -fL --connect-timeout $UPSTREAM_TIMEOUT -m 10 --max-filesize 1048576 "$list") || text=''
+    cat && printf '|%s' "$text"
+  })
+  node_mirrors=${lists%%|*} list_text=${lists#*|} why='its mirror list cannot be downloaded or has no usable mirror'
+  [ -n "$list_text" ] || case $node_mirrors in
+    '') return 1 ;;
+    *://*) answer=$node_mirrors ;;
+    # The node skips mirrors whose URL contains a variable, so read the list itself through the node.
+    *) at_node "$list" list && request 10 "$at" || return ;;
+  esac
   upstream_urls=$(print_mirrors "${list_text:-$answer}" | sed "s/\$basearch/$basearch/g")
-  why='its mirror list cannot be downloaded or has no usable mirror' at=$list_on_node
+  at=$list_on_node
   # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
   # directories above the repository, which the node's /-/list/ URLs cannot address.
   first=${upstream_urls%%"$newline"*}

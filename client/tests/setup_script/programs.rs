@@ -110,6 +110,24 @@ fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(code), Stdio::null()), "1 2 Timeout");
 }
 
+/// The two downloads meet at a named pipe, so neither ends unless both are running.
+#[test]
+fn dnf_hook_waits_only_once_for_a_silent_mirror_list() {
+    let directory = tempfile::tempdir().unwrap();
+    let code = format!(
+        "{}{}cd {} && rm -f pipe && mkfifo pipe
+         request() {{ timeout 30 cat pipe >&2 || echo alone >&2; code=''; false; }}
+         run_curl() {{ timeout 30 sh -c 'echo together >pipe'; false; }}
+         HERE=. node=node:1 list=http://example.org/list; map_list || echo unchanged",
+        installable_script_text("client.sh"),
+        read_script_sources()["dnf/mirror_list.sh"],
+        directory.path().display()
+    );
+    for shell in shells() {
+        assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "unchanged\ntogether\n", "{shell:?}");
+    }
+}
+
 /// Starts a server that responds to every request with a web page, as a captive portal does.
 fn start_captive_portal() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
