@@ -338,6 +338,21 @@ fn dnf_keeps_the_mirrors_and_the_checksum_of_a_metalink() {
 }
 
 #[test]
+fn dnf_hook_maps_a_listed_mirror_whose_url_has_a_release_variable_and_an_at_sign() {
+    for system in ClientDistribution::BOTH {
+        let lab = DnfFixture::new(system);
+        lab.origin.put("/list", Page::new(lab.origin.url("/@group/$releasever").into_bytes()));
+        lab.origin.put(&format!("/@group/7{REPOMD_PATH}"), lab.origin.page(REPOMD_PATH));
+        let output = lab.client.sh(&format!(
+            "printf '[lab]\\nmirrorlist={}' >/etc/yum.repos.d/lab.repo
+             IMIRROR_CHECK=yes dnf --releasever=7 repolist 2>&1",
+            lab.origin.url("/list")
+        ));
+        assert!(output.contains("lab comes from"), "{system:?}: {output}");
+    }
+}
+
+#[test]
 fn dnf_hook_logs_in_to_the_proxy() {
     for system in ClientDistribution::BOTH {
         let (lab, proxy) = (DnfFixture::new(system), Origin::start());

@@ -49,7 +49,8 @@ class Imirror(dnf.Plugin):
             repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in handled}
             if handled and not repos or self.base.conf.cacheonly or not os.access(PROGRAM, os.X_OK):
                 return False
-            settings = f'basearch={self.base.conf.basearch}\n' + ''.join(repo.dump() for repo in repos.values())
+            settings = f'basearch={self.base.conf.basearch}\nreleasever={self.base.conf.releasever}\n'
+            settings += ''.join(repo.dump() for repo in repos.values())
             # Use a file rather than a pipe, because dnf exits silently if it writes to a pipe that has no reader.
             with tempfile.TemporaryFile() as file:
                 file.write(settings.encode(errors='replace'))

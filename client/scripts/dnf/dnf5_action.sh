@@ -7,19 +7,17 @@ exec 3<&0 4>&2
 [ -n "${IMIRROR_CHECK:-}" ] || exec 2>/dev/null
 
 # Sends one JSON request to dnf5's `actions` plugin, and exits if dnf5 does not respond.
-# Sets $reply.
+# Sets $reply, and appends it to $replies.
 call_dnf() { # OPERATION DOMAIN ARGUMENTS
   printf '{"op":"%s","domain":"%s","args":{%s}}\n' "$@"
   IFS= read -r reply <&3 || exit 0
+  replies=$replies$reply$newline
 }
 
 # Queries dnf5 for the values of configuration options.
 # Sets $reply, and appends each response to $replies.
 query_options() { # KEY…
-  for key; do
-    call_dnf get conf "\"key\":\"$key\""
-    replies=$replies$reply$newline
-  done
+  for key; do call_dnf get conf "\"key\":\"$key\""; done
 }
 
 # Prints dnf5's collected JSON responses as `KEY=VALUE` and `ID.KEY=VALUE` lines.
@@ -57,8 +55,7 @@ print_list_options() (
 
 replies=''
 query_options cacheonly cachedir system_cachedir reposdir
-call_dnf get vars '"name":"basearch"'
-replies=$replies$reply$newline
+for name in basearch releasever; do call_dnf get vars "\"name\":\"$name\""; done
 main=$(print_values)
 case $main in *cacheonly=none*) ;; *) exit ;; esac
 replies=''

@@ -6,7 +6,7 @@
 # why.
 
 set -f
-basearch='' cachedir='' system_cachedir=''
+basearch='' releasever='' cachedir='' system_cachedir=''
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
@@ -14,7 +14,7 @@ NODE_DOWNLOADS=15
 
 # Parses standard input and runs COMMAND at the end of each section.
 # Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
-# first section $basearch, $cachedir, $system_cachedir and $user_agent.
+# first section $basearch, $releasever, $cachedir, $system_cachedir and $user_agent.
 for_each_section() { # COMMAND
   id=''
   while IFS= read -r line || [ -n "$line" ]; do
@@ -32,7 +32,9 @@ for_each_section() { # COMMAND
     case ${value:+$key} in
       enabled | baseurl | metalink | mirrorlist | gpgcheck | repo_gpgcheck | sslcacert | sslverify | countme | proxy | \
         proxy_username | proxy_password | proxy_auth_method | fastestmirror | metadata_expire | basearch | cachedir | \
-        system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror) eval "$key=\$value" ;;
+        releasever | system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror)
+        eval "$key=\$value"
+        ;;
       pkg_gpgcheck) gpgcheck=$value ;;
       username | sslclientcert) has_credentials=yes ;;
       throttle) case $value in *[1-9]*) is_throttled=yes ;; esac ;;

@@ -16,7 +16,7 @@ is_list_unneeded() {
 
 # Maps a repository with a list to the node, and renews the copy of the list. Without a new copy, this fails unless no
 # mirror works for this machine either. The node is then the repository's only source.
-# Reads $list, $countme, $basearch. Sets $at, $upstream_urls, $list_key, $list_copy, and $why if it fails.
+# Reads $list, $countme, $basearch, $releasever. Sets $at, $upstream_urls, $list_key, $list_copy, and $why on failure.
 map_list() {
   is_cacheable "$list" yes list && list_at_node "$list" || return
   # The node sends dnf's weekly `countme` request, unless the URL forbids it.
@@ -35,7 +35,7 @@ map_list() {
     # The node skips mirrors whose URL contains a variable, so read the list itself through the node.
     *) at_node "$list" list && request 10 "$at" || return ;;
   esac
-  upstream_urls=$(print_mirrors "${list_text:-$answer}" | sed "s/\$basearch/$basearch/g")
+  upstream_urls=$(print_mirrors "${list_text:-$answer}" | sed "s/\$basearch/$basearch/g; s|\$releasever|$releasever|g")
   at=$list_on_node
   # Name the first mirror if the node has an outdated list. Do the same for a single mirror, whose packages may be in
   # directories above the repository, which the node's /-/list/ URLs cannot address.

@@ -52,7 +52,7 @@ print_variable_edits() {
 print_repositories() {
   defaults=$(print_main_keys | grep -E '^(gpgcheck|repo_gpgcheck|countme|proxy[a-z_]*|username|ssl[a-z]*)=')
   overrides=$(print_keys /usr/share/dnf5/repos.override.d/*.repo /etc/dnf/repos.override.d/*.repo)
-  printf '%s\n' "basearch=\$basearch" user_agent=libdnf cachedir=$RUN/known
+  printf '%s\n' "basearch=\$basearch" "releasever=\$releasever" user_agent=libdnf cachedir=$RUN/known
   print_originals | while IFS= read -r file; do print_keys "$file"; done | {
     id=''
     while IFS= read -r line; do

@@ -93,7 +93,7 @@ list_at_node() { # URL
 # Uses no variables.
 print_mirrors() { # TEXT
   printf '%s\n' "$1" | tr '<>\r' '\n' | sed -n -e 's/^[[:space:]]*//' -e 's/&amp;/\&/g' -e 's,/repodata/repomd.xml$,,' \
-    -e 's,/*[[:space:]]*$,,' -e '/^https\{0,1\}:\/\/[][A-Za-z0-9._~%:+/$?&=-]*$/p'
+    -e 's,/*[[:space:]]*$,,' -e '/^https\{0,1\}:\/\/[][A-Za-z0-9._~%:@+/$?&=-]*$/p'
 }
 
 # --- Private URLs, which are never sent to a node. tests/fixtures/private_urls.txt has examples, and apt/routing.pl
