@@ -182,8 +182,9 @@ impl HostLimiter {
         }
         let is_silent_limit = refusal.is_silent && is_recent(self.evidence.served_at, now);
         let remaining_lanes = other_lanes + usize::from(self.evidence.served_lanes.contains(&lane));
-        // A file that is refused again and again must not lower the limit each time.
-        let lanes = remaining_lanes.max(confirmed.filter(|_| !is_first).unwrap_or(1));
+        // The remaining lanes include attempts that are about to be refused too, so they never raise a confirmed limit.
+        // A file that is refused again and again must not lower it each time.
+        let lanes = confirmed.map_or(remaining_lanes, |it| if is_first { it.min(remaining_lanes) } else { it }).max(1);
         self.evidence.limit = Some((lanes, now + SILENT_LIMIT_EXTENSION * u32::from(is_silent_limit)));
         self.evidence.refused.insert(id);
         self.set_transport(id, Transport::Exclusive);

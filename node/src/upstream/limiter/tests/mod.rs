@@ -97,6 +97,13 @@ fn clients_that_together_exceed_the_limit_of_a_mirror_take_turns() {
 }
 
 #[test]
+fn simultaneous_retries_do_not_raise_a_confirmed_limit() {
+    let plans = vec![plan(Tool::without_hook(1), 0, &[MEDIUM]); 12];
+    let outcome = run_with_node(&Mirror { connections_max: 2, ..MIRROR }, &plans);
+    assert!(outcome.clients.iter().all(|client| client.failures.is_empty()), "{outcome:?}");
+}
+
+#[test]
 fn real_refusal_is_retried_once_and_only_beside_other_downloads() {
     let missing = plan(Tool::without_hook(1), 1000, &[MISSING]);
     assert_eq!(run_with_node(&MIRROR, std::slice::from_ref(&missing)).refusals, 1);
