@@ -298,7 +298,7 @@ impl fmt::Display for Cause {
             NoMirrors { list, detail } => write!(f, "cannot get the mirror list for {list}: {detail}"),
             RedirectLoop { host } => write!(f, "{host} redirects in a loop"),
             ForwardingLoop { detail } => write!(f, "forwarding loop detected: {detail}"),
-            TooLarge { limit } => write!(f, "the file is larger than the cache limit of {limit} bytes"),
+            TooLarge { limit } => write!(f, "the file is larger than the {limit} bytes that the cache has for it"),
             DiskFull { detail } => write!(f, "not enough disk space in the cache directory: {detail}"),
             Disk { detail } => write!(f, "I/O error in the cache directory: {detail}"),
             Corrupt { object } => write!(f, "the cached object {object} is damaged"),

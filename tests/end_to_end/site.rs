@@ -585,6 +585,17 @@ fn full_node_keeps_its_sole_copies_when_it_serves_a_peers_package() {
     assert!(nodes[0].get(&origin.url(&path)).body == listed);
     assert_eq!(origin.body_bytes_sent(&path), listed.len());
 
+    // The clients of the full node share one temporary file, from which peers could read too.
+    origin.put(RPM_PATH, Page::new(large.clone()).with_misbehaviour(Misbehaviour::StallAt(MIB)));
+    let mut clients = [1, 0, 0].map(|node| {
+        let mut client = send_get_without_reading(&nodes[node], &origin.url(RPM_PATH));
+        assert!(client.read_head().is_some() && client.read(MIB) == large[..MIB]);
+        client
+    });
+    assert_eq!(nodes[0].status()["flights"][0]["readers"], 2);
+    origin.release_stalled_responses();
+    assert!(clients.iter_mut().all(|client| client.read(7 * MIB) == large[MIB..]));
+
     assert_eq!(nodes[1].command(&["drain"]).output().unwrap().status.code(), Some(4));
     assert_eq!(nodes[0].status()["cache"]["evictions"], 0);
 }

@@ -96,15 +96,19 @@ impl Fetcher {
         download.admits(fetch.as_reader()).then_some(download)
     }
 
-    /// Waits briefly until `download`, whose unverified bytes `fetch` must not receive, is cached. Otherwise fetches
+    /// Waits briefly until `download`, whose unverified bytes `fetch` must not receive, is verified. Otherwise fetches
     /// the content separately.
     async fn await_verified_or_fetch_separately(
         &self,
         fetch: &FetchRequest,
-        download: &Download,
+        download: &Arc<Download>,
     ) -> (FetchOutcome, bool) {
-        if download.is_stored_within(FOREIGN_DOWNLOAD_TIMEOUT).await {
-            return (FetchOutcome::AlreadyStored, true);
+        if download.is_complete_within(FOREIGN_DOWNLOAD_TIMEOUT).await {
+            if download.destination().is_cache() {
+                return (FetchOutcome::AlreadyStored, true);
+            } else if download.admits(fetch.as_reader()) {
+                return (FetchOutcome::Downloading(download.clone()), true);
+            }
         }
         // The other download occupies the digest's key. The file gets that key too once it is verified.
         let fetch = FetchRequest { key: fetch.url.key_hash(), ..fetch.clone() };

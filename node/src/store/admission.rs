@@ -39,6 +39,9 @@ pub enum WritePurpose {
     Needed,
     /// A client has requested a file that a nearby peer keeps.
     Duplicate,
+    /// Clients or peers read a peer's file while it arrives, and it is then deleted. Such files do not count towards the
+    /// cache size, so that a full node can still relay. Together they take at most that size again.
+    Temporary,
     /// Another node has offered the file, because it is popular or that node is draining.
     Replica,
     /// The administrator is importing the file.
@@ -50,7 +53,7 @@ impl WritePurpose {
     pub(super) fn last_evictable_tier(self) -> Option<EvictionTier> {
         match self {
             Self::Needed => Some(EvictionTier::LAST),
-            Self::Duplicate => Some(EvictionTier::Kept(ReplicationStatus::Duplicate)),
+            Self::Duplicate | Self::Temporary => Some(EvictionTier::Kept(ReplicationStatus::Duplicate)),
             // A drain fills several nodes at once, which must not all evict their copies of the same object.
             Self::Replica => Some(EvictionTier::Kept(ReplicationStatus::Spare)),
             Self::Import => None,
@@ -89,10 +92,18 @@ impl Store {
         // The background eviction removes any excess later, and spares nothing. This write must therefore still fit
         // after all running writes have ended.
         let entry_bytes = metadata.entry_disk_usage();
-        let usage = || self.usage_after_running_writes(entry_bytes);
+        let (is_temporary, limit) = (purpose == WritePurpose::Temporary, self.size_limit_bytes());
+        let unreserved = limit.saturating_sub(self.reserved_bytes(purpose));
+        if bytes > unreserved {
+            return Err(Fault::new(Cause::TooLarge { limit: unreserved }));
+        }
+        let usage = || {
+            let usage = self.usage_after_running_writes(entry_bytes)?;
+            Ok(UsageAndLimits { limit: if is_temporary { u64::MAX } else { limit }, ..usage })
+        };
         let mut incoming = bytes.saturating_add(ENTRIES_PER_OBJECT * entry_bytes);
         if purpose == WritePurpose::Import {
-            incoming = incoming.saturating_add(self.size_limit_bytes() / 100 * CACHE_PERCENT_LEFT_FREE_BY_IMPORT);
+            incoming = incoming.saturating_add(limit / 100 * CACHE_PERCENT_LEFT_FREE_BY_IMPORT);
         }
         let shortfall = usage()?.bytes_to_evict_for(incoming);
         match shortfall == 0 || last_tier.is_some_and(|tier| self.evict_to_fit(incoming, tier, usage).is_ok()) {
@@ -110,7 +121,8 @@ impl Store {
         let entries = ENTRIES_PER_OBJECT * running + self.0.index.pending_change_count() as u64;
         let mut usage = self.usage_and_limits()?;
         usage.unevictable += entries * entry_bytes;
-        usage.space.free = usage.space.free.saturating_sub(self.bytes_reserved_for_downloads() + entries * entry_bytes);
+        let reserved = self.bytes_reserved_for_downloads() + self.reserved_bytes(WritePurpose::Temporary);
+        usage.space.free = usage.space.free.saturating_sub(reserved + entries * entry_bytes);
         Ok(usage)
     }
 
@@ -215,5 +227,21 @@ mod tests {
             assert!((5..=11).contains(&writes.len()), "{purpose:?}: {}", writes.len());
             assert!(store.usage().evictions == 0 && !store.has_disk_problem(), "{purpose:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn full_cache_accepts_temporary_files_up_to_its_size_and_evicts_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        store.set_bytes_used_by_other_modules(store.size_limit_bytes() - 200_000);
+        cache_content(&store, "http://example.org/sole", &[0; 100_000]).await;
+        let half = example_metadata("http://example.org/half", Some(store.size_limit_bytes() / 2));
+        let begin = || store.begin_download(half.clone(), WritePurpose::Temporary);
+        let (first, _second) = (begin().unwrap(), begin().unwrap());
+        assert!(begin().is_err());
+        drop(first);
+        assert!(begin().is_ok());
+        cache_content(&store, "http://example.org/needed", &[1; 10_000]).await;
+        assert_eq!(store.usage().evictions, 0);
     }
 }

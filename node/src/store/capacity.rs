@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 use std::io::{self, ErrorKind};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -138,17 +138,26 @@ impl Store {
         self.bytes_reserved_for_downloads() + self.0.external_bytes_stored.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes that are reserved for downloads in progress.
+    /// Returns the bytes that are reserved for the downloads in progress that will be cached.
     pub(super) fn bytes_reserved_for_downloads(&self) -> u64 {
-        self.0.reserved_bytes.load(Ordering::Relaxed)
+        self.reserved_bytes(WritePurpose::Needed)
     }
 
-    pub(super) fn add_download_reservation(&self, bytes: u64) {
-        self.0.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+    /// Returns the bytes that are reserved for all writes that share a limit with `purpose`.
+    pub(super) fn reserved_bytes(&self, purpose: WritePurpose) -> u64 {
+        self.reservation_counter(purpose).load(Ordering::Relaxed)
     }
 
-    pub(super) fn release_download_reservation(&self, bytes: u64) {
-        self.0.reserved_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    pub(super) fn add_download_reservation(&self, bytes: u64, purpose: WritePurpose) {
+        self.reservation_counter(purpose).fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn release_download_reservation(&self, bytes: u64, purpose: WritePurpose) {
+        self.reservation_counter(purpose).fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    fn reservation_counter(&self, purpose: WritePurpose) -> &AtomicU64 {
+        if purpose == WritePurpose::Temporary { &self.0.temporary_bytes } else { &self.0.reserved_bytes }
     }
 
     /// Remembers that the download for `key`, whose length is unknown, did not fit and needs at least `min_bytes`
@@ -167,7 +176,7 @@ impl Store {
         let _guard = self.lock_eviction();
         let result = self.make_space(metadata, bytes, purpose);
         self.record_write_result(result.as_ref().err());
-        result.map(|()| self.add_download_reservation(bytes))
+        result.map(|()| self.add_download_reservation(bytes, purpose))
     }
 
     /// Records whether a write to the cache succeeded (`None`) or failed. Logs only when a disk problem begins or ends.

@@ -140,6 +140,8 @@ struct StoreInner {
     insertion_count: AtomicU64,
     eviction_lock: Mutex<()>,
     reserved_bytes: AtomicU64,
+    /// Bytes that are reserved for writes with [`WritePurpose::Temporary`].
+    temporary_bytes: AtomicU64,
     /// Bytes that other parts of imirror store under the cache directory, such as parsed package indexes.
     external_bytes_stored: AtomicU64,
     partials: Mutex<PartialDownloadFiles>,
@@ -249,6 +251,7 @@ impl Store {
             insertion_count: AtomicU64::new(0),
             eviction_lock: Mutex::default(),
             reserved_bytes: AtomicU64::new(0),
+            temporary_bytes: AtomicU64::new(0),
             external_bytes_stored: AtomicU64::new(0),
             partials: Mutex::new(partials),
             oversized: quick_cache::sync::Cache::new(REMEMBERED_OVERSIZED_DOWNLOADS_MAX),

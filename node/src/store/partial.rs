@@ -55,7 +55,7 @@ pub struct PartialObject {
     /// When the last update of the download's journal began, in milliseconds since the Unix epoch. Before the first
     /// update, this is when the download began.
     journalled_at: AtomicU64,
-    /// Bytes reserved for this download, which count towards the cache size.
+    /// Bytes of disk space that are reserved for this download.
     reserved: AtomicU64,
     hashing: Mutex<ContentHasher>,
     verified: Mutex<Option<(ObjectId, u64)>>,
@@ -80,7 +80,7 @@ impl PartialObject {
         let partial = Self::begin(store, metadata, WritePurpose::Needed);
         *partial.writable.lock() = Err(reason);
         partial.ended.store(true, Ordering::Relaxed);
-        store.release_download_reservation(partial.reserved.swap(0, Ordering::Relaxed));
+        partial.release_reservation();
         partial
     }
 
@@ -175,7 +175,7 @@ impl PartialObject {
         key_guard: ActiveDownloadGuard,
     ) -> Arc<Self> {
         let reserved = metadata.total.unwrap_or_else(|| received.total_bytes());
-        store.add_download_reservation(reserved);
+        store.add_download_reservation(reserved, purpose);
         let hashing = ContentHasher::for_digest(metadata.digest.as_ref());
         Arc::new(Self {
             store: store.clone(),
@@ -306,6 +306,10 @@ impl PartialObject {
         Ok(())
     }
 
+    fn release_reservation(&self) {
+        self.store.release_download_reservation(self.reserved.swap(0, Ordering::Relaxed), self.purpose);
+    }
+
     /// Returns the end of the contiguous received data at `offset`, or `offset` itself if that byte is missing.
     pub fn end_of_received_data_at(&self, offset: u64) -> u64 {
         let contiguous_len = self.contiguous_len.load(Ordering::Acquire);
@@ -359,7 +363,7 @@ impl PartialObject {
     /// Discards the received data, so that the download can start again from the first byte. Returns false if the
     /// download has ended or its length is unknown. Must not be called during a write or while hashing.
     pub fn reset(&self) -> bool {
-        if self.ended.load(Ordering::Relaxed) || self.metadata.total.is_none() {
+        if self.has_ended() && self.purpose != WritePurpose::Temporary || self.metadata.total.is_none() {
             return false;
         }
         *self.lock_received_ranges() = RangeSet::default();
@@ -412,7 +416,7 @@ impl PartialObject {
 
 impl Drop for PartialObject {
     fn drop(&mut self) {
-        self.store.release_download_reservation(self.reserved.load(Ordering::Relaxed));
+        self.release_reservation();
     }
 }
 

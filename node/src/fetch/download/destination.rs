@@ -54,15 +54,23 @@ impl Destination {
         self == Self::Cache(WritePurpose::Replica)
     }
 
-    /// Frees disk space and creates the download's file. Blocks on the disk, except for [`Self::Stream`].
-    pub(super) fn create_file(self, store: &Store, metadata: NewObjectMetadata) -> Result<Arc<PartialObject>, Fault> {
-        match self {
-            Self::Cache(purpose) => store.begin_download(metadata, purpose),
+    /// Frees disk space and creates the download's file. A duplicate that does not fit in the cache becomes a temporary
+    /// file. Blocks on the disk, except for [`Self::Stream`].
+    pub(super) fn create_file(
+        &mut self,
+        store: &Store,
+        metadata: &NewObjectMetadata,
+    ) -> Result<Arc<PartialObject>, Fault> {
+        let begin = |purpose| store.begin_download(metadata.clone(), purpose);
+        match *self {
+            Self::Cache(WritePurpose::Duplicate) => begin(WritePurpose::Duplicate).or_else(|_| {
+                *self = Self::TemporaryFile;
+                self.create_file(store, metadata)
+            }),
+            Self::Cache(purpose) => begin(purpose),
             // The readers use the open file descriptor, so the file can be unlinked now.
-            Self::TemporaryFile => {
-                store.begin_download(metadata, WritePurpose::Duplicate).inspect(|partial| partial.discard())
-            }
-            Self::Stream => Ok(store.begin_uncached_download(metadata)),
+            Self::TemporaryFile => begin(WritePurpose::Temporary).inspect(|partial| partial.discard()),
+            Self::Stream => Ok(store.begin_uncached_download(metadata.clone())),
         }
     }
 }

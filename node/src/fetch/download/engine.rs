@@ -122,7 +122,8 @@ impl DownloadEngine {
     /// instead.
     pub(crate) fn start(self: &Arc<Self>, parameters: DownloadParameters) -> Result<Arc<Download>, StartFailure> {
         // Starting does not block on the disk if the first chunk stays in memory and nothing has to be evicted.
-        let is_new = parameters.resumed.is_none() && matches!(parameters.source, DownloadSource::Upstream(_));
+        let is_cached_copy = matches!(&parameters.source, DownloadSource::Peer(peer) if peer.block_hashes().is_some());
+        let is_new = parameters.resumed.is_none() && !is_cached_copy;
         let is_non_blocking = parameters.destination == Destination::Stream
             || is_new
                 && parameters.metadata.total.is_some_and(|total| self.store.can_begin_download_immediately(total));
@@ -159,7 +160,7 @@ impl DownloadEngine {
             object,
             mut options,
         } = parameters;
-        let partial = match resumed.map_or_else(|| destination.create_file(&self.store, metadata.clone()), Ok) {
+        let partial = match resumed.map_or_else(|| destination.create_file(&self.store, &metadata), Ok) {
             Ok(partial) => partial,
             Err(fault) => {
                 // Log only at info level, because the store reports a disk failure itself.

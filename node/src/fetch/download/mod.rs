@@ -414,13 +414,6 @@ impl Download {
         self.committed_cache_entry()
     }
 
-    /// Waits at most `limit` for the download to end, and returns whether its content is now in the cache.
-    pub(crate) async fn is_stored_within(&self, limit: Duration) -> bool {
-        tokio::time::timeout(limit, self.wait_until_stored())
-            .await
-            .is_ok_and(|entry| entry.is_some() && self.destination.is_cache())
-    }
-
     /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept
     /// for resuming or discarded.
     async fn finish(self: &Arc<Self>, outcome: Result<Arc<CacheEntry>, Fault>) {

@@ -2,11 +2,12 @@
 //! decision of `rules/reading.rs`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::{Download, DownloadReader, PeerReader};
+use super::{Destination, Download, DownloadReader, PeerReader};
 use crate::os::tasks;
-use crate::rules::CachedResponseHead;
 use crate::rules::reading::{DownloadFacts, ReadPermission, ReaderDescription, ReaderProtections, permit_reading};
+use crate::rules::{CachedResponseHead, Provenance};
 
 /// Everything that one client may get from a download.
 pub struct OpenedDownload {
@@ -18,7 +19,7 @@ pub struct OpenedDownload {
 
 impl Download {
     /// Opens the download for a client. Returns `None` if the client must not get the download's unverified bytes. The
-    /// caller must then wait until the file is cached, or fetch it separately.
+    /// caller must then wait until the file is verified, or fetch it separately.
     pub fn open(self: &Arc<Self>, client: ReaderDescription<'_>) -> Option<OpenedDownload> {
         self.with_permission(client, |ReadPermission { head, total, protections }| OpenedDownload {
             head: head.into_owned(),
@@ -42,6 +43,11 @@ impl Download {
             (suppliers.provenance.clone(), suppliers.current.mirror.clone())
         };
         let (metadata, digest) = (self.object_metadata(), client.expected.digest());
+        // The sources no longer matter once the bytes have matched the client's digest.
+        let is_verified = self.committed_cache_entry().is_some()
+            && metadata.has_byte_exact_digest()
+            && metadata.digest.as_ref() == digest;
+        let provenance = if is_verified { Provenance::TrustedCopy } else { provenance };
         let facts = DownloadFacts {
             unverified: self.engine.describe_unverified(&metadata.url, &provenance, metadata.total, digest),
             head: &metadata.head,
@@ -67,14 +73,21 @@ impl Download {
         });
     }
 
+    /// Keeps the download running for at most `limit`, and returns whether its file is then complete and verified.
+    pub(crate) async fn is_complete_within(self: &Arc<Self>, limit: Duration) -> bool {
+        // A download to a temporary file pauses while it has no reader.
+        let _reader = (self.destination == Destination::TemporaryFile).then(|| self.unprotected_reader());
+        tokio::time::timeout(limit, self.wait_until_stored()).await.is_ok_and(|entry| entry.is_some())
+    }
+
     /// Waits until all content has arrived, and returns whether it matches its digest. Content that cannot be cached is
     /// read and discarded, so the next reader transfers it again.
     pub(crate) async fn verify(self: &Arc<Self>) -> bool {
+        let (mut reader, mut at) = (self.unprotected_reader(), 0);
         self.wait_for_completion().await;
         if !self.could_not_be_cached() {
             return self.committed_cache_entry().is_some();
         }
-        let (mut reader, mut at) = (self.unprotected_reader(), 0);
         loop {
             match reader.next_chunk(at..u64::MAX).await {
                 Ok(Some(chunk)) => at += chunk.len() as u64,

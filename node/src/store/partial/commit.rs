@@ -141,7 +141,7 @@ impl PartialObject {
         let blob = mapping.and_then(|m| Blob::from_new_object(object, m, block_hashes, self.store.clock()));
         // Release the download's reserved disk space before the new object counts towards the cache size. Counting its
         // size twice, even briefly, could cause a needless eviction.
-        self.store.release_download_reservation(self.reserved.swap(0, Ordering::Relaxed));
+        self.release_reservation();
         self.store.make_entry_visible_to_lookups(&entry, blob);
         drop(files_guard);
         Ok((entry, true))
