@@ -118,6 +118,15 @@ fn replica_older_than_the_change_log_is_fetched_again() {
 }
 
 #[test]
+fn inventory_that_outgrows_its_reported_size_is_not_fetched_again_and_again() {
+    let mut pair = InventoryAndPeerCopy::new(3);
+    pair.add_and_remove_keys(10);
+    pair.concurrent_changes = 200;
+    assert!(pair.sync_replica() < 10);
+    pair.assert_replica_matches_original();
+}
+
+#[test]
 fn changes_between_pages_are_applied_once() {
     for seed in 0..20 {
         let mut pair = InventoryAndPeerCopy::new(seed);
