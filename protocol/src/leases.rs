@@ -47,7 +47,7 @@ const LEASE_TTL: Duration = Duration::from_secs(2);
 const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the node that granted a download lease remembers the finished download. During this time it directs
 /// requesters to the node that has the object, until gossip has told all nodes.
-const FINISHED_DOWNLOAD_RECORD_TTL: Duration = Duration::from_secs(10);
+pub(crate) const FINISHED_DOWNLOAD_RECORD_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of downloads for which a node tracks the leases that it has granted, and also the maximum number
 /// of its own pending lease requests. Further lease requests are granted without being tracked.
 const TRACKED_DOWNLOADS_MAX: usize = 16 * 1024;

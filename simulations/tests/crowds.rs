@@ -90,6 +90,15 @@ fn upgrade_with_many_packages_takes_little_longer_than_one_file() {
 }
 
 #[test]
+fn crowd_announces_its_new_files_with_few_messages() {
+    let mut world = CLASS.start(0);
+    let before = world.delivered;
+    Setting { files: 60, ..CLASS }.run_in(&mut world, |_| {});
+    let per_node = (world.delivered - before) / CLASS.nodes as u64;
+    assert!(per_node < 700, "{per_node}");
+}
+
+#[test]
 fn thin_uplink_carries_one_copy() {
     OFFICE.assert(|crowd| crowd.change_lan(|lan| lan.limit_uplink(RATE / 4)), |it| it.time < 1.1 && it.uplink < 1.02);
 }

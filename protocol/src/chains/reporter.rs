@@ -72,6 +72,7 @@ pub(crate) struct Reporter {
     response_due_at: Option<Instant>,
     skipped_until: BTreeMap<NodeId, Instant>,
     alone_until: Instant,
+    follows_until: Instant,
     may_compare: bool,
 
     events: Vec<(DownloadProgress, ChainEvent)>,
@@ -121,6 +122,9 @@ impl OwnDownload {
 
 impl Reporter {
     pub(crate) fn handle(&mut self, now: Instant, input: ChainInput, out: &mut Outbox) {
+        if self.downloads.values().any(|download| matches!(download.assignment, Some(Assignment::Follow(_)))) {
+            self.follows_until = now + SILENCE_TIMEOUT;
+        }
         match input {
             ChainInput::Join { key, size } => self.join(now, key, size, out),
             ChainInput::SourceFailed(key, peer) => self.report_failure(key, peer),
@@ -216,6 +220,11 @@ impl Reporter {
     /// Returns whether `node` has recently failed to respond as the tracker.
     pub(crate) fn skips(&self, now: Instant, node: NodeId) -> bool {
         self.skipped_until.get(&node).is_some_and(|until| now < *until)
+    }
+
+    /// Returns whether this node follows another in any chain, or has only just stopped.
+    pub(crate) fn is_following(&self, now: Instant) -> bool {
+        now < self.follows_until
     }
 
     pub(crate) const fn may_compare(&self) -> bool {

@@ -7,6 +7,7 @@ use core::time::Duration;
 use super::{Cluster, PEER_SCAN_BATCH_DELAY, PEER_SCAN_INTERVAL_MIN};
 use crate::heads::DIRECT_UPDATE_INTERVAL_MIN;
 use crate::identity::{Key, NodeId};
+use crate::leases::FINISHED_DOWNLOAD_RECORD_TTL;
 use crate::message::{
     Message, NodeStatusSummary, ObjectRequestCount, PACKAGE_NAME_BYTES_MAX, POPULARITY_REPORT_ENTRIES_MAX,
     PackageRequestCount, PopularityReport,
@@ -17,6 +18,11 @@ use crate::wire::{BoundedBytes, BoundedVec, VecWithAppendedFields};
 /// The minimum interval between two status summaries, in which this node tells its peers about its load, free space and
 /// cache contents.
 const STATUS_PUBLISH_INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// The time for each peer by which a follower in a relay chain delays its status summary.
+const FOLLOWER_STATUS_DELAY_PER_PEER: Duration = Duration::from_millis(200);
+/// The limit of a follower's delay. The follower may be the leader for other files, which the peers must know of before
+/// the coordinators forget those downloads.
+const FOLLOWER_STATUS_DELAY_MAX: Duration = FINISHED_DOWNLOAD_RECORD_TTL.saturating_sub(Duration::from_secs(3));
 /// The interval in seconds at which this node resends a recently changed status summary directly to each peer, in case
 /// gossip has lost the summary.
 const CHANGED_STATUS_RESEND_SECONDS: usize = 30;
@@ -40,7 +46,7 @@ impl Cluster {
     /// Records that `key` was added to or removed from the cache.
     pub(super) fn record_cache_change(&mut self, key: Key, added: bool) {
         if self.inventory.record_change(key.short_hash(), added) {
-            self.schedule_status_update();
+            self.schedule_cache_status_update();
         }
     }
 
@@ -58,13 +64,22 @@ impl Cluster {
             || size_changed
         {
             (self.own_status.load, self.own_status.free_space, self.own_status.bytes) = (load, free_space, bytes);
-            self.schedule_status_update();
+            self.schedule_cache_status_update();
         }
     }
 
     /// Schedules a new status summary, which tells the peers about this node's load, free space and cache contents.
     pub(super) fn schedule_status_update(&mut self) {
-        self.status_due_at = self.status_due_at.or(Some(self.now));
+        self.status_due_at = Some(self.now);
+    }
+
+    /// Schedules a status summary after a change of the cache or the load. Every peer then requests the changed keys,
+    /// so the messages of a crowd would grow with the square of its size. Followers in relay chains therefore collect
+    /// their changes for a while. Their leaders have already announced the same files.
+    fn schedule_cache_status_update(&mut self) {
+        let peers = if self.chain_reporter.is_following(self.now) { self.membership.live_members().len() } else { 0 };
+        let due_at = self.now + (FOLLOWER_STATUS_DELAY_PER_PEER * peers as u32).min(FOLLOWER_STATUS_DELAY_MAX);
+        self.status_due_at = Some(self.status_due_at.map_or(due_at, |at| at.min(due_at)));
     }
 
     /// Publishes this node's status summary if an update is due, and forwards recent summaries to a few peers if a
