@@ -12,8 +12,9 @@ use super::{Download, DownloadReader, Ending, WITHHELD_TAIL_BYTES};
 use crate::fault::Cause;
 
 /// The size of the pieces in which a download is relayed. Each hop waits for a whole piece before it passes that piece
-/// on, whereas smaller pieces cost every hop more CPU time.
-pub const RELAY_PIECE_BYTES: usize = 16 * 1024;
+/// on, whereas smaller pieces cost every hop more CPU time. A piece fits in the ten Ethernet packets that QUIC passes to
+/// the kernel at once, so it wakes the next node only once.
+pub const RELAY_PIECE_BYTES: usize = 14_000;
 
 /// How long the first node of a chain waits for upstream's packets to add up to a piece.
 const PIECE_COLLECTION_TIME_MAX: Duration = Duration::from_millis(50);
@@ -64,7 +65,10 @@ impl PeerReader {
         if end == range.start {
             return Ok(None);
         }
-        let bytes = read_received_range(self.download(), range.start..end.min(range.end), true).await;
+        // The bytes beyond the last whole piece go with the next piece, or in the next call if no more arrive.
+        let whole_pieces = (end.min(range.end) - range.start) / piece * piece;
+        let end = if whole_pieces > 0 { range.start + whole_pieces } else { end };
+        let bytes = read_received_range(self.download(), range.start..end, true).await;
         bytes.map(Some).map_err(|_| RelayFailure::Interrupted)
     }
 
