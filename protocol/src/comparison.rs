@@ -231,6 +231,14 @@ impl SourceComparison {
         self.meters.get(&source).filter(|meter| now < meter.expires_at)?.rate_over(2)
     }
 
+    /// Returns the rate of the other running transfers from peers, if `source` is a peer. A peer that shares this node's
+    /// link with them is not slow, and one machine can be a holder of some files and a relay for others.
+    fn rate_of_other_peers(&self, now: Instant, source: SourceId) -> u64 {
+        let running = self.meters.iter().filter(|(_, meter)| meter.transfers > 0).map(|(other, _)| *other);
+        let peers = running.filter(|other| *other != source && !other.is_mirror() && !source.is_mirror());
+        peers.filter_map(|peer| self.rate(now, peer)).fold(0, u64::saturating_add)
+    }
+
     /// Returns the index of the source with which to start a download. That is the first, unless another is known to be
     /// clearly faster.
     pub fn choose(&self, now: Instant, sources: &[SourceId]) -> usize {
@@ -264,6 +272,7 @@ impl SourceComparison {
         };
         // A client that downloads one file after the other will probably need as much again as it has so far.
         let (remaining, expected) = (meter.remaining, meter.remaining.max(meter.received));
+        let rate = rate.saturating_add(self.rate_of_other_peers(now, situation.current));
         if let Some(index) = self.fastest_alternative(now, situation, rate) {
             return Decision::Change(index);
         }

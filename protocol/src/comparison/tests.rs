@@ -130,3 +130,19 @@ fn pause_of_this_node_does_not_count_against_the_source() {
     };
     assert_eq!(comparison.decide(start + Duration::from_secs(30), situation), Decision::Stay);
 }
+
+#[test]
+fn holder_that_shares_the_link_with_relays_is_not_left_for_upstream() {
+    let (mut comparison, mut now) = (SourceComparison::new(0), Instant::default());
+    let rates = [(HOLDER, MB / 10), (SourceId::Relays, MB), (FIRST, MB)];
+    rates.iter().for_each(|(source, _)| comparison.begin_transfer(now, *source, 10 * MB));
+    for _ in 0..300 {
+        now = now + STEP;
+        rates.iter().for_each(|(source, rate)| comparison.record_bytes(now, *source, bytes_in(STEP, *rate)));
+    }
+    let situation =
+        Situation { current: HOLDER, owner: SourceOwner::ThisDownload, alternatives: &[FIRST], remaining_bytes: MB };
+    assert_eq!(comparison.decide(now, situation), Decision::Stay);
+    comparison.end_transfer(now, SourceId::Relays, 0);
+    assert_eq!(comparison.decide(now, situation), Decision::Change(0));
+}
