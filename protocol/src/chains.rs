@@ -47,4 +47,4 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// The time that a node waits for the responses to the pings of a survey.
-const SURVEY_PING_TIMEOUT: Duration = Duration::from_millis(250);
+const SURVEY_PING_TIMEOUT: Duration = Duration::from_millis(200);

@@ -59,6 +59,7 @@ pub(super) struct Member {
     pub(super) assignment: Option<Assignment>,
     failed_sources: Vec<NodeId>,
     has_failed_a_reader: bool,
+    has_reported_progress: bool,
     reported_at: Instant,
 }
 
@@ -85,8 +86,8 @@ impl Member {
     /// Returns whether `other` can replace this node as the leader cheaply. A new leader downloads the former leader's
     /// lead a second time.
     pub(super) fn can_hand_lead_to(&self, other: &Self, relays: &Relays) -> bool {
-        // Without a rate, the leader may have received all of a small file since its last report.
-        if relays.get(self.node).rate.is_none() && self.progress.size / TRIAL_SHARE_DIVISOR < IN_FLIGHT_BYTES {
+        // A leader that has only just joined may already have received all of a small file.
+        if !self.has_reported_progress && self.progress.size / TRIAL_SHARE_DIVISOR < IN_FLIGHT_BYTES {
             return false;
         }
         // The two nodes report at different times, so estimate how far each has come by the later report.
@@ -159,6 +160,7 @@ impl Chain {
                 assignment: None,
                 failed_sources,
                 has_failed_a_reader: false,
+                has_reported_progress: false,
                 reported_at: now,
             };
             self.insert(member, WAIT_FOR_NEWCOMER_MAX, relays)
@@ -181,7 +183,8 @@ impl Chain {
                 self.members[..=index].rotate_right(1);
             }
             ChainEvent::SourceFailed(source) => self.record_failure(index, source, relays),
-            ChainEvent::Running | ChainEvent::Ended { .. } => {}
+            ChainEvent::Running => member.has_reported_progress |= progress.received > 0,
+            ChainEvent::Ended { .. } => {}
         }
         self.put_leaders_source_first();
     }
@@ -275,7 +278,7 @@ impl Chain {
             return None;
         }
         let (member, predecessors) = (&self.members[index], &self.members[..index]);
-        let is_healthy = |node: NodeId| relays.get(node).demotion.is_none();
+        let is_healthy = |node: NodeId| !relays.is_doubtful_source(node, member.node);
         // A source whose download has ended still sends the rest. If it cannot, its reader reports that. A
         // demoted reader moves on, because it would take bandwidth from the nodes that have overtaken it.
         if let Some(Assignment::Follow(source)) = member.assignment

@@ -107,16 +107,23 @@ impl Relays {
 
     /// Records that `source` has turned out to be the cause of `reader`'s low rate.
     pub(super) fn record_slow_sender(&mut self, now: Instant, source: NodeId, reader: NodeId) {
-        for reader in [reader].into_iter().chain(self.get(source).slow_reader) {
-            self.update(reader, |relay| relay.demotion = None);
-        }
-        self.update(source, |relay| relay.slow_reader = None);
+        self.update(reader, |relay| relay.demotion = None);
         self.demote(now, source, self.get(reader).rate, true);
     }
 
+    /// Returns whether `source` is demoted, or may be the reason why `reader` is.
+    pub(super) fn is_doubtful_source(&self, source: NodeId, reader: NodeId) -> bool {
+        let source = self.get(source);
+        source.demotion.is_some() || source.slow_reader == Some(reader) && self.get(reader).demotion.is_some()
+    }
+
+    /// Demotes `node`, and restores the reader that was slow behind it.
     fn demote(&mut self, now: Instant, node: NodeId, rate: Option<u64>, is_for_sending: bool) {
+        if let Some(reader) = self.get(node).slow_reader {
+            self.update(reader, |relay| relay.demotion = None);
+        }
         let demotion = Demotion { rate: rate.unwrap_or(0), is_for_sending, until: now + DEMOTION_DURATION };
-        self.update(node, |relay| relay.demotion = Some(demotion));
+        self.update(node, |relay| (relay.demotion, relay.slow_reader) = (Some(demotion), None));
     }
 
     /// Redistributes the positions of the nodes in `order`, so that they follow each other on the ring in that order.

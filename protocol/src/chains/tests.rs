@@ -86,7 +86,7 @@ fn nodes_do_not_take_turns_to_request_a_missing_file() {
 fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
     for (size, leader) in [(260_000, 0), (50_000_000, 1)] {
         let (mut relays, mut chain) = (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None)));
-        relays.record_report(START, node(0), 0, None);
+        relays.record_report(START, node(0), 0, Some(1000));
         relays.record_slow_sender(START, node(0), node(1));
         for number in 0..2 {
             let progress = DownloadProgress { key: KEY, size, received: 0, source: None };
@@ -141,4 +141,14 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn reader_that_was_slow_avoids_its_source_and_is_restored_when_that_source_is_demoted() {
+    let mut relays = relays::Relays::default();
+    (0..3).for_each(|number| relays.record_report(START, node(number), 0, None));
+    relays.record_slow_hop(START, node(1), node(2));
+    assert_eq!([0, 2].map(|reader| relays.is_doubtful_source(node(1), node(reader))), [false, true]);
+    relays.record_slow_hop(START, node(0), node(1));
+    assert_eq!([1, 2].map(|number| relays.get(node(number)).demotion.is_some()), [true, false]);
 }

@@ -19,7 +19,7 @@ use core::time::Duration;
 use super::chain::{Chain, IN_FLIGHT_BYTES, WAIT_AFTER_REPAIR_MAX};
 use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, LeaderSource};
 use super::relays::Relays;
-use super::rooms::Survey;
+use super::rooms::{Survey, SurveyResult};
 use super::{REPORT_INTERVAL, SURVEY_PING_TIMEOUT};
 use crate::comparison::{RATE_TTL, REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster};
 use crate::identity::{Key, NodeId};
@@ -36,11 +36,15 @@ const BACKLOG_TIME_MIN: Duration = REPORT_INTERVAL.saturating_mul(2);
 const SETTLING_TIME: Duration = Duration::from_secs(1);
 
 /// The interval between surveys starts at the first value, and doubles up to the second while the crowd lasts.
-const SURVEY_INTERVALS: (Duration, Duration) = (Duration::from_millis(1500), Duration::from_secs(60));
+const SURVEY_INTERVALS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(60));
 
 /// The length of one reader's turn to compare its predecessors with upstream. If all readers compared, the trials of a
 /// large crowd would add up to more than the file.
 const COMPARISON_TURN: Duration = Duration::from_secs(3);
+
+/// A reader compares only after it has been behind one source for this long. Its own measurement would otherwise include
+/// the pause that a change of the chain has caused.
+const LAG_BEFORE_COMPARISON: Duration = Duration::from_secs(2);
 
 /// The number of files for which one node gives up the lead at the same rate. One small file may show no difference.
 const LEADER_SWAPS_MAX: u8 = 3;
@@ -80,9 +84,10 @@ impl Tracker {
     pub(crate) fn handle_report(&mut self, now: Instant, node: NodeId, address: u128, report: &ChainReport) {
         self.review_at.get_or_insert(now + REPORT_INTERVAL);
         self.relays.record_report(now, node, address, report.rate);
-        self.unsent.entry(node).or_default();
-        if let Some((survey, _)) = self.survey.as_mut().filter(|_| !report.round_trips.is_empty()) {
-            survey.record(node, &report.round_trips);
+        let plan = self.unsent.entry(node).or_default();
+        if let Some((survey, _)) = &mut self.survey {
+            // Each node starts with its next report. If all pinged at once, they would measure the queue of their pings.
+            plan.starts_survey |= survey.record(node, &report.round_trips);
         }
         let mut changed = BTreeSet::new();
         for &(progress, event) in report.events.iter() {
@@ -100,12 +105,13 @@ impl Tracker {
     }
 
     fn record_new_leader(&mut self, now: Instant, key: Key, node: NodeId) {
-        if let Some(lag) = self.lagging.remove(&node) {
-            self.relays.record_slow_sender(now, lag.source, node);
-        } else if let Some([first, second, ..]) = self.chains.get(&key).map(|chain| &chain.members[..])
-            && second.node == node
-        {
-            self.relays.swap_positions(first.node, node);
+        let (lag, has_compared) = (self.lagging.remove(&node), now < self.relays.get(node).compares_until);
+        match (self.chains.get(&key).map(|chain| &chain.members[..]), lag) {
+            (Some([first, second, ..]), _) if second.node == node && !has_compared => {
+                self.relays.swap_positions(first.node, node);
+            }
+            (_, Some(lag)) => self.relays.record_slow_sender(now, lag.source, node),
+            (_, None) => {}
         }
     }
 
@@ -116,7 +122,7 @@ impl Tracker {
             assignments: BoundedVec::truncated(assignments),
             invitation,
             is_alone: !self.is_crowded(now),
-            may_compare: now < self.relays.get(node).compares_until,
+            may_compare: now < self.relays.get(node).compares_until && self.has_lasting_lag(now, node),
             starts_survey,
         };
         Some((node, plan))
@@ -195,17 +201,24 @@ impl Tracker {
     fn repair(&mut self, now: Instant) {
         if let Some((survey, _)) = self.survey.take_if(|(_, ends_at)| *ends_at <= now)
             && let Some(rate) = self.relays.active(now).map(|node| self.relays.get(node).best_rate).max()
-            && let Some(order) = survey.better_order(&self.healthy_nodes_in_order(now), rate)
         {
-            self.relays.adopt_order(&order);
-            return self.rearrange_chains(now, WAIT_AFTER_REPAIR_MAX);
+            match survey.conclude(self.healthy_nodes_in_order(now), rate) {
+                SurveyResult::Unchanged => {}
+                SurveyResult::Unconfirmed(next) => self.start_survey(now, next),
+                SurveyResult::Better(order) => {
+                    self.relays.adopt_order(&order);
+                    return self.rearrange_chains(now, WAIT_AFTER_REPAIR_MAX);
+                }
+            }
         }
         if self.survey.is_some() || self.start_survey_if_due(now) {
             return;
         }
         let is_slow = |(rate, reader, source): &(u64, NodeId, NodeId)| {
-            let (reader, source) = (self.relays.get(*reader), self.relays.get(*source));
-            reader.demotion.is_none() && source.demotion.is_none() && is_clearly_faster(source.best_rate, *rate)
+            let (is_source_behind, source) = (self.lagging.contains_key(source), self.relays.get(*source));
+            // A source that has fallen behind may have become slow itself.
+            let source_rate = source.rate.filter(|_| is_source_behind).unwrap_or(source.best_rate);
+            self.relays.get(*reader).demotion.or(source.demotion).is_none() && is_clearly_faster(source_rate, *rate)
         };
         if let Some((_, reader, source)) = self.measured_hops(now).filter(is_slow).min() {
             self.relays.record_slow_hop(now, source, reader);
@@ -243,9 +256,12 @@ impl Tracker {
         }
         self.survey_interval = (2 * self.survey_interval).clamp(SURVEY_INTERVALS.0, SURVEY_INTERVALS.1);
         self.next_survey_at = now + self.survey_interval;
-        self.survey = Some((Survey::default(), now + SURVEY_PING_TIMEOUT + REPORT_INTERVAL));
-        self.relays.active(now).for_each(|node| self.unsent.entry(node).or_default().starts_survey = true);
+        self.start_survey(now, Survey::default());
         true
+    }
+
+    fn start_survey(&mut self, now: Instant, survey: Survey) {
+        self.survey = Some((survey, now + SURVEY_PING_TIMEOUT + REPORT_INTERVAL));
     }
 
     /// Returns a long download whose leader may be what limits it, and can be replaced cheaply.
@@ -260,7 +276,6 @@ impl Tracker {
                 && first.remaining_bytes() > bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, rate / leader.downloads.max(1))
                 && successor.demotion.is_none()
                 && !is_clearly_faster(rate, successor.rate.unwrap_or(0))
-                && !self.lagging.contains_key(&second.node)
                 && first.can_hand_lead_to(second, &self.relays)
         };
         self.chains
@@ -282,11 +297,15 @@ impl Tracker {
         self.next_repair_at = now + SETTLING_TIME;
     }
 
+    fn has_lasting_lag(&self, now: Instant, reader: NodeId) -> bool {
+        self.lagging.get(&reader).is_some_and(|lag| now.since(lag.since) >= LAG_BEFORE_COMPARISON)
+    }
+
     /// Lets the slowest of the readers that no repair can help find out whether upstream would be much faster.
     fn start_comparison_turn(&mut self, now: Instant) {
         let is_due = |node: NodeId| {
             let last = self.relays.get(node).compares_until;
-            last == Instant::default() || now.since(last) >= RATE_TTL
+            self.has_lasting_lag(now, node) && (last == Instant::default() || now.since(last) >= RATE_TTL)
         };
         if let Some((_, reader, _)) = self.measured_hops(now).filter(|(_, reader, _)| is_due(*reader)).min() {
             self.next_turn_at = now + COMPARISON_TURN;

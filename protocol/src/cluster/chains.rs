@@ -12,7 +12,7 @@ use crate::time::Instant;
 /// The key from which all nodes derive the same choice among equally good trackers.
 const TRACKER_KEY: Key = Key(*b"tracker of chain");
 
-/// In a large site, a survey pings only this many peers, which have the nearest addresses.
+/// In a large site, a survey covers only this many peers, which have the nearest addresses.
 const SURVEYED_PEERS_MAX: usize = 128;
 
 impl Cluster {
@@ -46,7 +46,10 @@ impl Cluster {
                 self.chain_candidates().map(|(node, _)| node).filter(|it| *it != self.own).collect();
             let own = self.address_as_number(self.own);
             peers.sort_by_cached_key(|peer| self.address_as_number(*peer).abs_diff(own));
-            peers.into_iter().take(SURVEYED_PEERS_MAX).for_each(|peer| self.send(peer, Message::SurveyPing(false)));
+            peers.truncate(SURVEYED_PEERS_MAX);
+            // One node of each pair measures for both. The hash spreads that work evenly.
+            peers.retain(|peer| rendezvous_hash(self.own, Key(peer.0)) < rendezvous_hash(*peer, Key(self.own.0)));
+            peers.into_iter().for_each(|peer| self.send(peer, Message::SurveyPing(false)));
         }
     }
 

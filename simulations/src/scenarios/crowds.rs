@@ -17,10 +17,11 @@ const BYTES_PER_SECOND_PER_MEGABIT: u64 = 125_000;
 /// limits apply to links of 100 Mbit/s. With gigabit links, the delay of the hops dominates in a large site.
 pub fn crowds(nodes: usize, seed: u64) -> ScenarioOutcome {
     let mut run = ScenarioRun::with_running_site("crowds", nodes, seed, NetworkModel::default());
-    for (megabits, hop_delay, files) in
-        [(100, 3 * MILLISECOND, 1), (100, 3 * MILLISECOND, PACKAGES_PER_UPGRADE), (1000, MILLISECOND, 1)]
-    {
-        for (layout, room_size, limit) in [("one switch", nodes, 1.5), ("rooms", MACHINES_PER_ROOM, 2.2)] {
+    // The rooms come first, because the nodes remember their order, and any order suits one switch.
+    for (layout, room_size, limit) in [("rooms", MACHINES_PER_ROOM, 2.2), ("one switch", nodes, 1.5)] {
+        for (megabits, hop_delay, files) in
+            [(100, 3 * MILLISECOND, 1), (1000, MILLISECOND, 1), (100, 3 * MILLISECOND, PACKAGES_PER_UPGRADE)]
+        {
             run.world.run(Duration::from_secs(6));
             let lan = Lan::new(megabits * BYTES_PER_SECOND_PER_MEGABIT, (0..nodes).map(|node| node / room_size));
             let outcome = Crowd::new(&mut run.world, lan, hop_delay, &long_tailed_sizes(files, UPDATE_BYTES)).finish();
