@@ -293,6 +293,21 @@ fn signature_of_another_version_is_not_served() {
 }
 
 #[test]
+fn date_alone_does_not_pair_a_signature_with_its_metadata() {
+    let (origin, signature_path) = (Origin::start(), format!("{RELEASE_PATH}.gpg"));
+    let publish = |day: u8| {
+        origin.put(RELEASE_PATH, Page { etag: None, ..Page::new(release_file_text(day).into_bytes()) });
+        publish_file(&origin, &signature_path, day, format!("of {day}"));
+    };
+    publish(8);
+    let node = Node::start(&[origin.address()], "");
+    get(&node, &origin, RELEASE_PATH);
+    node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
+    publish(1);
+    assert_eq!(get(&node, &origin, &signature_path).status, 502);
+}
+
+#[test]
 fn missing_keyring_is_reported() {
     let origin = Origin::start();
     publish_file(&origin, IN_RELEASE_PATH, 1, "x");

@@ -21,7 +21,7 @@ use crate::repository::{ContentId, root};
 use crate::rules::CacheDecision;
 use crate::rules::packages::{self, RequestDirectives};
 use crate::rules::supplier::find_supplier;
-use crate::rules::version::{conditional_headers, not_modified_confirms_cached_response};
+use crate::rules::version::{conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
 use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
 use crate::telemetry::Outcome;
 use crate::upstream::Request;
@@ -266,7 +266,8 @@ impl RepositorySnapshots {
         }
         // An ordinary revalidation would also accept the confirmation of a peer, a metalink or another mirror.
         let mut check = FetchRequest { sources: metadata_urls(fetch), ..fetch.clone() };
-        let cached_headers = metadata.map(|metadata| &metadata.head.headers);
+        // A date proves nothing, because many servers also respond with 304 if their version is older.
+        let cached_headers = metadata.map(|metadata| &metadata.head.headers).filter(|it| has_reliable_etag(it));
         check.headers.extend(cached_headers.map(conditional_headers).unwrap_or_default());
         let compare = async {
             let (mut response, _) = self.fetcher.first_mirror_response(&check, &Method::GET).await.ok()?;
