@@ -5,7 +5,7 @@
 # server, and would wait for a node that is down on every package.
 
 # Parses pacman's arguments. $flags holds the operation as short options; the letter `p` marks any command that the
-# wrapper must pass to pacman unchanged.
+# wrapper must pass to pacman unchanged, such as one whose configuration file is missing or is a pipe.
 # Sets $flags, $config, $root, $arch, $noconfirm, $is_debugging, $has_targets.
 parse_arguments() { # ARGUMENT…
   flags='' config='' root='' arch='' noconfirm='' is_debugging='' has_targets=''
@@ -20,8 +20,8 @@ parse_arguments() { # ARGUMENT…
       --print* | --help | --version | --query | --remove | --upgrade | --database | --deptest) flags=${flags}p ;;
       # With --sysroot, pacman reads configuration files that the wrapper cannot locate.
       --sysr*) flags=${flags}p ;;
-      --config=*) use_config "${1#*=}" ;;
-      --config) use_config "${2:-}" ;;
+      --config=*) config=${1#*=} ;;
+      --config) config=$2 ;;
       --root=*) root=${1#*=} ;;
       --root) root=$2 ;;
       --arch=*) arch=${1#*=} ;;
@@ -38,15 +38,9 @@ parse_arguments() { # ARGUMENT…
       -?*) flags=$flags${1%%b*} ;;
       *) has_targets=yes ;;
     esac
+    case $1 in --config | --config=*) is_rereadable "$config" || flags=${flags}p ;; esac
     shift
   done
-}
-
-# Records the file given with --config. If that file is missing or is a pipe, the wrapper runs pacman unchanged.
-# Sets $config, $flags.
-use_config() { # FILE
-  config=$1
-  is_rereadable "$1" || flags=${flags}p
 }
 
 # Succeeds if the operation downloads databases or repository packages.

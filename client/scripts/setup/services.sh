@@ -4,18 +4,6 @@
 
 UNITS=/etc/systemd/system
 
-# Stages a systemd drop-in with TEXT for SERVICE. Fails if the service is not installed.
-# Reads $family.
-for_service() { # SERVICE TEXT
-  for directory in /usr/lib/systemd/system /lib/systemd/system $UNITS; do
-    if [ -e "$root$directory/$1.service" ]; then
-      unit "$1.service.d/imirror.conf" "$2"
-      return 0
-    fi
-  done
-  return 1
-}
-
 # Stages a systemd unit or drop-in as a file of the current package manager.
 # Reads $family.
 unit() { # NAME TEXT
@@ -30,16 +18,18 @@ $2"
 # systemd would create an empty file as the mount point. COMMAND times out after 12 seconds, because D-Bus waits only 25
 # seconds for a service.
 # COMMAND receives the path of the copy, and runs again whenever a WATCHED path changes.
-# Reads $family.
+# Fails if the service is not installed. Reads $family.
 show_copy() { # SERVICE NAME FILE COMMAND [LINE [WATCHED…]]
   service=$1 copier=imirror-$2 shown=$3 command=$4 line=${5:-} copy=$RUN/$2/${3##*/}
   shift $(($# > 4 ? 5 : 4))
-  for_service "$service" "[Unit]
+  [ -e "$root/usr/lib/systemd/system/$service.service" ] || [ -e "$root/lib/systemd/system/$service.service" ] ||
+    [ -e "$root$UNITS/$service.service" ] || return
+  unit "$service.service.d/imirror.conf" "[Unit]
 Wants=$copier.service${1:+ $copier.path}
 After=$copier.service${1:+ $copier.path}
 
 [Service]
-BindPaths=-$copy:$shown${line:+$newline$line}" || return
+BindPaths=-$copy:$shown${line:+$newline$line}"
   say "$family $service $shown" >>"$work/bound"
   unit "$copier.service" "[Unit]
 Description=Copy of $shown that uses an IntelligentMirror node
