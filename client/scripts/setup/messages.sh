@@ -28,10 +28,10 @@ tell() { # TEXT
 }
 
 # Queues a message that a repository or tool is not cached, unless the same message is already queued. Credentials are
-# removed from the URLs in the message.
+# removed from the URLs in the message, even if a password contains `@` or `/`.
 # Sets $skipped to the message.
 leave() { # "SUBJECT: REASON" [HEADING]
-  skipped=$(say "${2:-Not cached}: $1" | sed 's,://[^/@ ]*@,://,g')
+  skipped=$(say "${2:-Not cached}: $1" | sed -e 's,://[^/ ]*@,://,g' -e 's,://[^/ :[]*:[0-9]*[^0-9/ ][^ ]*@,://,g')
   grep -qxF -e "$skipped" "$work/messages" || tell "$skipped"
 }
 

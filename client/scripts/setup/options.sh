@@ -74,7 +74,7 @@ read_options() { # ARGUMENT…
         usage
         exit 0
         ;;
-      *) wrong_usage "Unknown option: $1." ;;
+      *) wrong_usage "Unknown option: ${1##*:*@}." ;;
     esac
     shift
   done
@@ -95,7 +95,7 @@ wrong_usage() { # MESSAGE
 # Sets $root, $given_binary or $site_key, or appends to $fixed_nodes, $site_nodes, $families, $requested,
 # $exclusions or $bases.
 set_option() { # NAME VALUE [ORIGIN]
-  origin="${3:-$1} $2"
+  case $2 in *:*@*) origin="${3:-$1} ***@${2##*@}" ;; *) origin="${3:-$1} $2" ;; esac
   case $1 in
     --node) parse_node "$2" && fixed_nodes="${fixed_nodes:+$fixed_nodes }$node" ;;
     --site) parse_node "$2" && site_nodes="${site_nodes:+$site_nodes }$node" ;;

@@ -75,3 +75,9 @@ fn manual_page_has_an_entry_for_every_option() {
         assert!(page.contains(&format!(".TP\n.B --{option}")), "{option}: {page}");
     }
 }
+
+#[test]
+fn refused_exclusion_is_repeated_without_its_password() {
+    let (code, output) = apt_machine().run_setup("--exclude https://ann:open/sesame@example.org/debian");
+    assert!(code == 2 && output.contains("--exclude ***@example.org/debian"), "{output}");
+}
