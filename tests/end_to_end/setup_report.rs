@@ -71,6 +71,10 @@ fn repositories_are_probed_with_their_package_managers_user_agent() {
             let requests = origin.requests(metadata_path);
             assert!(requests[0].headers["user-agent"].starts_with(agent), "{system:?}: {:?}", requests[0].headers);
         }
+        origin.put("/old/Release", Page::new("Suite: old\n".into()));
+        client.sh(&format!("echo 'deb {} /' > /etc/apt/sources.list", origin.url("/old")));
+        let output = run_setup_script(&client, &node, "apt");
+        assert!(output.contains("apt: cached by") && !output.contains("Not cached"), "without InRelease: {output}");
     }
 }
 

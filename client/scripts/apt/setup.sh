@@ -106,8 +106,10 @@ apt_plain_url() { # URL
 }
 
 # Reports whether a source is cached, given the transport's message about its Release file.
-# Reads $alive, $user_agent. Sets $node, $why.
+# Reads $work, $alive, $user_agent. Sets $node, $why.
 apt_report_source() { # URL MESSAGE
+  # If apt has fallen back from InRelease to Release, only the second result counts.
+  case $1 in */InRelease) ! grep -qF "${1%InRelease}Release: " "$work/apt/files" || return 0 ;; esac
   why=$2 host=${1#*://}
   host=${host%%/*}
   source_name=$(say "${1%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')
