@@ -318,7 +318,7 @@ stage_script_copy() {
     write "$SELF" 755 sed -n '/^#!/,$p' "$work/script"
   else
     note "This script could not be saved as $SELF. \
-To undo the setup, run as root: curl -fsS http://${nodes%% *}/-/setup | sh -s -- --undo"
+To undo the setup, run as root: curl -fsS 'http://${nodes%% *}/-/setup' | sh -s -- --undo"
   fi
 }
 

@@ -336,8 +336,8 @@ impl ClientService {
     pub(super) fn access_denied_response(&self, address: IpAddr, path: &str) -> ProxyResponse {
         self.telemetry.record_refused_client(self.clock.now(), address);
         let text = format!(
-            "imirror {} does not serve {address}.\nThe administrator can allow this address with `[clients] \
-             {}`.\n",
+            "imirror {} does not serve {address}.\nThe administrator can add this address to `[clients] allow` \
+             with the line `{}`.\n",
             self.name,
             self.clients.allow_setting_with_addresses([address])
         );
