@@ -46,10 +46,25 @@ fn has_secret(url: &str) -> bool {
 /// Replaces the login in one URL, address or request target with `***`, so that a message can repeat the value. The
 /// value can be malformed, and does not need a scheme.
 pub fn redact_login(value: &str) -> Cow<'_, str> {
-    let after = |marker: &str| value.split_once(marker).filter(|(before, _)| !before.contains(':')).map(|it| it.1);
-    let rest = after("://").or_else(|| after("HTTPS///")).unwrap_or(value).trim_start_matches('/');
+    let without_scheme = value.split_once("://").filter(|(scheme, _)| !scheme.contains(':')).map_or(value, |it| it.1);
+    let rest = skip_scheme_in_path(without_scheme.trim_start_matches('/'));
     let prefix = &value[..value.len() - rest.len()];
-    login_length(rest).map_or(value.into(), |length| format!("{prefix}{SECRET_PLACEHOLDER}@{}", &rest[length..]).into())
+    if let Some(length) = login_length(rest) {
+        return format!("{prefix}{SECRET_PLACEHOLDER}@{}", &rest[length..]).into();
+    }
+    // A request target ends at a `#` in its password, so the start of the password looks like an invalid port.
+    match rest.split(['/', '?', '[']).next().and_then(|address| address.split_once(':')) {
+        Some((user, port)) if !prefix.is_empty() && !port.bytes().all(|byte| byte.is_ascii_digit()) => {
+            format!("{prefix}{user}:{SECRET_PLACEHOLDER}").into()
+        }
+        _ => value.into(),
+    }
+}
+
+/// Skips a scheme that is written as a path segment, as in apt-cacher-ng's `http://HTTPS///HOST`.
+fn skip_scheme_in_path(url: &str) -> &str {
+    let skip = |scheme: &&str| url.split_at_checked(scheme.len()).filter(|it| it.0.eq_ignore_ascii_case(scheme));
+    ["http//", "https//"].iter().find_map(skip).map_or(url, |(_, rest)| rest.trim_start_matches('/'))
 }
 
 /// Returns the length of `USER:PASSWORD@` at the start of `url`, even if the password has symbols that end a host name.
@@ -71,6 +86,7 @@ pub fn redact_secrets_in_urls(text: &str) -> Cow<'_, str> {
     let mut out = String::new();
     let (mut copied, mut from) = (0, 0);
     while let Some(mut start) = text[from..].find("://").map(|at| from + at + 3) {
+        start = text.len() - skip_scheme_in_path(&text[start..]).len();
         let word = text[start..].chars().take(MALFORMED_LOGIN_CHARS_MAX).take_while(|c| !c.is_whitespace());
         if let Some(length) = login_length(&text[start..start + word.map(char::len_utf8).sum::<usize>()]) {
             out.push_str(&text[copied..start]);
@@ -242,6 +258,7 @@ mod tests {
     #[test]
     fn secrets_are_redacted_anywhere_in_a_text() {
         for (text, clean) in [
+            ("http://HTTPS///me:pass@example.org/debian", "http://HTTPS///example.org/debian"),
             ("https://me:pass@example.org/debian", "https://example.org/debian"),
             ("https://dl.example.org/hV7sQ2pLx9KdTz4R/acme/deb/", "https://dl.example.org/***/acme/deb/"),
             ("https://dl.example.org/priv/acme/tools/debian", "https://dl.example.org/priv/***/tools/debian"),
@@ -283,12 +300,17 @@ mod tests {
         }
     }
 
+    #[test]
+    fn password_that_looks_like_an_invalid_port_is_redacted() {
+        assert_eq!(redact_login("http://ann:open/"), "http://ann:***");
+    }
+
     proptest::proptest! {
         #[test]
         fn password_with_any_symbols_is_redacted(password in "[!-~é]{0,9}") {
             let url = format!("CORP\\tom:1{password}@example.org/a");
             assert_eq!(redact_secrets_in_urls(&format!("see http://{url} now")), "see http://example.org/a now");
-            for prefix in ["", "/", "/HTTPS///", "http://"] {
+            for prefix in ["", "/", "/HTTPS///", "http://", "http://HTTPS///"] {
                 assert_eq!(redact_login(&format!("{prefix}{url}")), format!("{prefix}***@example.org/a"));
             }
         }
