@@ -263,6 +263,7 @@ fn node_that_serves_only_repositories_refuses_pages_uploads_and_tunnels_to_unlis
     for (path, status) in [
         ("/a_1_all.deb", 200),
         ("/key.asc", 200),
+        ("/a_1.snap", 200),
         ("/mirrors.txt", 200),
         ("/repo/summary", 200),
         ("/page.html", 403),

@@ -8,9 +8,9 @@ use crate::family::classify_url;
 use crate::fault::{Cause, Fault};
 use crate::telemetry::text::matches_wildcard_pattern;
 
-/// Patterns for the paths that package managers and installers download, but that a node does not cache. They are
+/// Patterns for the paths that package managers and installers download, but that no family recognises. They are
 /// separated by spaces, and follow the files that apt-cacher-ng serves by default.
-const UNCACHED_PATH_PATTERNS: [&str; 6] = [
+const OTHER_PATH_PATTERNS: [&str; 6] = [
     // Signing keys and signatures
     "*.asc *gpg *.key *.pub *.sig */RPM-GPG-KEY* /pks/lookup",
     // Changelogs, and Ubuntu's installer and release upgrader
@@ -22,8 +22,8 @@ const UNCACHED_PATH_PATTERNS: [&str; 6] = [
     "*/repo/config */summary */summary.idx */summaries/* */refs/heads/* */deltas/* */delta-indexes/* *.commitmeta",
     // Cygwin and Gentoo
     "*/setup.ini */setup.bz2 *.tar.?z *.tar.bz2 *.tar.lzma *.tar.zst",
-    // debdelta, jigdo and the installer of the core fonts
-    "*.debdelta *.jigdo *.template *fonts/*32.exe",
+    // Snaps, debdelta, jigdo and the installer of the core fonts
+    "*.snap *.debdelta *.jigdo *.template *fonts/*32.exe",
 ];
 
 impl ClientService {
@@ -42,6 +42,6 @@ impl ClientService {
 }
 
 fn looks_like_repository_file(url: &Url) -> bool {
-    let mut patterns = UNCACHED_PATH_PATTERNS.iter().flat_map(|group| group.split(' '));
+    let mut patterns = OTHER_PATH_PATTERNS.iter().flat_map(|group| group.split(' '));
     classify_url(url).class.is_repository_content() || patterns.any(|it| matches_wildcard_pattern(it, url.path()))
 }
