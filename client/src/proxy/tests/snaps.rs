@@ -75,11 +75,13 @@ async fn redirect_within_the_store_stays_on_the_local_proxy() {
 }
 
 #[tokio::test]
-async fn unreachable_store_is_left_to_snapd_unless_that_would_drop_a_login() {
+async fn unreachable_store_is_left_to_snapd_unless_that_would_drop_credentials() {
     let (client, (_socket, store)) = (MockNodeAndOrigin::new().await.start_local_proxy(), closed_port());
     let target = format!("/snap/{store}/v2/snaps/find?q=a+b%26c");
     assert_eq!(client.get(&target, &[]).await.header("location"), target.replace("/snap/", "https://"));
-    assert_eq!(client.get(&target, &CREDENTIALS).await.status, 502);
+    for header in CREDENTIALS {
+        assert_eq!(client.get(&target, &[header]).await.status, 502);
+    }
 }
 
 #[tokio::test]

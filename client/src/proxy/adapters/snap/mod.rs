@@ -8,7 +8,7 @@ mod refresh;
 
 use std::sync::Arc;
 
-use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HOST, LOCATION};
+use http::header::{ACCEPT_ENCODING, HOST, LOCATION};
 use http::uri::Authority;
 use http::{Method, StatusCode};
 use imirror_common::digest::{Algorithm, Digest};
@@ -35,6 +35,9 @@ const REFRESH_PATH: &str = "/v2/snaps/refresh";
 /// The request header that selects a brand store. Only the brand's devices can download its snaps, even those that are
 /// not marked as private.
 const BRAND_STORE_HEADER: &str = "snap-device-store";
+
+/// The credentials that snapd can drop when it follows a redirect: the user's, and the device's for a download.
+const HEADERS_LOST_IN_REDIRECT: [&str; 2] = ["authorization", "x-device-authorization"];
 
 /// A larger response to a refresh is forwarded unchanged.
 const REFRESH_RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -70,17 +73,17 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         let content = VerifiableContent::requested_by_digest(file.digest, url.clone());
         match deliver_verified(&proxy, &request, VerifiableContent { length: Some(file.size), ..content }).await {
             Ok(response) => return response,
-            // The store may need snapd's credentials after all, which snapd would drop after a redirect. Even a request
+            // The store may need snapd's credentials after all, so the request is relayed below. Even a request
             // to resume can be relayed, because snapd verifies the whole file and starts again after a mismatch.
             Err(failure) => failure.log(&url, "Relaying snapd's own request for"),
         }
     }
     let local_base = format!("http://{local_host}{API_PREFIX}{}", url.authority());
-    let is_logged_in = request.headers().contains_key(AUTHORIZATION);
+    let has_credentials = HEADERS_LOST_IN_REDIRECT.iter().any(|name| request.headers().contains_key(*name));
     match relay_to_store(&proxy, request, &url, &local_base).await {
         Ok(response) => response,
-        // Without the user's token, the store would deny that a private snap exists. snapd retries after a 502.
-        Err(failure) if is_logged_in => failure.into_response(&url, StatusCode::BAD_GATEWAY),
+        // Without the credentials, the store would deny that a private snap exists. snapd retries after a 502.
+        Err(failure) if has_credentials => failure.into_response(&url, StatusCode::BAD_GATEWAY),
         // snapd repeats a failed automatic refresh early only if it has seen for itself that the network is down.
         Err(failure) => failure.into_redirect(&url),
     }
