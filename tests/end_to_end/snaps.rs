@@ -18,6 +18,7 @@ use tempfile::TempDir;
 use crate::by_digest::SiteWithHttpsOrigin;
 
 const STORE_HOST: &str = "api.snapcraft.io";
+const CDN_HOST: &str = "cdn.example.org";
 const SETUP_COMMAND_PATH: &str = "/usr/local/sbin/imirror-setup";
 const SNAP_BYTES: usize = 500_000;
 
@@ -25,7 +26,7 @@ fn start_site_and_store(nodes: usize) -> (SiteWithHttpsOrigin, SnapStore) {
     // An unmet requirement must be found on the test's own thread.
     unpacked_snapd();
     let site = SiteWithHttpsOrigin::start(nodes, "1GiB");
-    let store = SnapStore::start(site.origin.clone(), &site.origin.url(""));
+    let store = SnapStore::start(site.origin.clone(), &site.origin.url(""), &site.origin.url(""));
     (site, store)
 }
 
@@ -86,10 +87,11 @@ fn private_and_paid_snaps_never_reach_a_node_and_a_forged_snap_is_replaced() {
 fn start_node_and_client_with_snapd(lan: &Lan, dir: &Path) -> (SnapStore, Node, Machine) {
     let (authority, internet, snapd) = (CertificateAuthority::default(), lan.internet_host(), unpacked_snapd());
     let listener = internet.run_in_network_namespace(|| TcpListener::bind((internet.address(), 443)).unwrap());
-    let origin = Origin::start_tls_on(listener, authority.server_config(STORE_HOST, (2000, 2100)));
-    let store = SnapStore::start(origin, &format!("https://{STORE_HOST}"));
+    let origin =
+        Origin::start_tls_on(listener, authority.server_config_for_names(&[STORE_HOST, CDN_HOST], (2000, 2100)));
+    let store = SnapStore::start(origin, &format!("https://{STORE_HOST}"), &format!("https://{CDN_HOST}"));
     let (bundle, hosts, host_line) =
-        (dir.join("ca.pem"), dir.join("hosts"), format!("{} {STORE_HOST}", internet.address()));
+        (dir.join("ca.pem"), dir.join("hosts"), format!("{} {STORE_HOST} {CDN_HOST}", internet.address()));
     fs::write(&bundle, authority.pem()).unwrap();
     fs::write(&hosts, &host_line).unwrap();
     let mut node = Node::on_host(lan.host(0), "node", "")
@@ -120,7 +122,7 @@ fn snapd_uses_the_node_until_it_gets_a_proxy_or_the_setup_is_undone() {
     let set_up = format!("curl -fsS http://{}/-/setup | sh -s -- --family snap", node.address());
     let unit = client.shell("systemctl cat snapd");
 
-    run(&set_up.replace("--family snap", "--dry-run"), "Not cached: snaps: they are cached only on request");
+    run(&set_up.replace("--family snap", "--dry-run"), "Not cached: snaps: the default setup leaves them out");
     run(&set_up, "from now on: public snaps");
     run(&format!("{SETUP_COMMAND_PATH} --status --family snap"), "snap: cached by");
     store.publish("lab", snap_content(1));

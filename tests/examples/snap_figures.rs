@@ -31,8 +31,11 @@ fn main() {
     fs::write(&bundle, authority.pem()).unwrap();
     let listener = lan.internet_host().run_in_network_namespace(|| TcpListener::bind((host.as_str(), 443)).unwrap());
     let direct_url = format!("https://{host}");
-    let store =
-        SnapStore::start(Origin::start_tls_on(listener, authority.server_config(&host, (2000, 2100))), &direct_url);
+    let store = SnapStore::start(
+        Origin::start_tls_on(listener, authority.server_config(&host, (2000, 2100))),
+        &direct_url,
+        &direct_url,
+    );
     for name in ["cached", "plain"] {
         store.publish(name, Page::new(pseudo_random_bytes(1, MEGABYTE)).with_repeated_body(SNAP_MEGABYTES));
     }

@@ -8,7 +8,7 @@
 //! * `store/store_asserts.go` for the error about a missing assertion.
 //!
 //! Only Canonical can sign assertions. Every command therefore fails at the snap's signature, after snapd has
-//! downloaded the snap and verified its digest.
+//! downloaded the snap and verified its digest. The mock has no authentication, components or `refresh` action.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,14 +37,15 @@ const REVISION: u32 = 2;
 pub struct SnapStore {
     pub origin: Origin,
     base_url: String,
+    cdn_url: String,
     /// The description of each snap, by its name.
     snaps: Arc<Mutex<BTreeMap<String, Value>>>,
 }
 
 impl SnapStore {
-    /// Makes `origin` a store that clients reach at `base_url`, which has no final slash.
-    pub fn start(origin: Origin, base_url: &str) -> Self {
-        let store = Self { origin, base_url: base_url.to_owned(), snaps: Arc::default() };
+    /// Makes `origin` a store that clients reach at `base_url`, and its CDN at `cdn_url`. Neither has a final slash.
+    pub fn start(origin: Origin, base_url: &str, cdn_url: &str) -> Self {
+        let store = Self { origin, base_url: base_url.to_owned(), cdn_url: cdn_url.to_owned(), snaps: Arc::default() };
         let handler = store.clone();
         store.origin.set_handler(move |request| handler.respond(request));
         store
@@ -103,7 +104,7 @@ impl SnapStore {
         if let Some(file) = path.strip_prefix(DOWNLOAD_PREFIX) {
             // The token changes with each request. It ends with the snap's ID, by which the bytes are counted.
             let token = format!("{}_{}", self.origin.requests(path).len(), file.split('_').next().unwrap());
-            let target = format!("{}{CDN_PREFIX}{file}?token={token}", self.base_url);
+            let target = format!("{}{CDN_PREFIX}{file}?token={token}", self.cdn_url);
             Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(target))
         } else if path.starts_with(CDN_PREFIX) {
             self.origin.page(path)

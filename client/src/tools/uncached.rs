@@ -55,7 +55,7 @@ pub(super) fn report_uncached_updates(machine: &Machine, change_set: &FileChange
 /// Returns the command that sets up `tool`, or the reason why `check` has ruled that out.
 fn command_or_obstacle(tool: &dyn Tool, check: Result<()>) -> String {
     match check {
-        Ok(()) => format!("they are cached only on request. Run `imirror-setup --family {}`", tool.name()),
+        Ok(()) => format!("the default setup leaves them out. Run `imirror-setup --family {}`", tool.name()),
         Err(reason) => format!("{reason:#}"),
     }
 }
