@@ -157,9 +157,8 @@ revert_flatpak() { revert_file remove_mirror_lists /var/lib/flatpak/repo/config;
 revert_snap() {
   [ -z "$root" ] && systemctl is-active --quiet snapd.service || return 0
   edited=snap why="snapd is in the middle of a change; see \`snap changes\`"
-  ! snap changes | grep -Eq '^[0-9]+ +(Do|Doing|Undo|Undoing|Abort|Wait) ' && on_accept restart_snapd
+  ! snap changes | grep -Eq '^[0-9]+ +(Do|Doing|Undo|Undoing|Abort|Wait) '
 } </dev/null 2>/dev/null
-restart_snapd() { systemctl try-restart snapd.service </dev/null; }
 
 revert_ostree() {
   each "$root/etc/ostree/remotes.d" '*.conf' say >"$work/remotes"
@@ -218,8 +217,9 @@ remove_mirror_lists() {
 }
 
 # Stops imirror's systemd units whose unit files have been deleted, and deletes the state and cache files of those
-# units.
+# units. Restarts snapd if its setup was removed. Reads $known_families and $removed.
 stop_removed_units() {
+  [ -n "$root" ] || ! is_listed snap "$known_families" || ! is_listed snap "$removed" || systemctl try-restart snapd
   for unit in nearest.service settings.service refresh.path refresh.timer refresh.service proxy.socket proxy.service; do
     if [ -n "$root" ] || [ -e "$UNITS/imirror-$unit" ]; then continue; fi
     for verb in stop reset-failed; do systemctl $verb "imirror-$unit" </dev/null >/dev/null; done
