@@ -11,6 +11,7 @@ use imirror_tests::sha256_hex;
 
 use super::clients::run_command;
 use super::republished::SigningKey;
+use super::site::start_site_with_config;
 
 const IN_RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 const RELEASE_PATH: &str = "/d/dists/stable/Release";
@@ -356,4 +357,15 @@ fn redirect_that_the_node_does_not_follow_is_not_forwarded_in_place_of_verified_
     let node = start_node_with_keyring(&origin, &key.public_key_path());
     let response = get(&node, &origin, IN_RELEASE_PATH);
     assert_eq!((response.status, response.header("location")), (502, None));
+}
+
+#[test]
+fn node_with_a_detached_signature_is_drained_completely() {
+    let (key, origin, text) = (SigningKey::new(), Origin::start(), release_file_text(1));
+    publish_file(&origin, RELEASE_PATH, 1, text.clone());
+    publish_file(&origin, &format!("{RELEASE_PATH}.gpg"), 1, key.sign_detached(&text));
+    let site = start_site_with_config(2, &origin, &repo_config(&origin, &key.public_key_path()));
+    assert_eq!(get(&site[0], &origin, RELEASE_PATH).status, 200);
+    let drain = site[0].command(&["drain"]).output().unwrap();
+    assert!(drain.status.success(), "{drain:?}");
 }

@@ -8,7 +8,7 @@ use imirror_protocol::wire::{BoundedBytes, BoundedVec};
 
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::family::ContentClass;
-use crate::store::CachedResponseHead;
+use crate::store::{CacheEntry, CachedResponseHead};
 
 const CONTENT_CLASSES_BY_WIRE_CODE: [ContentClass; 4] =
     [ContentClass::Package, ContentClass::ImmutableMetadata, ContentClass::MutableMetadata, ContentClass::Other];
@@ -76,8 +76,17 @@ pub fn decode_object_metadata(key: &KeyHash, description: &ObjectDescription) ->
             None => None,
         },
     };
-    let matches_key = url.key_hash() == *key || digest.as_ref().and_then(Digest::content_cache_key) == Some(*key);
-    matches_key.then_some(ObjectMetadata { url, head, class, digest })
+    is_key_of(key, &url, digest.as_ref()).then_some(ObjectMetadata { url, head, class, digest })
+}
+
+/// Returns whether `entry` is offered to peers. That applies to packages and repository metadata, except under the keys
+/// that a node derives for its own use, such as those of signatures. A peer could not check such a key.
+pub fn is_shared_with_peers(entry: &CacheEntry) -> bool {
+    entry.class.is_repository_content() && is_key_of(&entry.key, &entry.url, entry.digest.as_ref())
+}
+
+fn is_key_of(key: &KeyHash, url: &Url, digest: Option<&Digest>) -> bool {
+    url.key_hash() == *key || digest.and_then(Digest::content_cache_key) == Some(*key)
 }
 
 fn wire_code_of<T: PartialEq>(all: &[T], value: T) -> u8 {

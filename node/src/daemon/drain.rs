@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::cluster::description::is_shared_with_peers;
 use crate::cluster::queries::{PeerQuery, StatusReportResponse};
 use crate::cluster::site::Site;
 use crate::content::KeyHash;
@@ -176,7 +177,7 @@ impl DrainState {
             store.wait_until_index_is_complete();
             let replacements = store.index_replacement_count();
             store.for_each_entry(|entry| {
-                if entry.class.is_repository_content() && !drain.was_cached_during_drain(&entry.key) {
+                if is_shared_with_peers(&entry) && !drain.was_cached_during_drain(&entry.key) {
                     // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not
                     // take long.
                     let _ = key_sender.blocking_send(entry.key);

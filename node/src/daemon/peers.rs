@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use super::Components;
 use super::drain::DrainState;
 use crate::cluster;
+use crate::cluster::description::is_shared_with_peers;
 use crate::cluster::links::PeerStream;
 use crate::cluster::queries::PeerQuery;
 use crate::cluster::site::{LoadAndCacheUsage, PeerPurgeRequest, SiteCallbacks};
@@ -143,8 +144,7 @@ pub(super) struct StoreWatcher {
 
 impl StoreObserver for StoreWatcher {
     fn on_stored(&self, entry: &CacheEntry) {
-        // Only packages and repository metadata are shared with peers.
-        if entry.class.is_repository_content() {
+        if is_shared_with_peers(entry) {
             let is_new = self.drain.progress().is_some() && !self.site.advertises_key_as_cached(&entry.key);
             self.site.set_key_cached(&entry.key, true);
             if is_new {
