@@ -180,7 +180,11 @@ impl Chain {
                 // The new assignment overrides any that is still on its way to the node.
                 member.assignment = None;
                 self.finished.clear();
+                let was_leader_slow = relays.get(self.members[0].node).demotion.is_some();
                 self.members[..=index].rotate_right(1);
+                if was_leader_slow {
+                    self.rearrange(Duration::ZERO, relays);
+                }
             }
             ChainEvent::SourceFailed(source) => self.record_failure(index, source, relays),
             ChainEvent::Running => member.has_reported_progress |= progress.received > 0,
@@ -234,7 +238,10 @@ impl Chain {
             Ordering::Less => true,
             Ordering::Equal => distance(member) <= own_distance || member.is_ahead_by(wait, &new, relays),
             Ordering::Greater => {
-                member.leads() && !member.has_failed_a_reader && !member.can_hand_lead_to(&new, relays)
+                distance(member) == 0
+                    && member.leads()
+                    && !member.has_failed_a_reader
+                    && !member.can_hand_lead_to(&new, relays)
             }
         };
         let index = self.members.iter().rposition(stays_ahead).map_or(0, |index| index + 1);

@@ -152,3 +152,17 @@ fn reader_that_was_slow_avoids_its_source_and_is_restored_when_that_source_is_de
     relays.record_slow_hop(START, node(0), node(1));
     assert_eq!([1, 2].map(|number| relays.get(node(number)).demotion.is_some()), [true, false]);
 }
+
+#[test]
+fn all_readers_leave_a_slow_leader_when_one_of_them_takes_the_lead() {
+    let (mut relays, mut chain) = (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None)));
+    let progress = |received| DownloadProgress { key: KEY, size: 50_000_000, received, source: None };
+    for (number, received) in [(0, 20_000_000), (1, 0), (2, 0)] {
+        relays.record_report(START, node(number), number.into(), None);
+        chain.record(START, node(number), (progress(received), ChainEvent::Joined(None)), &relays);
+        chain.assign(START, true, &relays);
+    }
+    relays.record_slow_sender(START, node(0), node(1));
+    chain.record(START, node(1), (progress(0), ChainEvent::TookLead), &relays);
+    assert!(chain.members.iter().map(|member| member.node).eq([1, 2, 0].map(node)));
+}
