@@ -57,7 +57,7 @@ impl PeerReader {
     /// Fails if the download fails or starts over. This reader never falls back to another source.
     pub async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, RelayFailure> {
         let mut end = self.wait_for_bytes(range.start, 1).await?;
-        let piece = (range.end - range.start).min(RELAY_PIECE_BYTES as u64);
+        let piece = (range.end - range.start).clamp(1, RELAY_PIECE_BYTES as u64);
         if end - range.start < piece && self.download().source_peer().is_none() {
             let _ = tokio::time::timeout(PIECE_COLLECTION_TIME_MAX, self.wait_for_bytes(range.start, piece)).await;
             end = self.wait_for_bytes(range.start, 1).await?;
@@ -67,7 +67,7 @@ impl PeerReader {
         }
         // The bytes beyond the last whole piece go with the next piece, or in the next call if no more arrive.
         let whole_pieces = (end.min(range.end) - range.start) / piece * piece;
-        let end = if whole_pieces > 0 { range.start + whole_pieces } else { end };
+        let end = if whole_pieces > 0 { range.start + whole_pieces } else { end.min(range.end) };
         let bytes = read_received_range(self.download(), range.start..end, true).await;
         bytes.map(Some).map_err(|_| RelayFailure::Interrupted)
     }
