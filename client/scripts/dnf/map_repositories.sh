@@ -65,8 +65,15 @@ plan_repository() {
   then
     print_changes
   else
-    { check_repository || at=''; print_changes; } &
+    check_and_print &
   fi
+}
+
+# Prints the repository's planned setting changes after checking the node.
+# Sets $at.
+check_and_print() {
+  check_repository || at=''
+  print_changes
 }
 
 # Succeeds if the node can serve the repository, and its metadata does not hide updates. Runs in a background process.
