@@ -344,6 +344,13 @@ pub fn flip_byte(path: &Path, offset: u64) {
     file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
 
+/// Returns the memory field `name`, such as `VmRSS`, from `/proc/PID/status`, in MiB.
+pub fn memory_mib(pid: u32, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
+    let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).expect(name);
+    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -358,11 +365,4 @@ mod tests {
         }
         assert_ne!(reserve_loopback_port(), address);
     }
-}
-
-/// Returns the memory field `name`, such as `VmRSS`, from `/proc/PID/status`, in MiB.
-pub fn memory_mib(pid: u32, name: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).expect(name);
-    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
 }
