@@ -95,11 +95,11 @@ impl TrackedPeerRequest {
         self.outcome = Some(failure.to_request_outcome());
     }
 
-    /// Returns `info` unchanged. `None` means that the peer sent invalid metadata, which counts as a miss and not as
-    /// corrupt data, because honest nodes of version 0.9 offer keys that their metadata does not match.
+    /// Returns the object metadata in `info` unchanged. `None` means that the peer sent invalid metadata, and the
+    /// request is then recorded as one in which the peer sent corrupt data.
     fn record_if_metadata_invalid(&mut self, info: Option<PeerObjectInfo>) -> Option<PeerObjectInfo> {
         if info.is_none() {
-            self.outcome = Some(PeerRequestOutcome::NotHere);
+            self.outcome = Some(PeerRequestOutcome::Wrong);
         }
         info
     }
