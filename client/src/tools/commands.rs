@@ -142,7 +142,7 @@ fn run_refresh_command() -> Result<ExitCode> {
     let read_inventory = || read_installed_file_list(Path::new(FILE_LIST_PATH));
     let errors =
         repeat_until_settings_are_stable(&machine_at_root(None), &read_inventory().unwrap_or_default(), || {
-            // A setup script is often running, because it edits settings whose changes make systemd start this command.
+            // systemd starts this command when the settings change, often while the setup is still editing them.
             let _lock = acquire_setup_lock()?;
             anyhow::Ok(regenerate_files_of_all_tools(&machine_at_root(None), &read_inventory()?))
         })?;

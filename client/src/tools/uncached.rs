@@ -22,7 +22,7 @@ const DEPLOYMENT_ORIGIN_GLOBS: [&str; 2] = ["/ostree/deploy/*/deploy/*.origin", 
 /// The file with the passwords of Ubuntu Pro's repositories.
 const UBUNTU_PRO_PASSWORDS_PATH: &str = "/etc/apt/auth.conf.d/90ubuntu-advantage";
 
-/// Only this much of a user's Flatpak configuration is read.
+/// The maximum number of bytes that are read from a user's Flatpak configuration.
 const USER_CONFIG_BYTES_MAX: u64 = 16 * 1024;
 
 /// Adds a line to `report` for each source that bypasses the cache after the changes in `change_set`.

@@ -225,7 +225,7 @@ impl EntryOnDisk {
 }
 
 /// Returns the digest that [`EntryOnDisk`] has left out. Only a package has been verified against the digest in its
-/// URL, because an earlier release that is asked for such a URL caches the response as other content.
+/// URL, because earlier releases cache such a URL as other content, without checking the digest.
 fn omitted_digest(url: &str, class: ContentClass) -> Option<Digest> {
     let digest = DigestRequest::from_cache_url(url)?.digest;
     (class == ContentClass::Package && !digest.is_known_to_all_releases()).then_some(digest)

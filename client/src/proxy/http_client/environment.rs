@@ -36,7 +36,7 @@ impl ProxyVariables {
         let in_file = |name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
         let value = |name: &str| {
             let upper_case = name.to_ascii_uppercase();
-            // As in curl, an empty variable does not hide the other spelling. It does override the file.
+            // As in curl, an empty `no_proxy` does not hide `NO_PROXY`. Either variable overrides the settings file.
             let value = [name, &upper_case].into_iter().filter_map(&environment).min_by_key(String::is_empty);
             value.or_else(|| in_file(name)).or_else(|| in_file(&upper_case)).filter(|value| !value.is_empty())
         };

@@ -183,7 +183,7 @@ impl HostLimiter {
         let is_silent_limit = refusal.is_silent && is_recent(self.evidence.served_at, now);
         let remaining_lanes = other_lanes + usize::from(self.evidence.served_lanes.contains(&lane));
         // The remaining lanes include attempts that are about to be refused too, so they never raise a confirmed limit.
-        // A file that is refused again and again must not lower it each time.
+        // Only the first refusal of a request lowers that limit, because the file itself may be the cause.
         let lanes = confirmed.map_or(remaining_lanes, |it| if is_first { it.min(remaining_lanes) } else { it }).max(1);
         self.evidence.limit = Some((lanes, now + SILENT_LIMIT_EXTENSION * u32::from(is_silent_limit)));
         self.evidence.refused.insert(id);
