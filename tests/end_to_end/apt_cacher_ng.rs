@@ -9,7 +9,6 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::Origin;
-use imirror_tests::requirements::require_download;
 use imirror_tests::tls::CertificateAuthority;
 
 use super::clients::{apt_command, find_files, run_command};
@@ -46,7 +45,6 @@ fn run_clients(host: &Host, dir: &Path) {
 
 /// Starts a machine on which apt-cacher-ng runs as a service with its packaged settings and two remapping rules.
 fn start_server(lan: &Lan, authority: &CertificateAuthority) -> Machine {
-    require_download("target/apt-cacher-ng");
     let machine = Machine::start(lan.host(0), "server");
     let unpacked = source_tree_path("target/apt-cacher-ng");
     run_command(Command::new("cp").arg("-r").arg(unpacked).arg(machine.shared_dir().join("packages")));
@@ -71,6 +69,7 @@ fn start_server(lan: &Lan, authority: &CertificateAuthority) -> Machine {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
     let (lan, dir, authority) = (Lan::new(2), tempfile::tempdir().unwrap(), CertificateAuthority::default());
     let internet = lan.internet_host();

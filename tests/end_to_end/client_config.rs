@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port, without_capabilities};
 use imirror_tests::origin::Origin;
-use imirror_tests::requirements::without_capabilities;
 use imirror_tests::sha256_hex;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use tempfile::TempDir;
@@ -120,6 +119,7 @@ fn check_client_config_with_repository(
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn configured_dnf_uses_the_node() {
     let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\nbaseurl=BASE\ngpgcheck=0")];
     check_client_config_with_repository(
@@ -132,6 +132,7 @@ fn configured_dnf_uses_the_node() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn configured_zypper_uses_the_node() {
     let repo = "[lab]\nname=lab\nenabled=1\nautorefresh=0\nbaseurl=BASE\ngpgcheck=0\n";
     check_client_config_with_repository(
@@ -144,6 +145,7 @@ fn configured_zypper_uses_the_node() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn configured_pacman_uses_the_node() {
     let settings = "[options]\nArchitecture = auto\nSigLevel = Never\n\n[lab]\nServer = BASE\n";
     check_client_config_with_repository(
@@ -156,12 +158,14 @@ fn configured_pacman_uses_the_node() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn configured_apt_uses_the_node() {
     let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes arch=amd64] BASE stable main\n")];
     check_client_config_with_repository("apt", create_deb_repository, ".deb", &files, APT_DOWNLOAD_SCRIPT);
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn web_ui_shows_the_setup_command() {
     let node = Node::start(&[], "");
     let page = String::from_utf8(node.request("GET", "/-/clients", &node.address(), &[]).body).unwrap();

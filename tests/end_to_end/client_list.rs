@@ -54,6 +54,7 @@ fn restart_with_clients(mut node: Node, count: u32) -> Node {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn one_client_among_200_is_found_and_shows_its_activity_without_file_names() {
     let (origin, retired) = (Origin::start(), reserve_loopback_port().to_string());
     let node = restart_with_clients(Node::start(&[origin.address(), &retired], ""), 199);

@@ -6,15 +6,13 @@ use std::process::Command;
 
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::Origin;
-use imirror_tests::requirements::require_programs_of;
-use imirror_tests::requirements::require_root;
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
 pub(super) fn run_command(command: &mut Command) -> String {
-    require_programs_of(command);
-    let output = command.env_remove("http_proxy").env("LC_ALL", "C").output().unwrap();
+    let output = command.env_remove("http_proxy").env("LC_ALL", "C").output();
+    let output = output.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{command:?}\n{text}");
     text
@@ -146,6 +144,7 @@ fn apt_through_proxy(proxy: &str, dir: &Path) -> Command {
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn apt_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
     let package = create_deb_repository(tree.path());
@@ -158,6 +157,7 @@ fn apt_downloads_through_proxy_and_mirror_urls() {
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn apt_downloads_from_an_https_upstream() {
     let tree = TempDir::new().unwrap();
     let package = create_deb_repository(tree.path());
@@ -208,8 +208,6 @@ pub(super) fn dnf_command(lines: &str, dir: &Path) -> Command {
     std::fs::create_dir_all(dir.join("repos")).unwrap();
     std::fs::write(dir.join("repos/a.repo"), format!("[a]\nname=a\ngpgcheck=0\n{lines}")).unwrap();
     std::fs::write(dir.join("dnf.conf"), "[main]\n").unwrap();
-    // dnf installs nothing without root, not even into another root directory.
-    require_root();
     let mut command = Command::new("dnf");
     command
         .arg("-y")
@@ -229,6 +227,7 @@ pub(super) fn package_downloaded_by_dnf(dir: &Path) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn dnf_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
     let package = create_rpm_repository(tree.path());
@@ -246,6 +245,7 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
 }
 
 #[test]
+#[ignore = "needs createrepo_c, rpmbuild and zypper"]
 fn zypper_downloads_through_proxy_and_mirror_urls() {
     let tree = TempDir::new().unwrap();
     let package = create_rpm_repository(tree.path());
@@ -313,8 +313,8 @@ pub(super) fn create_pacman_repository(root: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs root, bsdtar and pacman"]
 fn pacman_downloads_through_proxy_and_mirror_urls() {
-    require_root();
     let tree = TempDir::new().unwrap();
     let package = create_pacman_repository(tree.path());
     let origin = Origin::start();

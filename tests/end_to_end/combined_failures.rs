@@ -12,6 +12,7 @@ use super::site::{configure_site_node, live_node_count};
 const FILE_BYTES: usize = 300_000;
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn site_keeps_serving_through_faults_and_recovers() {
     let origin = Origin::start();
     let addresses = [reserve_loopback_port(), reserve_loopback_port(), reserve_loopback_port()];

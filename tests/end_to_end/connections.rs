@@ -116,6 +116,7 @@ impl Mirror {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn one_client_causes_as_many_connections_as_configured() {
     for (config, expected) in [("", 8), ("connections_per_host = 2\n", 2)] {
         let mirror = Mirror::start(None, "", config);
@@ -126,6 +127,7 @@ fn one_client_causes_as_many_connections_as_configured() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn small_packages_with_known_digests_are_pipelined() {
     let mirror = Mirror::start(None, "", "");
     mirror.fetch_metadata();
@@ -139,6 +141,7 @@ fn small_packages_with_known_digests_are_pipelined() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn other_client_is_served_while_one_client_occupies_all_connections() {
     let mirror = Mirror::start(None, "", "");
     let path = package_path(PACKAGE_COUNT);
@@ -154,6 +157,7 @@ fn other_client_is_served_while_one_client_occupies_all_connections() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn http2_carries_all_downloads_at_once_on_the_configured_connections() {
     let mirror = Mirror::start(Some(""), "", "");
     mirror.download_packages(|| mirror.origin_request_count() == PACKAGE_COUNT);
@@ -162,6 +166,7 @@ fn http2_carries_all_downloads_at_once_on_the_configured_connections() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn mirror_that_sends_goaway_or_allows_one_stream_serves_everything() {
     for directives in ["keepalive_requests 4;", "http2_max_concurrent_streams 1;"] {
         let mirror = Mirror::start(Some(directives), "", "");
@@ -173,6 +178,7 @@ fn mirror_that_sends_goaway_or_allows_one_stream_serves_everything() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn limit_of_a_mirror_is_learned_and_shown() {
     for (http2, status) in [(None, 429), (None, 403), (None, CLOSED_WITHOUT_RESPONSE), (Some(""), 503)] {
         let mirror = Mirror::start(http2, &format!("limit_conn visitors 3; limit_conn_status {status};"), "");
@@ -190,6 +196,7 @@ fn limit_of_a_mirror_is_learned_and_shown() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn forbidden_package_stays_forbidden_and_teaches_no_limit() {
     let mirror = Mirror::start(None, "", "");
     let forbidden = pool_path("forbidden");

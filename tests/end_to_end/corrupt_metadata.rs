@@ -9,7 +9,6 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-use imirror_tests::requirements::require_loop_devices;
 
 use super::repositories::{fetch_metadata, pool_path, publish_deb_repository};
 
@@ -96,8 +95,8 @@ fn package_index_damaged_while_in_use_is_read_again() {
 /// The test simulates unreadable sectors with a disk image. Sectors beyond the end of the image cannot be read,
 /// although the file system refers to them.
 #[test]
+#[ignore = "needs root and loop devices"]
 fn unreadable_sectors_do_not_stop_the_node() {
-    require_loop_devices();
     let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 100_000));
     publish_deb_repository(&origin, 1, &[("a", &body), ("b", &body)]);
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "");

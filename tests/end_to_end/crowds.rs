@@ -18,6 +18,7 @@ pub(crate) fn download_on_all_at_once(nodes: &[Node], url: &str, body: &[u8]) {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn readers_of_two_holders_relay_the_file_to_each_other() {
     let (lan, body, path) = (Lan::new(5), pseudo_random_bytes(1, 2_000_000), pool_path("large"));
     let origin = start_origin(&lan);

@@ -81,6 +81,7 @@ fn shell(host: &Host, line: &str) {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn nodes_discover_their_own_site_only() {
     let lan = Lan::new(4);
     let mut other = DiscoveryHarness::start(lan.host(3), 4, 9);
@@ -111,6 +112,7 @@ fn nodes_discover_their_own_site_only() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn new_address_of_a_peer_is_discovered() {
     let lan = Lan::new(2);
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
@@ -170,6 +172,7 @@ fn announce_only_ipv6_address(lan: &Lan) {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn address_missing_from_an_mdns_announcement_is_queried() {
     let lan = Lan::new(1);
     announce_only_ipv6_address(&lan);
@@ -183,6 +186,7 @@ fn doctor_output(node: &Node) -> String {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn exclusive_use_of_the_mdns_port_is_detected() {
     let lan = Lan::new(1);
     let holder = lan.host(0).run_in_network_namespace(|| UdpSocket::bind("0.0.0.0:5353").unwrap());
@@ -197,6 +201,7 @@ fn exclusive_use_of_the_mdns_port_is_detected() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn doctor_finds_that_multicast_works_without_a_default_route() {
     let (ipv4, ipv6) = (Lan::new(1), Lan::ipv6_only(1));
     ipv4.shell("ip -n h1 route del default; ip -n h1 -6 address flush dev eth0", &[]);
@@ -208,6 +213,7 @@ fn doctor_finds_that_multicast_works_without_a_default_route() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn doctor_probe_reaches_a_node_and_is_not_logged_as_a_rejected_peer() {
     let lan = Lan::new(2);
     let mut node = Node::on_host(lan.host(0), "lab1", "[site]\nmdns = false\n");
@@ -223,6 +229,7 @@ fn output_of(node: &Node, subcommand: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn node_without_peers_reports_another_site_on_its_lan() {
     let lan = Lan::new(3);
     let mut site = lan_site::start_site(&lan, 2);
@@ -250,6 +257,7 @@ fn node_without_peers_reports_another_site_on_its_lan() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn apt_finds_a_node_that_announces_itself() {
     let lan = Lan::new(2);
     let mut node = Node::on_host(lan.host(0), "lab1", "[site]\nmdns = false\n");
@@ -279,6 +287,7 @@ fn apt_finds_a_node_that_announces_itself() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn discovery_works_without_ipv4_or_a_router() {
     let lan = Lan::ipv6_only(2);
     for i in [0, 1] {
@@ -297,6 +306,7 @@ fn discovery_works_without_ipv4_or_a_router() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn discovery_ignores_container_and_tunnel_interfaces() {
     let lan = Lan::new(2);
     // Add two more links, one of which is named like a container interface.
@@ -322,6 +332,7 @@ fn discovery_ignores_container_and_tunnel_interfaces() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn discovery_uses_an_interface_that_comes_up_later() {
     let lan = Lan::new(2);
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
@@ -334,6 +345,7 @@ fn discovery_uses_an_interface_that_comes_up_later() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn saved_peer_addresses_are_tried_again_after_a_restart() {
     let lan = Lan::new(1);
     let member_address: SocketAddr = "10.77.0.9:3142".parse().unwrap();

@@ -8,7 +8,6 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-use imirror_tests::requirements::{require_programs, require_root};
 
 use super::site::{configure_site_node, live_node_count};
 
@@ -45,6 +44,7 @@ fn count_in_log(node: &Node, text: &str) -> usize {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn file_too_large_for_the_cache_passes_through_whole() {
     let (origin, node) = start_node_with_small_disk("size=32m");
     let (small, big) = (pseudo_random_bytes(1, 1_000_000), pseudo_random_bytes(2, 40_000_000));
@@ -72,6 +72,7 @@ fn file_too_large_for_the_cache_passes_through_whole() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn cache_respects_its_size_limit_and_leaves_reserved_disk_space_free() {
     for (name, size, bytes_max) in [("the file system", "1GiB", 32u64 << 20), ("cache_size", "8MiB", 8 << 20)] {
         let origin = Origin::start();
@@ -98,8 +99,8 @@ fn cache_respects_its_size_limit_and_leaves_reserved_disk_space_free() {
 
 /// The systemd unit hides `/proc/meminfo` from the service.
 #[test]
+#[ignore = "needs root"]
 fn tmpfs_cache_is_limited_to_half_of_ram_even_without_proc_meminfo() {
-    require_root();
     let node = Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_CACHE_SIZE", "900TiB");
     let namespace = Namespace::new();
     namespace.mount_tmpfs(&node.dir().join("cache"), "size=900t");
@@ -112,6 +113,7 @@ fn tmpfs_cache_is_limited_to_half_of_ram_even_without_proc_meminfo() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn full_disk_is_reported_once_and_the_node_recovers() {
     let (origin, mut node) = start_node_with_small_disk("size=32m");
     let cache = node.dir().join("cache");
@@ -164,6 +166,7 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn unordered_range_requests_get_correct_bytes_when_the_disk_becomes_full() {
     let (origin, node) = start_node_with_small_disk("size=32m");
     let body = pseudo_random_bytes(1, 20_000_000);
@@ -187,6 +190,7 @@ fn unordered_range_requests_get_correct_bytes_when_the_disk_becomes_full() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn full_disk_makes_the_cache_evict_objects() {
     let (origin, mut node) = start_node_with_small_disk("size=32m");
     let cache = node.dir().join("cache");
@@ -211,6 +215,7 @@ fn full_disk_makes_the_cache_evict_objects() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn read_only_disk_is_bypassed() {
     let (origin, node) = start_node_with_small_disk("size=32m");
     let cache = node.dir().join("cache");
@@ -277,11 +282,13 @@ fn cache_index_recovers_after_a_write_failure() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn caching_resumes_after_the_cache_directory_is_emptied() {
     assert_caching_resumes_after("rm -rf \"$1\"/*");
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn caching_resumes_after_all_but_the_lock_file_and_the_index_is_deleted() {
     assert_caching_resumes_after("rm -rf \"$1\"/objects \"$1\"/partial");
 }
@@ -314,6 +321,7 @@ fn assert_caching_resumes_after(deletion: &str) {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn unmounted_cache_disk_is_bypassed_until_a_disk_is_mounted_again() {
     let (origin, node) = start_node_with_small_disk("size=32m");
     let cache = node.dir().join("cache");
@@ -337,6 +345,7 @@ fn unmounted_cache_disk_is_bypassed_until_a_disk_is_mounted_again() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn inode_exhaustion_evicts_objects() {
     // About 130 inodes remain for the cache, and each object needs two.
     let (origin, node) = start_node_with_small_disk("size=64m,nr_inodes=400");
@@ -357,9 +366,8 @@ fn inode_exhaustion_evicts_objects() {
 
 /// FUSE disk pools and directories on a NAS may not support `mmap`.
 #[test]
+#[ignore = "needs root and bindfs"]
 fn cache_is_readable_on_a_file_system_without_mmap() {
-    require_root();
-    require_programs(&["bindfs"]);
     let origin = Origin::start();
     let node = Node::new(reserve_loopback_port(), &[origin.address()], "").with_env_var("IMIRROR_MEMORY_SIZE", "1MiB");
     let (disk, cache) = (node.dir().join("disk"), node.dir().join("cache"));
@@ -399,6 +407,7 @@ fn cache_is_readable_on_a_file_system_without_mmap() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
     let (origin, node) = start_node_with_small_disk("size=32m");
     // The large file fits only if all of these small files are evicted. That is more than the node evicts before it
@@ -433,6 +442,7 @@ pub(crate) fn start_site_with_one_full_disk(origins: &[&str], configure: impl Fn
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_passes_through_a_file_from_a_peer() {
     let origin = Origin::start();
     let [holder, full] = start_site_with_one_full_disk(&[origin.address()], |node| node);

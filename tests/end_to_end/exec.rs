@@ -10,7 +10,6 @@ use std::process::{Command, Output, Stdio};
 
 use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::requirements::require_user_namespaces;
 use imirror_tests::sha256_hex;
 use imirror_tests::wait::wait_until;
 use tempfile::TempDir;
@@ -42,7 +41,6 @@ impl User {
         let home = self.home.path();
         // Hide the pip settings of the machine that runs the test.
         let hide = "[ ! -e /etc/pip.conf ] || mount --bind /dev/null /etc/pip.conf; exec imirror-exec \"$@\"";
-        require_user_namespaces();
         let mut command = Command::new("unshare");
         command.args(["--map-root-user", "--mount", "sh", "-ec", hide, "sh"]);
         command.args(options).args(["sh", "-c", script]).current_dir(home).env_clear();
@@ -72,6 +70,7 @@ fn stdout_of(output: Output) -> String {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn command_replaces_the_process_and_has_no_child() {
     let user = User::new();
     let site = ["--site", &user.node.address()];
@@ -84,6 +83,7 @@ fn command_replaces_the_process_and_has_no_child() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn address_is_stable_while_it_is_free_and_is_shared_only_with_the_same_settings() {
     let user = User::new();
     let print = "printenv _imirror_proxy_address";
@@ -103,6 +103,7 @@ fn address_is_stable_while_it_is_free_and_is_shared_only_with_the_same_settings(
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn proxy_keeps_running_for_a_job_that_outlives_the_command() {
     let user = User::new();
     let script = "exec 3<&0; (read -r _ <&3; curl -sS http://$_imirror_proxy_address/-/health) &";
@@ -119,6 +120,7 @@ fn proxy_keeps_running_for_a_job_that_outlives_the_command() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn recorded_path_of_a_tool_keeps_working_and_leads_to_its_installation() {
     let user = User::new();
     user.run(&[], "printf '#!/bin/sh\necho real $CONDARC' >bin/conda; chmod +x bin/conda; touch bin/activate");
@@ -130,6 +132,7 @@ fn recorded_path_of_a_tool_keeps_working_and_leads_to_its_installation() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn command_runs_unchanged_without_a_node_of_the_site_or_with_a_socks_proxy() {
     let (user, other_site) = (User::new(), Node::start(&[], ""));
     let key_of = |node: &Node| {
@@ -149,6 +152,7 @@ fn command_runs_unchanged_without_a_node_of_the_site_or_with_a_socks_proxy() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn own_servers_and_proxy_exceptions_keep_their_effect() {
     let user = User::new();
     let own = [("HF_ENDPOINT", "https://hub.example.org"), ("PIP_INDEX_URL", "x"), ("UV_DEFAULT_INDEX", "x")];
@@ -165,6 +169,7 @@ fn own_servers_and_proxy_exceptions_keep_their_effect() {
 }
 
 #[test]
+#[ignore = "needs pip and user namespaces"]
 fn pip_downloads_through_the_node() {
     let (user, (wheel, digest_directory)) = (User::new(), build_wheel("lab"));
     let file = format!("/packages/{digest_directory}/lab-1.0-py3-none-any.whl");

@@ -61,6 +61,7 @@ impl<'a> SiteBoundClient<'a> {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
     let (lan, tree) = (Lan::new(6), TempDir::new().unwrap());
     let package = std::fs::read(signed_deb_repository(tree.path())).unwrap();
@@ -108,6 +109,7 @@ fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn setup_causes_no_errors_and_a_switch_to_a_fixed_list_is_shown_at_once() {
     let (lan, tree) = (Lan::new(2), TempDir::new().unwrap());
     signed_deb_repository(tree.path());
@@ -127,6 +129,7 @@ fn setup_causes_no_errors_and_a_switch_to_a_fixed_list_is_shown_at_once() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn client_finds_a_node_by_mdns_and_accepts_a_new_site_token_until_the_old_key_is_dropped() {
     for lan in [Lan::new(3), Lan::ipv6_only(3)] {
         let mut first = start_node(&lan, 0, SITE_TOKEN, "");
@@ -161,6 +164,7 @@ fn client_finds_a_node_by_mdns_and_accepts_a_new_site_token_until_the_old_key_is
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn client_behind_a_stateful_firewall_finds_a_node_by_mdns() {
     const RULES: &str = "table inet firewall { chain input { type filter hook input priority 0; policy drop; \
         ct state established,related accept; meta l4proto ipv6-icmp accept; \
@@ -179,6 +183,7 @@ fn client_behind_a_stateful_firewall_finds_a_node_by_mdns() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn client_that_switches_nodes_gets_packages_that_match_its_metadata() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);

@@ -130,6 +130,7 @@ fn loop_between_two_nodes_is_detected() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn loop_between_a_node_and_squid_is_detected() {
     for has_loop_prevention in [true, false] {
         let origin = Origin::start();
@@ -178,6 +179,7 @@ fn loop_between_a_node_and_squid_is_detected() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn loop_through_a_squid_rewrite_is_detected() {
     let origin = Origin::start();
     let mut squid = Squid::new();
@@ -203,6 +205,7 @@ fn loop_through_a_squid_rewrite_is_detected() {
 
 /// If Squid strips `Via` and has no settings that prevent the loop, the `CDN-Loop` header still reveals it.
 #[test]
+#[ignore = "needs Squid"]
 fn loop_is_detected_when_squid_hides_via() {
     let origin = Origin::start();
     let mut squid = Squid::new();

@@ -138,6 +138,7 @@ fn invalid_icp_query_is_counted_and_ignored() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn squid_queries_the_nodes_over_icp() {
     let origin = Origin::start();
     let (mut site, icp_addresses) = start_site_with_icp(2, &origin);

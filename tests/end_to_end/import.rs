@@ -132,6 +132,7 @@ fn import_into_a_full_cache_evicts_nothing() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn command_imports_a_directory_that_the_node_cannot_read_and_the_api_one_that_it_can() {
     let [hidden, visible] = [b"one", b"two"].map(|content| directory_with(&[("a_1_all.deb", content)]));
     let namespace = Namespace::new();
@@ -158,6 +159,7 @@ fn command_imports_a_directory_that_the_node_cannot_read_and_the_api_one_that_it
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn copy_of_the_cache_directory_serves_apt_without_an_uplink() {
     let (tree, origin) = (TempDir::new().unwrap(), Origin::start());
     let package = std::fs::read(create_deb_repository(tree.path())).unwrap();
@@ -176,6 +178,7 @@ fn copy_of_the_cache_directory_serves_apt_without_an_uplink() {
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn truncated_deb_is_rejected() {
     let tree = TempDir::new().unwrap();
     let deb = std::fs::read(create_deb_repository(tree.path())).unwrap();

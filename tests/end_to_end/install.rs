@@ -8,7 +8,6 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::{Misbehaviour, Page};
-use imirror_tests::requirements::require_debian_with_all_programs;
 use imirror_tests::sha256_hex;
 use imirror_tests::terminal::Terminal;
 
@@ -49,6 +48,7 @@ fn assert_refused(machine: &Machine, line: &str, expected_message: &str) {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn one_command_turns_an_empty_machine_into_a_node() {
     let fixture = PackageFixture::new(debian_family());
     let (machine, line) = (&fixture.machine, install_command(&fixture));
@@ -95,6 +95,7 @@ fn one_command_turns_an_empty_machine_into_a_node() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn install_command_reports_an_incompatible_machine() {
     let fixture = PackageFixture::new(debian_family());
     let (machine, line) = (&fixture.machine, install_command(&fixture));
@@ -135,6 +136,7 @@ fn install_command_reports_an_incompatible_machine() {
 
 /// A user who ran the binary manually before installing it keeps the cache and the site.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn installed_service_keeps_the_cache_and_site_of_a_manually_started_node() {
     let fixture = PackageFixture::new(debian_family());
     let machine = &fixture.machine;
@@ -221,8 +223,8 @@ fn build_and_publish_release(fixture: &PackageFixture) -> String {
 /// Tests freshly installed systems. One system is built from this machine's packages. The variable `SYSTEMS` can name
 /// the root directories of further systems, which need systemd, curl and busybox.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn install_script_of_a_release_turns_a_fresh_system_into_a_node() {
-    require_debian_with_all_programs();
     let dir = tempfile::tempdir().unwrap();
     let build_script = format!("{ROOT_FILESYSTEM_BUILD_SCRIPT}\nsystem fresh apt busybox curl systemd");
     run_command(Command::new("sh").args(["-ec", &build_script]).current_dir(&dir));
@@ -265,6 +267,7 @@ fn binary_runs_with_an_older_c_library() {
 
 /// Runs `imirror install` directly, as the install script does after it has downloaded the binary.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn failed_or_refused_installation_leaves_no_files_behind() {
     let lan = Lan::new(1);
     let machine = &Machine::start(lan.host(0), "second");

@@ -46,6 +46,7 @@ fn is_blocked(from: &Host, to: SocketAddr) -> bool {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn cut_link_blocks_traffic_until_it_is_restored() {
     let lan = Lan::new(3);
     let server = start_echo_server(lan.host(0));
@@ -70,6 +71,7 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn rate_limit_applies_to_both_ends_of_a_link() {
     let lan = Lan::new(2);
     let server = start_echo_server(lan.host(0));
@@ -85,6 +87,7 @@ fn rate_limit_applies_to_both_ends_of_a_link() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn ipv6_only_lan_has_no_ipv4_addresses() {
     let lan = Lan::ipv6_only(2);
     assert_eq!(lan.host(1).address().to_string(), "fd77::2");
@@ -95,6 +98,7 @@ fn ipv6_only_lan_has_no_ipv4_addresses() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn dropping_the_simulated_lan_kills_its_processes() {
     let lan = Lan::new(1);
     let mut child = lan.command_on_host(0, "sleep").arg("1000").spawn().unwrap();
@@ -110,6 +114,7 @@ fn dropping_the_simulated_lan_kills_its_processes() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn node_serves_clients_on_other_lan_hosts() {
     let lan = Lan::new(2);
     let origin = Origin::start_on(lan.internet_host().listen());
@@ -128,6 +133,7 @@ fn node_serves_clients_on_other_lan_hosts() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn node_behind_a_vpn_reports_its_lan_address() {
     let lan = Lan::new(1);
     let vpn = "ip -n h1 link add wg0 type veth peer name wg1; ip -n h1 addr add 10.8.0.6/32 dev wg0
@@ -141,6 +147,7 @@ fn node_behind_a_vpn_reports_its_lan_address() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn node_with_privacy_addresses_reports_its_stable_address() {
     let lan = Lan::ipv6_only(1);
     let privacy = "ip netns exec h1 sh -c 'echo 2 > /proc/sys/net/ipv6/conf/eth0/use_tempaddr'
@@ -157,6 +164,7 @@ fn node_with_privacy_addresses_reports_its_stable_address() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn node_started_before_the_network_reports_its_address_later() {
     let lan = Lan::new(1);
     // Keep the address on loopback, so that the node and the test can still reach it.
@@ -170,6 +178,7 @@ fn node_started_before_the_network_reports_its_address_later() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn node_on_an_isolated_network_reports_its_address() {
     let lan = Lan::new(1);
     lan.shell("ip -n h1 route del default; ip -n h1 -6 route del default", &[]);

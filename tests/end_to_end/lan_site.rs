@@ -59,6 +59,7 @@ fn assert_peer_hit(site: &[Node], origin: &Origin) {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn nodes_configured_with_only_a_token_share_their_caches() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -66,6 +67,7 @@ fn nodes_configured_with_only_a_token_share_their_caches() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn site_forms_with_only_ipv6_link_local_addresses() {
     let lan = Lan::ipv6_only(2);
     // Allow only link-local traffic between hosts. Each host can still reach itself and the origin.
@@ -77,6 +79,7 @@ fn site_forms_with_only_ipv6_link_local_addresses() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn cloned_node_takes_a_new_identity_and_shares_downloads_with_the_original() {
     let lan = Lan::new(2);
     let origin = start_origin(&lan);
@@ -100,6 +103,7 @@ fn cloned_node_takes_a_new_identity_and_shares_downloads_with_the_original() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn nodes_find_each_other_through_seed_addresses_without_multicast() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -110,6 +114,7 @@ fn nodes_find_each_other_through_seed_addresses_without_multicast() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn machine_behind_a_router_joins_the_site_with_the_printed_join_command() {
     let lan = Lan::new(2);
     let multicast = "nft add table bridge router && nft add chain bridge router f '{ type filter hook forward priority 0; }' && \
@@ -127,6 +132,7 @@ fn machine_behind_a_router_joins_the_site_with_the_printed_join_command() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn two_sites_on_one_lan_stay_separate() {
     let lan = Lan::new(4);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
@@ -146,6 +152,7 @@ fn counter_value(node: &Node, name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -172,6 +179,7 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -196,6 +204,7 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn transfer_survives_a_disconnected_peer_and_the_peer_rejoins_later() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -221,6 +230,7 @@ fn transfer_survives_a_disconnected_peer_and_the_peer_rejoins_later() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn five_nodes_share_one_fetch_over_a_slow_uplink() {
     let lan = Lan::new(5);
     let origin = start_origin(&lan);
@@ -241,6 +251,7 @@ fn five_nodes_share_one_fetch_over_a_slow_uplink() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn popular_object_stays_cached_after_the_node_that_fetched_it_is_lost() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -261,6 +272,7 @@ fn popular_object_stays_cached_after_the_node_that_fetched_it_is_lost() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn drained_node_copies_its_objects_to_its_peers() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -288,6 +300,7 @@ fn drained_node_copies_its_objects_to_its_peers() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn rolling_restart_under_load_causes_no_client_error() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -386,17 +399,20 @@ fn check_site_survives_address_change(more: &[&str; 3]) {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn a_node_that_gets_another_address_while_it_runs_stays_in_the_site() {
     check_site_survives_address_change(&["", "", ""]);
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn seed_node_that_changes_address_stays_in_the_site_without_multicast() {
     let seeds = "[site]\nmdns = false\nseeds = [\"10.77.0.2:3142\"]\n";
     check_site_survives_address_change(&[seeds; 3]);
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
     let lan = Lan::new(2);
     let rules = "nft add table bridge noudp && nft add chain bridge noudp f '{ type filter hook forward priority 0; }' && \

@@ -8,7 +8,6 @@ use imirror_tests::machine::Machine;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::requirements::require_download;
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
@@ -57,8 +56,8 @@ fn publish_model(origin: &Origin, hub: &str, model: Vec<u8>) {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn hf_conda_pixi_and_go_use_the_node_leave_no_trace_and_fall_back_to_upstream() {
-    require_download("target/language-tools/bin/hf");
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("target/language-tools");
     let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), CertificateAuthority::default());
     let (bundle, hosts) = (dir.path().join("ca.pem"), dir.path().join("hosts"));

@@ -2,10 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::disallowed_methods)] // Other processes are waited for on the real clock.
 
-// This replaces `#[test]`, so that a test is left out if this machine cannot run it.
-#[macro_use]
-extern crate imirror_requirements;
-
 mod apk;
 mod apt_cacher_ng;
 mod bad_inputs;

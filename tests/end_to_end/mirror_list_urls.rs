@@ -118,6 +118,7 @@ fn only_repomd_versions_listed_in_the_metalink_are_served() {
 }
 
 #[test]
+#[ignore = "needs createrepo_c and rpmbuild"]
 fn prefetcher_refreshes_the_metalink_and_follows_a_withdrawal() {
     let tree = TempDir::new().unwrap();
     create_rpm_repository(tree.path());
@@ -141,6 +142,7 @@ fn prefetcher_refreshes_the_metalink_and_follows_a_withdrawal() {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn dnf_downloads_through_a_metalink() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
@@ -200,6 +202,7 @@ fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
 /// Recent package managers can fetch the top-level metadata from one mirror, and package indexes and packages from
 /// other mirrors.
 #[test]
+#[ignore = "needs createrepo_c and rpmbuild"]
 fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
@@ -235,6 +238,7 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
 }
 
 #[test]
+#[ignore = "needs createrepo_c and rpmbuild"]
 fn package_from_an_unknown_mirror_is_reused_for_other_mirrors_only_if_its_digest_matches() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();

@@ -92,6 +92,7 @@ impl SlowPeersFixture {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn two_slow_peers_each_send_half_of_the_file() {
     let fixture = SlowPeersFixture::with_two_nodes();
     let client = fixture.start_client_download();
@@ -103,6 +104,7 @@ fn two_slow_peers_each_send_half_of_the_file() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn download_from_two_peers_completes_when_one_freezes() {
     let mut fixture = SlowPeersFixture::with_two_nodes();
     let client = fixture.start_client_download();
@@ -112,6 +114,7 @@ fn download_from_two_peers_completes_when_one_freezes() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn download_from_two_peers_completes_when_one_dies() {
     let mut fixture = SlowPeersFixture::with_two_nodes();
     let client = fixture.start_client_download();
@@ -120,6 +123,7 @@ fn download_from_two_peers_completes_when_one_dies() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn download_from_two_peers_completes_when_one_sends_wrong_bytes() {
     let (lan, origin, url, body) = SlowPeersFixture::start_lan_and_origin();
     let holder = start_node(&lan, 0, SITE_TOKEN, "");

@@ -74,6 +74,7 @@ fn each_kind_of_client_gets_its_mirror_list_format() {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();
@@ -126,6 +127,7 @@ fn generated_metalink_gets_new_digests_when_the_upstream_metalink_is_reloaded() 
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn apt_downloads_through_a_mirror_list() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_deb_repository(tree.path())).unwrap();
@@ -163,6 +165,7 @@ fn nodes_in_setup_scripts(lan: &Lan) -> Vec<Vec<String>> {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn setup_distributes_clients_among_the_nodes() {
     let lan = Lan::new(3);
     let nodes = start_site(&lan, 2);
@@ -204,6 +207,7 @@ fn setup_distributes_clients_among_the_nodes() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn mirror_lists_are_updated_when_nodes_join_and_leave() {
     let lan = Lan::new(3);
     let mut nodes: Vec<Node> = ["lab1", "lab2"]

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use imirror_tests::http::Connection;
 use imirror_tests::namespace::Namespace;
-use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port, without_capabilities};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-use imirror_tests::requirements::without_capabilities;
 
 use super::site::start_site;
 
@@ -174,6 +173,7 @@ fn startup_error_and_exit_code(node: &Node) -> (String, Option<i32>) {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn startup_failure_reports_cause_and_remedy() {
     let new_node = || Node::new(reserve_loopback_port(), &[], "");
     let expect = |node: &Node, expected: &[&str], code| {
@@ -234,6 +234,7 @@ fn output_of(node: &Node, line: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
     let origin = Origin::start();
     let mut nodes = start_site(3, &origin);
@@ -254,6 +255,7 @@ fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn unresponsive_configured_upstream_is_reported_as_unreachable_but_a_mistyped_host_name_is_not() {
     // Nothing listens on this port.
     let silent = reserve_loopback_port().to_string();

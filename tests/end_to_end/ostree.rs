@@ -91,6 +91,7 @@ fn ostree_pull(repo: &Path) -> Output {
 }
 
 #[test]
+#[ignore = "needs ostree"]
 fn ostree_objects_are_downloaded_once_for_all_clients() {
     let fixture = OstreeFixture::new();
     for version in 1..=2 {
@@ -109,6 +110,7 @@ fn ostree_objects_are_downloaded_once_for_all_clients() {
 }
 
 #[test]
+#[ignore = "needs ostree"]
 fn objects_and_deltas_come_through_the_local_proxy_once() {
     let (origin, node, dir) = start_origin_and_node();
     let mut fixture = OstreeFixture { origin, node, dir };
@@ -139,6 +141,7 @@ fn objects_and_deltas_come_through_the_local_proxy_once() {
 }
 
 #[test]
+#[ignore = "needs ostree"]
 fn damaged_or_repacked_ostree_object_is_not_cached() {
     let fixture = OstreeFixture::new();
     fixture.commit(1);
@@ -158,6 +161,7 @@ fn damaged_or_repacked_ostree_object_is_not_cached() {
 }
 
 #[test]
+#[ignore = "needs ostree"]
 fn libostree_fails_over_at_once_when_upstream_is_down() {
     let fixture = OstreeFixture::new();
     fixture.commit(1);
@@ -173,6 +177,7 @@ fn libostree_fails_over_at_once_when_upstream_is_down() {
 }
 
 #[test]
+#[ignore = "needs flatpak"]
 fn flatpak_installs_from_the_node() {
     let fixture = OstreeFixture::new();
     let (repo, build) = (fixture.path("server"), fixture.path("build"));

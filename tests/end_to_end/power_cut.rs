@@ -5,13 +5,12 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-use imirror_tests::requirements::require_loop_devices;
 
 use crate::site::send_get_without_reading;
 
 #[test]
+#[ignore = "needs root and loop devices"]
 fn download_resumes_after_a_power_cut() {
-    require_loop_devices();
     let (origin, path, body) = (Origin::start(), "/pool/a_1_all.deb", pseudo_random_bytes(1, 12 << 20));
     origin.put(path, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(10 << 20)));
     // A download gets a journal only once it has run for a second, so the rate is limited.

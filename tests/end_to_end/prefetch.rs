@@ -174,6 +174,7 @@ fn three_nodes_prefetch_each_package_once() {
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn prepopulated_package_installs_with_its_dependencies_while_upstream_is_down() {
     let tree = TempDir::new().unwrap();
     let root = tree.path().join("repo");
@@ -456,6 +457,7 @@ fn superseded_packages_are_evicted_first() {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn dnf_installs_prepopulated_packages_while_upstream_is_down() {
     let tree = TempDir::new().unwrap();
     std::fs::create_dir_all(tree.path().join("repo/Packages")).unwrap();

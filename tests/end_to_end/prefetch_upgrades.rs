@@ -126,6 +126,7 @@ fn assert_prefetch_covers_upgrade(node: &Node, origin: &Origin, suffix: &str, up
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn apt_upgrades_without_any_package_from_upstream() {
     let (tree, origin) = (tempfile::tempdir().unwrap(), Origin::start());
     let repo = tree.path().join("repo");
@@ -165,6 +166,7 @@ fn apt_upgrades_without_any_package_from_upstream() {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn dnf_upgrades_without_any_package_from_upstream() {
     let (tree, origin) = (tempfile::tempdir().unwrap(), Origin::start());
     let repo = tree.path().join("repo");

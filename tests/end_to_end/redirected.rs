@@ -124,6 +124,7 @@ fn get(from: &Host, address: &str, host: &str, path: &str) -> Response {
 }
 
 #[test]
+#[ignore = "needs root, apt-utils, iproute2 and nftables"]
 fn traffic_redirected_by_a_router_is_served() {
     let network = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
     network.assert_serves_packages_and_forwards_the_rest();
@@ -139,6 +140,7 @@ fn traffic_redirected_by_a_router_is_served() {
 }
 
 #[test]
+#[ignore = "needs root, apt-utils, iproute2 and nftables"]
 fn traffic_intercepted_by_a_gateway_node_is_served() {
     let network = RedirectedNetwork::with_firewall_rules(NODE_AS_GATEWAY_SCRIPT);
     network.assert_serves_packages_and_forwards_the_rest();
@@ -153,6 +155,7 @@ fn traffic_intercepted_by_a_gateway_node_is_served() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn requests_through_a_reverse_proxy_or_port_forward_are_not_taken_for_intercepted_traffic() {
     let network = RedirectedNetwork::with_firewall_rules(&documented_router_rules());
     network.origin.put("/elsewhere/pool/a_1_all.deb", Page::new(pseudo_random_bytes(1, 50_000)));

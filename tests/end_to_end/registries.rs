@@ -263,6 +263,7 @@ fn damaged_manifest_is_downloaded_again_in_the_same_request() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
     let ca = RegistryCaFixture::new();
     let registry = Registry::start(&ca.authority);
@@ -379,6 +380,7 @@ fn podman_pull(storage: &Path, etc: &Path, image: &str) -> Output {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and podman"]
 fn podman_pulls_through_the_node_or_the_local_proxy_and_falls_back_to_upstream() {
     with_loopback_only(|| {
         let ca = RegistryCaFixture::new();

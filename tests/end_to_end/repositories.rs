@@ -482,6 +482,7 @@ fn run_client_for_each_of_two_mirrors(
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn apt_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
     let package = create_deb_repository(tree.path());
@@ -491,6 +492,7 @@ fn apt_with_two_mirrors_causes_one_download() {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn dnf_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
     let package = create_rpm_repository(tree.path());
@@ -682,6 +684,7 @@ fn wrong_package_index_does_not_corrupt_the_cache() {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn generated_metalink_names_the_current_metadata() {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(create_rpm_repository(tree.path())).unwrap();

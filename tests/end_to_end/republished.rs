@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::requirements::require_root;
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
 use tempfile::TempDir;
 
@@ -333,6 +332,7 @@ fn run_clients_while_republishing(
 }
 
 #[test]
+#[ignore = "needs apt and gpg"]
 fn apt_never_fails_while_a_repository_is_republished() {
     run_clients_while_republishing("deb", build_deb_repository, |node, origin, dir, key| {
         let sources = format!(
@@ -348,8 +348,8 @@ fn apt_never_fails_while_a_repository_is_republished() {
 }
 
 #[test]
+#[ignore = "needs root, dnf and gpg"]
 fn dnf_never_fails_while_a_repository_is_republished() {
-    require_root();
     run_clients_while_republishing("rpm", build_rpm_repository, |node, origin, dir, _| {
         let lines = format!("baseurl={}\nproxy=http://{node}\n", origin.url("/r"));
         run_command(dnf_command(&lines, dir).args(["--refresh", "install", "--downloadonly"]).args(PACKAGE_NAMES));

@@ -6,6 +6,7 @@ use imirror_tests::node::imirror_binary;
 use imirror_tests::terminal::Terminal;
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn service_is_not_confused_with_an_old_trial_and_uninstall_asks_before_deleting_the_last_token() {
     let lan = Lan::new(1);
     let machine = &Machine::start(lan.host(0), "first");

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
-use imirror_tests::requirements::{require_debian_with_all_programs, require_download};
 use imirror_tests::sha256_hex;
 use imirror_tests::tls::CertificateAuthority;
 use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
@@ -22,7 +21,7 @@ use crate::republished::SigningKey;
 pub(super) enum ClientDistribution {
     /// This machine's distribution, with dnf 4.
     Stable,
-    /// Debian testing, with dnf5. `tests/run` creates this system.
+    /// Debian testing, with dnf5. `tests/install-dependencies` creates this system.
     Today,
 }
 
@@ -33,7 +32,6 @@ impl ClientDistribution {
         if self == Self::Stable {
             return "/".into();
         }
-        require_download("target/todays-system");
         Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("todays-system")
     }
 }
@@ -51,7 +49,6 @@ impl Machine {
     }
 
     pub(super) fn with_distribution(system: ClientDistribution, files: &[(&str, String)]) -> Self {
-        require_debian_with_all_programs();
         let machine = Self { namespace: Namespace::new(), dir: TempDir::new().unwrap() };
         let mount = format!(
             "mount -t tmpfs tmpfs \"$1\"; cd \"$1\"; mkdir upper work all
@@ -192,12 +189,14 @@ pub(super) fn signed_deb_repository(tree: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn setup_configures_apt_with_one_line_sources() {
     let sources = ("/etc/apt/sources.list.d/lab.list", "deb [arch=amd64 signed-by=TREE/key.gpg] BASE stable main\n");
     check_setup_command(&[APT_SETTINGS, sources]);
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn setup_configures_apt_with_deb822_sources() {
     let sources =
         "Types: deb\nURIs: BASE\nSuites: stable\nComponents: main\nArchitectures: amd64\nSigned-By: TREE/key.gpg\n";
@@ -205,6 +204,7 @@ fn setup_configures_apt_with_deb822_sources() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn setup_configures_apt_with_a_mirror_list() {
     let list = "deb [arch=amd64 signed-by=TREE/key.gpg] mirror+file:/etc/apt/mirrors/lab.list stable main\n";
     let files = [APT_SETTINGS, ("/etc/apt/sources.list", list), ("/etc/apt/mirrors/lab.list", "BASE\n")];
@@ -261,6 +261,7 @@ const PACKAGE_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
 
 /// apt normally aborts if a transport is missing or exits early.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_falls_back_when_the_imirror_transport_is_missing_or_damaged() {
     for system in ClientDistribution::BOTH {
         let lab = AptFixture::with_distribution(system);
@@ -285,6 +286,7 @@ fn apt_falls_back_when_the_imirror_transport_is_missing_or_damaged() {
 /// apt starts another process of the imirror transport for the target of a redirect. That process must not wait for the
 /// unresponsive node again.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_tries_an_unresponsive_node_once_per_run() {
     let lab = AptFixture::new();
     let redirector = Origin::start_on(TcpListener::bind("127.0.0.2:0").unwrap());
@@ -303,6 +305,7 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
 /// The imirror transport uses Perl, but apt must still be able to finish an interrupted upgrade that has left Perl
 /// broken.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_falls_back_when_perl_is_broken() {
     let lab = AptFixture::new();
     lab.client.sh("printf '#!/bin/sh\\nexit 127\\n' >/tmp/perl; chmod 755 /tmp/perl; mv -f /tmp/perl /usr/bin/perl");
@@ -310,6 +313,7 @@ fn apt_falls_back_when_perl_is_broken() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_transport_that_the_administrator_has_disabled_stays_disabled() {
     let lab = AptFixture::new();
     let output = lab.client.sh(
@@ -319,6 +323,7 @@ fn apt_transport_that_the_administrator_has_disabled_stays_disabled() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_settings_for_a_single_host_apply() {
     let lab = AptFixture::new();
     // The node gets another host name than the mirror.
@@ -332,6 +337,7 @@ fn apt_settings_for_a_single_host_apply() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_tries_a_silent_mirror_once_and_then_uses_the_stale_metadata() {
     let (lab, path) = (AptFixture::new(), "/dists/stable/InRelease");
     lab.client.sh("apt-get update; rm -r /var/lib/apt/lists");
@@ -342,6 +348,7 @@ fn apt_tries_a_silent_mirror_once_and_then_uses_the_stale_metadata() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_stays_with_the_mirror_to_which_its_release_file_is_redirected() {
     let (mut lab, path) = (AptFixture::new(), "/dists/stable/InRelease");
     let redirector = Origin::start_on(TcpListener::bind("127.0.0.2:0").unwrap());
@@ -377,6 +384,7 @@ fn network_login_is_not_reported_as_a_missing_inrelease_file() {
 
 /// If `RootDir` is set, apt looks for the imirror transport under that directory too.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_works_with_another_root_directory() {
     let lab = AptFixture::new();
     let output = lab.client.sh(
@@ -392,6 +400,7 @@ fn apt_works_with_another_root_directory() {
 
 /// A manually configured proxy can refer to the node by a different host name.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
     let mut lab = AptFixture::new();
     let proxy = "Acquire::http::Proxy \\\"http://127.0.0.99:3142\\\";";
@@ -402,6 +411,7 @@ fn apt_falls_back_when_its_proxy_is_the_node_under_another_name() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
     for signal in ["-KILL", "-STOP"] {
         let lab = AptFixture::new();
@@ -422,6 +432,7 @@ fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
 
 /// apt retries a mirror that is busy for a few seconds, as it does without a node.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_waits_for_a_busy_mirror() {
     let lab = AptFixture::new();
     let page = lab.origin.page(PACKAGE_PATH);
@@ -438,6 +449,7 @@ fn apt_waits_for_a_busy_mirror() {
 
 /// Private repositories, and repositories that only HTTPS protects, must not be requested from a node over plain HTTP.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
     const SECRET_URL_TOKEN: &str = "hV7sQ2pLx9KdTz4R";
     let (tree, authority) = (TempDir::new().unwrap(), CertificateAuthority::default());
@@ -494,6 +506,7 @@ fn apt_bypasses_the_cache_for_private_or_unsigned_https_repositories() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn unauthorised_client_sees_why_setup_failed_with_both_curl_and_wget() {
     let node = Node::start(&[], "[clients]\nallow = [\"192.0.2.1\"]\n");
     let client = Machine::with_files(&[]);

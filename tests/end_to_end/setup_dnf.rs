@@ -72,6 +72,7 @@ fn direct_metadata_request_count(origin: &Origin) -> usize {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
     for system in ClientDistribution::BOTH {
         let mut lab = DnfFixture::new(system);
@@ -98,6 +99,7 @@ fn effective_dnf_settings_decide_whether_the_cache_is_bypassed() {
 
 /// The proxy may be the machine's only internet access.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn uncacheable_dnf_repository_keeps_a_node_as_its_proxy_while_that_node_is_up() {
     let mut lab = DnfFixture::new(ClientDistribution::Stable);
     let settings = format!("baseurl={}\nproxy=http://{}", lab.origin.url(""), lab.node.address());
@@ -115,6 +117,7 @@ fn uncacheable_dnf_repository_keeps_a_node_as_its_proxy_while_that_node_is_up() 
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn wget_is_used_when_curl_is_missing() {
     let lab = DnfFixture::new(ClientDistribution::Stable);
     lab.client.sh("rm /usr/bin/curl");
@@ -122,6 +125,7 @@ fn wget_is_used_when_curl_is_missing() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_uses_the_node_when_the_first_of_several_base_urls_is_missing() {
     let lab = DnfFixture::new(ClientDistribution::Stable);
     let urls = format!("{},{}", lab.origin.url("/gone"), lab.origin.url(""));
@@ -129,6 +133,7 @@ fn dnf_uses_the_node_when_the_first_of_several_base_urls_is_missing() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn package_named_like_a_subcommand_still_uses_the_node() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);
@@ -141,6 +146,7 @@ fn package_named_like_a_subcommand_still_uses_the_node() {
 
 /// dnf enables source repositories after it has read the other repositories.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn source_packages_are_downloaded_through_the_node() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);
@@ -156,6 +162,7 @@ fn source_packages_are_downloaded_through_the_node() {
 /// dnf must print upstream URLs rather than the node's, because scripts download from the printed URLs, sometimes on
 /// other machines.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_prints_upstream_urls_instead_of_node_urls() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);
@@ -165,6 +172,7 @@ fn dnf_prints_upstream_urls_instead_of_node_urls() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn cached_metadata_is_usable_with_and_without_the_node() {
     for system in ClientDistribution::BOTH {
         let mut lab = DnfFixture::new(system);
@@ -181,6 +189,7 @@ fn cached_metadata_is_usable_with_and_without_the_node() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf5_deletes_installed_packages_unless_keepcache_is_set() {
     let lab = DnfFixture::new(ClientDistribution::Today);
     let keeps_package = |script: &str| {
@@ -201,6 +210,7 @@ fn dnf5_deletes_installed_packages_unless_keepcache_is_set() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn undo_removes_the_node_from_the_dnf_cache_and_keeps_the_metadata() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);
@@ -213,6 +223,7 @@ fn undo_removes_the_node_from_the_dnf_cache_and_keeps_the_metadata() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_tries_an_unresponsive_node_only_once() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);
@@ -223,6 +234,7 @@ fn dnf_tries_an_unresponsive_node_only_once() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_works_when_the_imirror_program_is_missing() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);
@@ -240,6 +252,7 @@ fn dnf_works_when_the_imirror_program_is_missing() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn private_url_is_never_sent_to_a_node() {
     let lab = DnfFixture::new(ClientDistribution::Stable);
     let table = include_str!("../fixtures/private_urls.txt");
@@ -257,6 +270,7 @@ fn private_url_is_never_sent_to_a_node() {
 /// microdnf and PackageKit cannot report their effective settings, so imirror gives them copies of the `.repo` files
 /// that point at the node. Unsigned and private repositories must keep their original URLs in those copies.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_repositories() {
     let lab = DnfFixture::new(ClientDistribution::Stable);
     lab.client.sh(
@@ -278,12 +292,14 @@ fn repo_files_generated_for_microdnf_bypass_the_cache_for_unsigned_or_private_re
 
 /// dnf5 does not let a plugin change a base URL given on the command line.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn base_url_on_the_dnf5_command_line_bypasses_the_cache() {
     let lab = DnfFixture::new(ClientDistribution::Today);
     assert!(lab.bypasses_node_with_empty_cache(&format!("--repo=lab1 --setopt=lab1.baseurl={}", lab.origin.url(""))));
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn mirrorlist_repository_uses_the_node_and_falls_back_when_it_is_down() {
     for system in ClientDistribution::BOTH {
         let mut lab = DnfFixture::new(system);
@@ -309,6 +325,7 @@ fn mirrorlist_repository_uses_the_node_and_falls_back_when_it_is_down() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_keeps_the_mirrors_and_the_checksum_of_a_metalink() {
     const LIST_PATH: &str = "/metalink?repo=lab&arch=noarch";
     for system in ClientDistribution::BOTH {
@@ -338,6 +355,7 @@ fn dnf_keeps_the_mirrors_and_the_checksum_of_a_metalink() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_hook_maps_a_listed_mirror_whose_url_has_a_release_variable_and_an_at_sign() {
     for system in ClientDistribution::BOTH {
         let lab = DnfFixture::new(system);
@@ -353,6 +371,7 @@ fn dnf_hook_maps_a_listed_mirror_whose_url_has_a_release_variable_and_an_at_sign
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_hook_logs_in_to_the_proxy() {
     for system in ClientDistribution::BOTH {
         let (lab, proxy) = (DnfFixture::new(system), Origin::start());

@@ -18,6 +18,7 @@ const REFRESH_COMMANDS: [(&str, &str); 5] = [
 const STALE_WARNING: &str = "Updates may be missing";
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn stale_metadata_is_used_with_a_warning_and_only_if_upstream_fails_too() {
     let lab = HooksFixture::new("dash");
     for (command, path) in REFRESH_COMMANDS {
@@ -51,6 +52,7 @@ fn stale_metadata_is_used_with_a_warning_and_only_if_upstream_fails_too() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pacman_uses_later_mirrors_through_the_node() {
     let lab = HooksFixture::new("dash");
     let url = lab.client.sh("pacman -Sy >/dev/null; pacman -Sp imirror-hello");
@@ -74,6 +76,7 @@ fn pacman_uses_later_mirrors_through_the_node() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn excluded_host_or_repository_never_reaches_the_node() {
     let lab = HooksFixture::new("dash");
     let request_counts = |path: &str| {
@@ -95,6 +98,7 @@ fn excluded_host_or_repository_never_reaches_the_node() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_prints_its_own_error_for_a_server_that_is_gone() {
     let (mut lab, gone) = (HooksFixture::new("dash"), reserve_loopback_port());
     let mut assert_own_error = |node| {
@@ -112,6 +116,7 @@ fn apt_prints_its_own_error_for_a_server_that_is_gone() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn read_only_hook_skips_one_package_manager_and_a_directory_of_a_user_stops_the_setup() {
     let lab = HooksFixture::new("dash");
     let set_up = format!("sh /setup --no-binary --node {} --family zypper --family pacman 2>&1", lab.node.address());

@@ -68,6 +68,7 @@ impl HooksFixture {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
     const PRINT_ENVIRONMENT_SCRIPT: &str = r#"#!/bin/dash
         PATH=/usr/bin; printf '[%s]' "$@"; umask; cat; readlink /proc/$$/fd/3
@@ -111,6 +112,7 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn each_package_manager_hook_chooses_a_node_once_per_run() {
     let lab = HooksFixture::new("dash");
     let install_fake_binary = |code: &str| {
@@ -147,6 +149,7 @@ fn each_package_manager_hook_chooses_a_node_once_per_run() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn wrapper_queries_zypper_settings_again_only_after_they_change() {
     let lab = HooksFixture::new("dash");
     lab.client
@@ -171,6 +174,7 @@ fn wrapper_queries_zypper_settings_again_only_after_they_change() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
     const PACKAGE_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
     let (tree, authority) = (TempDir::new().unwrap(), CertificateAuthority::default());

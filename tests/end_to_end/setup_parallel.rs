@@ -157,6 +157,7 @@ impl ConcurrencyFixture {
 const REMOVE_ALL_NODES_SCRIPT: &str = "rm -f /usr/local/lib/imirror/site; : >/usr/local/lib/imirror/nodes";
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
     const BUILD_REPOSITORY_SCRIPT: &str = r"for n in $(seq 40); do
         echo $n >package$n.deb
@@ -180,6 +181,7 @@ fn apt_raises_its_pipeline_depth_for_the_node_but_not_for_mirrors() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
     const BUILD_REPOSITORY_SCRIPT: &str = r#"{
         printf 'Name: all\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n%%description\ntest\n'
@@ -199,6 +201,7 @@ fn dnf_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_parallel_downloads_are_not_raised_if_that_could_increase_the_load_on_a_mirror() {
     let files = [("/etc/yum.repos.d/lab.repo", "")];
     let lab = ConcurrencyFixture::new(ClientDistribution::Stable, "dnf", "echo '<repomd' >repomd.xml", &files, "");
@@ -227,6 +230,7 @@ fn dnf_parallel_downloads_are_not_raised_if_that_could_increase_the_load_on_a_mi
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pacman_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
     const BUILD_REPOSITORY_SCRIPT: &str = r"for n in $(seq 40); do
         file=package$n-1-1-any.pkg.tar.gz; echo $n >$file; mkdir package$n-1-1
@@ -256,6 +260,7 @@ fn pacman_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pacman_timeout_is_disabled_only_while_the_relay_watches_the_node() {
     const PACMAN_CONFIG: &str =
         "[options]\nArchitecture = auto\nParallelDownloads = 5\n[lab]\nServer = http://MIRROR/arch\n";

@@ -4,7 +4,6 @@
 use std::process::Command;
 
 use imirror_tests::node::{Node, imirror_binary};
-use imirror_tests::requirements::{require_debian_with_all_programs, require_download};
 use imirror_tests::sha256_hex;
 
 use crate::clients::run_command;
@@ -37,9 +36,8 @@ fn machine_with_apt() -> Machine {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node() {
-    require_debian_with_all_programs();
-    require_download("target/recipe-parsers");
     let mut node = Node::start(&[], "");
     let recipes = [
         (CLOUD_INIT_CHECK_SCRIPT, "deploy/cloud-init/user-data.yaml"),
@@ -64,6 +62,7 @@ fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node()
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run() {
     let (node, machine) = (Node::start(&[], ""), machine_with_apt());
     let page = String::from_utf8(node.request("GET", "/-/clients", &node.address(), &[]).body).unwrap();

@@ -56,6 +56,7 @@ fn run_setup_script(client: &Machine, node: &Node, manager: &str) -> String {
 
 /// Some servers accept requests only from package managers.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn repositories_are_probed_with_their_package_managers_user_agent() {
     for (system, has_curl) in [(ClientDistribution::Stable, true), (ClientDistribution::Today, false)] {
         let (authority, dir) = (CertificateAuthority::default(), TempDir::new().unwrap());
@@ -79,6 +80,7 @@ fn repositories_are_probed_with_their_package_managers_user_agent() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn untrusted_upstream_certificate_is_reported() {
     for (system, has_curl) in [(ClientDistribution::Today, true), (ClientDistribution::Stable, false)] {
         let (origin, client) = start_origin_and_client(system, &CertificateAuthority::default(), has_curl);

@@ -148,6 +148,7 @@ impl PackageServicesFixture {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
     let mut lab = fixture_with_packagekit_on_libdnf();
     let before = lab.client.shell("cat /etc/dnf/dnf.conf /etc/yum.repos.d/*");
@@ -180,6 +181,7 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
 /// GNOME Software upgrades the system by requesting another release from PackageKit. The releases in this test are
 /// named after the origin's directories.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
     let mut lab = fixture_with_packagekit_on_libdnf();
     for release in ["one", "two"] {
@@ -227,6 +229,7 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn packagekit_changes_are_written_to_the_real_repo_file_without_node_urls() {
     let lab = fixture_with_packagekit_on_libdnf();
     let mut expected = lab.read(LAB_REPO_PATH);
@@ -250,6 +253,7 @@ fn packagekit_changes_are_written_to_the_real_repo_file_without_node_urls() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn packagekit_reads_the_real_settings_after_a_release_upgrade() {
     let lab = fixture_with_packagekit_on_libdnf();
     for (upgrade, uses_copies) in [
@@ -264,6 +268,7 @@ fn packagekit_reads_the_real_settings_after_a_release_upgrade() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn packagekit_works_when_the_imirror_program_is_missing() {
     let lab = fixture_with_packagekit_on_libdnf();
     assert!(!lab.refresh_bypasses_node("one", "one"));
@@ -275,6 +280,7 @@ fn packagekit_works_when_the_imirror_program_is_missing() {
 
 /// A service fails to start if systemd cannot bind-mount one of its files.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn service_is_reported_and_left_unchanged_if_its_settings_cannot_be_bind_mounted() {
     let failing_bind_mount = ("/etc/systemd/system/run-.service.d/no.conf", "[Service]\nBindPaths=/nowhere\n");
     let settings = ("/etc/pacman.conf", "[lab]\nServer = BASE/one\n");
@@ -299,6 +305,7 @@ const DNF5_MAKECACHE_UNIT_FILE: (&str, &str) =
     ("/usr/lib/systemd/system/dnf5-makecache.service", "[Service]\nType=oneshot\nExecStart=/usr/bin/dnf5 makecache\n");
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf5_and_its_services_use_the_node_without_the_actions_plugin() {
     let repository = (LAB_REPO_PATH, "[lab]\nname=lab\nbaseurl=BASE/one\n");
     let mut lab = PackageServicesFixture::new(
@@ -327,6 +334,7 @@ fn dnf5_and_its_services_use_the_node_without_the_actions_plugin() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn setup_installs_the_dnf5_actions_plugin_through_the_node_and_drops_its_workarounds() {
     const PLUGIN_RPM_SPEC: &str = "Name: libdnf5-plugin-actions\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nAutoReqProv: no\n\
         %define __os_install_post %{nil}\n%define _build_id_links none\n%description\ntest\n\
@@ -364,6 +372,7 @@ fn setup_installs_the_dnf5_actions_plugin_through_the_node_and_drops_its_workaro
 // --- PackageKit on libzypp
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn packagekit_on_libzypp_uses_the_node_and_edits_the_original_repo_files() {
     const ZYPPER_REPO_PATH: &str = "/etc/zypp/repos.d/lab.repo";
     for system in ClientDistribution::BOTH {
@@ -405,6 +414,7 @@ const PACKAGEKIT_ALPM_CONFIG_FILE: (&str, &str) = ("/etc/PackageKit/alpm.d/pacma
 /// PackageKit sees a bind-mounted copy of `pacman.conf` that points at the node. That copy must be regenerated from the
 /// real file at each start, although the bind mount hides the real file from every command of the unit.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn packagekit_uses_the_node_with_current_pacman_settings() {
     let settings =
         ("/etc/pacman.conf", "[options]\nArchitecture = auto\nSigLevel = Required\n[lab]\nServer = BASE/one\n");
@@ -424,6 +434,7 @@ fn packagekit_uses_the_node_with_current_pacman_settings() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pamac_uses_the_node_and_can_write_its_settings() {
     const MIRROR_LIST_PATH: &str = "/etc/pacman.d/mirrorlist";
     let lab = PackageServicesFixture::new(

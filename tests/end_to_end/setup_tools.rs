@@ -88,6 +88,7 @@ impl LocalProxyFixture {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
     let lab = LocalProxyFixture::new();
     let client = &lab.client;
@@ -141,6 +142,7 @@ fn local_proxy_failure_neither_frees_its_port_nor_breaks_ostree_and_pip() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn upgrade_keeps_the_old_python_proxy_unless_the_new_local_proxy_works() {
     let lab = LocalProxyFixture::new();
     let client = &lab.client;

@@ -144,6 +144,7 @@ fn download_with_zypper(client: &Machine, options: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_uses_the_node_and_falls_back_when_it_dies() {
     for system in ClientDistribution::BOTH {
         let lab = WrapperFixture::with_distribution(system, signed_rpm_repository);
@@ -166,6 +167,7 @@ fn zypper_uses_the_node_and_falls_back_when_it_dies() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_bypasses_the_cache_for_unsigned_https_repositories() {
     for system in ClientDistribution::BOTH {
         let lab = WrapperFixture::with_distribution(system, signed_rpm_repository);
@@ -184,6 +186,7 @@ fn zypper_bypasses_the_cache_for_unsigned_https_repositories() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_bypasses_the_cache_when_it_has_a_saved_password() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let saved = ("/etc/zypp/credentials.cat", "[BASE]\nusername = me\npassword = secret\n");
@@ -194,6 +197,7 @@ fn zypper_bypasses_the_cache_when_it_has_a_saved_password() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_behaves_as_it_does_without_the_wrapper() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
@@ -214,6 +218,7 @@ fn zypper_behaves_as_it_does_without_the_wrapper() {
 
 /// Image builds and transactional-update run zypper with a different root directory.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
@@ -236,6 +241,7 @@ fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
 
 /// libzypp reads a manually configured proxy by itself. That proxy can be a node that is down.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
@@ -257,6 +263,7 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
 
 /// The proxy may be the machine's only internet access.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn uncacheable_zypper_repository_keeps_a_node_as_its_proxy_while_that_node_is_up() {
     let mut lab = WrapperFixture::new(signed_rpm_repository);
     let unsigned =
@@ -277,6 +284,7 @@ fn uncacheable_zypper_repository_keeps_a_node_as_its_proxy_while_that_node_is_up
 
 /// zypper reads every file in the services directory and aborts on a duplicate service.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_service_refresh_through_the_wrapper_creates_no_duplicate_service() {
     for system in ClientDistribution::BOTH {
         let lab = WrapperFixture::with_distribution(system, signed_rpm_repository);
@@ -311,6 +319,7 @@ pub(super) fn package_that_adds_a_service_and_repository(tree: &Path) -> PathBuf
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_settings_added_by_a_package_are_kept() {
     for system in ClientDistribution::BOTH {
         let lab = WrapperFixture::with_distribution(system, |tree| {
@@ -327,6 +336,7 @@ fn zypper_settings_added_by_a_package_are_kept() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn forced_zypper_service_refresh_adds_the_services_repository() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let service =
@@ -339,6 +349,7 @@ fn forced_zypper_service_refresh_adds_the_services_repository() {
 
 /// libzypp treats an unrecognised URL as a plain directory of packages, and accepts an empty one.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn zypper_reports_a_missing_repository() {
     let lab = WrapperFixture::new(signed_rpm_repository);
     let (client, _) = lab.set_up_client("zypper", &[ZYPPER_REPO_FILE]);
@@ -375,6 +386,7 @@ fn pacman_client(lab: &WrapperFixture, settings: (&str, &str)) -> (Machine, Stri
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pacman_uses_the_node_and_falls_back_when_it_dies() {
     for system in ClientDistribution::BOTH {
         let lab = WrapperFixture::with_distribution(system, signed_pacman_repository);
@@ -397,6 +409,7 @@ fn pacman_uses_the_node_and_falls_back_when_it_dies() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn pacman_bypasses_the_cache_for_unsigned_https_repositories() {
     for system in ClientDistribution::BOTH {
         let lab = WrapperFixture::with_distribution(system, signed_pacman_repository);
@@ -411,6 +424,7 @@ fn pacman_bypasses_the_cache_for_unsigned_https_repositories() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn wrapper_leaves_pacman_input_and_output_unchanged() {
     let lab = WrapperFixture::new(signed_pacman_repository);
     let (client, _) = pacman_client(&lab, PACMAN_SETTINGS);
@@ -427,6 +441,7 @@ fn wrapper_leaves_pacman_input_and_output_unchanged() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn repeated_pacman_run_starts_the_binary_twice_and_reads_its_settings_only_after_a_change() {
     let lab = WrapperFixture::new(signed_pacman_repository);
     let (client, _) = pacman_client(&lab, PACMAN_SETTINGS);
@@ -453,6 +468,7 @@ fn repeated_pacman_run_starts_the_binary_twice_and_reads_its_settings_only_after
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn private_urls_are_never_sent_to_a_node() {
     let lab = WrapperFixture::new(signed_pacman_repository);
     let examples = include_str!("../fixtures/private_urls.txt");
@@ -533,6 +549,7 @@ fn apk_client(lab: &WrapperFixture) -> (Machine, String) {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apk_uses_the_node_for_verified_packages_and_its_cache_works_without_the_wrapper() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, output) = apk_client(&lab);
@@ -549,6 +566,7 @@ fn apk_uses_the_node_for_verified_packages_and_its_cache_works_without_the_wrapp
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apk_falls_back_when_the_node_dies_and_installs_nothing_twice() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
@@ -562,6 +580,7 @@ fn apk_falls_back_when_the_node_dies_and_installs_nothing_twice() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apk_falls_back_when_upstream_refuses_the_node() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
@@ -572,6 +591,7 @@ fn apk_falls_back_when_upstream_refuses_the_node() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apk_wrapper_passes_through_exit_status_and_signals() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);
@@ -586,6 +606,7 @@ fn apk_wrapper_passes_through_exit_status_and_signals() {
 
 /// A node that accepts connections but never responds causes only one timeout per run, however many files are fetched.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn unresponsive_node_is_tried_once_per_run() {
     let lab = WrapperFixture::new(apk_repository);
     let (client, _) = apk_client(&lab);

@@ -49,6 +49,7 @@ fn get(node: &Node, origin: &Origin, path: &str) -> Response {
 }
 
 #[test]
+#[ignore = "needs gpg"]
 fn inline_signed_metadata_is_served_only_if_it_verifies() {
     let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     let signed = |day: u8, key: &SigningKey| key.clear_sign(&release_file_text(day));
@@ -81,6 +82,7 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
 }
 
 #[test]
+#[ignore = "needs gpg"]
 fn uncacheable_metadata_is_served_only_if_it_verifies() {
     let (key, origin) = (SigningKey::new(), Origin::start());
     let node = start_node_with_keyring(&origin, &key.public_key_path());
@@ -106,6 +108,7 @@ fn uncacheable_metadata_is_served_only_if_it_verifies() {
 
 /// Debian 13 has only `sqv`, and other systems have `gpgv`. The node must use only options that old versions support.
 #[test]
+#[ignore = "needs gpg and user namespaces"]
 fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
     let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     let tools = tempfile::tempdir().unwrap();
@@ -148,6 +151,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
 }
 
 #[test]
+#[ignore = "needs gpg"]
 fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
     let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     // Binary signatures are OpenPGP packets, so they can be concatenated.
@@ -172,6 +176,7 @@ fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
 }
 
 #[test]
+#[ignore = "needs gpg"]
 fn metadata_is_verified_against_its_detached_signature() {
     let (key, unknown_key, origin) = (SigningKey::new(), SigningKey::new(), Origin::start());
     let armoured = key.export_armoured_public_key();
@@ -211,6 +216,7 @@ fn metadata_is_verified_against_its_detached_signature() {
 }
 
 #[test]
+#[ignore = "needs gpg"]
 fn client_gets_the_signature_that_matches_its_metadata() {
     let (key, origin) = (SigningKey::new(), Origin::start());
     let index = "<metadata packages=\"0\"></metadata>".to_owned();
@@ -309,6 +315,7 @@ fn date_alone_does_not_pair_a_signature_with_its_metadata() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn missing_keyring_is_reported() {
     let origin = Origin::start();
     publish_file(&origin, IN_RELEASE_PATH, 1, "x");
@@ -350,6 +357,7 @@ fn possibly_truncated_signature_is_not_served_from_the_cache() {
 }
 
 #[test]
+#[ignore = "needs gpg"]
 fn redirect_that_the_node_does_not_follow_is_not_forwarded_in_place_of_verified_metadata() {
     let (key, origin) = (SigningKey::new(), Origin::start());
     let redirect = Misbehaviour::MovedTo("ftp://example.org/InRelease".into());
@@ -360,6 +368,7 @@ fn redirect_that_the_node_does_not_follow_is_not_forwarded_in_place_of_verified_
 }
 
 #[test]
+#[ignore = "needs gpg"]
 fn node_with_a_detached_signature_is_drained_completely() {
     let (key, origin, text) = (SigningKey::new(), Origin::start(), release_file_text(1));
     publish_file(&origin, RELEASE_PATH, 1, text.clone());

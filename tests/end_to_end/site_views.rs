@@ -59,6 +59,7 @@ fn stopped_node_stays_listed_across_restarts_until_it_is_removed() {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn list_and_why_commands_find_files_on_all_nodes_by_package_name() {
     let origin = Origin::start();
     let nodes = start_site(2, &origin);
@@ -122,6 +123,7 @@ fn table_sums(browser: &mut Browser, section: &str) -> Value {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn site_statistics_add_up_even_while_a_node_is_down() {
     let origin = Origin::start();
     let mut nodes = start_site(3, &origin);
@@ -181,6 +183,7 @@ fn copy_count_of_a_popular_package_falls_after_a_purge() {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn web_ui_pages_are_readable_and_tables_stay_sorted_during_live_updates() {
     let origin = Origin::start();
     let mut nodes = start_site(3, &origin);
@@ -258,6 +261,7 @@ fn other_users_can_read_what_the_web_ui_shows_but_change_nothing() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn corrupt_package_is_reported_as_a_checksum_mismatch_and_fails_doctor_strict() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");

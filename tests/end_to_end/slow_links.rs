@@ -33,6 +33,7 @@ fn cache_file_on_one_node(site: &[Node], origin: &Origin, path: &str, size: usiz
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn control_messages_get_through_a_saturated_link() {
     const READER_COUNT: usize = 4;
     const FILE_BYTES: usize = 6_000_000;
@@ -90,6 +91,7 @@ fn set_mtu(lan: &Lan, index: usize, mtu: &str) {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn transfer_succeeds_over_a_small_mtu() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
@@ -102,6 +104,7 @@ fn transfer_succeeds_over_a_small_mtu() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn peer_transfers_keep_working_when_the_path_mtu_shrinks() {
     let lan = Lan::new(2);
     let origin = start_origin(&lan);

@@ -43,6 +43,7 @@ fn download(site: &SiteWithHttpsOrigin, node: &str, name: &str, start: &[u8]) {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn public_snap_crosses_the_uplink_once_through_two_nodes_at_once() {
     let (mut site, store) = start_site_and_store(2);
     store.publish("lab", snap_content(1).with_misbehaviour(Misbehaviour::StallAt(SNAP_BYTES / 2)));
@@ -64,6 +65,7 @@ fn public_snap_crosses_the_uplink_once_through_two_nodes_at_once() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn private_and_paid_snaps_never_reach_a_node_and_a_forged_snap_is_replaced() {
     let ((site, store), node) = (start_site_and_store(0), Origin::start());
     node.put(
@@ -109,6 +111,7 @@ fn start_node_and_client_with_snapd(lan: &Lan, dir: &Path) -> (SnapStore, Node, 
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn snapd_uses_the_node_until_it_gets_a_proxy_or_the_setup_is_undone() {
     let (lan, dir) = (Lan::new(2), TempDir::new().unwrap());
     let (store, node, client) = start_node_and_client_with_snapd(&lan, dir.path());

@@ -36,6 +36,7 @@ const CACHE_SIZE: &str = "2MiB";
 const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn overlapping_faults_cause_no_wrong_bytes_and_no_unexplained_failures() {
     let setting = std::env::var("IMIRROR_SOAK").unwrap_or_default();
     let mut numbers = setting.split_terminator(',').map(|word| word.parse::<u64>().expect("SEED or SEED,ROUNDS"));

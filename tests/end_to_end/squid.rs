@@ -83,6 +83,7 @@ fn fetch_until_route_matches(squid: &Squid, origin: &Origin, from: u32, is_expec
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn squid_routes_packages_through_the_nodes_and_goes_direct_when_all_are_down() {
     let origin = Origin::start();
     let mut site = start_site(2, &origin);
@@ -125,6 +126,7 @@ fn squid_routes_packages_through_the_nodes_and_goes_direct_when_all_are_down() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn squid_config_with_a_host_list_routes_only_packages_to_the_node() {
     let (one, two) = (Origin::start(), Origin::start());
     let nodes =
@@ -262,6 +264,7 @@ fn wait_until_helper_notices_stopped_node(helper: &mut SquidHelperProcess, url: 
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
     let origin = Origin::start();
     let mut node = start_site(1, &origin).pop().unwrap();
@@ -316,6 +319,7 @@ fn package_urls_are_rewritten_to_the_node_while_it_is_up() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn squid_that_blocks_packages_is_reported_with_a_remedy() {
     let (origin, mut squid) = (Origin::start(), Squid::new());
     let body = publish_numbered_package(&origin, 1);
@@ -346,6 +350,7 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
 const TWO_CONNECTION_LIMIT_CONFIG: &str = "acl many maxconn 2\nhttp_access deny many\n";
 
 #[test]
+#[ignore = "needs Squid"]
 fn tunnel_waits_when_squid_limits_connections() {
     let (origin, squid) = (Origin::start(), Squid::start_with_config(TWO_CONNECTION_LIMIT_CONFIG));
     let port = origin.address().rsplit_once(':').unwrap().1;
@@ -365,6 +370,7 @@ fn tunnel_waits_when_squid_limits_connections() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
     for (lines, file, refusal) in [
         (TWO_CONNECTION_LIMIT_CONFIG, "access.log", "TCP_DENIED/403"),
@@ -392,6 +398,7 @@ fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn squid_stores_a_package_once_for_all_mirrors() {
     let (one, two, three) = (Origin::start(), Origin::start(), Origin::start());
     let (hello, other) = (pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 1000));
@@ -453,6 +460,7 @@ fn wait_for_reloads(squid: &Squid, count: usize) {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
     let origin = Origin::start();
     let mut site = start_site(2, &origin);
@@ -502,6 +510,7 @@ fn generated_squid_config_is_kept_up_to_date_and_squid_reloads_it() {
 
 /// Checks that Squid accepts the configuration files in `deploy/squid/` that have no test of their own.
 #[test]
+#[ignore = "needs Squid"]
 fn squid_accepts_all_shipped_configuration_files() {
     for name in
         ["nodes-as-parents.conf", "nodes-as-siblings.conf", "squid-as-parent.conf", "rewrite.conf", "store-id.conf"]

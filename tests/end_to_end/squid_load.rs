@@ -91,6 +91,7 @@ fn start_two_nodes(origin: &Origin) -> Vec<Node> {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn node_reduces_the_load_on_squid() {
     let origin = Origin::start();
     (0..PACKAGE_COUNT)

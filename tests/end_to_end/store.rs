@@ -4,7 +4,6 @@ use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
-use imirror_tests::requirements::require_root;
 
 fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
@@ -162,8 +161,8 @@ fn startup_fails_if_a_directory_is_in_use_or_a_setting_is_invalid() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_is_warned_if_the_directory_belongs_to_the_service_user() {
-    require_root();
     let (_origin, mut node) = start_origin_and_node();
     node.stop();
     std::os::unix::fs::chown(node.dir().join("cache"), Some(12345), None).unwrap();

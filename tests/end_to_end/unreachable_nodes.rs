@@ -10,6 +10,7 @@ use crate::lan_site::{start_origin, start_site};
 use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, DNF_DOWNLOAD_SCRIPT};
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn client_uses_the_second_node_when_the_first_is_down() {
     let lan = Lan::new(3);
     let (origin, mut nodes) = (start_origin(&lan), start_site(&lan, 2));

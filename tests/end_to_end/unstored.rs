@@ -116,6 +116,7 @@ fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_serves_new_metadata_and_the_rebuilt_package() {
     let (origin, old, new) = (Origin::start(), pseudo_random_bytes(1, 300_000), pseudo_random_bytes(2, 300_000));
     let (peer, full) = site_with_small_disk(&origin);
@@ -132,6 +133,7 @@ fn node_with_a_full_disk_serves_new_metadata_and_the_rebuilt_package() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_serves_a_package_that_it_has_under_another_name() {
     let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 300_000));
     let (_peer, full) = site_with_small_disk(&origin);
@@ -147,6 +149,7 @@ fn node_with_a_full_disk_serves_a_package_that_it_has_under_another_name() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
     let (origin, body) = (Origin::start(), pseudo_random_bytes(1, 3_000_000));
     let (_peer, full) = site_with_small_disk(&origin);
@@ -164,6 +167,7 @@ fn node_with_a_full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_on
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn node_with_a_full_disk_serves_new_metadata_after_the_old_release_file_is_purged() {
     let origin = Origin::start();
     let (_peer, full) = site_with_small_disk(&origin);

@@ -112,6 +112,7 @@ fn certificate_authority_added_later_is_trusted_without_a_restart() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("bundle.pem");
@@ -204,6 +205,7 @@ fn start_name_server(ip: [u8; 4], responds: bool) -> Arc<AtomicUsize> {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn unresponsive_first_name_server_only_causes_a_delay() {
     with_loopback_only(|| {
         let (silent, good) = (start_name_server([127, 0, 0, 2], false), start_name_server([127, 0, 0, 3], true));
@@ -229,6 +231,7 @@ fn unresponsive_first_name_server_only_causes_a_delay() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn node_authenticates_to_a_parent_squid() {
     let authority = CertificateAuthority::default();
     let (plain, secure) =
@@ -268,6 +271,7 @@ fn node_authenticates_to_a_parent_squid() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn wrong_or_missing_parent_proxy_password_gets_502_with_an_explanation() {
     let authority = CertificateAuthority::default();
     let (plain, secure) =
@@ -296,6 +300,7 @@ fn unreachable_parent_proxy_is_reported() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     let origin = Origin::start();
     let mut squid = Squid::start("lab", "secret");
@@ -319,6 +324,7 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn connect_tunnels_use_the_parent_squid_with_the_nodes_password() {
     let authority = CertificateAuthority::default();
     let secure = Origin::start_tls(authority.server_config(LOOPBACK_IP, CERTIFICATE_VALIDITY_YEARS));
@@ -335,6 +341,7 @@ fn connect_tunnels_use_the_parent_squid_with_the_nodes_password() {
 }
 
 #[test]
+#[ignore = "needs root, createrepo_c, dnf and rpmbuild"]
 fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     let authority = CertificateAuthority::default();
     let (secure, plain) =

@@ -89,6 +89,7 @@ fn why_lookup_and_purge_find_a_file_in_the_spelling_of_any_client() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
 fn documented_nginx_recipe_puts_the_web_ui_behind_https_and_a_login() {
     let (node, authority) = (Node::start(&[], ""), CertificateAuthority::default());
     let (passwords, certificate) = (node.dir().join("passwords"), node.dir().join("ca.pem"));

@@ -70,6 +70,7 @@ fn start_busy_node() -> (Origin, Node, Connection) {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn any_node_shows_the_activity_of_its_peers() {
     let origin = Origin::start();
     let site = start_site(2, &origin);
@@ -122,6 +123,7 @@ fn any_node_shows_the_activity_of_its_peers() {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn web_ui_updates_live_and_contacts_only_its_node() {
     let (origin, mut node, mut download) = start_busy_node();
     let mut browser = Browser::start();
@@ -180,6 +182,7 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn tables_are_rendered_without_javascript() {
     let (_origin, node, _download) = start_busy_node();
     let mut browser = Browser::start();
@@ -201,6 +204,7 @@ fn tables_are_rendered_without_javascript() {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn any_node_shows_the_whole_site() {
     let origin = Origin::start();
     let nodes = start_site(3, &origin);
@@ -226,6 +230,7 @@ fn any_node_shows_the_whole_site() {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn setup_page_shows_the_node_address_that_the_browser_used() {
     let (_origin, node, _download) = start_busy_node();
     let mut browser = Browser::start();
@@ -354,6 +359,7 @@ pub(crate) fn check_appearance(browser: &mut Browser, name: &str) {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn empty_web_ui_shows_the_setup_command() {
     let node = Node::start(&[], "");
     let mut browser = Browser::start();
@@ -403,6 +409,7 @@ fn month_of_history_in_the_previous_format() -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs chromium-headless-shell"]
 fn month_of_traffic_history_in_the_old_file_format_is_shown_in_full() {
     let (_origin, mut node, download) = start_busy_node();
     drop(download);

@@ -279,6 +279,7 @@ fn absent_workstation_is_not_reported_and_keeps_its_name_in_the_statistics() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn workstation_frees_disk_space_and_still_serves() {
     let (origin, namespace) = (Origin::start(), Namespace::new());
     let (body, url) = (pseudo_random_bytes(1, 2_000_000), origin.url(&pool_path("hello")));
@@ -306,6 +307,7 @@ fn workstation_frees_disk_space_and_still_serves() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn one_command_installs_a_workstation_that_guests_cannot_reach_and_uninstalling_undoes_it() {
     let lan = Lan::new(2);
     let machine = Machine::start(lan.host(0), "desk");

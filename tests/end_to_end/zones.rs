@@ -50,6 +50,7 @@ fn start_nodes(lan: &Lan, settings: &[&str]) -> Vec<Node> {
 }
 
 #[test]
+#[ignore = "needs root, apt-utils, iproute2 and nftables"]
 fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first() {
     let lan = Lan::new(3);
     lan.shell(REMOTE_BUILDING_SETUP_SCRIPT, &[]);
@@ -92,6 +93,7 @@ fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first()
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn zone_without_an_uplink_downloads_through_another_zone() {
     let lan = Lan::new(2);
     lan.shell("ip -n h2 route add unreachable 10.77.0.254/32", &[]);
@@ -109,6 +111,7 @@ fn zone_without_an_uplink_downloads_through_another_zone() {
 }
 
 #[test]
+#[ignore = "needs apt-utils"]
 fn node_without_the_metadata_shares_the_download_of_a_node_that_has_it() {
     let dir = tempfile::tempdir().unwrap();
     let package = std::fs::read(create_deb_repository(dir.path())).unwrap();
@@ -136,6 +139,7 @@ fn node_without_the_metadata_shares_the_download_of_a_node_that_has_it() {
 }
 
 #[test]
+#[ignore = "needs root, iproute2 and nftables"]
 fn replication_traffic_stays_within_its_rate_limit() {
     let lan = Lan::new(2);
     let origin = start_origin(&lan);

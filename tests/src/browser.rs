@@ -11,8 +11,6 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::requirements::require_programs;
-
 /// Timeout for a response from the browser.
 const BROWSER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -29,7 +27,6 @@ pub struct Browser {
 
 impl Browser {
     pub fn start() -> Self {
-        require_programs(&["chromium-headless-shell"]);
         let profile = tempfile::tempdir().unwrap();
         // Chromium reads commands from file descriptor 3 and writes responses to descriptor 4.
         let mut process = Command::new("sh")

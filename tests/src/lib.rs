@@ -13,7 +13,6 @@ pub mod nginx;
 pub mod node;
 pub mod origin;
 pub mod registry;
-pub mod requirements;
 pub mod snap_store;
 pub mod squid;
 pub mod terminal;

@@ -13,7 +13,6 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use crate::netns::Host;
-use crate::requirements::require_debian_with_all_programs;
 use crate::wait::poll_until;
 
 /// The script that sets up and holds the container. `$1` is the test's directory, `$2` the network namespace, `$3` the
@@ -109,7 +108,6 @@ impl Machine {
     /// Starts a container from the root file system `root`, and mounts this machine's `directory` in it, read-only and
     /// at the same path.
     pub fn start_with_directory(root: &Path, directory: &Path, host: &Host, name: &str) -> Self {
-        require_debian_with_all_programs();
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("shared")).unwrap();
         let mut holder = Command::new("unshare")

@@ -5,8 +5,6 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::requirements::{require_root, require_user_namespaces};
-
 /// A mount namespace, held by a process that exits when its standard input closes.
 pub struct Namespace {
     holder: Child,
@@ -17,10 +15,7 @@ impl Namespace {
     pub fn new() -> Self {
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--propagation", "private"]);
-        if rustix::process::getuid().is_root() {
-            require_root();
-        } else {
-            require_user_namespaces();
+        if !rustix::process::getuid().is_root() {
             unshare.arg("--map-root-user");
         }
         let mut holder = unshare.arg("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

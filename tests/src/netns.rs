@@ -15,8 +15,6 @@ use std::time::Duration;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::requirements::{require_programs, require_root};
-
 /// The script of the process that keeps the LAN alive. It mounts a private `/run/netns`, reports that it is ready,
 /// waits, and then kills the processes on all hosts.
 const NAMESPACE_HOLDER_SCRIPT: &str = "
@@ -64,8 +62,6 @@ END";
 
 /// Runs a test on a thread in a new network namespace that has only loopback. Child processes inherit the namespace.
 pub fn with_loopback_only(test: impl FnOnce() + Send + 'static) {
-    require_root();
-    require_programs(&["ip"]);
     let run_in_namespace = move || {
         #[expect(deprecated, reason = "deprecated for what it does to file descriptors, which are not touched here")]
         rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNET).expect("network namespaces need root");
@@ -104,8 +100,6 @@ impl Lan {
     }
 
     fn create_hosts(host_count: usize, ipv4: bool) -> Self {
-        require_root();
-        require_programs(&["ip", "nft", "tc"]);
         assert!((1..=200).contains(&host_count));
         let mut holder = Command::new("unshare")
             .args(["--net", "--mount", "--propagation", "private", "sh", "-ec", NAMESPACE_HOLDER_SCRIPT])

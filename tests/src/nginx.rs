@@ -6,7 +6,6 @@ use std::process::{Child, Command};
 use tempfile::TempDir;
 
 use crate::node::reserve_loopback_port;
-use crate::requirements::require_programs;
 use crate::tls::CertificateAuthority;
 use crate::wait::wait_until;
 
@@ -96,7 +95,6 @@ impl Nginx {
              }}"
         );
         std::fs::write(dir.path().join("nginx.conf"), config).unwrap();
-        require_programs(&["/usr/sbin/nginx"]);
         let mut command = Command::new("/usr/sbin/nginx");
         command.arg("-p").arg(dir.path()).arg("-c").arg(dir.path().join("nginx.conf"));
         let process = command.spawn().expect("nginx is installed");

@@ -16,7 +16,6 @@ use tempfile::TempDir;
 use crate::http::{Connection, Response, request_on_connection};
 use crate::namespace::Namespace;
 use crate::netns::Host;
-use crate::requirements::require_user_namespaces;
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// How long test nodes wait for a peer to grant a lease. After the normal 50 to 200 ms, a node goes upstream itself, so
@@ -152,7 +151,6 @@ impl Node {
     }
 
     pub fn doctor_with_arguments(&self, options: &[&str]) -> Output {
-        require_user_namespaces();
         self.command_with_wrapper(&["unshare", "--map-root-user", "--net"], &[&["doctor"], options].concat())
             .output()
             .unwrap()
@@ -297,6 +295,11 @@ pub fn cpu_time(pid: u32) -> Duration {
     // Skip past the process name, which is in parentheses and may contain any character.
     let ticks = stat.rsplit(')').next().into_iter().flat_map(str::split_whitespace).skip(11).take(2);
     Duration::from_millis(10 * ticks.map(|ticks| ticks.parse::<u64>().expect("a number")).sum::<u64>())
+}
+
+/// Returns a wrapper command that makes a program subject to file permissions, even if the tests run as root.
+pub fn without_capabilities() -> &'static [&'static str] {
+    if rustix::process::getuid().is_root() { &["setpriv", "--bounding-set=-all", "--inh-caps=-all"] } else { &["env"] }
 }
 
 /// Returns the binary that `IMIRROR_BIN` names, or else the one that was built with the tests.

@@ -20,7 +20,6 @@ use sha3::Sha3_384;
 use sha3::digest::DynDigest;
 
 use crate::origin::{Misbehaviour, Origin, Page, RecordedRequest};
-use crate::requirements::require_download;
 use crate::sha256_hex;
 
 /// The part of snapd's error message that shows that it has verified a download and then looked for the signature.
@@ -147,7 +146,6 @@ fn json_page(value: &Value) -> Page {
 
 /// Returns the directory in which snapd from Debian testing is unpacked.
 pub fn unpacked_snapd() -> PathBuf {
-    require_download("target/snapd");
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("snapd")
 }
 

@@ -11,7 +11,6 @@ use tempfile::TempDir;
 
 use crate::http::{Connection, Response, request_on_connection};
 use crate::node::{imirror_binary, reserve_loopback_port};
-use crate::requirements::require_programs;
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// Debian installs Squid here, which is not in every user's `PATH`.
@@ -77,7 +76,6 @@ impl Squid {
 
     /// Returns a command that runs Squid with this configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        require_programs(&[SQUID_BINARY]);
         let mut command = Command::new(SQUID_BINARY);
         // A unique service name keeps concurrent instances from sharing resources.
         command.args(["-n", &format!("t{}", self.address.rsplit(':').next().unwrap())]);

@@ -79,8 +79,9 @@ pub(super) fn apt_machine() -> Machine {
 }
 
 #[test]
+#[ignore = "needs dash and busybox"]
 fn binary_is_downloaded_once_repaired_and_removed_in_every_shell() {
-    for shell in shells() {
+    for shell in SHELLS {
         let (node, machine) = (FakeNodeServingBinary::start_with_valid_binary(), apt_machine());
         let run = |flags| machine.run_script(&node.script, shell, flags);
         let before = machine.snapshot_files();

@@ -6,6 +6,7 @@ use super::*;
 const EARLIER_SETUP_SCRIPT: &str = include_str!("../../../tests/fixtures/released.sh");
 
 #[test]
+#[ignore = "needs dash and busybox"]
 fn earlier_setup_is_reverted_byte_for_byte() {
     let node = start_fake_node();
     let machine = machine_with_unusual_configs();
@@ -13,7 +14,7 @@ fn earlier_setup_is_reverted_byte_for_byte() {
     machine.run_script(EARLIER_SETUP_SCRIPT, &["sh"], &format!("--node {node}"));
     let edited = machine.snapshot_files();
     assert_ne!(edited, before);
-    for shell in shells() {
+    for shell in SHELLS {
         assert_eq!(machine.run_setup_in_shell(shell, "--undo").0, 0);
         assert_eq!(machine.snapshot_files(), before, "{shell:?}");
         machine.restore_snapshot(&edited);

@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use imirror_client::scripts::{INSTALLABLE_SCRIPTS, setup_script};
-use imirror_requirements::require_programs;
 
-use crate::{shells, start_fake_node};
+use crate::{SHELLS, start_fake_node};
 
 const CLIENT_DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
 const COMMON_SHELL_PREFIX_NAMES: [&str; 2] = ["environment.sh", "client.sh"];
@@ -22,7 +21,6 @@ fn installable_script_text(name: &str) -> &'static str {
 
 /// Runs the script `text` with `interpreter`, and returns its standard output followed by its standard error.
 fn run_with_interpreter(interpreter: &[&str], text: &str, input: Stdio) -> String {
-    require_programs(&interpreter[..1]);
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, text).unwrap();
     let mut command = Command::new(interpreter[0]);
@@ -50,6 +48,7 @@ fn read_script_sources() -> BTreeMap<String, String> {
 /// marks a URL that shows no secret but may contain one, and `list` marks a URL that can be sent to a node only as the
 /// URL of a mirror list.
 #[test]
+#[ignore = "needs dash and busybox"]
 fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
     let shell_code = r#"
         while read -r kind url; do
@@ -64,7 +63,7 @@ fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
         }"#;
     let open_fixture =
         || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
-    for shell in shells() {
+    for shell in SHELLS {
         assert_eq!(
             run_with_interpreter(shell, &[installable_script_text("client.sh"), shell_code].concat(), open_fixture()),
             "",
@@ -75,6 +74,7 @@ fn shell_and_perl_detect_secrets_in_urls_as_the_fixture_specifies() {
 }
 
 #[test]
+#[ignore = "needs dash and busybox"]
 fn shell_and_perl_exclude_whole_hosts_and_path_components_in_any_case() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("exclusions"), "a.example.org\nB.example.org/debian\n").unwrap();
@@ -82,7 +82,7 @@ fn shell_and_perl_exclude_whole_hosts_and_path_components_in_any_case() {
                 http://b.example.org/debian/x http://b.example.org/debian-security/x";
     let (here, shared) = (directory.path().display(), installable_script_text("client.sh"));
     let code = format!("{shared}HERE={here}; for url in {urls}; do is_cacheable $url yes; printf $?; done");
-    for shell in shells() {
+    for shell in SHELLS {
         assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "11010", "{shell:?}");
     }
     let code = format!(
@@ -112,6 +112,7 @@ fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
 
 /// The two downloads meet at a named pipe, so neither ends unless both are running.
 #[test]
+#[ignore = "needs dash and busybox"]
 fn dnf_hook_waits_only_once_for_a_silent_mirror_list() {
     let directory = tempfile::tempdir().unwrap();
     let code = format!(
@@ -123,7 +124,7 @@ fn dnf_hook_waits_only_once_for_a_silent_mirror_list() {
         read_script_sources()["dnf/mirror_list.sh"],
         directory.path().display()
     );
-    for shell in shells() {
+    for shell in SHELLS {
         assert_eq!(run_with_interpreter(shell, &code, Stdio::null()), "unchanged\ntogether\n", "{shell:?}");
     }
 }
@@ -150,7 +151,7 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
         "{}HERE={settings_directory}; find_node '{DOWNLOAD_URL}'; echo \"$node\"",
         installable_script_text("client.sh")
     );
-    for shell in shells() {
+    for shell in SHELLS {
         assert_eq!(run_with_interpreter(shell, &shell_code, Stdio::null()).trim_end(), expected, "{shell:?}: {case}");
     }
     let perl_code = format!(
@@ -165,6 +166,7 @@ fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
 }
 
 #[test]
+#[ignore = "needs dash and busybox"]
 fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() {
     let (listed_node, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
     let (binary, calls) = (directory.path().join("imirror"), directory.path().join("calls"));
@@ -183,7 +185,7 @@ fn hooks_use_the_binary_to_choose_a_node_and_fall_back_to_the_fixed_node_list() 
     fs::write(directory.path().join("site"), "").unwrap();
     assert_chosen_node(directory.path(), "chosen.example.org:3142", "the site is pinned");
     let expected_call = "client choose --server https://example.org:8443\n";
-    assert_eq!(fs::read_to_string(&calls).unwrap(), expected_call.repeat(shells().len() + 1));
+    assert_eq!(fs::read_to_string(&calls).unwrap(), expected_call.repeat(SHELLS.len() + 1));
     for (code, expected) in [
         ("echo '[2001:db8::1]:3142'", "[2001:db8::1]:3142"),
         ("exit 3", ""),
@@ -233,11 +235,10 @@ fn shell_functions_document_their_variables() {
     assert!(undocumented.is_empty(), "{undocumented:#?}");
 }
 
-/// The hooks and wrappers are linted as the setup installs them, after their source files have been joined. `tests/run`
-/// installs the linters.
+/// The hooks and wrappers are linted as the setup installs them, after their source files have been joined.
 #[test]
+#[ignore = "needs mypy, perlcritic, ruff and shellcheck"]
 fn installed_programs_pass_their_linters() {
-    require_programs(&["shellcheck", "perlcritic", "ruff", "mypy"]);
     let directory = tempfile::tempdir().unwrap();
     let prefix = COMMON_SHELL_PREFIX_NAMES.map(installable_script_text).concat();
     let programs = INSTALLABLE_SCRIPTS.iter().copied().filter(|(name, _)| !COMMON_SHELL_PREFIX_NAMES.contains(name));
@@ -278,6 +279,7 @@ fn no_shell_function_is_defined_twice() {
 }
 
 #[test]
+#[ignore = "needs dash and busybox"]
 fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
     let (node, directory) = (start_fake_node(), tempfile::tempdir().unwrap());
     let binary = directory.path().join("imirror");
@@ -291,7 +293,7 @@ fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
     for (probe_status, expected) in [(0, "0"), (6, "0"), (3, "1"), (5, "1"), (2, "0")] {
         fs::write(&binary, format!("#!/bin/sh\n[ $2 = choose ] || exit {probe_status}\necho {node}\n")).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
-        for shell in shells() {
+        for shell in SHELLS {
             assert_eq!(run_with_interpreter(shell, &code, Stdio::null()).trim_end(), expected, "{shell:?}");
         }
     }

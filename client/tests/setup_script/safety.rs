@@ -71,8 +71,9 @@ fn piped_script_does_not_install_a_file_from_the_current_directory_as_its_copy()
 }
 
 #[test]
+#[ignore = "needs dash and busybox"]
 fn directory_that_a_user_can_change_stops_the_setup_in_every_shell() {
-    for (shell, directory) in shells().into_iter().zip(["usr/local/libexec", "usr/local/sbin", "usr"]) {
+    for (shell, directory) in SHELLS.into_iter().zip(["usr/local/libexec", "usr/local/sbin", "usr"]) {
         let machine = apt_machine();
         fs::create_dir_all(machine.path(directory)).unwrap();
         // Only root can give a directory to another group.

@@ -22,8 +22,9 @@ fn machine_with_legacy_proxy() -> (Machine, BTreeMap<PathBuf, (u32, Vec<u8>)>) {
 }
 
 #[test]
+#[ignore = "needs dash and busybox"]
 fn setup_without_binary_keeps_the_python_proxy_and_undo_removes_it() {
-    for shell in shells() {
+    for shell in SHELLS {
         let (machine, original) = machine_with_legacy_proxy();
         let earlier = machine.snapshot_files();
         let (code, output) = machine.run_setup_in_shell(shell, &format!("--node {}", start_fake_node()));

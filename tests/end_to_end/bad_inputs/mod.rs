@@ -40,6 +40,7 @@ enum RequestUrlForm {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn malformed_http_for_non_package_proxy_urls_is_handled_safely() {
     run_in_isolated_network(|| {
         run_malformed_http_cases(&[(RequestUrlForm::Forward, "")], &|url_forms| {
@@ -50,6 +51,7 @@ fn malformed_http_for_non_package_proxy_urls_is_handled_safely() {
 
 /// With `other = "rfc9111"`, the node also caches files that are not packages.
 #[test]
+#[ignore = "needs root and iproute2"]
 fn malformed_http_is_handled_safely_when_all_content_is_cached() {
     let is_selected = |url_forms| matches!(url_forms, ApplicableUrlForms::Everywhere | ApplicableUrlForms::Forward);
     run_in_isolated_network(move || {
@@ -58,6 +60,7 @@ fn malformed_http_is_handled_safely_when_all_content_is_cached() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn malformed_http_for_package_proxy_urls_is_handled_safely() {
     run_in_isolated_network(|| {
         run_malformed_http_cases(&[(RequestUrlForm::Forward, PACKAGE_PATH)], &|url_forms| {
@@ -67,6 +70,7 @@ fn malformed_http_for_package_proxy_urls_is_handled_safely() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn malformed_http_for_non_package_mirror_urls_is_handled_safely() {
     run_in_isolated_network(|| {
         run_malformed_http_cases(&[(RequestUrlForm::Mirror, "")], &|url_forms| {
@@ -76,6 +80,7 @@ fn malformed_http_for_non_package_mirror_urls_is_handled_safely() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn malformed_http_for_package_mirror_urls_is_handled_safely() {
     run_in_isolated_network(|| {
         run_malformed_http_cases(&[(RequestUrlForm::Mirror, PACKAGE_PATH)], &|url_forms| {
@@ -86,6 +91,7 @@ fn malformed_http_for_package_mirror_urls_is_handled_safely() {
 
 /// The slow test cases run concurrently, because each of them waits for one of the node's timeouts.
 #[test]
+#[ignore = "needs root and iproute2"]
 fn stalled_clients_and_servers_time_out() {
     run_in_isolated_network(|| {
         run_malformed_http_cases(

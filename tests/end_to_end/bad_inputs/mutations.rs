@@ -53,6 +53,7 @@ const TRICKY_BYTE_SEQUENCES: [&[u8]; 24] = [
 
 /// TCP can split a request at any byte, and the response must not depend on where.
 #[test]
+#[ignore = "needs root and iproute2"]
 fn request_split_at_any_byte_gets_the_same_response() {
     run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
@@ -84,6 +85,7 @@ fn request_split_at_any_byte_gets_the_same_response() {
 
 /// A client can send requests before earlier responses arrive. Each request must get its own response, in order.
 #[test]
+#[ignore = "needs root and iproute2"]
 fn pipelined_requests_get_their_responses_in_order() {
     run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");
@@ -126,6 +128,7 @@ fn pipelined_requests_get_their_responses_in_order() {
 /// Every damaged request must get a response. The origin must receive no ambiguous request, and the next client must be
 /// unaffected.
 #[test]
+#[ignore = "needs root and iproute2"]
 fn damaged_requests_get_a_response_and_affect_no_other_client() {
     run_in_isolated_network(|| {
         let (origin, mut node) = start_origin_and_node("");

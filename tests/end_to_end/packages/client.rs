@@ -4,7 +4,6 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::machine::Machine;
-use imirror_tests::requirements::require_debian_with_all_programs;
 
 use super::{
     DistributionFamily, PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, build_package, debian_family, fedora_family,
@@ -93,8 +92,8 @@ impl PackageFixture {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn client_deb_sets_up_a_fresh_system_and_its_removal_reverts_the_setup() {
-    require_debian_with_all_programs();
     let dir = tempfile::tempdir().unwrap();
     run_command(
         Command::new("sh")
@@ -106,6 +105,7 @@ fn client_deb_sets_up_a_fresh_system_and_its_removal_reverts_the_setup() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn client_rpm_sets_up_dnf_and_its_removal_reverts_the_setup() {
     let fixture = PackageFixture::new(fedora_family());
     // Make `/bin/sh` bash, as it is on Fedora. The hooks then get a different `#!` line.
@@ -147,6 +147,7 @@ fn fixture_with_apt_and_podman(family: DistributionFamily) -> PackageFixture {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn second_run_of_the_ansible_role_changes_nothing() {
     let fixture = fixture_with_apt_and_podman(debian_family());
     let machine = &fixture.machine;
@@ -177,6 +178,7 @@ fn second_run_of_the_ansible_role_changes_nothing() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn ansible_role_skips_a_dead_node_but_fails_on_a_wrong_checksum() {
     let fixture = fixture_with_apt_and_podman(debian_family());
     let machine = &fixture.machine;
@@ -199,6 +201,7 @@ fn ansible_role_skips_a_dead_node_but_fails_on_a_wrong_checksum() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn ansible_role_installs_an_unsigned_rpm_only_on_request() {
     let fixture = PackageFixture::new(fedora_family());
     let machine = &fixture.machine;

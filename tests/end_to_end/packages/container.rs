@@ -157,6 +157,7 @@ fn assert_graceful_stop(fixture: &PackageFixture, stop: &str) {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn container_image_builds_and_runs() {
     let [build, start, status, join, stop, remove, purge] = documented_commands("Container");
     let mut fixture = PackageFixture::new(debian_family());
@@ -215,6 +216,7 @@ fn container_image_builds_and_runs() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
     let mut fixture = PackageFixture::new(debian_family());
     let (machine, node, [_, debian]) = (&fixture.machine, fixture.first.address(), base_images());

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::node::imirror_binary;
-use imirror_tests::requirements::require_root;
 
 use super::{documented_commands_by_heading, run_command, source_tree_path};
 
@@ -25,6 +24,7 @@ fn create_root_with_units() -> tempfile::TempDir {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_units_are_valid() {
     let dir = tempfile::tempdir().unwrap();
     let bin = imirror_binary();
@@ -43,6 +43,7 @@ fn systemd_units_are_valid() {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_unit_is_hardened() {
     let root = create_root_with_units();
     let output = run_command(
@@ -55,8 +56,8 @@ fn systemd_unit_is_hardened() {
 }
 
 #[test]
+#[ignore = "needs root and systemd"]
 fn sysusers_and_tmpfiles_entries_match_the_systemd_unit() {
-    require_root();
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(root.path().join("etc")).unwrap();
     let run_on = |tool: &mut Command, dir: &str| {

@@ -534,12 +534,14 @@ impl PackageFixture {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn deb_package_works_from_installation_to_removal() {
     PackageFixture::new(debian_family()).check_install_upgrade_and_removal();
 }
 
 /// chown fails if the running node evicts a file that chown has already listed.
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn deb_upgrade_completes_when_chown_fails() {
     let fixture = PackageFixture::new(debian_family());
     fixture.install("0.1.0", "");
@@ -550,6 +552,7 @@ fn deb_upgrade_completes_when_chown_fails() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn installed_node_is_reachable_through_firewalls() {
     let fixture = PackageFixture::new(debian_family());
     fixture.install("0.1.0", "");
@@ -558,6 +561,7 @@ fn installed_node_is_reachable_through_firewalls() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn rpm_package_works_from_installation_to_removal() {
     let fixture = PackageFixture::new(fedora_family());
     fixture.check_install_upgrade_and_removal();

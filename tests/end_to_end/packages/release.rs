@@ -5,7 +5,6 @@ use std::process::Command;
 
 use imirror_tests::node::imirror_binary;
 use imirror_tests::origin::{Origin, Page};
-use imirror_tests::requirements::require_programs;
 use tempfile::TempDir;
 
 use super::{
@@ -16,8 +15,6 @@ use super::{
 /// The URL of the release in the manual's commands.
 pub(crate) const EXAMPLE_URL: &str = "https://example.org/imirror";
 
-const RELEASE_PROGRAMS: [&str; 7] =
-    ["apt-ftparchive", "createrepo_c", "dpkg-deb", "lintian", "readelf", "rpmbuild", "rpmlint"];
 const MAINTAINER: &str = "Test & Trial <test@example.org>";
 
 /// Builds releases of the binary under test in one directory, as a publisher does.
@@ -29,7 +26,6 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(url: String) -> Self {
-        require_programs(&RELEASE_PROGRAMS);
         let dir = TempDir::new().unwrap();
         std::fs::create_dir(dir.path().join("manual")).unwrap();
         std::fs::write(dir.path().join("manual/index.html"), "manual").unwrap();
@@ -105,6 +101,7 @@ fn check_install_and_upgrade(
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn apt_installs_and_upgrades_from_the_signed_repository() {
     let upgrade = "apt-get update && apt-get install imirror";
     let (fixture, publisher) =
@@ -143,6 +140,7 @@ fn apt_installs_and_upgrades_from_the_signed_repository() {
 }
 
 #[test]
+#[ignore = "needs root and tests/install-dependencies"]
 fn dnf_and_zypper_use_the_signed_repository() {
     let heading = "Fedora, openSUSE and derivatives";
     let (fixture, publisher) =
@@ -156,6 +154,7 @@ fn dnf_and_zypper_use_the_signed_repository() {
 }
 
 #[test]
+#[ignore = "needs the deb and rpm packaging tools"]
 fn release_is_refused_without_key_or_maintainer_or_with_a_newer_glibc() {
     let publisher = Publisher::new(EXAMPLE_URL.into());
     for (options, code, expected) in [
@@ -174,6 +173,7 @@ fn release_is_refused_without_key_or_maintainer_or_with_a_newer_glibc() {
 }
 
 #[test]
+#[ignore = "needs gpg and the deb and rpm packaging tools"]
 fn release_replaces_neither_foreign_directories_nor_the_key_of_an_earlier_release() {
     let publisher = Publisher::new(EXAMPLE_URL.into());
     let check_refused = |expected: &str| {
@@ -193,7 +193,6 @@ fn release_replaces_neither_foreign_directories_nor_the_key_of_an_earlier_releas
 
 /// Builds packages that contain `program` in place of the imirror binary.
 fn package_stand_in(program: &Path, out: &Path, options: &[&str]) -> String {
-    require_programs(&RELEASE_PROGRAMS);
     let mut command = Command::new(source_tree_path("deploy/packages"));
     command.arg("--binary").arg(imirror_binary()).arg("--program").arg(program).arg("--out").arg(out);
     run_command(command.args(options))
@@ -202,6 +201,7 @@ fn package_stand_in(program: &Path, out: &Path, options: &[&str]) -> String {
 /// The packages contain small stand-ins for the binaries, which keeps this test quick. `deploy/release` runs the same
 /// check on the real packages.
 #[test]
+#[ignore = "needs the deb and rpm packaging tools"]
 fn packages_pass_lintian_and_rpmlint() {
     let publisher = Publisher::new(EXAMPLE_URL.into());
     let (dist, arm) = (publisher.dist(), publisher.arm_stand_in());
@@ -216,6 +216,7 @@ fn packages_pass_lintian_and_rpmlint() {
 }
 
 #[test]
+#[ignore = "needs the deb and rpm packaging tools"]
 fn package_of_a_static_binary_does_not_depend_on_libc() {
     let out = TempDir::new().unwrap();
     // Debian's ldconfig is a static binary.

@@ -65,6 +65,7 @@ fn start_central_squid(squid: &mut Squid, central: SocketAddr) {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
     let origin = Origin::start();
     for forwarding in ["proxy-protocol", "x-forwarded-for"] {
@@ -112,6 +113,7 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn packages_can_require_a_login_that_squid_checks_once() {
     let (origin, central) = (Origin::start(), reserve_loopback_port());
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.to_string(), "login_for_packages = true\n");
@@ -294,6 +296,7 @@ fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn node_survives_a_squid_restart_and_doctor_reports_a_misconfigured_squid() {
     let (origin, central) = (Origin::start(), reserve_loopback_port());
     let (node, listen) = start_node_in_front_of_proxy(&origin, &central.to_string(), "");
@@ -430,6 +433,7 @@ fn cache_hit_that_closes_the_connection_arrives_whole_at_a_slow_client() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn client_cannot_spoof_its_address_with_x_forwarded_for() {
     let (origin, central) = (Origin::start(), reserve_loopback_port());
     let (node, listen) =
@@ -455,6 +459,7 @@ fn client_cannot_spoof_its_address_with_x_forwarded_for() {
 }
 
 #[test]
+#[ignore = "needs Squid"]
 fn package_access_follows_squids_rules_for_each_server_and_method() {
     let (origin, blocked, redirected, central) =
         (Origin::start(), Origin::start(), Origin::start(), reserve_loopback_port());

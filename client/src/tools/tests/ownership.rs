@@ -6,56 +6,61 @@ use super::*;
 
 const GO_DEFAULTS: &str = "GOPROXY=https://go.example.org,direct\nGOSUMDB=sum.example.org\n";
 
-type GiveToUser = fn(&Path);
-
-/// Returns the ways in which a user can come to control a path. Only root can change the owner or the group.
-fn ways_to_give_to_user() -> Vec<GiveToUser> {
-    let mut ways: Vec<GiveToUser> = vec![|path| fs::set_permissions(path, fs::Permissions::from_mode(0o757)).unwrap()];
-    if rustix::process::geteuid().is_root() {
-        ways.push(|path| lchown(path, Some(4242), None).unwrap());
-        ways.push(|path| {
-            lchown(path, None, Some(4242)).unwrap();
-            fs::set_permissions(path, fs::Permissions::from_mode(0o775)).unwrap();
-        });
-    }
-    ways
+fn make_world_writable(path: &Path) {
+    fs::set_permissions(path, fs::Permissions::from_mode(0o757)).unwrap();
 }
 
 #[test]
-fn go_installation_that_a_user_can_change_does_not_choose_the_module_proxy() {
-    for give_to_user in ways_to_give_to_user() {
-        for path in ["/opt", "/opt/app", "/opt/app/go.env"] {
-            let machine = TestMachine::with_files(&[("/opt/app/bin/go", ""), ("/opt/app/go.env", GO_DEFAULTS)]);
-            assert_reported(
-                &machine.with_setup_run(&["go"], true, |run| run.set_up().unwrap().0),
-                "go",
-                ReportLineKind::File,
-                "go.sh",
-            );
-            give_to_user(&machine.path(path));
-            let before = machine.snapshot_files();
-            machine.set_up(&["go"]);
-            assert_eq!(machine.snapshot_files(), before, "{path}");
-        }
-    }
+fn world_writable_paths_are_not_used() {
+    check_go_installation_is_ignored(make_world_writable);
+    check_linked_settings_are_refused(make_world_writable);
 }
 
 #[test]
-fn settings_behind_a_directory_that_a_user_can_change_are_neither_read_nor_written() {
-    for give_to_user in ways_to_give_to_user() {
-        for (tool, link) in [
-            ("docker", "/etc/docker"),
-            ("podman", "/etc/containers/registries.conf.d"),
-            ("podman", "/etc/containers/registries.d"),
-        ] {
-            let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY, EMPTY_REGISTRIES_CONF, ("/srv/app/a", "")]);
-            symlink("/srv/app", machine.path(link)).unwrap();
-            give_to_user(&machine.path("/srv/app"));
-            let before = machine.snapshot_files();
-            let report = machine.set_up(&[tool]);
-            assert_reported(&report, tool, ReportLineKind::Refused, "a user other than root can change /srv/app");
-            assert_eq!(machine.snapshot_files(), before);
-        }
+#[ignore = "needs root"]
+fn paths_of_another_owner_or_group_are_not_used() {
+    let give_to_owner: fn(&Path) = |path| lchown(path, Some(4242), None).unwrap();
+    let give_to_group: fn(&Path) = |path| {
+        lchown(path, None, Some(4242)).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o775)).unwrap();
+    };
+    for give_to_user in [give_to_owner, give_to_group] {
+        check_go_installation_is_ignored(give_to_user);
+        check_linked_settings_are_refused(give_to_user);
+    }
+}
+
+/// A Go installation that a user can change must not choose the module proxy.
+fn check_go_installation_is_ignored(give_to_user: fn(&Path)) {
+    for path in ["/opt", "/opt/app", "/opt/app/go.env"] {
+        let machine = TestMachine::with_files(&[("/opt/app/bin/go", ""), ("/opt/app/go.env", GO_DEFAULTS)]);
+        assert_reported(
+            &machine.with_setup_run(&["go"], true, |run| run.set_up().unwrap().0),
+            "go",
+            ReportLineKind::File,
+            "go.sh",
+        );
+        give_to_user(&machine.path(path));
+        let before = machine.snapshot_files();
+        machine.set_up(&["go"]);
+        assert_eq!(machine.snapshot_files(), before, "{path}");
+    }
+}
+
+/// Settings in a directory that a user can change must be neither read nor written.
+fn check_linked_settings_are_refused(give_to_user: fn(&Path)) {
+    for (tool, link) in [
+        ("docker", "/etc/docker"),
+        ("podman", "/etc/containers/registries.conf.d"),
+        ("podman", "/etc/containers/registries.d"),
+    ] {
+        let machine = TestMachine::with_files(&[FAKE_DOCKERD_BINARY, EMPTY_REGISTRIES_CONF, ("/srv/app/a", "")]);
+        symlink("/srv/app", machine.path(link)).unwrap();
+        give_to_user(&machine.path("/srv/app"));
+        let before = machine.snapshot_files();
+        let report = machine.set_up(&[tool]);
+        assert_reported(&report, tool, ReportLineKind::Refused, "a user other than root can change /srv/app");
+        assert_eq!(machine.snapshot_files(), before);
     }
 }
 
@@ -64,7 +69,7 @@ fn tool_with_a_directory_that_a_user_can_change_is_refused_with_that_reason() {
     for (tool, directory) in [("flatpak", "/var/lib/flatpak"), ("ostree", "/etc/ostree"), ("podman", "/etc/containers")]
     {
         let machine = TestMachine::with_files(&[(FLATPAK_CONFIG, ""), ("/etc/ostree/x", ""), EMPTY_REGISTRIES_CONF]);
-        ways_to_give_to_user()[0](&machine.path(directory));
+        make_world_writable(&machine.path(directory));
         assert_reported(&machine.set_up(&[tool]), tool, ReportLineKind::Refused, &format!("can change {directory}."));
     }
 }
@@ -78,13 +83,13 @@ fn add_access_list(path: &Path) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn script_and_binary_agree_on_which_paths_a_user_can_change() {
     const STAFF: u32 = 50;
     for local_group in [0, STAFF, 4242] {
         let machine = TestMachine::with_files(&[("/etc/group", "staff:x:50:\n"), ("/usr/local/x", "")]);
         let set_access = |path: &str, owner, group, mode| {
-            // Without root, the cases differ only in their modes.
-            let _ = lchown(machine.path(path), Some(owner), Some(group));
+            lchown(machine.path(path), Some(owner), Some(group)).unwrap();
             fs::set_permissions(machine.path(path), fs::Permissions::from_mode(mode)).unwrap();
         };
         set_access("/usr/local", 0, local_group, 0o2775);
