@@ -32,6 +32,14 @@ pub(crate) fn start_site_for_origins(nodes: usize, origins: &[&str]) -> Vec<Node
     wait_until_joined(start_nodes_without_waiting(nodes, origins, ""))
 }
 
+fn start_site_with_shipped_lease_timeout(nodes: usize, origin: &Origin) -> Vec<Node> {
+    let addresses: Vec<_> = (0..nodes).map(|_| reserve_loopback_port()).collect();
+    let configure = |index| configure_site_node(index, &addresses, &[origin.address()], "");
+    let mut site: Vec<_> = (0..nodes).map(configure).map(Node::with_shipped_lease_timeout).collect();
+    site.iter_mut().for_each(Node::run);
+    wait_until_joined(site)
+}
+
 fn wait_until_joined(site: Vec<Node>) -> Vec<Node> {
     let nodes = site.len();
     site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
@@ -218,6 +226,27 @@ fn concurrent_requests_across_the_site_share_one_fetch() {
 }
 
 #[test]
+fn shipped_lease_timeout_shares_downloads_and_survives_a_frozen_coordinator() {
+    let origin = Origin::start();
+    let site = start_site_with_shipped_lease_timeout(3, &origin);
+    let count_downloads_of_new_file = |nodes: &[Node], number: u64| {
+        let (path, body) = (format!("/p{number}_1.deb"), pseudo_random_bytes(number, 200_000));
+        origin.put(&path, Page::new(body.clone()));
+        let mut clients: Vec<_> = nodes.iter().map(|node| send_get_without_reading(node, &origin.url(&path))).collect();
+        clients.iter_mut().for_each(|client| assert_eq!(client.read_head().unwrap().0, 200));
+        assert!(clients.iter_mut().all(|client| client.read(body.len()) == body));
+        origin.requests(&path).len()
+    };
+    // On a busy machine, a lease request can time out and cause a second download, but not for every file.
+    assert!((0..100).any(|number| count_downloads_of_new_file(&site, number) == 1));
+    // The frozen node is the coordinator for about a third of the files.
+    site[2].signal("-STOP");
+    for number in 100..112 {
+        assert!(count_downloads_of_new_file(&site[..2], number) <= 2);
+    }
+}
+
+#[test]
 fn another_node_resumes_the_download_when_the_fetching_node_dies() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
@@ -289,7 +318,7 @@ fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
 #[test]
 fn file_that_no_node_has_gets_upstreams_404_or_a_gateway_error() {
     let origin = Origin::start();
-    let site = start_site(2, &origin);
+    let site = start_site_with_shipped_lease_timeout(2, &origin);
     let url = origin.url("/Packages/none-1-1.x86_64.rpm");
     assert_eq!((site[0].get(&url).status, site[1].get(&url).status), (404, 404));
     origin.set_down(true);

@@ -19,9 +19,10 @@ use crate::netns::Host;
 use crate::wait::{DEFAULT_TIMEOUT, poll_for, poll_until};
 
 /// How long test nodes wait for a peer to grant a lease. After the normal 50 to 200 ms, a node goes upstream itself, so
-/// a test that counts upstream requests would fail on a busy machine. The simulations test the normal timeouts, and
-/// the benchmarks keep them, because they are release builds.
-const LEASE_TIMEOUT_MS: &str = if cfg!(debug_assertions) { "2000" } else { "0" };
+/// a test that counts upstream requests would fail on a busy machine. Benchmarks keep the normal timeouts, because
+/// only debug builds read the variable.
+const LEASE_TIMEOUT_MS: &str = "2000";
+const LEASE_TIMEOUT_VARIABLE: &str = "TEST_LEASE_TIMEOUT_MS";
 
 /// A node process. Dropping it kills the process and removes its directories.
 pub struct Node {
@@ -82,6 +83,11 @@ impl Node {
         self
     }
 
+    /// Uses the lease timeouts of a release. The test must tolerate that two nodes download the same file.
+    pub fn with_shipped_lease_timeout(self) -> Self {
+        self.with_env_var(LEASE_TIMEOUT_VARIABLE, "0")
+    }
+
     /// Runs the node and its subcommands in a private mount namespace.
     pub fn in_mount_namespace(mut self, namespace: Namespace) -> Self {
         self.namespace = Some(namespace);
@@ -139,7 +145,7 @@ impl Node {
         for name in ["http_proxy", "https_proxy", "no_proxy", "SSL_CERT_FILE", "SSL_CERT_DIR"] {
             command.env_remove(name);
         }
-        command.env("TZ", time_zone_at_noon()).env("IMIRROR_TEST_LEASE_TIMEOUT_MS", LEASE_TIMEOUT_MS);
+        command.env("TZ", time_zone_at_noon()).env(LEASE_TIMEOUT_VARIABLE, LEASE_TIMEOUT_MS);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
     }

@@ -182,7 +182,9 @@ impl Site {
         let [seed, _] = split_into_u64s(entropy::random_bytes());
         let incarnation = Incarnation(clock.now().0);
         let mut cluster = Cluster::new(config, identity.node, incarnation, seed, Instant::default());
-        cluster.set_lease_timeout_min(*leases::LEASE_TIMEOUT_MIN);
+        if cfg!(debug_assertions) {
+            cluster.set_lease_timeout_min(leases::lease_timeout_for_tests().unwrap_or_default());
+        }
         let (listen, client_port) =
             (settings.listen, settings.network.serves_other_machines.then_some(settings.listen.port()));
         let announcement =

@@ -103,14 +103,8 @@ impl RawSettings {
     /// Adds the settings from `IMIRROR_*` environment variables. An unknown variable causes only a warning, because
     /// another program may have set it. For example, Kubernetes derives `IMIRROR_PORT` from the name of a service.
     pub fn read_environment_variables(&mut self, variables: &BTreeMap<String, String>) {
-        const VARIABLES_WITHOUT_CONFIG_KEY: [&str; 6] = [
-            "IMIRROR_BIN",
-            "IMIRROR_COMMIT",
-            "IMIRROR_CONFIG",
-            "IMIRROR_LOG",
-            "IMIRROR_SOCKET",
-            "IMIRROR_TEST_LEASE_TIMEOUT_MS",
-        ];
+        const VARIABLES_WITHOUT_CONFIG_KEY: [&str; 5] =
+            ["IMIRROR_BIN", "IMIRROR_COMMIT", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
         let names = |key: &'static Key| {
             keys::former_name(key.name)
                 .into_iter()

@@ -1,7 +1,6 @@
 //! Ensures that only one node at a time downloads or revalidates an object upstream. That node holds a temporary
 //! permission, called a lease, and the other nodes use its result.
 
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use imirror_protocol::{DownloadRoute, Input, Instant, Key, LeaseRequestDetails, NodeId, ObjectVersion};
@@ -19,12 +18,12 @@ const LEASE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// may still be connecting to its peers.
 const STARTUP_LEASE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_600);
 
-/// The shortest time that a peer is given to respond to a lease request. It is zero unless the end-to-end tests set it.
-/// They count downloads, and on a busy machine a node can be without a CPU for longer than the normal timeouts.
-pub(super) static LEASE_TIMEOUT_MIN: LazyLock<Duration> = LazyLock::new(|| {
-    let millis = std::env::var("IMIRROR_TEST_LEASE_TIMEOUT_MS").ok().and_then(|text| text.parse::<u16>().ok());
-    Duration::from_millis(millis.unwrap_or(0).into())
-});
+/// Returns the shortest time that a peer is given to respond to a lease request, if an end-to-end test has set it. These
+/// tests count downloads, and on a busy machine a node can be without a CPU for longer than the normal timeouts.
+pub(super) fn lease_timeout_for_tests() -> Option<Duration> {
+    let millis: u16 = std::env::var("TEST_LEASE_TIMEOUT_MS").ok()?.parse().ok()?;
+    Some(Duration::from_millis(millis.into()))
+}
 
 /// The result of requesting a download lease, the permission to be the only node that downloads an object from
 /// upstream.
