@@ -1,4 +1,5 @@
 //! The client program, `imirror client`, and the scripts that set up package managers.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 pub mod cli;
 pub mod nodes;

@@ -2,6 +2,7 @@
 //!
 //! A module can import only the modules that are declared above it. A test enforces this, and checks that the order
 //! matches ARCHITECTURE.md.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 pub mod os;
 

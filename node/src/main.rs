@@ -1,4 +1,5 @@
 //! The entry point of the `imirror` binary. All other code is in the library.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 use std::process::ExitCode;
 

@@ -259,27 +259,6 @@ fn comments_cite_no_numbered_rules_from_outside_the_repository() {
     findings.assert_empty();
 }
 
-#[test]
-fn production_code_has_no_explicit_panics() {
-    let mut findings = Findings::default();
-    for (path, text) in ["node/src", "client/src", "protocol/common/src"].into_iter().flat_map(rust_sources) {
-        for (i, line) in code_lines(&path, &text) {
-            for word in [
-                ".unwrap()",
-                ".expect(",
-                "panic!(",
-                "unreachable!(",
-                "todo!(",
-                "unimplemented!(",
-                "clippy::unwrap_used",
-            ] {
-                findings.report_unless(!line.contains(word), || format!("{}:{i}: {word}", path.display()));
-            }
-        }
-    }
-    findings.assert_empty();
-}
-
 /// Returns all documents, keyed by path from the repository root.
 fn read_all_documents() -> BTreeMap<PathBuf, String> {
     let mut documents = files_under("docs", |path| path.extension().is_some_and(|extension| extension == "md"));

@@ -1,5 +1,6 @@
 //! Code that imirror's cache nodes and its client program share: URLs, digests, the signed node list, and the
 //! recognition of secrets in URLs. This crate does no I/O.
+#![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
 pub mod build;
 pub mod by_digest;
