@@ -48,6 +48,7 @@ mod read_ahead;
 mod redirected;
 mod reference;
 mod registries;
+mod releases;
 mod repositories;
 mod republished;
 mod server;
