@@ -137,10 +137,10 @@ build_arm_initramfs() { # ROOT SCRATCH_DIRECTORY
 
 # Builds the node package of an earlier commit with that commit's own script. Without BINARY, it compiles the commit too.
 build_previous_release() { # DIRECTORY COMMIT [BINARY]
-  local binary=${3:-$1/source/target/release/imirror}
+  local binary
+  binary=${3:-$("$source/tests/build-release" "$2")}
   mkdir "$1/source"
   git -C "$source" archive "$2" | tar -x -C "$1/source"
-  [[ -n ${3:-} ]] || (cd "$1/source" && cargo build --release --locked -p imirror --target-dir target)
   "$1/source/deploy/packages" --binary "$binary" --fast --only imirror --out "$1" deb >/dev/null
   rm -r "$1/source"
 }
