@@ -101,6 +101,9 @@ fn token_in_a_url_is_redacted_everywhere() {
     origin.put(&format!("{base}/dists/s/InRelease"), Page::new(release.into()));
     origin.put(&format!("{base}/dists/s/main/binary-amd64/Packages"), Page::new(list.into()));
     origin.put(&format!("{base}/pool/a_1_all.deb"), Page::new(b"something else than is promised".to_vec()));
+    assert_eq!(node.request("GET", "/http://ann:sesame#1@example.org/a", &node.address(), &[]).status, 400);
+    let lookup = node.command(&["lookup", "http://ann:12/sesame@host"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&lookup.stderr).contains("http://***@host: user names"), "{lookup:?}");
     for path in ["dists/s/InRelease", "dists/s/main/binary-amd64/Packages", "pool/a_1_all.deb", "pool/b_1_all.deb"] {
         node.get(&origin.url(&format!("{base}/{path}")));
     }
@@ -118,7 +121,7 @@ fn token_in_a_url_is_redacted_everywhere() {
         ("access.log", std::fs::read_to_string(&access_log).unwrap()),
     ] {
         assert!(text.contains("/***/deb"), "{source}: {text}");
-        assert!(!text.contains(SECRET_URL_TOKEN), "{source}: {text}");
+        assert!(!text.contains(SECRET_URL_TOKEN) && !text.contains("sesame"), "{source}: {text}");
     }
     assert!(!node.log().contains(SECRET_URL_TOKEN), "{}", node.log());
 }

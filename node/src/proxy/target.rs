@@ -102,6 +102,10 @@ pub fn parse_target(
         let slash = if tail.starts_with('/') { "" } else { "/" };
         return Ok(ParsedTarget::Repo { name: first.to_owned(), rest: format!("{slash}{tail}") });
     }
+    // In `/http://USER:PASSWORD@HOST`, the scheme would pass for a host, and the login would be logged as its path.
+    if first.ends_with(':') && tail.starts_with("//") {
+        return Err(unknown_path_error(path));
+    }
     if first.contains(['.', ':']) {
         return upstream_url_target(false, first, tail);
     }

@@ -6,7 +6,7 @@ use http::{HeaderMap, Method, Uri};
 use imirror_common::privacy::redact_login;
 
 use super::FileSearch;
-use crate::content::Url;
+use crate::content::{BadUrl, Url};
 use crate::fault::Fault;
 use crate::os::net;
 use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
@@ -25,6 +25,10 @@ impl FileSearch {
             )));
         }
         Url::parse(text).map_err(|e| bad_request(e.to_string()))?;
+        // A password with a slash can look like a port and a path.
+        if shown != text {
+            return Err(bad_request(BadUrl::UserInfo.to_string()));
+        }
         let is_repo = |name: &str| self.components().options.repos.has_configured_repository(name);
         let to_upstream_url = |uri: &str| {
             let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad_request(e.to_string()))?;

@@ -5,6 +5,7 @@
 //! test cases for all implementations.
 
 use std::borrow::Cow;
+use std::net::Ipv4Addr;
 
 use crate::by_digest::{CACHE_KEY_PATH_SEGMENT, parse_digest};
 
@@ -72,13 +73,21 @@ fn login_length(url: &str) -> Option<usize> {
     let authority = url.split(['/', '?', '#']).next().filter(|it| it.contains(':') && !it.starts_with('['))?;
     let address = authority.rsplit('@').next()?;
     let is_malformed = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
-    // After a valid address, `@` is usually part of the path, as in `/@v/list`. It ends a login only before a host name.
-    let starts_with_host = |rest: &str| {
-        let domain = rest.split_once(['/', ':']).and_then(|(host, _)| host.rsplit_once('.'));
-        domain.is_some_and(|(_, top_level)| top_level.bytes().all(|byte| byte.is_ascii_alphabetic()))
+    // After a valid address, `@` is usually part of the path, as in `/@v/list` or `/i18n/sr@latin.gz`. It ends a login
+    // only inside the first path segment, as in `USER:12/34@HOST`, or before an unmistakable host.
+    let ends_login = |at: &usize| {
+        let Some(path) = url.get(authority.len() + 1..*at) else { return true };
+        is_malformed || !path.is_empty() && !path.contains(['/', '?']) || starts_with_host(&url[at + 1..])
     };
-    let mut ends = url.rmatch_indices('@').map(|(at, _)| at + 1).filter(|end| !url[*end..].starts_with("sha256:"));
-    ends.find(|end| *end <= authority.len() || is_malformed || starts_with_host(&url[*end..]))
+    let at_signs = url.rmatch_indices('@').map(|(at, _)| at);
+    at_signs.filter(|at| !url[*at..].starts_with("@sha256:")).find(ends_login).map(|at| at + 1)
+}
+
+/// Returns whether `text` starts with an IP address, or with a domain name that is followed by a port or a path.
+fn starts_with_host(text: &str) -> bool {
+    let host = text.split(['/', ':']).next().unwrap_or_default();
+    let is_domain = host.rsplit_once('.').is_some_and(|(_, last)| last.bytes().all(|byte| byte.is_ascii_alphabetic()));
+    is_domain && host.len() < text.len() || host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok()
 }
 
 /// Redacts all URLs in `text`. Credentials are removed, and anything else that looks like a secret becomes `***`.
@@ -295,7 +304,7 @@ mod tests {
 
     #[test]
     fn at_sign_in_a_path_or_an_image_name_is_not_a_login() {
-        for url in ["http://example.org:81/a/@v/list", "http://[::1]/a@b", "http://a:81/sr@latin.gz", "a:b@sha256:0"] {
+        for url in ["http://example.org:81/@v/list", "http://[::1]/a@b", "http://a:81/b/sr@latin.gz", "a:b@sha256:0"] {
             assert_eq!((&*redact_login(url), &*redact_secrets_in_urls(url)), (url, url));
         }
     }
@@ -303,6 +312,15 @@ mod tests {
     #[test]
     fn password_that_looks_like_an_invalid_port_is_redacted() {
         assert_eq!(redact_login("http://ann:open/"), "http://ann:***");
+    }
+
+    #[test]
+    fn password_that_looks_like_a_port_and_a_path_is_redacted() {
+        for (password, host) in [("12/a", "host"), ("12#a", "example.org"), ("12/a/b", "192.0.2.1"), ("1/", "[::1]")] {
+            let url = format!("http://ann:{password}@{host}");
+            assert_eq!(redact_login(&url), format!("http://***@{host}"));
+            assert_eq!(redact_secrets_in_urls(&url), format!("http://{host}"));
+        }
     }
 
     proptest::proptest! {
