@@ -7,14 +7,11 @@ use imirror_common::proxy_url::ProxyUrl;
 
 use super::raw::{ConfigProblem, RawSettings, RawValue, SettingOrigin};
 use super::surroundings::ProcessEnvironment;
-use super::units;
+use super::units::{self, DEFAULT_HTTP_PROXY_PORT};
 use crate::os::net;
 
 /// The proxy variables in order of precedence. The first usable one sets the parent proxy for all requests.
 const PROXY_VARIABLES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
-
-/// The port that curl assumes for an `http://` proxy URL without a port.
-const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
 
 /// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
 /// `no_proxy`.

@@ -425,7 +425,7 @@ impl Clients {
     }
 }
 
-/// A parent proxy, written as `http://[USER:PASSWORD@]HOST:PORT` or the same with `https://`.
+/// A parent proxy, written as `http://[USER:PASSWORD@]HOST[:PORT]` or the same with `https://`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParentProxy {
     /// Whether the connection to the proxy itself uses TLS.

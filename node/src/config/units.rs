@@ -235,12 +235,15 @@ pub fn parse_upstream_allow_entry(text: &str) -> Option<AllowedDestination> {
     Some(AllowedDestination { net: parse_network(host)?, port: Some(port.parse().ok()?) })
 }
 
-/// Parses a [`ProxyUrl`] that has a port, because programs disagree on the default.
+/// The port that curl assumes for an `http://` proxy URL without a port.
+pub(super) const DEFAULT_HTTP_PROXY_PORT: u16 = 1080;
+
+/// Parses a [`ProxyUrl`], with curl's default ports.
 pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {
     // A URL with a path probably names a PAC file.
     let proxy = text.parse::<ProxyUrl>().ok().filter(|proxy| !proxy.has_path)?;
-    let credentials = proxy.credentials().map(Secret);
-    Some(ParentProxy { is_tls: proxy.is_tls, host: proxy.host, port: proxy.port?, credentials })
+    let (port, credentials) = (proxy.port_or(DEFAULT_HTTP_PROXY_PORT), proxy.credentials().map(Secret));
+    Some(ParentProxy { is_tls: proxy.is_tls, host: proxy.host, port, credentials })
 }
 
 /// Parses the `HOST:PORT` of the central proxy, the existing proxy such as Squid to which the node forwards requests.
@@ -423,14 +426,10 @@ mod tests {
             assert_eq!(proxy.credentials.unwrap().0, decoded.as_bytes());
         }
         assert_eq!(parse_parent_proxy("a:%ff@squid:3128").unwrap().credentials.unwrap().0, b"a:\xff");
-        for invalid in [
-            "socks5://squid:3128",
-            "http://squid:80/proxy.pac",
-            "http://squid",
-            "http://:3128",
-            "http://squid:0",
-            "http://a b:1",
-        ] {
+        assert_eq!(["squid", "https://squid"].map(|url| parse_parent_proxy(url).unwrap().port), [1080, 443]);
+        for invalid in
+            ["socks5://squid:3128", "http://squid:80/proxy.pac", "http://:3128", "http://squid:0", "http://a b:1"]
+        {
             assert_eq!(parse_parent_proxy(invalid), None, "{invalid}");
         }
         assert_eq!(parse_base_url("https://example.org/fedora//").as_deref(), Some("https://example.org/fedora"));

@@ -66,17 +66,22 @@ fn parse_address(address: &str) -> Option<(&str, Option<u16>)> {
 }
 
 impl ProxyUrl {
-    /// Returns `HOST:PORT`, with brackets around an IPv6 address.
-    pub fn address(&self, default_port: u16) -> String {
-        let (host, port) = (&self.host, self.port.unwrap_or(default_port));
+    /// Returns `HOST:PORT`, with brackets around an IPv6 address. [`Self::port_or`] gives the port.
+    pub fn address(&self, http_port: u16) -> String {
+        let (host, port) = (&self.host, self.port_or(http_port));
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 
-    /// Returns the URL with its scheme, login and port. The default port is `http_port`, or 443 with TLS.
+    /// Returns the URL's port. The default is `http_port`, or 443 with TLS.
+    pub fn port_or(&self, http_port: u16) -> u16 {
+        self.port.unwrap_or(if self.is_tls { 443 } else { http_port })
+    }
+
+    /// Returns the URL with its scheme, login and [port](Self::port_or).
     pub fn to_full_url(&self, http_port: u16) -> String {
-        let (scheme, default_port) = if self.is_tls { ("https", 443) } else { ("http", http_port) };
+        let scheme = if self.is_tls { "https" } else { "http" };
         let login = self.login.as_ref().map(|login| format!("{login}@")).unwrap_or_default();
-        format!("{scheme}://{login}{}", self.address(default_port))
+        format!("{scheme}://{login}{}", self.address(http_port))
     }
 
     /// Returns `USER:PASSWORD` for Basic authentication (RFC 7617), if the URL has a login.

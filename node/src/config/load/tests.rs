@@ -193,7 +193,7 @@ fn invalid_values_are_reported_with_file_and_line() {
         ),
         ("[freshness]\nother = \"rfc\"", "2: `freshness.other` = \"rfc\": expected \"pass\" or \"rfc9111\""),
         (
-            "[upstream]\nproxy = \"https://u:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@x\"",
+            "[upstream]\nproxy = \"https://u:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@x:0\"",
             "2: `upstream.proxy`: expected a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both",
         ),
         (
