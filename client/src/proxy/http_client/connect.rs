@@ -62,7 +62,7 @@ type ConnectError = Box<dyn Error + Send + Sync>;
 
 pub(in crate::proxy) struct Connector {
     tcp: HttpConnector,
-    upstream_proxies: ProxyVariables,
+    pub(super) upstream_proxies: ProxyVariables,
     nodes: Arc<NodeSelector>,
     tunnel_needed_at: Mutex<Option<Instant>>,
     fixed_tls: Option<Arc<ClientConfig>>,

@@ -73,6 +73,11 @@ impl HttpClient {
         Self { connector, pool: Arc::default() }
     }
 
+    /// Returns whether a proxy is set for the HTTPS `url`, even one that cannot be used.
+    pub(super) fn requires_proxy(&self, url: &Url) -> bool {
+        url.as_str().parse().is_ok_and(|origin| self.connector.upstream_proxies.proxy_for(&origin) != Ok(None))
+    }
+
     /// Sends a GET request to a plain HTTP `url` on the LAN. No proxy is used, and redirects are not followed.
     pub(super) async fn get_from_lan(&self, url: &Url, headers: HeaderMap) -> Result<UpstreamResponse, Failure> {
         self.send(Method::GET, url, headers, None).await

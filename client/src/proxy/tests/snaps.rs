@@ -5,6 +5,7 @@ use imirror_common::hashing::digest_of;
 use serde_json::json;
 
 use super::mock::{MockNodeAndOrigin, ProxyClient, ReceivedResponse, Reply, ResponseFault, closed_port, send_request};
+use crate::proxy::{ProxyVariables, Settings};
 
 const SNAP: &[u8] = b"the content of a snap";
 const REFRESH_PATH: &str = "/v2/snaps/refresh";
@@ -82,6 +83,16 @@ async fn unreachable_store_is_left_to_snapd_unless_that_would_drop_credentials()
     for header in CREDENTIALS {
         assert_eq!(client.get(&target, &[header]).await.status, 502);
     }
+}
+
+#[tokio::test]
+async fn unusable_proxy_is_reported_instead_of_redirecting_snapd() {
+    let mocks = MockNodeAndOrigin::new().await;
+    let upstream_proxies = ProxyVariables::parse(|_| None, "all_proxy=socks5://proxy.example.org");
+    let client = ProxyClient::start_with_settings(Settings { upstream_proxies, ..mocks.proxy_settings() });
+    let response = client.get(&format!("/snap/{}/v2/snaps/find", mocks.origin.address), &[]).await;
+    assert_eq!((response.status, mocks.origin.connection_count()), (502, 0));
+    assert!(response.header("imirror-error").contains("all_proxy"));
 }
 
 #[tokio::test]

@@ -84,6 +84,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         Ok(response) => response,
         // Without the credentials, the store would deny that a private snap exists. snapd retries after a 502.
         Err(failure) if has_credentials => failure.into_response(&url, StatusCode::BAD_GATEWAY),
+        // snapd is set up only if it has no proxy of its own, so it would follow a redirect with a direct connection.
+        Err(failure) if proxy.http.requires_proxy(&url) => failure.into_response(&url, StatusCode::BAD_GATEWAY),
         // snapd repeats a failed automatic refresh early only if it has seen for itself that the network is down.
         Err(failure) => failure.into_redirect(&url),
     }
