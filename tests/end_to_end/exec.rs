@@ -145,7 +145,9 @@ fn command_runs_unchanged_without_a_node_of_the_site_or_with_a_socks_proxy() {
     assert!(!is_unchanged(&["--site", &format!("http://{address}/")]));
     assert!(is_unchanged(&["--site", &address, "--site-key", &key_of(&other_site)]));
     assert!(is_unchanged(&["--site", &reserve_loopback_port().to_string()]));
-    assert_eq!(user.run(&[("https_proxy", "socks5://proxy.example.org")], script), "\n");
+    let socks = user.command(&["--site", &address], script).env("https_proxy", "socks5://a").output().unwrap();
+    assert!(String::from_utf8_lossy(&socks.stderr).contains("https_proxy sets a SOCKS"), "{socks:?}");
+    assert_eq!(stdout_of(socks), "\n");
 
     let invalid = user.command(&["--site-key", "secret-token"], script).output().unwrap();
     assert!(invalid.status.code() == Some(1) && !String::from_utf8_lossy(&invalid.stderr).contains("secret-token"));

@@ -26,6 +26,7 @@ pub(crate) use self::user_proxy::UserProxyArguments;
 use super::host::RealHost;
 use super::machine::Machine;
 use crate::nodes::{HostPort, InvalidHostPort, NodeQuery, choose_node};
+use crate::proxy::ProxyVariables;
 
 /// The variable from which the wrappers and conda's plugin read the local proxy's address.
 const ADDRESS_VARIABLE: &str = "_imirror_proxy_address";
@@ -95,8 +96,13 @@ impl ExecArguments {
 
     /// Returns `program` with the environment that makes it use the cache.
     fn prepare(&self, key: Option<SiteKey>, program: &OsStr) -> Result<Command> {
+        // Unlike an absent node, an unusable proxy is reported without `--verbose`, because it never corrects itself.
+        if let Some(Err(reason)) = ProxyVariables::of_user().proxy {
+            let _ = writeln!(io::stderr(), "imirror: {reason}. Running the command without the cache.");
+            return Ok(Command::new(program));
+        }
         let mut environment = Environment(std::env::vars_os().collect());
-        variables::exempt_local_proxy_from_http_proxy(&mut environment)?;
+        variables::exempt_local_proxy_from_http_proxy(&mut environment);
 
         let site = SiteSettings::new(key, &self.site)?;
         let (nodes, _state_directory) = site.write()?;

@@ -10,7 +10,6 @@ use anyhow::{Error, Result, bail, ensure};
 
 use super::Environment;
 use super::directory::{subdirectory_for, write_file};
-use crate::proxy::ProxyVariables;
 use crate::tools::machine::Machine;
 use crate::tools::pip::{PypiHosts, check_config_sets_no_index, is_index_option};
 use crate::tools::uv;
@@ -137,13 +136,9 @@ impl CommandContext<'_> {
 }
 
 /// Makes the command's requests for 127.0.0.1 bypass the user's HTTP proxy. The local proxy uses that proxy instead.
-///
-/// # Errors
-/// Fails if the local proxy cannot use the user's proxy.
-pub(super) fn exempt_local_proxy_from_http_proxy(environment: &mut Environment) -> Result<()> {
-    ProxyVariables::of_user().proxy.transpose().map_err(Error::msg)?;
+pub(super) fn exempt_local_proxy_from_http_proxy(environment: &mut Environment) {
     if ["http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"].iter().all(|name| environment.get(name).is_none()) {
-        return Ok(());
+        return;
     }
     // Programs disagree on which spelling takes precedence, so a new variable must not hide an existing one.
     let existing =
@@ -155,7 +150,6 @@ pub(super) fn exempt_local_proxy_from_http_proxy(environment: &mut Environment) 
             _ => {}
         }
     }
-    Ok(())
 }
 
 /// Returns the directories above those in `PATH`, which include the active virtual environment.
