@@ -91,4 +91,12 @@ mod tests {
     fn clap_definition_is_consistent() {
         super::ClientArguments::command().debug_assert();
     }
+
+    #[test]
+    fn malformed_node_address_is_a_usage_error() {
+        for [subcommand, option] in [["proxy", "--node"], ["choose", "--except"]] {
+            let parse = |node| super::ClientArguments::command().try_get_matches_from([subcommand, option, node]);
+            assert!(parse("http://lab1:3142/").is_ok() && parse("http://lab1:port").is_err(), "{option}");
+        }
+    }
 }

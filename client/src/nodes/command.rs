@@ -31,7 +31,7 @@ pub enum NodeCommand {
         #[arg(long, value_name = "URL")]
         server: Option<String>,
         /// Do not choose this node
-        #[arg(long, value_name = "HOST:PORT")]
+        #[arg(long, value_name = "HOST:PORT", value_parser = super::parse_node_address)]
         except: Vec<String>,
         /// Explain the choice instead of printing only the node
         #[arg(long)]

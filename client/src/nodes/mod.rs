@@ -36,7 +36,7 @@ use ring::rand::SystemRandom;
 
 pub use command::NodeCommand;
 pub use source::NodeSettingsSource;
-pub(crate) use transport::{HostPort, InvalidHostPort};
+pub(crate) use transport::parse_node_address;
 
 use sockets::SocketTransport;
 use source::{NodeSettings, PinnedSite};

@@ -113,6 +113,11 @@ impl fmt::Display for HostPort {
     }
 }
 
+/// Accepts the same addresses as the setup script, including the URL that a node prints.
+pub(crate) fn parse_node_address(text: &str) -> Result<String, InvalidHostPort> {
+    Ok(text.trim_start_matches("http://").trim_end_matches('/').parse::<HostPort>()?.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

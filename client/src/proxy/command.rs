@@ -18,7 +18,7 @@ use super::adapters::ListenerRole;
 use super::failure::Failure;
 use super::http_client::ProxyVariables;
 use super::{Proxy, Settings, server};
-use crate::nodes::NodeSettingsSource;
+use crate::nodes::{NodeSettingsSource, parse_node_address};
 
 /// Maximum number of threads for hashing, name lookups and the page cache.
 const BLOCKING_THREADS_MAX: usize = 16;
@@ -33,7 +33,7 @@ pub struct Args {
     #[arg(long, value_name = "[NAME=]ADDRESS", default_value = crate::PROXY_ADDRESS, value_parser = parse_listen_address)]
     listen: Vec<(ListenerRole, SocketAddr)>,
     /// Use this node instead of the nodes that imirror-setup has configured (repeatable)
-    #[arg(long = "node", value_name = "HOST:PORT")]
+    #[arg(long = "node", value_name = "HOST:PORT", value_parser = parse_node_address)]
     nodes: Vec<String>,
     /// Cache Python index pages in this directory, so that they can be revalidated
     #[arg(long, value_name = "DIR", env = "CACHE_DIRECTORY", default_value = "/var/cache/imirror-proxy")]

@@ -25,7 +25,7 @@ use self::site::SiteSettings;
 pub(crate) use self::user_proxy::UserProxyArguments;
 use super::host::RealHost;
 use super::machine::Machine;
-use crate::nodes::{HostPort, InvalidHostPort, NodeQuery, choose_node};
+use crate::nodes::{NodeQuery, choose_node, parse_node_address};
 use crate::proxy::ProxyVariables;
 
 /// The variable from which the wrappers and conda's plugin read the local proxy's address.
@@ -46,11 +46,6 @@ pub(crate) struct ExecArguments {
     /// The command to run, with its arguments
     #[arg(required = true, trailing_var_arg = true)]
     command: Vec<OsString>,
-}
-
-/// Accepts the same addresses as the setup script, including the URL that a node prints.
-fn parse_node_address(text: &str) -> Result<String, InvalidHostPort> {
-    Ok(text.trim_start_matches("http://").trim_end_matches('/').parse::<HostPort>()?.to_string())
 }
 
 /// The environment variables of the command, by name.
