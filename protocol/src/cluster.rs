@@ -58,6 +58,7 @@ pub use query::{MemberStatus, Status};
 pub use zones::NodeNetworkInfo;
 
 use peers::PeerConnections;
+pub(crate) use peers::{CONNECTED_PEERS_MAX, RATE_LIMIT_UNITS_PER_SECOND};
 use placements::ClientAssignments;
 use presence::PresenceChecks;
 use profile::AdvertisedProfile;

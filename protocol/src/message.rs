@@ -499,7 +499,8 @@ macro_rules! kinds {
                 let (kind, body, rest) = split_frame(bytes)?;
                 let message = match kind {
                     $($number => {
-                        if body.len() > Self::body_size_limit($number) { return Err(WireError::TooLong) }
+                        let limit = Self::body_size_limit($number);
+                        if body.len() > limit { return Err(WireError::TooLong(limit as u64)) }
                         let ($($field,)+) = decode_body(body)?;
                         Some(Self::$name($($field),+))
                     })*
@@ -588,7 +589,9 @@ impl Message {
     pub fn parse_frame_header(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
         let header = wire::parse_header(bytes)?;
         match header {
-            Some(FrameHeader { kind, body, .. }) if body > Self::body_size_limit(kind) => Err(WireError::TooLong),
+            Some(FrameHeader { kind, body, .. }) if body > Self::body_size_limit(kind) => {
+                Err(WireError::TooLong(Self::body_size_limit(kind) as u64))
+            }
             _ => Ok(header),
         }
     }

@@ -7,7 +7,7 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use crate::chains::{Assignment, LeaderSource};
-use crate::cluster::ConnectionId;
+use crate::cluster::{CONNECTED_PEERS_MAX, ConnectionId, RATE_LIMIT_UNITS_PER_SECOND};
 use crate::identity::{Incarnation, Key, NodeId, ObjectVersion};
 use crate::message::{MessageTransport, PurgeCause, PurgeTarget};
 use crate::zones::DownloadRoute;
@@ -212,13 +212,18 @@ impl fmt::Display for PeerFault {
             Self::WrongBytes => "it sent object data that does not match the digest",
             Self::Version => "the peer has no protocol version in common with this node",
             Self::Banned => "the peer is temporarily banned after repeated protocol violations",
-            Self::Flood => "the peer exceeded the rate limit for control messages",
+            Self::Flood => {
+                return write!(
+                    f,
+                    "the peer exceeded the limit of {RATE_LIMIT_UNITS_PER_SECOND} small messages a second"
+                );
+            }
             Self::Silent => "the peer did not complete the handshake in time",
             Self::Spare => "another connection to this peer already exists",
             Self::SelfConnection => "the address belongs to this node itself",
             Self::FormerIdentity => "the node is reconnecting with a new identity",
             Self::Unresponsive => "the peer did not respond to pings",
-            Self::TooMany => "the limit on the number of connected peers has been reached",
+            Self::TooMany => return write!(f, "the limit of {CONNECTED_PEERS_MAX} connected peers has been reached"),
         })
     }
 }

@@ -251,13 +251,17 @@ impl ResponseFrame {
             Self::Piece(bytes) if bytes.len() <= DATA_FRAME_BYTES_MAX => {
                 return Ok(encode_frame(kind::DATA_FRAME, bytes));
             }
-            Self::Piece(_) => return Err(WireError::TooLong),
+            Self::Piece(_) => return Err(WireError::TooLong(DATA_FRAME_BYTES_MAX as u64)),
             Self::Complete(object) => (kind::END_OF_DATA_FRAME, postcard::to_allocvec(object), STATUS_FRAME_BYTES_MAX),
             Self::Retracted => (kind::DATA_RETRACTED_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
             Self::Interrupted => (kind::TRANSFER_INTERRUPTED_FRAME, Ok(Vec::new()), STATUS_FRAME_BYTES_MAX),
         };
         let body = body.map_err(|_| WireError::BadBody)?;
-        if body.len() <= size_limit { Ok(encode_frame(kind, &body)) } else { Err(WireError::TooLong) }
+        if body.len() <= size_limit {
+            Ok(encode_frame(kind, &body))
+        } else {
+            Err(WireError::TooLong(size_limit as u64))
+        }
     }
 
     /// Decodes the response in a frame. Returns `None` if this version does not know the frame's kind.
@@ -271,14 +275,14 @@ impl ResponseFrame {
             kind::COMPLETE_OBJECT_INFO_FRAME => {
                 let finished: CompleteObjectInfo = decode_with_size_limit(body, METADATA_FRAME_BYTES_MAX)?;
                 if finished.size > OBJECT_BYTES_MAX {
-                    return Err(WireError::TooLong);
+                    return Err(WireError::TooLong(OBJECT_BYTES_MAX));
                 }
                 Self::Finished(finished)
             }
             kind::PARTIAL_OBJECT_INFO_FRAME => {
                 let partial: PartialObjectInfo = decode_with_size_limit(body, METADATA_FRAME_BYTES_MAX)?;
                 if partial.total.is_some_and(|total| total > OBJECT_BYTES_MAX) {
-                    return Err(WireError::TooLong);
+                    return Err(WireError::TooLong(OBJECT_BYTES_MAX));
                 }
                 Self::Partial(partial)
             }
@@ -342,7 +346,7 @@ pub fn blocks_covering_ranges(spans: &[RequestedByteRange], size: u64) -> Vec<Ra
 
 fn decode_with_size_limit<'a, T: Deserialize<'a>>(body: &'a [u8], size_limit: usize) -> Result<T, WireError> {
     if body.len() > size_limit {
-        return Err(WireError::TooLong);
+        return Err(WireError::TooLong(size_limit as u64));
     }
     // Ignore trailing bytes, which are fields appended by a later version.
     postcard::take_from_bytes(body).map(|(fields, _)| fields).map_err(|_| WireError::BadBody)

@@ -24,8 +24,8 @@ pub const FRAME_HEADER_BYTES_MAX: usize = 4;
 /// An error in the bytes that a peer sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WireError {
-    /// The body of a frame exceeds the size limit for that kind of message.
-    TooLong,
+    /// The body of a frame, or the object that it describes, exceeds this limit in bytes.
+    TooLong(u64),
     /// The length field in a frame's header has too many bytes, or the frame is truncated.
     BadLength,
     /// The body of a frame cannot be decoded as the kind of message that its header names.
@@ -61,7 +61,7 @@ pub fn parse_header(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
             return if body <= BODY_MAX {
                 Ok(Some(FrameHeader { kind: *kind, head: index + 2, body }))
             } else {
-                Err(WireError::TooLong)
+                Err(WireError::TooLong(BODY_MAX as u64))
             };
         }
     }
@@ -289,7 +289,7 @@ impl<'de, const MAX: usize> Deserialize<'de> for BoundedBytes<MAX> {
 impl fmt::Display for WireError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::TooLong => "a message between nodes exceeds the size limit for its type",
+            Self::TooLong(limit) => return write!(f, "a transfer between nodes exceeds its limit of {limit} bytes"),
             Self::BadLength => "a message from another node is truncated or has an invalid length field",
             Self::BadBody => "a message between nodes does not have the format that its type requires",
         })
@@ -312,7 +312,7 @@ mod tests {
         assert_eq!(parse_header(&[7, 0x85, 1]), Ok(Some(FrameHeader { kind: 7, head: 3, body: 133 })));
         assert_eq!(parse_header(&[7, 0x80, 0x80]), Ok(None));
         assert_eq!(parse_header(&[7, 0x80, 0x80, 4]), Ok(Some(FrameHeader { kind: 7, head: 4, body: BODY_MAX })));
-        assert_eq!(parse_header(&[7, 0x81, 0x80, 4]), Err(WireError::TooLong));
+        assert!(alloc::format!("{}", parse_header(&[7, 0x81, 0x80, 4]).unwrap_err()).ends_with("65536 bytes"));
         assert_eq!(parse_header(&[7, 0x80, 0x80, 0x80]), Err(WireError::BadLength));
     }
 

@@ -173,7 +173,7 @@ impl PendingSocketIo {
             Self::Reading { address, stream, mut received } => {
                 let remaining_bytes = NODE_RESPONSE_BYTES_MAX + 1 - received.len();
                 let response = match (&stream).take(remaining_bytes as u64).read_to_end(&mut received) {
-                    Ok(_) => parse_response(&received).map_err(str::to_owned),
+                    Ok(_) => parse_response(&received),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         return Some(Self::Reading { address, stream, received });
                     }
@@ -241,9 +241,9 @@ fn kernel_min_round_trip(stream: &TcpStream) -> Option<Duration> {
     is_known.then(|| Duration::from_micros(info[TCPI_MIN_RTT_INDEX].into()))
 }
 
-fn parse_response(bytes: &[u8]) -> Result<Response, &'static str> {
+fn parse_response(bytes: &[u8]) -> Result<Response, String> {
     if bytes.len() > NODE_RESPONSE_BYTES_MAX {
-        return Err("the response is too large");
+        return Err(format!("the response exceeds the limit of {NODE_RESPONSE_BYTES_MAX} bytes"));
     }
     let status = bytes.strip_prefix(b"HTTP/1.").and_then(|rest| str::from_utf8(rest.get(2..5)?).ok()?.parse().ok());
     let headers_end = bytes.windows(4).position(|window| window == b"\r\n\r\n");

@@ -167,7 +167,7 @@ pub(super) async fn fetch_verified_into_memory(
                 download.receive_chunk_or_fall_back().await?;
             }
             if download.is_over_budget {
-                return Err(Failure::overloaded());
+                return Err(Failure::overloaded(proxy.memory.limit_bytes));
             }
         }
         download.buffer.begin_response();

@@ -72,8 +72,9 @@ impl Failure {
         Self::new(FailureKind::Declined, reason)
     }
 
-    pub(super) fn overloaded() -> Self {
-        Self::new(FailureKind::Overloaded, "the local proxy has reached its memory limit")
+    pub(super) fn overloaded(limit_bytes: usize) -> Self {
+        let message = format!("the local proxy has reached its memory limit of {limit_bytes} bytes for such content");
+        Self::new(FailureKind::Overloaded, message)
     }
 
     /// Returns the status with which the server refused the request, if it did.

@@ -9,21 +9,25 @@ use super::failure::Failure;
 
 /// A shared memory limit, from which requests reserve the bytes for their buffers. A reservation fails instead of
 /// waiting for memory, so requests cannot deadlock.
-pub(super) struct MemoryBudget(Arc<Semaphore>);
+#[derive(Clone)]
+pub(super) struct MemoryBudget {
+    available: Arc<Semaphore>,
+    pub(super) limit_bytes: usize,
+}
 
 /// Bytes taken from a [`MemoryBudget`]. They are returned on drop.
 pub(super) struct MemoryReservation {
-    budget: Arc<Semaphore>,
+    budget: MemoryBudget,
     permit: Option<OwnedSemaphorePermit>,
 }
 
 impl MemoryBudget {
-    pub(super) fn new(bytes: usize) -> Self {
-        Self(Arc::new(Semaphore::new(bytes)))
+    pub(super) fn new(limit_bytes: usize) -> Self {
+        Self { available: Arc::new(Semaphore::new(limit_bytes)), limit_bytes }
     }
 
     pub(super) fn empty_reservation(&self) -> MemoryReservation {
-        MemoryReservation { budget: self.0.clone(), permit: None }
+        MemoryReservation { budget: self.clone(), permit: None }
     }
 
     /// Counts `buffer` against the budget until the returned bytes are dropped.
@@ -36,9 +40,9 @@ impl MemoryBudget {
 
 impl MemoryReservation {
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
-        let additional =
-            u32::try_from(bytes).ok().and_then(|bytes| self.budget.clone().try_acquire_many_owned(bytes).ok());
-        let additional = additional.ok_or_else(Failure::overloaded)?;
+        let MemoryBudget { available, limit_bytes } = self.budget.clone();
+        let additional = u32::try_from(bytes).ok().and_then(|bytes| available.try_acquire_many_owned(bytes).ok());
+        let additional = additional.ok_or_else(|| Failure::overloaded(limit_bytes))?;
         match &mut self.permit {
             Some(permit) => permit.merge(additional),
             None => self.permit = Some(additional),

@@ -57,7 +57,7 @@ impl FileSearch {
         if audience == Audience::Operator {
             return Ok(None);
         }
-        let detail = "the node is busy with other searches. Try again later";
+        let detail = format!("the node has reached its limit of {VISITOR_SEARCHES_MAX} searches. Try again later");
         let permit = tokio::time::timeout(VISITOR_WAIT_MAX, self.visitor_searches.acquire()).await;
         permit.map(Result::ok).map_err(|_| Fault::new(Cause::Limit { detail: detail.into() }))
     }

@@ -7,6 +7,7 @@ use http::{Method, Response, StatusCode};
 
 use super::backend::{NodeQueries, OperatorCommands};
 use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
+use super::events::EVENT_STREAMS_MAX;
 use super::queries::{form_parameter, parse_client_query, parse_file_list_query, percent_decode};
 use super::response::{html_response, json_or_error_response, json_response, text_response};
 use super::web_ui::{self, AutoUpdatingPage, SiteSnapshot};
@@ -182,7 +183,7 @@ pub(super) fn subscribe_to_events(backend: &dyn NodeQueries) -> (Response<Bytes>
             text_response(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "text/plain",
-                "Too many clients are connected to the event stream. Try again later.\n",
+                format!("This node has reached its limit of {EVENT_STREAMS_MAX} event streams. Try again later.\n"),
             ),
             None,
         ),

@@ -10,7 +10,7 @@ use futures_util::stream::{self, BoxStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Maximum number of browsers that can receive live updates at the same time. Further requests receive a 503.
-const EVENT_STREAMS_MAX: usize = 64;
+pub(super) const EVENT_STREAMS_MAX: usize = 64;
 
 /// Interval at which an empty comment is sent on an idle event stream, so that proxies and browsers keep the stream
 /// open.

@@ -348,7 +348,7 @@ impl<S: AsyncRead + Unpin> PeerRequestStream<'_, S> {
         loop {
             let header = wire::parse_header(&bytes).map_err(io::Error::other)?;
             if header.is_some_and(|header| header.body > GetRequest::BODY_MAX) {
-                return Err(io::Error::other(wire::WireError::TooLong));
+                return Err(io::Error::other(wire::WireError::TooLong(GetRequest::BODY_MAX as u64)));
             }
             if let Some(header) = header.filter(|header| bytes.len() >= header.head + header.body) {
                 return GetRequest::decode(&bytes[..header.head + header.body]).map_err(io::Error::other);

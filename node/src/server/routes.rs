@@ -13,7 +13,7 @@ use imirror_common::node_list::machine_id_of_token;
 use super::api::{self, RequestSender};
 use super::assets;
 use super::binary;
-use super::client::{ClientConnectionState, ClientService};
+use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
 use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::meter::{RequestTarget, ResponseRecorder};
@@ -324,7 +324,9 @@ impl ClientService {
 
     /// Records that the node is at its limit on CONNECT tunnels, and returns the 503 response for the client.
     fn tunnel_limit_response(&self) -> ProxyResponse {
-        let detail = "this node has reached its limit on open CONNECT tunnels. Try again, or use another node";
+        let detail = format!(
+            "this node has reached its limit of {CONNECT_TUNNELS_MAX} CONNECT tunnels. Try again, or use another node"
+        );
         let fault = Fault::new(Cause::Limit { detail: detail.into() });
         self.telemetry.count_and_record_failure(self.clock.now(), "new CONNECT tunnels", &fault);
         let response = ProxyResponse::from_fault(&fault, "this request", &self.name);

@@ -73,7 +73,7 @@ pub(super) enum PipelineFailure {
     /// The connection ended before this request's response. The node keeps pipelining requests to this server.
     Interrupted,
     /// The server cannot be trusted with pipelines, or pipelining is useless for its responses.
-    Mishandled(&'static str),
+    Mishandled(String),
 }
 
 use PipelineFailure::{Interrupted, Mishandled};
@@ -142,7 +142,7 @@ impl Pipeline {
         let is_error = response.status().as_u16() >= 400;
         let is_expected_file = response.status() == StatusCode::OK && identity.matches(response.body());
         if !is_error && !is_expected_file {
-            return Err(Mishandled("a response is not the expected file"));
+            return Err(Mishandled("a response is not the expected file".into()));
         }
         if super::exchange::keeps_connection_open(&response) {
             let _ = to_next_request.send(reader);
@@ -203,7 +203,7 @@ impl ResponseReader {
         let length = match body_length(&head) {
             Some(length) => length,
             None if head.status().as_u16() >= 400 => return Err(PipelineFailure::ErrorStatus(Box::new(head))),
-            None => return Err(Mishandled("a response does not have the length of a small file")),
+            None => return Err(Mishandled("a response does not have the length of a small file".into())),
         };
         while self.buffer.len() < length {
             self.fill_buffer(length - self.buffer.len()).await?;
@@ -220,20 +220,25 @@ impl ResponseReader {
                 Ok(())
             }
             Ok(_) if self.is_unproven => Err(Interrupted),
-            Ok(_) => Err(Mishandled("the server closed the connection without notice")),
-            Err(_) => Err(Mishandled("the server stopped responding")),
+            Ok(_) => Err(Mishandled("the server closed the connection without notice".into())),
+            Err(_) => Err(Mishandled("the server stopped responding".into())),
         }
     }
 }
 
 /// Parses the status line and headers at the start of `bytes`. Returns them with their length, or `None` if they are
 /// incomplete.
-fn parse_head(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, &'static str> {
-    const INVALID: &str = "a response has invalid or oversized headers";
+fn parse_head(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, String> {
+    const INVALID: &str = "a response has invalid headers";
+    let too_large =
+        || format!("a response exceeds the limit of {HEADER_COUNT_MAX} headers or {HEADER_BYTES_MAX} header bytes");
     let mut headers = [httparse::EMPTY_HEADER; HEADER_COUNT_MAX];
     let mut parsed = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(length) = parsed.parse(bytes).map_err(|_| INVALID)? else {
-        return if bytes.len() < HEADER_BYTES_MAX { Ok(None) } else { Err(INVALID) };
+    let length = match parsed.parse(bytes) {
+        Ok(httparse::Status::Complete(length)) => length,
+        Ok(httparse::Status::Partial) if bytes.len() < HEADER_BYTES_MAX => return Ok(None),
+        Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => return Err(too_large()),
+        Err(_) => return Err(INVALID.into()),
     };
     let mut head = Response::new(());
     *head.status_mut() = parsed.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(INVALID)?;
@@ -251,4 +256,17 @@ fn body_length(head: &Response<()>) -> Option<usize> {
     let length: usize = values.next()?.to_str().ok()?.parse().ok()?;
     let is_unambiguous = values.next().is_none() && !head.headers().contains_key(TRANSFER_ENCODING);
     (is_unambiguous && length as u64 <= SMALL_FILE_BYTES_MAX).then_some(length)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_for_oversized_headers_names_the_limits() {
+        for headers in ["a: b\r\n".repeat(HEADER_COUNT_MAX + 1), "a".repeat(HEADER_BYTES_MAX)] {
+            let error = parse_head(format!("HTTP/1.1 200 OK\r\n{headers}").as_bytes()).unwrap_err();
+            assert!(error.ends_with("100 headers or 16384 header bytes"), "{error}");
+        }
+    }
 }

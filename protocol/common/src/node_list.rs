@@ -79,7 +79,7 @@ pub struct ListedNode {
 pub enum InvalidNodeList {
     #[error("the response is not a node list")]
     Malformed,
-    #[error("the node list is too large")]
+    #[error("the node list exceeds the limit of {NODES_PER_LIST_MAX} nodes or {SIGNED_LIST_BYTES_MAX} bytes")]
     TooLarge,
     #[error("the node list was signed for another request, so it may be a replay")]
     Replayed,
@@ -230,6 +230,7 @@ mod tests {
             Err(InvalidNodeList::TooLarge)
         );
         assert_eq!(verify(" ".repeat(SIGNED_LIST_BYTES_MAX + 1)), Err(InvalidNodeList::TooLarge));
+        assert!(InvalidNodeList::TooLarge.to_string().ends_with("256 nodes or 131072 bytes"));
     }
 
     #[test]

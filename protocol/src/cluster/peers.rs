@@ -15,7 +15,7 @@ use crate::popularity::{COUNTER_UNITS_PER_REQUEST, DecayingCounter};
 use crate::time::Instant;
 
 /// The maximum number of peers that can be connected at the same time.
-const CONNECTED_PEERS_MAX: usize = 4096;
+pub(crate) const CONNECTED_PEERS_MAX: usize = 4096;
 /// The maximum number of peers whose protocol violations are remembered.
 const MISBEHAVING_PEERS_MAX: usize = 4096;
 /// If two nodes dial each other and both connections are established within this time, the dials count as simultaneous.
@@ -33,7 +33,7 @@ const VERSION_MISMATCH_REDIAL_DELAY: Duration = Duration::from_secs(30);
 /// The burst size of the rate limit for messages from one peer, in cost units. A small message costs about one unit,
 /// and a message that causes more work costs more.
 const RATE_LIMIT_BURST_UNITS: u32 = 20_000;
-const RATE_LIMIT_UNITS_PER_SECOND: u64 = 5_000;
+pub(crate) const RATE_LIMIT_UNITS_PER_SECOND: u64 = 5_000;
 const MESSAGE_FLOOD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connections to all peers, and the records of their protocol violations, which outlive the connections.

@@ -351,7 +351,7 @@ fn header_with_oversized_length_is_refused() {
         let header = |body| Message::parse_frame_header(&wire::encode_frame_header(*kind, body));
         assert!(header(*bound).unwrap().is_some_and(|header| header.body == *bound));
         if *bound < BODY_MAX {
-            assert_eq!(header(bound + 1), Err(WireError::TooLong));
+            assert_eq!(header(bound + 1), Err(WireError::TooLong(*bound as u64)));
         }
     }
     // An unknown kind has no limit of its own, so only `BODY_MAX` applies.

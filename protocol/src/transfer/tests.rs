@@ -136,24 +136,30 @@ fn data_frame_can_be_sent_without_copying_its_data() {
 fn values_over_their_limits_are_refused() {
     assert_eq!(
         GetRequest::decode(&encode_frame(GET_REQUEST_FRAME_KIND, &[0; GET_REQUEST_BYTES_MAX + 1])),
-        Err(WireError::TooLong)
+        Err(WireError::TooLong(GET_REQUEST_BYTES_MAX as u64))
     );
     assert_eq!(
         ResponseFrame::decode(&encode_frame(kind::COMPLETE_OBJECT_INFO_FRAME, &[0; METADATA_FRAME_BYTES_MAX + 1])),
-        Err(WireError::TooLong)
+        Err(WireError::TooLong(METADATA_FRAME_BYTES_MAX as u64))
     );
-    assert_eq!(ResponseFrame::Piece(vec![0; DATA_FRAME_BYTES_MAX + 1]).encode(), Err(WireError::TooLong));
+    assert_eq!(
+        ResponseFrame::Piece(vec![0; DATA_FRAME_BYTES_MAX + 1]).encode(),
+        Err(WireError::TooLong(DATA_FRAME_BYTES_MAX as u64))
+    );
     assert_eq!(HttpHeader::new(&[b'a'; HEADER_NAME_MAX + 1], b""), None);
     assert_eq!(HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX + 1]), None);
     let long = HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX]).unwrap();
     let description = ObjectDescription { headers: BoundedVec::truncated(vec![long; 6]), ..example_description() };
     assert_eq!(
         ResponseFrame::Partial(PartialObjectInfo { description, ..example_partial_info() }).encode(),
-        Err(WireError::TooLong)
+        Err(WireError::TooLong(METADATA_FRAME_BYTES_MAX as u64))
     );
     for total in [OBJECT_BYTES_MAX + 1, u64::MAX] {
         let partial = PartialObjectInfo { total: Some(total), ..example_partial_info() };
-        assert_eq!(ResponseFrame::decode(&ResponseFrame::Partial(partial).encode().unwrap()), Err(WireError::TooLong));
+        assert_eq!(
+            ResponseFrame::decode(&ResponseFrame::Partial(partial).encode().unwrap()),
+            Err(WireError::TooLong(OBJECT_BYTES_MAX))
+        );
     }
 }
 

@@ -106,7 +106,7 @@ fn oversized_node_list_makes_the_client_bypass_the_cache() {
     let directory =
         directory_with_pinned_site(&start_http_server(|_, _| "x".repeat(4 * SIGNED_LIST_BYTES_MAX)).to_string());
     let choice = choose_node(&NodeSettingsSource::Directory(directory.path().into()), &NodeQuery::default());
-    assert!(choice.route == DownloadRoute::NoNode && choice.explanation[1].contains("too large"), "{choice:?}");
+    assert!(choice.route == DownloadRoute::NoNode && choice.explanation[1].contains("135168 bytes"), "{choice:?}");
 }
 
 #[test]

@@ -424,7 +424,7 @@ async fn connect_at_the_tunnel_limit_gets_503_and_open_tunnels_do_not_delay_shut
     let first_tunnel = open_tunnel().await;
     let (head, body) = read_response(&mut send_connect().await, true).await;
     assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
-    assert!(String::from_utf8(body).unwrap().contains("limit on open CONNECT tunnels"));
+    assert!(String::from_utf8(body).unwrap().contains("limit of 8192 CONNECT tunnels"));
     drop(first_tunnel);
     // Wait until the closed tunnel has released its slot.
     drop(node.service.tunnel_slots.acquire().await.unwrap());

@@ -207,7 +207,7 @@ mod tests {
         };
         assert_eq!(parse(&packages(INDEX_ENTRIES_MAX), 10_000), "");
         assert!(parse(&packages(INDEX_ENTRIES_MAX + 1), 10_000).contains("more than 100 entries"));
-        assert!(parse(&packages(INDEX_ENTRIES_MAX), 1000).contains("memory limit"));
+        assert!(parse(&packages(INDEX_ENTRIES_MAX), 1000).contains("memory limit of 1000 bytes"));
         assert!(parse(&format!("{{\"{}\": 1}}", "a".repeat(VALUE_BYTES_MAX)), 1000).contains("a value exceeds"));
         let allowance = &Cell::new(1);
         let mut full = LimitedReader { inner: io::repeat(0), total: DECOMPRESSED_INDEX_BYTES_MAX, allowance };
