@@ -539,12 +539,17 @@ fn deb_package_works_from_installation_to_removal() {
     PackageFixture::new(debian_family()).check_install_upgrade_and_removal();
 }
 
-/// chown fails if the running node evicts a file that chown has already listed.
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn deb_upgrade_completes_when_chown_fails() {
+fn deb_restarts_an_installed_node_and_upgrades_when_chown_fails() {
     let fixture = PackageFixture::new(debian_family());
+    std::fs::copy(imirror_binary(), fixture.machine.shared_dir().join("imirror")).unwrap();
+    fixture.machine.shell("./imirror install");
+    let pid = || fixture.machine.shell("systemctl show -P MainPID imirror");
+    let pid_before_package = pid();
     fixture.install("0.1.0", "");
+    assert_ne!(pid(), pid_before_package, "the replaced binary is still running");
+    // chown fails if the running node evicts a file that chown has already listed.
     fixture.machine.shell(
         "mkdir failing; ln -s /bin/false failing/chown
          PATH=/mnt/failing:$PATH dpkg --install imirror_*.deb",
