@@ -264,7 +264,9 @@ fn read_all_documents() -> BTreeMap<PathBuf, String> {
     let mut documents = files_under("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
     // This page is generated from the help texts.
     documents.remove(Path::new("docs/reference/commands.md"));
-    for name in ["README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "client/README.md", "simulations/README.md"] {
+    for name in
+        ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "client/README.md", "simulations/README.md"]
+    {
         documents.insert(name.into(), read_source(name));
     }
     documents

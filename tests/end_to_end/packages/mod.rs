@@ -94,12 +94,8 @@ pub(super) fn documented_commands<const N: usize>(heading: &str) -> [String; N] 
 pub(super) fn build_package(package: &str, kind: &str, version: &str, new_line: &str, out: &Path) {
     let [command] = documented_commands::<1>("Build the packages");
     let tree = tempfile::tempdir().unwrap();
-    run_command(
-        Command::new("cp").arg("-r").args([source_tree_path("deploy"), source_tree_path("README.md")]).arg(tree.path()),
-    );
-    run_command(
-        Command::new("cp").args([source_tree_path("LICENSE-MIT"), source_tree_path("LICENSE-APACHE")]).arg(tree.path()),
-    );
+    let sources = ["deploy", "README.md", "CHANGELOG.md", "LICENSE-MIT", "LICENSE-APACHE"];
+    run_command(Command::new("cp").arg("-r").args(sources.map(source_tree_path)).arg(tree.path()));
     // Simulate a later release that ships a different configuration file.
     let later = tree.path().join("later");
     let script = format!(
@@ -549,6 +545,7 @@ fn deb_restarts_an_installed_node_and_upgrades_when_chown_fails() {
     let pid_before_package = pid();
     fixture.install("0.1.0", "");
     assert_ne!(pid(), pid_before_package, "the replaced binary is still running");
+    fixture.machine.shell("dpkg --listfiles imirror | grep -x /usr/share/doc/imirror/changelog.gz");
     // chown fails if the running node evicts a file that chown has already listed.
     fixture.machine.shell(
         "mkdir failing; ln -s /bin/false failing/chown

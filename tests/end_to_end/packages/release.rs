@@ -231,4 +231,5 @@ fn manual_of_a_release_has_the_url_of_that_release() {
     let page = std::fs::read_to_string(out.path().join("install.md")).unwrap();
     assert!(page.contains("https://example.net/r/imirror.sources"), "{page}");
     assert!(!page.contains(EXAMPLE_URL) && !page.contains("no public repository"), "{page}");
+    assert!(std::fs::read_to_string(out.path().join("changelog.md")).unwrap().starts_with("# Changelog"));
 }
