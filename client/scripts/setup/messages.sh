@@ -31,7 +31,8 @@ tell() { # TEXT
 # removed from the URLs in the message, even if a password contains `@` or `/`.
 # Sets $skipped to the message.
 leave() { # "SUBJECT: REASON" [HEADING]
-  skipped=$(say "${2:-Not cached}: $1" | sed -e 's,://[^/ ]*@,://,g' -e 's,://[^/ :[]*:[0-9]*[^0-9/ ][^ ]*@,://,g')
+  skipped=$(say "${2:-Not cached}: $1" |
+    sed -e 's,://[^/ :[]*:[^ ]*[^/ ]@,://,g' -e 's,://[^/ :[]*:[0-9]*[^0-9/ ][^ ]*@,://,g' -e 's,://[^/ ]*@,://,g')
   grep -qxF -e "$skipped" "$work/messages" || tell "$skipped"
 }
 

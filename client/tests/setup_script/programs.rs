@@ -298,3 +298,12 @@ fn hooks_probe_upstream_with_the_binary_unless_it_lacks_the_subcommand() {
         }
     }
 }
+
+#[test]
+fn report_omits_passwords_with_slashes() {
+    let (messages, work) = (&read_script_sources()["setup/messages.sh"], tempfile::tempdir().unwrap());
+    let urls = "http://ann:12/a@host http://ann:a/@host http://ann:a@b/c@host http://host:81/@group";
+    let script = format!("{messages}\nwork='{}'; tell ''; leave '{urls}'; say \"$skipped\"", work.path().display());
+    let output = run_with_interpreter(&["sh"], &script, Stdio::null());
+    assert_eq!(output, "Not cached: http://host http://host http://host http://host:81/@group\n");
+}
