@@ -300,6 +300,28 @@ fn signature_of_another_version_is_not_served() {
 }
 
 #[test]
+fn deleted_signature_is_served_only_if_upstream_has_replaced_its_metadata() {
+    // Object stores respond with 403 for a missing file.
+    for status in [404, 403] {
+        let (origin, signature_path) = (Origin::start(), format!("{RELEASE_PATH}.gpg"));
+        publish_file(&origin, RELEASE_PATH, 1, release_file_text(1));
+        publish_file(&origin, &signature_path, 1, "of 1");
+        let node = Node::start(&[origin.address()], "");
+        get(&node, &origin, RELEASE_PATH);
+        node.wait_for(|| node.status()["repos"][0]["roots"][0].is_object());
+        assert_eq!(get(&node, &origin, &signature_path).body, b"of 1");
+
+        origin.put(&signature_path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(status)));
+        publish_file(&origin, RELEASE_PATH, 2, release_file_text(2));
+        assert_eq!(get(&node, &origin, &signature_path).body, b"of 1");
+        publish_file(&origin, RELEASE_PATH, 1, release_file_text(1));
+        for _ in 0..2 {
+            assert_eq!(get(&node, &origin, &signature_path).status, status);
+        }
+    }
+}
+
+#[test]
 fn date_alone_does_not_pair_a_signature_with_its_metadata() {
     let (origin, signature_path) = (Origin::start(), format!("{RELEASE_PATH}.gpg"));
     let publish = |day: u8| {

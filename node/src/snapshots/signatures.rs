@@ -188,8 +188,8 @@ impl RepositorySnapshots {
     }
 
     /// Returns the detached signature that matches the client's version of the metadata at `top_level`, if that version
-    /// is known. The signature of the current version is revalidated with `fetch`, because upstream may publish it late
-    /// or replace it. The signature of an older version is served from the cache.
+    /// is known. The signature of the current version is revalidated with `fetch`, because upstream may publish it
+    /// late, replace it or delete it. The signature of an older version is served from the cache.
     pub(crate) async fn find_signature(
         &self,
         top_level: &Url,
@@ -241,6 +241,16 @@ impl RepositorySnapshots {
                 _ => {}
             }
         }
+        // A signature that has vanished together with its metadata is still right for the clients of that version. With
+        // a keyring, the node needs the signature itself.
+        if paired.is_some()
+            && matches!(&outcome, FetchOutcome::SmallResponse(response) if response.status.is_client_error())
+            && !self.checks_signature_of(top_level)
+            && self.upstream_serves_metadata(&fetch, &object, metadata.as_ref()).await == Some(true)
+        {
+            let _ = store.remove(signature_cache_key(&object)).await;
+            return Some(Fetched(outcome, has_joined));
+        }
         Some(match (paired, outcome) {
             (None, outcome) | (_, outcome @ FetchOutcome::Unshared(..)) => Fetched(outcome, has_joined),
             (Some(paired), FetchOutcome::Stale(_) | FetchOutcome::Failed(_)) => Paired(paired, Outcome::Stale),
@@ -264,6 +274,17 @@ impl RepositorySnapshots {
             let bytes = read_metadata_into_memory(&self.components().store, signature).await.ok();
             return Some(self.verify_signature(keyring, metadata, bytes).await.is_ok());
         }
+        self.upstream_serves_metadata(fetch, object, metadata).await
+    }
+
+    /// Returns whether upstream serves the metadata `object` beside the signature that `fetch` requests, or `None` if
+    /// upstream does not respond with any version.
+    async fn upstream_serves_metadata(
+        &self,
+        fetch: &FetchRequest,
+        object: &ContentId,
+        metadata: Option<&Arc<CacheEntry>>,
+    ) -> Option<bool> {
         // An ordinary revalidation would also accept the confirmation of a peer, a metalink or another mirror.
         let mut check = FetchRequest { sources: metadata_urls(fetch), ..fetch.clone() };
         // A date proves nothing, because many servers also respond with 304 if their version is older.
