@@ -206,6 +206,15 @@ fn all_upstream_requests_use_the_parent_proxy() {
 }
 
 #[test]
+fn forwarded_response_keeps_the_via_line_of_upstream() {
+    let origin = Origin::start();
+    origin.put("/file", Page::new(b"text".to_vec()).with_header("Via: 1.1 varnish (Varnish/6.1)"));
+    let response = Node::start(&[origin.address()], "").get(&origin.url("/file"));
+    let lines: Vec<_> = response.headers.iter().filter(|(name, _)| name == "via").map(|(_, value)| value).collect();
+    assert_eq!(lines, ["1.1 varnish (Varnish/6.1)", "1.1 lab1 (imirror)"]);
+}
+
+#[test]
 fn node_follows_redirects_itself() {
     let origin = Origin::start();
     let target = Origin::start();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::header::{ALLOW, HeaderName, MAX_FORWARDS, RANGE};
+use http::header::{ALLOW, HeaderName, MAX_FORWARDS, RANGE, VIA};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::response::{CACHE_STATUS, set_content_length};
@@ -122,7 +122,8 @@ impl Proxy {
         from: String,
         content: ResponseContent,
     ) -> ProxyResponse {
-        append_via(&mut headers, &self.components().hops.via);
+        // apt avoids the broken `If-Range` of Varnish before 6.4, but recognises Varnish only in a line of its own.
+        headers.append(VIA, self.components().hops.via.clone());
         headers.append(CACHE_STATUS, self.components().hops.cache_status(Outcome::Pass));
         ProxyResponse { status, headers, content, outcome: Outcome::Pass, from: Some(from) }
     }
