@@ -2,7 +2,8 @@
 //! exclusion, and a server that is gone. Also tests machines on which a hook cannot be installed safely.
 
 use imirror_tests::node::{Node, reserve_loopback_port};
-use imirror_tests::origin::Misbehaviour;
+use imirror_tests::origin::{Misbehaviour, Page};
+use imirror_tests::sha256_hex;
 
 use crate::setup_hooks::HooksFixture;
 
@@ -17,9 +18,21 @@ const REFRESH_COMMANDS: [(&str, &str); 5] = [
 
 const STALE_WARNING: &str = "Updates may be missing";
 
+/// Returns a newer version of top-level metadata whose package indexes the mirror does not have yet, or `None` for
+/// formats in which that metadata is itself the compressed index.
+fn with_unpublished_indexes(metadata: &Page) -> Option<Page> {
+    let words = str::from_utf8(&metadata.body).ok()?.split_inclusive([' ', '<', '>']);
+    let change_digest = |word: &str| match word.split_at_checked(64) {
+        Some((hex, rest)) if hex.bytes().all(|byte| byte.is_ascii_hexdigit()) => sha256_hex(hex.as_bytes()) + rest,
+        _ => word.to_owned(),
+    };
+    let text: String = words.map(change_digest).collect();
+    Some(Page::new(text.into_bytes()).with_last_modified("Mon, 01 Dec 2025 10:00:00 GMT"))
+}
+
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
-fn stale_metadata_is_used_with_a_warning_and_only_if_upstream_fails_too() {
+fn old_metadata_is_used_with_a_warning_and_only_if_upstream_fails_or_an_update_is_incomplete() {
     let lab = HooksFixture::new("dash");
     for (command, path) in REFRESH_COMMANDS {
         let refresh = || lab.client.sh(&format!("{command} 2>&1"));
@@ -35,6 +48,14 @@ fn stale_metadata_is_used_with_a_warning_and_only_if_upstream_fails_too() {
         let (page, before) = (lab.origin.page(path), direct_downloads());
         let output = refresh();
         assert!(direct_downloads() == before && !output.contains(STALE_WARNING), "{command}: {output}");
+
+        if let Some(update) = with_unpublished_indexes(&page) {
+            lab.origin.put(path, update);
+            lab.node.wait_for(|| get("/-/freshness") == 409);
+            let output = refresh();
+            assert_eq!(output.matches("not fully cached yet").count(), 1, "{command}: {output}");
+            assert_eq!(direct_downloads(), before, "{command}: {output}");
+        }
 
         lab.origin.put(path, page.clone().with_misbehaviour(Misbehaviour::FailsForNodes));
         lab.node.wait_for(|| get("/-/freshness") == 502);

@@ -27,6 +27,7 @@ sub handle_metadata {
     return try_upstream($request, $response);
   }
   debug("$uri: from $node");
+  warn_of_stale_metadata($uri, 'has an update that is not fully cached yet') if $freshness =~ /\A\S+ 409/;
   # apt takes all indexes from the mirror to which the Release file is redirected, so that they match each other.
   my ($scheme, $name) = $uri =~ m{\A(\w+).*/(.*)};
   my ($target) = $freshness =~ m{^(?i:Location): ((?:https|$scheme)://[!-~]+/\Q$name\E)\r$}m;
@@ -81,7 +82,12 @@ sub release_response {
   unlink $file;
   rename "$file.stale", $file;
   debug("$uri: from $node");
-  queue_message($apt, "104 Warning\nURI: $uri\nMessage: imirror: The repository is unavailable, so an old copy of its "
-      . "metadata from $node is used. Updates may be missing.\n");
+  warn_of_stale_metadata($uri, 'is unavailable');
   return queue_message($apt, $response);
+}
+
+sub warn_of_stale_metadata {
+  my ($uri, $reason) = @_;
+  return queue_message($apt, "104 Warning\nURI: $uri\nMessage: imirror: The repository $reason, so an old copy of its "
+      . "metadata from $node is used. Updates may be missing.\n");
 }

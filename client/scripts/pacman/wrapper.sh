@@ -181,7 +181,7 @@ choose_mirror() { # URL
 # Reads $mirror, $section. Sets $at, and $why if it fails.
 has_current_database() {
   at_node "$mirror" && node_serves "$mirror" "$at/$section.db" || return
-  ! has_stale_metadata "$at/$section.db" || { why=$STALE && return 1; }
+  ! has_stale_metadata "repository $section" "$at/$section.db" || { why=$STALE && return 1; }
 }
 
 # Prints the current repository's servers.

@@ -13,27 +13,28 @@ UPSTREAM_TIMEOUT=5
 # Reads $node, $IMIRROR_CHECK. Sets $why if it fails. Appends to $stale_warnings if it accepts a stale copy.
 accept_node_metadata() { # NAME NODE_URL PATH COMMAND…
   url_of_file "$2" "$3"
-  has_stale_metadata "$file_url" || return 0
+  has_stale_metadata "$1" "$file_url" || return 0
   ! (shift 2 && print_working_mirror "$@") >/dev/null || { why=$STALE && return 1; }
   warn_of_stale_metadata "$1"
 }
 
 # Reads $node, $IMIRROR_CHECK. Appends a warning to $stale_warnings.
-warn_of_stale_metadata() { # NAME
-  [ -n "${IMIRROR_CHECK:-}" ] || stale_warnings="${stale_warnings}imirror: warning: $1 is unavailable, so an old copy \
-of its metadata from $node is used. Updates may be missing.$newline"
+warn_of_stale_metadata() { # NAME [REASON]
+  [ -n "${IMIRROR_CHECK:-}" ] || stale_warnings="${stale_warnings}imirror: warning: $1 ${2:-is unavailable}, so an old \
+copy of its metadata from $node is used. Updates may be missing.$newline"
 }
 
 # Succeeds if the node reports that its copy of the metadata is stale. A node of an earlier version responds with 404.
-# Reads $freshness_probe and the variables of `probe_node`. Sets the variables of `request`.
-has_stale_metadata() { # NODE_URL
-  freshness_path=/-/freshness${1#"http://$node"}
+# Reads $freshness_probe and the variables of `probe_node`. Sets those of `request`, and may append to $stale_warnings.
+has_stale_metadata() { # NAME NODE_URL
+  freshness_path=/-/freshness${2#"http://$node"}
   case $freshness_probe in
-    "current $1") return 1 ;;
-    "unconfirmed $1") ;;
+    "current $2") return 1 ;;
+    "unconfirmed $2") ;;
     *) [ -n "$is_node_proxied" ] || ! probe_node "$freshness_path" || return ;;
   esac
   request 10 "http://$node$freshness_path"
+  [ "$code" != 409 ] || warn_of_stale_metadata "$1" 'has an update that is not fully cached yet'
   [ "$code" = 502 ]
 }
 

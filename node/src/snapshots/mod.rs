@@ -23,11 +23,12 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::content::{Algorithm, Digest, Url};
+use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::family::classify_url;
 use crate::fault::Fault;
 use crate::fetch::{FetchOutcome, FetchRequest, Fetcher, PrefetchThrottle, SharedComponents};
 use crate::mirror_lists::MirrorListRefresher;
+use crate::os::clock::Timestamp;
 use crate::repository::{KnownRepository, ListedFile, metalink, root};
 use crate::rules::packages::RequestDirectives;
 use crate::rules::{CacheDecision, FetchPurpose};
@@ -43,6 +44,9 @@ pub(crate) use signatures::SignatureOutcome;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
 const REMEMBERED_VALID_SIGNATURES_MAX: usize = 4096;
+
+/// Maximum number of top-level metadata files for which the node remembers that it has held back an update.
+const REMEMBERED_HELD_UPDATES_MAX: usize = 4096;
 
 /// When the node generates a metalink for a client, how long it waits for upstream to revalidate the file whose digest
 /// goes into that metalink.
@@ -64,6 +68,8 @@ struct RepositorySnapshotsInner {
     previous_nodes: PreviousNodeByClient,
     refreshes: MetadataRevalidationLimiter,
     index_load_attempts: index_loading::IndexLoadAttempts,
+    /// When each top-level metadata file was last kept in service because its next generation was incomplete.
+    held_updates: Cache<KeyHash, Timestamp>,
     /// The content hashes of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
@@ -82,6 +88,7 @@ impl RepositorySnapshots {
             previous_nodes: PreviousNodeByClient::new(),
             refreshes: MetadataRevalidationLimiter::new(),
             index_load_attempts: index_loading::IndexLoadAttempts::default(),
+            held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
         });

@@ -116,7 +116,7 @@ impl RepositorySnapshots {
             fetch.supplier_of_cached_version().map_or_else(|| fetch.sources.clone(), |it| vec![it.clone()]);
         others.retain(|other| !matches!(&next.from, MetadataSource::Mirror(mirror) if mirror == other));
         let Some(outcome) = self.switch_to_new_metadata(&fetch, *next).await else {
-            return FetchOutcome::UpstreamOlder;
+            return self.hold_update(&fetch.url);
         };
         if !matches!(outcome, FetchOutcome::UpstreamOlder) || others.is_empty() {
             return outcome;
@@ -124,10 +124,23 @@ impl RepositorySnapshots {
         // A lagging mirror must not hide an update or a withdrawal at the mirror that supplied the cached version.
         (fetch.sources, fetch.plan.may_use_peers) = (others, false);
         match self.fetcher.fetch_from_sources(&mut fetch).await {
-            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await.unwrap_or(outcome),
+            SourceOutcome::NewTopLevel(next) => {
+                self.switch_to_new_metadata(&fetch, *next).await.unwrap_or_else(|| self.hold_update(&fetch.url))
+            }
             SourceOutcome::Final(FetchOutcome::Revalidated) => FetchOutcome::Revalidated,
             SourceOutcome::Final(_) => outcome,
         }
+    }
+
+    /// Records that the next generation of `top_level` is incomplete, and returns the outcome that serves the old one.
+    fn hold_update(&self, top_level: &Url) -> FetchOutcome {
+        self.state.held_updates.insert(top_level.key_hash(), self.components().clock.now());
+        FetchOutcome::UpstreamOlder
+    }
+
+    /// Returns whether a fetch has found the next generation of `top_level` incomplete at or after the time `since`.
+    pub(crate) fn has_held_update(&self, top_level: &Url, since: Timestamp) -> bool {
+        self.state.held_updates.get(&top_level.key_hash()).is_some_and(|held_at| held_at >= since)
     }
 
     /// Downloads the new top-level metadata `next` and the listed package indexes that clients use, and then starts to
@@ -230,7 +243,7 @@ impl RepositorySnapshots {
                 return Ok(FetchOutcome::UpstreamOlder);
             }
             if !self.fetch_indexes_clients_use(fetch, from, cached, &listing).await {
-                return Ok(FetchOutcome::UpstreamOlder);
+                return Ok(self.hold_update(url));
             }
         }
         self.activate_signature(url, entry).await;
