@@ -140,6 +140,8 @@ fn package_named_like_a_subcommand_still_uses_the_node() {
         assert!(!lab.bypasses_node("repoquery check"), "{system:?}");
         let unresponsive = UnresponsiveNode::start_as_only_node_of(&lab.client);
         lab.bypasses_node("clean all");
+        let left = lab.client.sh("find /var/cache/*dnf* -name '*.xml*' -o -name '*.solv*'");
+        assert_eq!(left, "", "{system:?}: the hook's links must not hide files from `dnf clean`");
         assert_eq!(unresponsive.connection_count(), 0, "{system:?}");
     }
 }

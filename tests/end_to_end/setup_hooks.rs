@@ -83,6 +83,8 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
         let update = format!("env {UNUSUAL_ENV_VARS} apt-get -qq update --error-on=any 2>&1");
         // apt runs shell scripts of its own, and bash prints a warning about the invalid locale when it runs them.
         assert!(shell == "bash" || lab.client.sh(&update).is_empty(), "{}", lab.client.sh(&update));
+        // apt reaches the node directly, so its proxy setting matters only for a fallback.
+        lab.client.sh("http_proxy=invalid://example.org apt-get update --error-on=any");
         for wrapper in ["zypper", "pacman", "apk"] {
             let report = format!("\"$(command -v {wrapper})\" --imirror 2>&1");
             let usual = lab.client.sh(&report);
