@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-/// The pause between two checks of a condition. Without it, a waiting test would use a whole core, and so would the
-/// node that it keeps querying.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause after a check is this many times as long as the check took, within the limits below. Many checks start a
+/// process, so with a short fixed pause a waiting test would use most of a core.
+const PAUSE_PER_CHECK_TIME: u32 = 4;
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// How long a test waits for a condition, unless it needs longer.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -13,11 +15,12 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn poll_for<T>(timeout: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + timeout;
     loop {
+        let start = Instant::now();
         let result = check();
         if result.is_some() || Instant::now() >= deadline {
             return result;
         }
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep((start.elapsed() * PAUSE_PER_CHECK_TIME).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
