@@ -20,17 +20,18 @@ fn install_command(fixture: &PackageFixture) -> String {
     fixture.first_node_site_info()["install"].as_str().expect("the node is running").to_owned()
 }
 
-/// Returns the machine's users and every file that an installation can touch. Changes that other processes make under
-/// `/var` are visible on the machine too. systemd leaves `/tmp/namespace-dev-*` behind if a service is stopped while
-/// its sandbox is being set up.
+/// Returns a set that changes if an installation adds or removes a user or a file. Other services write to `/var` too.
+/// systemd leaves `/tmp/namespace-dev-*` behind if a service is stopped while its sandbox is being set up.
 fn users_and_files(machine: &Machine) -> BTreeSet<String> {
     let found = machine.shell(
-        "find /etc /tmp /usr -xdev ! -path '/tmp/systemd-private-*' ! -path '/tmp/namespace-dev-*' \\
+        "find /etc /tmp -xdev ! -path '/tmp/systemd-private-*' ! -path '/tmp/namespace-dev-*' \\
               ! -path '/etc/*-' ! -path '/etc/netns*'
-         find /var -xdev -name '*imirror*'
          cat /etc/passwd /etc/group",
     );
-    found.lines().map(str::to_owned).collect()
+    // Listing all of these two directories would take seconds.
+    let is_relevant =
+        |path: &String| path.starts_with("/usr/") || path.starts_with("/var/") && path.contains("imirror");
+    found.lines().map(str::to_owned).chain(machine.added_and_removed_paths().into_iter().filter(is_relevant)).collect()
 }
 
 /// Returns the paths that were added or removed since `before`.
@@ -61,6 +62,7 @@ fn one_command_turns_an_empty_machine_into_a_node() {
     );
     assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
     fixture.assert_installed();
+    assert!(changed_files(machine, &before).contains(&"/usr/bin/imirror".into()));
     fixture.assert_requires_root();
     fixture.wait_until_joined();
     machine.shell("imirror uninstall");

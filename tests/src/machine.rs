@@ -5,6 +5,7 @@
 //! A supervising shell process removes the container when its standard input closes, so nothing is left behind even if
 //! the test is killed.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -91,6 +92,8 @@ pub struct Machine {
     /// The PID of the container's first process, as seen from outside.
     init_pid: String,
     dir: TempDir,
+    /// The root file system from which the container was started.
+    root: PathBuf,
     host: Host,
 }
 
@@ -121,7 +124,7 @@ impl Machine {
             .expect("unshare is installed");
         let mut init_pid = String::new();
         BufReader::new(holder.stdout.take().unwrap()).read_line(&mut init_pid).unwrap();
-        let machine = Self { holder, init_pid: init_pid.trim().to_owned(), dir, host: host.clone() };
+        let machine = Self { holder, init_pid: init_pid.trim().to_owned(), dir, root: root.into(), host: host.clone() };
         assert!(!machine.init_pid.is_empty(), "the test machine did not start");
         machine.wait_for("it is up", || machine.shell_succeeds("systemctl --quiet is-active box.target"));
         machine
@@ -139,6 +142,24 @@ impl Machine {
     /// Translates a path in the container into one that this process can open.
     pub fn path(&self, path: &str) -> PathBuf {
         Path::new("/proc").join(&self.init_pid).join("root").join(path.trim_start_matches('/'))
+    }
+
+    /// Returns the paths that exist either in the container or in the root file system from which it was started, but
+    /// not in both. Only directories in the overlay's upper layer can differ, so no others are read.
+    pub fn added_and_removed_paths(&self) -> Vec<String> {
+        let entries = |directory: PathBuf| std::fs::read_dir(directory).into_iter().flatten().flatten();
+        let names = |directory| entries(directory).map(|entry| entry.file_name()).collect::<BTreeSet<_>>();
+        let upper = PathBuf::from(format!("/proc/{}/root{}/box/upper", self.holder.id(), self.dir.path().display()));
+        assert!(upper.is_dir(), "{upper:?}");
+        let (mut paths, mut directories) = (Vec::new(), vec![PathBuf::new()]);
+        while let Some(directory) = directories.pop() {
+            let (current, original) = (names(self.path("/").join(&directory)), names(self.root.join(&directory)));
+            let differences = current.symmetric_difference(&original);
+            paths.extend(differences.map(|name| format!("/{}", directory.join(name).display())));
+            let children = entries(upper.join(&directory)).filter(|entry| entry.file_type().unwrap().is_dir());
+            directories.extend(children.map(|entry| directory.join(entry.file_name())));
+        }
+        paths
     }
 
     /// Returns a command that runs a shell line in the container as root, in `/mnt`, answering yes to every prompt.
