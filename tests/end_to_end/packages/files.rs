@@ -129,6 +129,7 @@ fn every_deploy_readme_section_with_commands_has_a_test() {
 }
 
 #[test]
+#[ignore = "needs dpkg-deb and rpmbuild"]
 fn packaging_script_rejects_invalid_arguments() {
     let build = |arguments: &[&str]| {
         let output = Command::new(source_tree_path("deploy/packages")).args(arguments).output().unwrap();
