@@ -14,7 +14,7 @@ const PAX_HEADER_BYTES_MAX: u64 = 64 * 1024;
 ///
 /// # Errors
 /// Fails if the input is not a tar archive or is truncated, or if `on_file` fails.
-pub(crate) fn for_each_file(
+pub fn for_each_file(
     mut input: impl BufRead,
     mut on_file: impl FnMut(&str, &mut dyn BufRead) -> io::Result<()>,
 ) -> io::Result<()> {

@@ -12,7 +12,7 @@ pub mod name_index;
 pub mod resolve;
 pub mod root;
 pub mod signature;
-mod zchunk;
+pub(crate) mod zchunk;
 
 use crate::content::Url;
 pub use crate::family::ExpectedChecksum;

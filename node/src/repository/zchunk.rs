@@ -27,7 +27,7 @@ struct ChunkSizes {
 }
 
 /// A reader that yields the decompressed content of a zchunk file.
-pub(super) struct ZchunkReader<R> {
+pub struct ZchunkReader<R> {
     input: R,
     /// `None` if the chunks are not compressed.
     decompressor: Option<Decompressor<'static>>,
@@ -43,7 +43,7 @@ impl<R: Read> ZchunkReader<R> {
     ///
     /// # Errors
     /// Fails if the file is truncated, is malformed, or uses an unsupported feature.
-    pub(super) fn new(mut input: R) -> io::Result<Self> {
+    pub fn new(mut input: R) -> io::Result<Self> {
         let mut magic = [0; MAGIC.len()];
         input.read_exact(&mut magic)?;
         let checksum_bytes = checksum_length(read_varint(&mut input)?)?;

@@ -295,8 +295,8 @@ impl IdleTimer {
 }
 
 /// A simple HTTP/1.1 GET request that can be served from the cache without hyper.
-struct FastPathRequest<'h, 'b> {
-    line: RequestLineRef<'b>,
+pub struct FastPathRequest<'h, 'b> {
+    pub line: RequestLineRef<'b>,
     headers: &'h [Header<'b>],
     needs_keep_alive_header: bool,
 }
@@ -304,7 +304,7 @@ struct FastPathRequest<'h, 'b> {
 impl<'h, 'b> FastPathRequest<'h, 'b> {
     /// Parses a request and returns it with its length. Returns `None` for a complex or invalid request, which hyper
     /// must handle.
-    fn parse(input: &'b [u8], header_buffer: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
+    pub fn parse(input: &'b [u8], header_buffer: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
         let mut request = httparse::Request::new(&mut []);
         let len = match request.parse_with_uninit_headers(input, header_buffer).ok()? {
             Status::Complete(len) => len,

@@ -14,6 +14,8 @@ pub mod events;
 mod fast_path;
 mod freshness;
 pub mod front;
+#[doc(hidden)]
+pub mod fuzzing;
 mod head_timer;
 pub mod lists;
 mod meter;

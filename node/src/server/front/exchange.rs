@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use super::head::{self, BodyFraming, RawMessageHeaders};
 
 #[derive(Debug)]
-pub(super) struct MessageBoundaryTracker {
+pub struct MessageBoundaryTracker {
     request: BodyParserState,
     response: ResponseState,
     is_head: bool,
@@ -72,7 +72,7 @@ impl MessageBoundaryTracker {
     /// Starts tracking a request and its response in strict mode. To prevent request smuggling, this mode forwards
     /// unparsed client bytes only through an established tunnel. Returns `None` if the length of `request` is
     /// ambiguous.
-    pub(super) fn for_unambiguous_request(request: &RawMessageHeaders<'_>) -> Option<Self> {
+    pub fn for_unambiguous_request(request: &RawMessageHeaders<'_>) -> Option<Self> {
         request.is_unambiguous_request().then(|| Self { is_strict: true, ..Self::for_request(request) })
     }
 
@@ -82,7 +82,7 @@ impl MessageBoundaryTracker {
 
     /// Returns whether the request and its response are complete, and the client may send another request on the same
     /// connection.
-    pub(super) fn permits_next_request(&self) -> bool {
+    pub fn permits_next_request(&self) -> bool {
         self.is_complete() && !self.is_last
     }
 
@@ -101,7 +101,7 @@ impl MessageBoundaryTracker {
     }
 
     /// Returns whether parsing has stopped because of a tunnel, a protocol upgrade or ambiguous framing.
-    pub(super) fn is_relaying_unparsed(&self) -> bool {
+    pub fn is_relaying_unparsed(&self) -> bool {
         self.is_unparsed
     }
 
@@ -114,7 +114,7 @@ impl MessageBoundaryTracker {
 
     /// Parses the next bytes from the client, and returns how many of them may be forwarded to the central proxy as
     /// part of the current request.
-    pub(super) fn consume_request_bytes(&mut self, bytes: &[u8]) -> usize {
+    pub fn consume_request_bytes(&mut self, bytes: &[u8]) -> usize {
         match self.request.consume(bytes) {
             Some(consumed) if !self.is_unparsed => consumed,
             _ => {
@@ -125,7 +125,7 @@ impl MessageBoundaryTracker {
     }
 
     /// Parses the next response bytes from the central proxy, to find where the response ends.
-    pub(super) fn consume_response_bytes(&mut self, mut bytes: &[u8]) {
+    pub fn consume_response_bytes(&mut self, mut bytes: &[u8]) {
         while !self.is_unparsed && !bytes.is_empty() {
             let consumed = match &mut self.response {
                 ResponseState::Body(body) => body.consume(bytes).filter(|consumed| *consumed > 0),

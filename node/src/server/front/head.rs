@@ -5,7 +5,7 @@ pub(super) const MESSAGE_HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// The unmodified start line and headers of a message.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RawMessageHeaders<'a> {
+pub struct RawMessageHeaders<'a> {
     line: &'a [u8],
     headers: &'a [u8],
 }
@@ -24,7 +24,7 @@ pub(super) enum BodyFraming {
 impl<'a> RawMessageHeaders<'a> {
     /// Parses the headers at the start of `bytes` and returns them with their length, including any leading empty
     /// lines. Returns `None` if they are incomplete.
-    pub(super) fn parse(bytes: &'a [u8]) -> Option<(Self, usize)> {
+    pub fn parse(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let start = bytes.iter().position(|byte| !matches!(byte, b'\r' | b'\n'))?;
         let mut headers = None;
         let mut line_start = start;
@@ -70,14 +70,14 @@ impl<'a> RawMessageHeaders<'a> {
     }
 
     /// Returns the response status, or `None` if this is not an HTTP/1 response.
-    pub(super) fn status(&self) -> Option<u16> {
+    pub fn status(&self) -> Option<u16> {
         let (version, status, _) = self.request_line();
         let is_http = version.starts_with(b"HTTP/1.") && status.len() == 3;
         is_http.then(|| std::str::from_utf8(status).ok()?.parse().ok()).flatten()
     }
 
     /// Iterates over header names and values. A folded line appears as a name that starts with whitespace.
-    pub(super) fn headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
         let lines = self.headers.split_inclusive(|byte| *byte == b'\n');
         lines.map(|line| {
             let colon = line.iter().position(|byte| *byte == b':').unwrap_or(line.len());

@@ -7,8 +7,8 @@
 //! allowed to download packages.
 
 mod central;
-mod exchange;
-mod head;
+pub(super) mod exchange;
+pub(super) mod head;
 mod local;
 mod login;
 mod package;
