@@ -38,19 +38,21 @@ enum BodyParserState {
     Rest,
 }
 
-/// The parser state within a chunked body (RFC 9112, section 7.1).
+/// The parser state within a chunked body (RFC 9112, section 7.1). In the `LineFeed` states, the parser has read a
+/// line's carriage return, and expects the line feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ChunkedParserState {
     /// The parser is reading a chunk size. The value is the number formed by the digits read so far.
     Size(Option<u64>),
     /// The parser is skipping the rest of the line after a chunk size. The value is that size.
     Extension(u64),
+    SizeLineFeed(u64),
     Data(u64),
     DataEnd,
+    DataLineFeed,
     /// The parser is reading a trailer line. The flag is true while the line is empty.
     Trailer(bool),
-    /// The parser has read the carriage return of the empty line that ends a chunked body, and expects the line feed.
-    LastReturn,
+    TrailerLineFeed(bool),
     Done,
 }
 
@@ -227,14 +229,16 @@ impl ChunkedParserState {
                 let digit = char::from(byte).to_digit(16)?;
                 Self::Size(Some(size.unwrap_or(0).checked_mul(16)? + u64::from(digit)))
             }
-            (Self::Size(Some(0)) | Self::Extension(0), b'\n') => Self::Trailer(true),
-            (Self::Size(Some(size)) | Self::Extension(size), b'\n') => Self::Data(size),
-            (Self::Size(Some(size)), b'\r' | b';' | b' ' | b'\t') | (Self::Extension(size), _) => Self::Extension(size),
-            (Self::DataEnd, b'\r') => Self::DataEnd,
-            (Self::DataEnd, b'\n') => Self::Size(None),
-            (Self::Trailer(true) | Self::LastReturn, b'\n') => Self::Done,
-            (Self::Trailer(_), b'\n') => Self::Trailer(true),
-            (Self::Trailer(true), b'\r') => Self::LastReturn,
+            (Self::SizeLineFeed(0) | Self::TrailerLineFeed(false), b'\n') => Self::Trailer(true),
+            (Self::SizeLineFeed(size), b'\n') => Self::Data(size),
+            (Self::DataLineFeed, b'\n') => Self::Size(None),
+            (Self::TrailerLineFeed(true), b'\n') => Self::Done,
+            // Parsers disagree about whether a bare line feed ends a line, and therefore about where the body ends.
+            (_, b'\n') => return None,
+            (Self::Size(Some(size)) | Self::Extension(size), b'\r') => Self::SizeLineFeed(size),
+            (Self::Size(Some(size)), b';' | b' ' | b'\t') | (Self::Extension(size), _) => Self::Extension(size),
+            (Self::DataEnd, b'\r') => Self::DataLineFeed,
+            (Self::Trailer(is_empty), b'\r') => Self::TrailerLineFeed(is_empty),
             (Self::Trailer(_), _) => Self::Trailer(false),
             _ => return None,
         })
@@ -294,7 +298,7 @@ mod tests {
             (
                 CHUNKED_POST_REQUEST,
                 "0\r\n\r\n",
-                "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\na\n0\n\n",
+                "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n",
                 (5, "complete"),
             ),
         ] {
@@ -322,6 +326,13 @@ mod tests {
             feed_request_and_response(GET_REQUEST, "", &format!("HTTP/1.1 200 OK\r\nX: {endless}"), 1000).1,
             "open"
         );
+    }
+
+    #[test]
+    fn chunked_line_without_crlf_is_ambiguous() {
+        for body in ["0\r\n\n\r\n\r\n", "0\r\nT: t\n\r\n\r\n", "0\r\nT: \rt", "1\n", "1;x\n", "1\rx", "1\r\na\n"] {
+            assert_eq!(feed_request_and_response(CHUNKED_POST_REQUEST, body, "", 1).1, "open", "{body:?}");
+        }
     }
 
     #[test]
