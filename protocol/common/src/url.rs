@@ -208,7 +208,7 @@ fn split_authority(authority: &str, default_port: u16) -> Result<(&str, u16), Ba
                 || host.len() > 253
                 || !host.bytes().all(legal)
                 || host.starts_with('.')
-                || host.contains("..")
+                || authority[..end].contains("..")
             {
                 return Err(BadUrl::Host);
             }
@@ -296,6 +296,7 @@ mod tests {
             ("http:///a", BadUrl::Host),
             ("http://.example.org/", BadUrl::Host),
             ("http://a..b/", BadUrl::Host),
+            ("http://example.org../", BadUrl::Host),
             ("http://exa mple/", BadUrl::Host),
             ("http://a,b/", BadUrl::Host),
             ("http://[::1/", BadUrl::Host),
