@@ -80,9 +80,10 @@ fn find_attributes<const N: usize>(
     }
 }
 
-/// The HTML character references that occur in links.
+/// The HTML character references that occur in links, in the order of their replacement. Only the last one yields
+/// a bare ampersand, so that no reference is decoded twice.
 const CHARACTER_REFERENCES: [(&str, &str); 6] =
-    [("&#38;", "&"), ("&#x27;", "'"), ("&#39;", "'"), ("&quot;", "\""), ("&#43;", "+"), ("&amp;", "&")];
+    [("&#38;", "&amp;"), ("&#x27;", "'"), ("&#39;", "'"), ("&quot;", "\""), ("&#43;", "+"), ("&amp;", "&")];
 
 fn unescape_attribute(value: &str) -> Cow<'_, str> {
     if !value.contains('&') {

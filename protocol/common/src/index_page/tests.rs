@@ -26,6 +26,7 @@ fn links_in_unusual_markup_are_rewritten() {
         ("<A class=x HREF = '../../f/a-1.whl' >", "<A class=x HREF = '/HTTPS///index.example.org/f/a-1.whl' >"),
         ("<a href=a-1.whl>x</a>", r#"<a href="/HTTPS///index.example.org/simple/a/a-1.whl">x</a>"#),
         (r#"<a href="//b.example.org:81/?a=1&amp;b=2">"#, r#"<a href="/HTTPS///b.example.org:81/?a=1&amp;b=2">"#),
+        ("<a href='/a?b&#38;amp;c'>", "<a href='/HTTPS///index.example.org/a?b&amp;amp;c'>"),
         (r#"<a href="http://b.example.org/a%2B.whl">"#, r#"<a href="/b.example.org/a%2B.whl">"#),
         (r#"<a data-x="a>b" href="/a.whl">"#, r#"<a data-x="a>b" href="/HTTPS///index.example.org/a.whl">"#),
         (
