@@ -5,7 +5,7 @@ use std::io;
 use super::packages::for_each_paragraph;
 use crate::content::{Algorithm, Digest};
 use crate::family::listing::{MetadataListing, strip_inline_signature};
-use crate::family::package::{ExpectedChecksum, invalid_data_error, normalise_path};
+use crate::family::package::{ExpectedChecksum, invalid_data_error, normalise_path, normalise_safe_path};
 
 pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
     const DIGEST_FIELDS: [(&str, Algorithm); 4] = [
@@ -44,10 +44,10 @@ pub(super) fn parse_release(bytes: &[u8]) -> io::Result<MetadataListing> {
                         "the line {line:?} in Release is not of the form DIGEST SIZE PATH"
                     )));
                 };
+                let Ok(path) = normalise_safe_path(path) else { continue };
                 // Skip the installer's `SHA256SUMS`, which clients request without reading `Release` first. Also skip
                 // an entry in which `Release` lists itself. `apt-ftparchive release . > Release` creates such an entry,
                 // with the digest of the half-written file.
-                let path = normalise_path(path);
                 if path.ends_with("SUMS") || matches!(&*path, "Release" | "InRelease" | "Release.gpg") {
                     continue;
                 }
@@ -103,6 +103,14 @@ mod tests {
         let listing = parse_release(text.as_bytes()).unwrap();
         let algorithms: Vec<_> = listing.package_index_digests().map(Digest::algorithm).collect();
         assert_eq!(algorithms, [Algorithm::Sha512]);
+    }
+
+    #[test]
+    fn entry_with_an_unsafe_path_is_skipped() {
+        let paths = ["../other/Packages", "main/../../Packages", "./", "a\0b", "./main/Packages"];
+        let lines = paths.map(|path| format!(" {} 5 {path}\n", "b".repeat(64))).concat();
+        let listing = parse_release(format!("SHA256:\n{lines}").as_bytes()).unwrap();
+        assert_eq!(listing.files.keys().collect::<Vec<_>>(), ["main/Packages"]);
     }
 
     #[test]
