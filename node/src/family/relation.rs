@@ -228,6 +228,12 @@ mod tests {
     }
 
     #[test]
+    fn rich_dependency_that_expands_to_thousands_of_alternatives_is_ignored() {
+        let text = format!("({}{}c)", "(a and b) or ".repeat(6), "c or ".repeat(57));
+        assert!(parse_dependencies(metadata_format_of(Family::Rpm), &text).is_empty());
+    }
+
+    #[test]
     fn provided_name_satisfies_dependency_within_its_bounds() {
         for (family, provided_text, dependency, expected) in [
             (Family::Rpm, "foo = 1.2-3", "foo = 1.2", true),

@@ -5,7 +5,7 @@ use crate::family::relation::{Dependency, Requirement, VersionOperator};
 
 /// Maximum nesting depth of an RPM rich dependency such as `(a or (b and c))`.
 const RICH_DEPENDENCY_DEPTH_MAX: usize = 8;
-/// Maximum number of dependencies or alternatives to which one RPM rich dependency can expand.
+/// Maximum number of alternatives in all the dependencies to which one RPM rich dependency expands.
 const RICH_DEPENDENCY_TERMS_MAX: usize = 64;
 
 pub(super) fn parse_dependencies(text: &str) -> Vec<Dependency<'_>> {
@@ -63,9 +63,7 @@ fn parse_rich_dependency<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dep
             "without" => {}
             _ => return None,
         }
-        if dependencies.len() > RICH_DEPENDENCY_TERMS_MAX
-            || dependencies.iter().any(|dependency| dependency.any_of.len() > RICH_DEPENDENCY_TERMS_MAX)
-        {
+        if dependencies.iter().map(|dependency| dependency.any_of.len()).sum::<usize>() > RICH_DEPENDENCY_TERMS_MAX {
             return None;
         }
     }
