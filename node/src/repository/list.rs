@@ -24,14 +24,31 @@ const PACKAGES_PER_INDEX_MAX: u64 = 4_000_000;
 pub fn read_package_index(
     metadata_format: &dyn MetadataFormat,
     input: impl Read,
+    on_package: impl FnMut(Package) -> io::Result<()>,
+) -> io::Result<()> {
+    read_with_size_limit(metadata_format, input, DECOMPRESSED_INDEX_BYTES_MAX, on_package)
+}
+
+fn read_with_size_limit(
+    metadata_format: &dyn MetadataFormat,
+    input: impl Read,
+    bytes_max: u64,
     mut on_package: impl FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, DECOMPRESSED_INDEX_BYTES_MAX)?);
-    let mut remaining = PACKAGES_PER_INDEX_MAX;
+    let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, bytes_max)?);
+    let (mut remaining, mut text_bytes) = (PACKAGES_PER_INDEX_MAX, 0);
     metadata_format.read_packages(&mut input, &mut |package: Package| {
         remaining = remaining.checked_sub(1).ok_or_else(|| {
             invalid_data_error(format!("the package index exceeds the limit of {PACKAGES_PER_INDEX_MAX} packages"))
         })?;
+        // Each file of a source package repeats the package's directory, name and version, so the parsed packages can
+        // be hundreds of times larger than the index.
+        text_bytes += (package.path.len() + package.name.len() + package.version.len()) as u64;
+        if text_bytes > bytes_max {
+            return Err(invalid_data_error(format!(
+                "the paths, names and versions in the package index exceed {bytes_max} bytes"
+            )));
+        }
         on_package(package)
     })
 }

@@ -106,6 +106,14 @@ fn realistic_indexes_are_parsed() {
     assert_eq!(names(IndexFormat::Apkindex), ["a-1.0_rc1-r0.apk", "b-1.apk"]);
 }
 
+#[test]
+fn small_source_index_cannot_expand_beyond_the_size_limit() {
+    let files = format!(" {} 1 a\n", "0".repeat(32)).repeat(100);
+    let index = format!("Package: {}\nDirectory: pool\nFiles:\n{files}", "a".repeat(INDEX_VALUE_BYTES_MAX));
+    let result = read_with_size_limit(Family::Deb.metadata_format().unwrap(), index.as_bytes(), 100_000, |_| Ok(()));
+    assert!(result.unwrap_err().to_string().ends_with("versions in the package index exceed 100000 bytes"));
+}
+
 /// A way to corrupt a package index.
 #[derive(Debug, Clone)]
 enum IndexCorruption {
