@@ -409,7 +409,8 @@ impl PeerInventoryCopy {
     fn apply_changes(&mut self, delta: &InventoryDelta) -> bool {
         let mut is_consistent = true;
         for change in delta.changes.iter() {
-            self.sequence += 1;
+            let Some(sequence) = self.sequence.checked_add(1) else { return false };
+            self.sequence = sequence;
             let hash = change.hash();
             let included = self
                 .repaired

@@ -188,6 +188,17 @@ fn no_inventory_request_is_scheduled_for_an_empty_or_disconnected_peer() {
 }
 
 #[test]
+fn change_after_the_highest_sequence_number_is_rejected() {
+    let mut pair = InventoryAndPeerCopy::new(8);
+    pair.add_and_remove_keys(1);
+    pair.sync_replica();
+    let delta = InventoryDelta { after: u64::MAX, ..pair.owner.changes_since(Incarnation(5), 0) };
+    let replica = pair.replicas.replicas.get_mut(&INVENTORY_OWNER).unwrap();
+    replica.sequence = u64::MAX;
+    assert!(!replica.apply_inventory_delta(&delta));
+}
+
+#[test]
 fn unsolicited_responses_are_ignored() {
     let mut pair = InventoryAndPeerCopy::new(6);
     pair.add_and_remove_keys(10);
