@@ -249,8 +249,7 @@ fn lookup_output_describes_running_download_and_cached_file() {
         download: Some(Status::example().downloads[0].clone()),
         would: "joined to the download under way".into(),
         sources: vec!["http://example.org/fedora/vim.rpm".into()],
-        said: None,
-        popularity: None,
+        ..UrlLookupResult::default()
     };
     insta::assert_snapshot!(screen::format_url_lookup(&found, NOW), @r##"
 http://lab1/fedora/vim.rpm
@@ -437,8 +436,7 @@ fn lookup_output_describes_each_content_class() {
         download: None,
         would: would.into(),
         sources: vec!["http://example.org/fedora/repodata/repomd.xml".into()],
-        said: None,
-        popularity: None,
+        ..UrlLookupResult::default()
     };
     let other = screen::format_url_lookup(&found("other", "passed on"), NOW);
     let mut metadata = found("mutable-metadata", "confirmed by upstream first");

@@ -72,6 +72,7 @@ impl FileSearch {
             stored,
             copies_elsewhere: self.count_peers_with_file(&resolved.key),
             nodes,
+            flight: download.clone(),
             download,
             would: next_action,
             sources: resolved.sources.iter().map(ToString::to_string).collect(),

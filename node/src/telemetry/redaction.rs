@@ -68,7 +68,7 @@ hide! {
     PrefetcherStatus { doing, current, missing }
     RecentFailure { what, why }
     Health { degraded, unreachable, checksum_mismatches }
-    UrlLookupResult { url, key, download, would, sources, said }
+    UrlLookupResult { url, key, download, flight, would, sources, said }
     ChecksumInRepositoryMetadata { root }
     PrefetchPackageStatus { url, error }
     ImportProgress { refused, error }
