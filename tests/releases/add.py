@@ -58,8 +58,8 @@ QUERIES = [
     "drain",
 ]
 
-# A client's host name depends on the machine's resolver, and the rates of the last hour depend on the date.
-UNSTABLE_FIELDS = re.compile(r"\.host_name|^\.(disk|memory|peers|upstream)\[] number")
+# A client's host name depends on the machine's resolver, and a node's recent traffic depends on the date.
+UNSTABLE_FIELDS = re.compile(r"\.host_name|\.nodes\[]\.today|^\.(disk|memory|peers|upstream)\[] number")
 
 
 def wait_until(description: str, condition: Callable[[], object]) -> None:

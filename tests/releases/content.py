@@ -14,6 +14,10 @@ DEB_MAGIC = b"!<arch>\ndebian-binary   "
 RPM_MAGIC = b"\xed\xab\xee\xdb"
 ZIP_MAGIC = b"PK\x03\x04"
 
+# By default, a node without an upstream serves index pages and other content for only a week. No age exceeds
+# this value (RFC 9111 1.2.2), so the fixture never expires.
+LONG_LIVED = {"Cache-Control": "max-age=600, stale-if-error=2147483648"}
+
 
 @dataclass
 class File:
@@ -23,12 +27,12 @@ class File:
     body: bytes
     # A client requests the file from the node with this prefix before the path.
     prefix: str = f"http://{HOST}"
-    suffix: str = ""
     headers: dict[str, str] = field(default_factory=dict)
 
     @property
     def target(self) -> str:
-        return self.prefix + self.path + self.suffix
+        # For images, the name of the registry comes after /v2.
+        return self.prefix + self.path.removeprefix("/v2")
 
 
 def sha256(body: bytes) -> str:
@@ -109,9 +113,9 @@ def container_image() -> Iterator[File]:
     digest = f"sha256:{sha256(manifest)}"
     for reference in ["latest", digest]:
         headers = {"Content-Type": kind, "Docker-Content-Digest": digest}
-        yield File(f"/v2/team/app/manifests/{reference}", manifest, "", f"?ns={HOST}", headers)
+        yield File(f"/v2/team/app/manifests/{reference}", manifest, f"/v2/{HOST}", headers)
     for blob in blobs:
-        yield File(f"/v2/team/app/blobs/sha256:{sha256(blob)}", blob, "", f"?ns={HOST}")
+        yield File(f"/v2/team/app/blobs/sha256:{sha256(blob)}", blob, f"/v2/{HOST}")
 
 
 def python_index() -> Iterator[File]:
@@ -119,7 +123,7 @@ def python_index() -> Iterator[File]:
     digest = hashlib.blake2b(wheel, digest_size=32).hexdigest()
     path = f"/packages/{digest[:2]}/{digest[2:4]}/{digest[4:]}/demo-1.0-py3-none-any.whl"
     page = f'<html><a href="{path}#sha256={sha256(wheel)}">demo-1.0-py3-none-any.whl</a></html>'
-    yield File("/simple/demo/", page.encode(), f"/HTTPS///{HOST}", headers={"Content-Type": "text/html"})
+    yield File("/simple/demo/", page.encode(), f"/HTTPS///{HOST}", headers={"Content-Type": "text/html", **LONG_LIVED})
     yield File(path, wheel, f"/HTTPS///{HOST}")
 
 
@@ -133,8 +137,7 @@ def single_files() -> Iterator[File]:
     yield File("/team/tiny/resolve/main/model.bin", model, f"/by-digest/sha256:{sha256(model)}/{HOST}")
     yield File("/pool/unsigned_1_all.deb", deb, f"/by-digest/sha512:{hashlib.sha512(deb).hexdigest()}/{HOST}")
     yield File("/download/hello_1.snap", snap, f"/by-digest/sha3-384:{hashlib.sha3_384(snap).hexdigest()}/{HOST}")
-    # Other content is not served for long after it has expired, so this file stays fresh for 63 years.
-    headers = {"Cache-Control": "max-age=2000000000", "Content-Type": "text/css", "Vary": "Accept-Language"}
+    headers = {"Content-Type": "text/css", "Vary": "Accept-Language", **LONG_LIVED}
     yield File("/style.css", b"body {}\n", headers=headers)
 
 
