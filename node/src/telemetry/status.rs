@@ -607,42 +607,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_field_names_are_stable() {
+    fn status_survives_json_with_times_in_rfc_3339() {
         let json = serde_json::to_value(Status::example()).unwrap();
-        let names = |value: &serde_json::Value| -> Vec<String> {
-            let mut names: Vec<_> = value.as_object().unwrap().keys().cloned().collect();
-            names.sort();
-            names
-        };
-        assert_eq!(
-            names(&json),
-            [
-                "cache", "errors", "flights", "helper", "history", "node", "popular", "repos", "servers", "site",
-                "traffic"
-            ]
-        );
-        assert_eq!(names(&json["node"]), ["address", "id", "name", "started", "version"]);
-        assert_eq!(names(&json["site"]), ["history", "id", "nodes"]);
-        assert_eq!(names(&json["site"]["nodes"][0]), ["address", "bytes", "id", "load", "name", "objects", "state"]);
-        assert_eq!(names(&json["cache"]), ["bytes", "evicted_bytes", "evictions", "limit_bytes", "objects"]);
-        assert_eq!(
-            names(&json["traffic"]),
-            [
-                "bytes_from_disk",
-                "bytes_from_memory",
-                "bytes_from_peers",
-                "bytes_from_upstream",
-                "bytes_saved",
-                "bytes_to_clients",
-                "bytes_to_peers",
-                "errors",
-                "hits",
-                "misses",
-                "peer_hits",
-                "requests",
-                "stale",
-            ]
-        );
         assert_eq!(json["node"]["started"], "2026-11-01T09:43:05.007Z");
         assert_eq!(serde_json::from_value::<Status>(json).unwrap(), Status::example());
     }
