@@ -139,6 +139,9 @@ struct Meter {
     unsampled: (Duration, u64),
     /// The latest rates, newest first.
     samples: VecDeque<u64>,
+    /// Whether the rate comes from a trial that the source has lost. The trial competed with a running transfer, so the
+    /// rate is no reason to leave the source once a download uses it.
+    has_lost_trial: bool,
     expires_at: Instant,
 }
 
@@ -196,6 +199,9 @@ impl SourceComparison {
     /// Records that a response body of `bytes` has begun, and is being read as fast as it arrives.
     pub fn begin_transfer(&mut self, now: Instant, source: SourceId, bytes: u64) {
         self.update_meter(now, source, |meter| {
+            if core::mem::take(&mut meter.has_lost_trial) {
+                meter.samples.clear();
+            }
             meter.transfers += 1;
             meter.remaining = meter.remaining.saturating_add(bytes);
         });
@@ -327,9 +333,13 @@ impl SourceComparison {
         // to fill it. If it cannot, its first samples send the download back.
         let shared = if trial.shares_link { current_bytes.min(bytes.saturating_mul(2)) } else { 0 };
         let rate = rate_of(bytes + shared, time);
-        self.update_meter(now, trial.source, |meter| meter.add_sample(now, rate));
+        let has_lost = rate <= trial.rate_to_beat;
+        self.update_meter(now, trial.source, |meter| {
+            meter.add_sample(now, rate);
+            meter.has_lost_trial = has_lost;
+        });
         self.challenged = None;
-        if rate <= trial.rate_to_beat {
+        if has_lost {
             self.write_off_trial(now, trial);
         }
     }
@@ -340,7 +350,7 @@ impl SourceComparison {
         self.challenged = None;
         self.update_meter(now, trial.source, |meter| {
             meter.add_sample(now, 0);
-            meter.expires_at = now + FAILED_TRIAL_PAUSE;
+            (meter.has_lost_trial, meter.expires_at) = (true, now + FAILED_TRIAL_PAUSE);
         });
     }
 

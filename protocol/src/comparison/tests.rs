@@ -146,3 +146,18 @@ fn holder_that_shares_the_link_with_relays_is_not_left_for_upstream() {
     comparison.end_transfer(now, SourceId::Relays, 0);
     assert_eq!(comparison.decide(now, situation), Decision::Change(0));
 }
+
+#[test]
+fn holder_that_was_busy_during_a_trial_is_measured_before_it_is_left() {
+    let mut node = Node::with_link(MB);
+    assert_eq!(node.download(8 * MB, &[FIRST, HOLDER], only_slow(HOLDER, MB / 10)).1, FIRST);
+    assert!(node.comparison.rate(node.now, HOLDER).is_some());
+    node.comparison.begin_transfer(node.now, HOLDER, 8 * MB);
+    let situation = Situation {
+        current: HOLDER,
+        owner: SourceOwner::ThisDownload,
+        alternatives: &[FIRST],
+        remaining_bytes: 8 * MB,
+    };
+    assert_eq!(node.comparison.decide(node.now, situation), Decision::Stay);
+}
