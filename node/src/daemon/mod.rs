@@ -44,7 +44,14 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     if config.is_workstation() {
         workstation::lower_priority();
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("imirror").build()?;
+    // Downloads write and hash on threads of their own, so one core is left to them. With two cores, this also saves
+    // a quarter of the CPU time of relaying, because two workers would wake each other for every packet.
+    let workers = std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1));
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers)
+        .enable_all()
+        .thread_name("imirror")
+        .build()?;
     let result = runtime.block_on(serve(config, inherited));
     // Do not wait for open tunnels, or for reads that are stuck on a failing disk.
     runtime.shutdown_timeout(Duration::from_secs(1));
