@@ -403,6 +403,7 @@ impl Cluster {
                 self.zones.capacity.record_client_traffic(now, bytes_per_second, waiting_clients);
             }
             Input::Stored(key) => self.record_cache_change(key, true),
+            Input::Imported => self.schedule_status_update(),
             Input::Removed(key) => self.record_cache_change(key, false),
             Input::Load { load, free_space, bytes } => self.update_load_and_cache_usage(load, free_space, bytes),
             Input::UsesUplink(is_used) => {

@@ -105,6 +105,7 @@ impl<'a> Crowd<'a> {
     pub fn give_files_to(&mut self, node: usize) {
         self.machines[node].received = self.files.iter().map(|(_, size)| *size).collect();
         self.files.iter().for_each(|(key, _)| self.world.handle_input(node, Input::Stored(*key)));
+        self.world.handle_input(node, Input::Imported);
         let lan = self.world.lan.take();
         self.world.run(Duration::from_secs(2));
         self.world.lan = lan;

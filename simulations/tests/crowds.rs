@@ -85,6 +85,13 @@ fn readers_of_two_holders_relay_the_files_to_each_other() {
 }
 
 #[test]
+fn file_that_a_follower_imports_is_not_downloaded_by_the_next_crowd() {
+    let mut world = CLASS.start(0);
+    CLASS.run_in(&mut world, start_in_turn);
+    assert_eq!(CLASS.run_in(&mut world, |crowd| crowd.give_files_to(CLASS.nodes - 1)).uplink, 0.0);
+}
+
+#[test]
 fn upgrade_with_many_packages_takes_little_longer_than_one_file() {
     Setting { files: 60, ..CLASS }.assert(|_| {}, |it| it.time < 1.6 && it.uplink < 1.05);
 }

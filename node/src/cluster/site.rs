@@ -397,6 +397,11 @@ impl Site {
         });
     }
 
+    /// Tells the peers without delay of the objects that an import has added to the cache.
+    pub fn announce_import(&self) {
+        self.0.feed_state_machine(Input::Imported);
+    }
+
     /// Returns whether this node advertises to its peers that it has cached `key`.
     pub fn advertises_key_as_cached(&self, key: &KeyHash) -> bool {
         self.0.lock_state().cluster.has_cached(to_protocol_key(key))

@@ -110,8 +110,9 @@ impl ImportHandle {
         fetcher: Fetcher,
         open_stream: impl FnOnce() -> io::Result<R> + Send + 'static,
     ) -> ImportProgress {
-        let handle = self.clone();
+        let (handle, site) = (self.clone(), fetcher.components().site.clone());
         let result = tasks::run_blocking("import", move || handle.import_stream(&fetcher, open_stream()?)).await;
+        site.announce_import();
         let error = result.unwrap_or_else(|panic| Err(io::Error::other(panic))).err();
         let mut progress = self.0.lock();
         let import = progress.get_or_insert_default();

@@ -112,6 +112,8 @@ pub enum Input {
     /// The object with this key is in this node's cache, either newly or from before the node started. The caller sends
     /// this input once for each object.
     Stored(Key),
+    /// Objects have been stored without a download. No coordinator knows of them, so the peers are told without delay.
+    Imported,
     /// The cache no longer contains this key.
     Removed(Key),
     /// This node's current load and cache usage.
