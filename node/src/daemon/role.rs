@@ -37,6 +37,7 @@ impl RoleSettings {
             transfers: TransferLimits {
                 limits_upload_rate: true,
                 serves_other_zones: false,
+                server_wait: Some(Duration::from_secs(1)),
                 ..TransferLimits::default()
             },
         }

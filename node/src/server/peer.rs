@@ -53,6 +53,9 @@ pub struct TransferLimits {
     pub limits_upload_rate: bool,
     /// Whether nodes in other zones get files from this node.
     pub serves_other_zones: bool,
+    /// How long a server may be kept waiting for a download to start. A workstation's download can depend on that very
+    /// server, which asks because it has not yet heard that the workstation has evicted the file.
+    pub server_wait: Option<Duration>,
 }
 
 impl Default for TransferLimits {
@@ -65,6 +68,7 @@ impl Default for TransferLimits {
             stall,
             limits_upload_rate: false,
             serves_other_zones: true,
+            server_wait: None,
         }
     }
 }
@@ -192,11 +196,17 @@ impl PeerTransferService {
                 }
             }
         });
+        let mut waited = Duration::ZERO;
         let content = loop {
             match timeout(KEEP_ALIVE_INTERVAL, content.as_mut()).await {
                 Ok(content) => break content,
-                Err(_) => stream.send(&data_frame_header(0)).await?,
+                Err(_) => waited += KEEP_ALIVE_INTERVAL,
             }
+            let site = &self.0.fetcher.components().site;
+            if self.0.limits.server_wait.is_some_and(|limit| waited >= limit) && !site.is_workstation(peer) {
+                break Ok(ContentForPeer::Nothing);
+            }
+            stream.send(&data_frame_header(0)).await?;
         };
         match content {
             Ok(ContentForPeer::Stored(entry, blob)) => self.send_cached_object(stream, request, &entry, &blob).await,

@@ -66,6 +66,11 @@ impl Site {
         self.0.lock_state().cluster.is_in_other_zone(peer)
     }
 
+    /// Returns whether `peer` has announced that it is a workstation.
+    pub fn is_workstation(&self, peer: NodeId) -> bool {
+        self.0.lock_state().cluster.is_workstation(peer)
+    }
+
     /// Returns how many other nodes in this node's zone (the nodes that it reaches over fast links) have probably
     /// cached `key`.
     pub fn copies_in_own_zone(&self, key: &KeyHash) -> usize {
