@@ -384,7 +384,7 @@ impl Store {
         if batch.is_empty() {
             return Ok(0);
         }
-        match self.0.commit_index_changes(&batch) {
+        match self.0.commit_evictions(&batch) {
             Err(Fault { cause: Cause::DiskFull { .. }, .. }) => self.evict_from_full_disk(&batch, entry_files)?,
             // If the index write fails, cancel the pending removals, so that lookups find the entries again.
             committed => committed.inspect_err(|_| self.0.index.clear_pending_changes(&batch))?,
@@ -406,12 +406,13 @@ impl Store {
             self.0.files.remove_orphaned_objects(|| self.lock_object_files(), |object| !victims.contains(object));
         deleted
             .map_err(|e| Fault::from_disk_error("evicting objects", &e))
-            .and_then(|()| self.0.commit_index_changes(batch))
+            .and_then(|()| self.0.commit_evictions(batch))
             .inspect_err(|_| {
                 // The index could not be updated, but the evicted objects' files are already deleted. Queue the
                 // removals for the index writer thread, which retries them.
                 let entry_guard = self.lock_entry_changes();
-                batch.iter().for_each(|change| self.queue_index_change(&entry_guard, change.clone()));
+                let current = batch.iter().filter(|removal| self.0.index.is_being_removed(&removal.key()));
+                current.for_each(|change| self.queue_index_change(&entry_guard, change.clone()));
             })
     }
 

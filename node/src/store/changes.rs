@@ -150,6 +150,15 @@ impl StoreInner {
         Ok(())
     }
 
+    /// Like [`Self::commit_index_changes`], for removals that bypass the index writer's queue. A key that has been
+    /// cached again meanwhile is kept, because the writer may already have written its new entry.
+    pub(super) fn commit_evictions(&self, removals: &[IndexChange]) -> Result<(), Fault> {
+        let is_current = |removal: &IndexChange| self.index.is_being_removed(&removal.key());
+        self.delete_unreferenced_files(&self.index.commit_selected(removals, is_current)?);
+        self.index.clear_pending_changes(removals);
+        Ok(())
+    }
+
     /// Deletes the files of removed entries and objects, unless the index refers to them again. The lock on the object
     /// files (`object_files_lock`) is held for only a few files at a time, because finished downloads need the same
     /// lock to enter the cache.

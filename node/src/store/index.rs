@@ -44,7 +44,7 @@ pub(super) enum IndexChange {
 }
 
 impl IndexChange {
-    fn key(&self) -> KeyHash {
+    pub(super) fn key(&self) -> KeyHash {
         match self {
             Self::Put(entry) | Self::Touch(entry) => entry.key,
             Self::Remove(key) => *key,
@@ -306,6 +306,16 @@ impl Index {
 
     /// Writes a batch of changes durably to the index, and returns the files that are no longer needed.
     pub(super) fn commit(&self, batch: &[IndexChange]) -> Result<UnreferencedFiles, Fault> {
+        self.commit_selected(batch, |_| true)
+    }
+
+    /// Like [`Self::commit`], but writes only the changes that `is_selected` accepts. No other batch is written between
+    /// that decision and this write.
+    pub(super) fn commit_selected(
+        &self,
+        batch: &[IndexChange],
+        is_selected: impl Fn(&IndexChange) -> bool,
+    ) -> Result<UnreferencedFiles, Fault> {
         // Do not attempt a write on a read-only file system. After a failed write, redb must be reopened. Reopening is
         // impossible on such a file system, so all later lookups would fail.
         rustix::fs::access(&self.path, Access::WRITE_OK)
@@ -313,7 +323,8 @@ impl Index {
             .map_err(|error| Fault::from_disk_error("the index", &error.into()))?;
         let mut unreferenced = {
             let _guard = self.lock_commits();
-            let committed = self.with_db(|db| self.write_batch_to_database(db, batch), || ());
+            let selected: Vec<_> = batch.iter().filter(|change| is_selected(change)).cloned().collect();
+            let committed = self.with_db(|db| self.write_batch_to_database(db, &selected), || ());
             committed.inspect_err(|_| self.reopen_after_failure())?
         };
         // One change in the batch can remove an object that a later change adds again. Do not delete the files of such

@@ -612,6 +612,29 @@ async fn entries_missing_from_index_are_recovered_by_next_directory_scan() {
     assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().object, entry.object);
 }
 
+#[tokio::test]
+async fn key_that_is_cached_again_during_its_eviction_stays_in_the_index() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open_store_in(&dir);
+    let wait_for_writer = || {
+        while store.0.index.has_pending_entries() {
+            store.wait_until_entries_written();
+        }
+    };
+    let mut victim = Some(cache_content(&store, URL_A, &[1; 1000]).await);
+    wait_for_writer();
+    let select = |_| {
+        if victim.is_none() {
+            download_without_committing(&store, URL_A, &[1; 1000]).commit_to_cache().unwrap();
+            wait_for_writer();
+        }
+        Ok(victim.take().into_iter().collect())
+    };
+    store.evict_selected(u64::MAX, select).unwrap();
+    assert!(store.remove(key_of_url(URL_A)).await.unwrap(), "a purge finds the key");
+    assert!(store.lookup(key_of_url(URL_A)).await.unwrap().is_none());
+}
+
 /// A store observer for which the test sets the objects that other nodes hold.
 #[derive(Default)]
 struct FakePeers(Mutex<HashMap<KeyHash, ReplicationStatus>>);
