@@ -8,7 +8,7 @@ mod tests;
 mod values;
 
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -125,6 +125,11 @@ impl Blob {
         };
         let (resident_until, key_count) = (AtomicU64::new(0), AtomicUsize::new(0));
         Self { object, len, resident_until, mapping, key_count, content, clock: clock.clone() }
+    }
+
+    /// Returns whether the object keeps a file open that has been deleted or replaced.
+    pub(super) fn is_file_deleted(&self) -> bool {
+        self.mapping.as_ref().is_some_and(|mapping| mapping.file().metadata().is_ok_and(|file| file.nlink() == 0))
     }
 
     pub fn len(&self) -> u64 {

@@ -61,14 +61,24 @@ impl Store {
         })
     }
 
-    /// Keeps an object open for later requests, unless its index entry has since been replaced or removed. Blocks on
-    /// the disk.
+    /// Keeps an object open for later requests, unless its index entry or its file has since been replaced or removed.
+    /// Blocks on the disk.
     pub(super) fn keep_object_open(&self, entry: &Arc<CacheEntry>, blob: &Arc<Blob>) {
         let _entry_guard = self.lock_entry_changes();
         let existing = self.0.index.look_up(&entry.key);
-        if matches!(existing, Ok(Some(existing)) if existing.object == entry.object && existing.head == entry.head) {
+        if matches!(existing, Ok(Some(existing)) if existing.object == entry.object && existing.head == entry.head)
+            && !blob.is_file_deleted()
+        {
             self.0.hot.insert(entry.key, HotObject::new(entry.clone(), blob.clone()));
         }
+    }
+
+    /// Closes the former file of `object` under all keys, which frees its disk space. Blocks on the disk.
+    pub(super) fn close_replaced_file(&self, object: &ObjectId) {
+        let keys = self.0.files.keys_of_object(object).unwrap_or_default();
+        let _entry_guard = self.lock_entry_changes();
+        let is_replaced = |key: &&KeyHash| self.0.hot.peek(*key).is_some_and(|hot| hot.blob.is_file_deleted());
+        keys.iter().filter(is_replaced).for_each(|key| drop(self.0.hot.remove(key)));
     }
 
     /// Updates the last-used time of an entry that was read from the index. This makes eviction of the entry less

@@ -635,6 +635,17 @@ async fn key_that_is_cached_again_during_its_eviction_stays_in_the_index() {
     assert!(store.lookup(key_of_url(URL_A)).await.unwrap().is_none());
 }
 
+#[tokio::test]
+async fn file_that_a_second_download_has_replaced_does_not_stay_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, _) = open_store_in(&dir);
+    let first = cache_content(&store, URL_A, &[1; 20_000]).await;
+    let replaced = store.open_blob(&first).await.unwrap();
+    cache_content(&store, URL_B, &[1; 20_000]).await;
+    store.keep_object_open(&first, &replaced);
+    assert!(replaced.is_file_deleted() && !store.open_blob(&first).await.unwrap().is_file_deleted());
+}
+
 /// A store observer for which the test sets the objects that other nodes hold.
 #[derive(Default)]
 struct FakePeers(Mutex<HashMap<KeyHash, ReplicationStatus>>);

@@ -133,6 +133,7 @@ impl PartialObject {
         entry_file.replace(&files.entry_file_path(&object, &entry.key)).map_err(error)?;
         // Replace any existing object with this hash. That file could be corrupt, whereas this data has just been
         // hashed.
+        let is_replacement = path.exists();
         fs::rename(files.partial_download_path(&self.metadata.key), &path).map_err(error)?;
         let _ = fs::remove_file(files.download_journal_path(&self.metadata.key));
         partials.record_journal_deleted(&self.metadata.key);
@@ -142,6 +143,9 @@ impl PartialObject {
         // Release the download's reserved disk space before the new object counts towards the cache size. Counting its
         // size twice, even briefly, could cause a needless eviction.
         self.release_reservation();
+        if is_replacement {
+            self.store.close_replaced_file(&object);
+        }
         self.store.make_entry_visible_to_lookups(&entry, blob);
         drop(files_guard);
         Ok((entry, true))
