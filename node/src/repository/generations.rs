@@ -63,6 +63,9 @@ pub struct MetadataGenerations {
     /// This lock is held while a new version of top-level metadata, such as `InRelease`, is added and saved to disk, so
     /// that one thread cannot delete files that another has just written.
     write_lock: Mutex<()>,
+    /// This lock is held while a new catalogue is opened and attached. Two mirrors can deliver a package index at the
+    /// same time, and the catalogue that is attached last must not be the file that the other has replaced.
+    attach_lock: Mutex<()>,
     checksum_changes: AtomicU64,
     pages: IndexPageDigests,
     /// Signals that a metadata file has been parsed, which wakes the requests that are waiting for checksums from that

@@ -359,6 +359,7 @@ impl MetadataParseJob {
         let generations = &self.generations;
         let Some(dir) = &generations.dir else { return Ok(()) };
         PackageCatalogue::write(family, content, &dir.catalogue_path(name))?;
+        let _attach_guard = generations.attach_lock.lock();
         let catalogue = dir.open_catalogue(name)?;
         if !generations.write_state().attach_parsed_index(name, &catalogue) {
             // All metadata versions that listed this package index were dropped while the index was being parsed.
