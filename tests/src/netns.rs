@@ -127,6 +127,10 @@ impl Lan {
         &self.hosts[index]
     }
 
+    pub fn hosts(&self) -> &[Host] {
+        &self.hosts
+    }
+
     /// Returns the host that stands for the internet. It is on the bridge itself, so partitions between hosts do not
     /// affect it.
     pub fn internet_host(&self) -> &Host {
@@ -150,6 +154,11 @@ impl Lan {
         self.shell(line, &[&host_number(index), rate, queue]);
     }
 
+    /// Undoes [`Self::limit_host_bandwidth`].
+    pub fn remove_host_bandwidth_limit(&self, index: usize) {
+        self.shell("tc qdisc del dev \"p$1\" root; tc -n \"h$1\" qdisc del dev eth0 root", &[&host_number(index)]);
+    }
+
     /// Limits the rate of all traffic from the uplink.
     pub fn limit_uplink(&self, rate: &str) {
         self.shell("tc qdisc replace dev br0 root tbf rate \"$1\" burst 64kb latency 50ms", &[rate]);
@@ -167,9 +176,9 @@ impl Lan {
 
     /// Drops all packets between the hosts in `group_a` and the hosts in `group_b`.
     pub fn partition(&self, group_a: &[usize], group_b: &[usize]) {
-        for (a, b) in group_a.iter().flat_map(|a| group_b.iter().map(move |b| (host_number(*a), host_number(*b)))) {
-            self.shell("nft add element bridge lan apart \"{ p$1 . p$2, p$2 . p$1 }\"", &[&a, &b]);
-        }
+        let pairs = group_a.iter().flat_map(|a| group_b.iter().map(move |b| (host_number(*a), host_number(*b))));
+        let elements: Vec<_> = pairs.map(|(a, b)| format!("p{a} . p{b}, p{b} . p{a}")).collect();
+        self.shell("nft add element bridge lan apart \"{ $1 }\"", &[&elements.join(", ")]);
     }
 
     /// Removes all network partitions, so that the separated hosts can reach each other again.

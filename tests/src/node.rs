@@ -35,6 +35,7 @@ pub struct Node {
     host: Option<Host>,
     /// A wrapper command with its arguments, such as `env`, that runs the `imirror` binary.
     wrapper: Vec<String>,
+    binary: PathBuf,
 }
 
 impl Node {
@@ -75,7 +76,16 @@ impl Node {
         let path = dir.path().display();
         let dirs = format!("state_dir = \"{path}/state\"\ncache_dir = \"{path}/cache\"\ncache_size = \"1GiB\"\n");
         std::fs::write(dir.path().join("imirror.toml"), config(&dirs)).unwrap();
-        Self { dir, address, process: None, environment: Vec::new(), namespace: None, host: None, wrapper: Vec::new() }
+        Self {
+            dir,
+            address,
+            process: None,
+            environment: Vec::new(),
+            namespace: None,
+            host: None,
+            wrapper: Vec::new(),
+            binary: imirror_binary(),
+        }
     }
 
     pub fn with_env_var(mut self, name: &'static str, value: impl Into<String>) -> Self {
@@ -106,6 +116,11 @@ impl Node {
         self.wrapped_in(&["unshare", "--mount", "sh", "-ec", &script, "sh"])
     }
 
+    /// Replaces the binary for later starts and subcommands, as an upgrade does.
+    pub fn set_binary(&mut self, binary: &Path) {
+        self.binary = binary.into();
+    }
+
     pub fn namespace(&self) -> &Namespace {
         self.namespace.as_ref().expect("a namespace")
     }
@@ -133,10 +148,16 @@ impl Node {
 
     fn command_with_wrapper(&self, wrapper: &[&str], arguments: &[&str]) -> Command {
         let wrapper = self.wrapper.iter().map(OsString::from).chain(wrapper.iter().map(OsString::from));
-        let mut command_line = wrapper.chain([imirror_binary().into_os_string()]);
+        let mut command_line = wrapper.chain([self.binary.clone().into_os_string()]);
         let program = command_line.next().unwrap();
         let mut command = match (&self.namespace, &self.host) {
-            (Some(namespace), _) => namespace.command(program),
+            (Some(namespace), Some(host)) => {
+                let on_host = host.command(program);
+                let mut command = namespace.command(on_host.get_program());
+                command.args(on_host.get_args());
+                command
+            }
+            (Some(namespace), None) => namespace.command(program),
             (None, Some(host)) => host.command(program),
             (None, None) => Command::new(program),
         };

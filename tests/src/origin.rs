@@ -85,6 +85,7 @@ struct OriginState {
     pages: Mutex<HashMap<String, Page>>,
     handler: OnceLock<RequestHandler>,
     requests: Mutex<Vec<RecordedRequest>>,
+    is_recording: AtomicBool,
     released: (Mutex<bool>, Condvar),
     down: AtomicBool,
     connections: AtomicUsize,
@@ -161,6 +162,7 @@ impl Origin {
             pages: Mutex::default(),
             handler: OnceLock::new(),
             requests: Mutex::default(),
+            is_recording: AtomicBool::new(true),
             released: (Mutex::new(false), Condvar::new()),
             down: AtomicBool::new(false),
             connections: AtomicUsize::new(0),
@@ -247,6 +249,11 @@ impl Origin {
         drop(changed.wait_timeout_while(guard, Duration::from_secs(60), |released| !*released).unwrap());
     }
 
+    /// Stops recording requests, which would fill the memory in a long run.
+    pub fn stop_recording(&self) {
+        self.0.is_recording.store(false, Ordering::SeqCst);
+    }
+
     /// Returns the requests received for `path` so far.
     pub fn requests(&self, path: &str) -> Vec<RecordedRequest> {
         self.0.requests.lock().unwrap().iter().filter(|request| request.path == path).cloned().collect()
@@ -296,11 +303,16 @@ impl Origin {
                 request.path.strip_prefix(&format!("http://{}", self.0.address)).unwrap_or(&request.path).to_owned();
             let (index, page) = {
                 let mut requests = self.0.requests.lock().unwrap();
-                requests.push(request.clone());
-                (requests.len() - 1, self.0.pages.lock().unwrap().get(&request.path).cloned())
+                let index = requests.len();
+                requests.extend(self.0.is_recording.load(Ordering::SeqCst).then(|| request.clone()));
+                (index, self.0.pages.lock().unwrap().get(&request.path).cloned())
             };
             let page = self.0.handler.get().map(|handler| handler(&request)).or(page);
-            let record_sent = |total| self.0.requests.lock().unwrap()[index].sent = total;
+            let record_sent = |total| {
+                if let Some(recorded) = self.0.requests.lock().unwrap().get_mut(index) {
+                    recorded.sent = total;
+                }
+            };
             if !self.respond(reader.get_mut(), &request, page, record_sent) {
                 return;
             }
