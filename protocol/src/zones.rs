@@ -82,6 +82,7 @@ struct PeerZoneState {
     connected_at: Instant,
     subnet: Option<Subnet>,
     path: Option<PeerPathStats>,
+    path_measured_at: Instant,
     /// The zone name and transfer rates that the peer last reported, or `None` if the peer runs an imirror version
     /// without zones.
     report: Option<ZoneReport>,
@@ -115,13 +116,13 @@ impl PeerZoneState {
     }
 
     /// Decides again whether the peer is in another zone (`is_far`), and returns whether the result has changed.
-    fn update_zone_membership(&mut self, now: Instant, own_zone: Option<&str>, probes: &LinkSpeedTests) -> bool {
+    fn update_zone_membership(&mut self, own_zone: Option<&str>, probes: &LinkSpeedTests) -> bool {
         let is_far = match (own_zone.zip(self.configured_zone()), self.path) {
             (Some((ours, theirs)), _) => ours != theirs,
             (None, None) => false,
             (None, Some(path)) if path.is_on_link => {
                 path.least_round_trip >= SAME_ZONE_ON_LINK_RTT_MAX
-                    && now.since(self.connected_at) >= ROUND_TRIP_SETTLING_TIME
+                    && self.path_measured_at.since(self.connected_at) >= ROUND_TRIP_SETTLING_TIME
             }
             (None, Some(path)) if path.least_round_trip >= SAME_ZONE_ROUTED_RTT_MAX => true,
             // The peer is behind a router but has a short round-trip time, so a link speed test decides. Until there is
@@ -186,14 +187,14 @@ impl Zones {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         let distance = |path: PeerPathStats| rounded_micros(path.least_round_trip);
         let has_distance_changed = peer.path.replace(path).map(distance) != Some(distance(path));
-        peer.update_zone_membership(now, self.configured.as_deref(), &self.probes)
-            || (peer.is_far && has_distance_changed)
+        peer.path_measured_at = now;
+        peer.update_zone_membership(self.configured.as_deref(), &self.probes) || (peer.is_far && has_distance_changed)
     }
 
-    pub(crate) fn record_zone_report(&mut self, now: Instant, node: NodeId, report: ZoneReport) {
+    pub(crate) fn record_zone_report(&mut self, node: NodeId, report: ZoneReport) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.report = Some(report);
-            peer.update_zone_membership(now, self.configured.as_deref(), &self.probes);
+            peer.update_zone_membership(self.configured.as_deref(), &self.probes);
         }
     }
 
@@ -241,7 +242,7 @@ impl Zones {
         let (own_zone, probes) = (self.configured.as_deref(), &self.probes);
         self.peers
             .iter_mut()
-            .filter_map(|(node, peer)| peer.update_zone_membership(now, own_zone, probes).then_some(*node))
+            .filter_map(|(node, peer)| peer.update_zone_membership(own_zone, probes).then_some(*node))
             .collect()
     }
 
@@ -354,4 +355,22 @@ pub(crate) fn has_zone_report_changed(sent: &ZoneReport, current: &ZoneReport) -
         .zip(numbers(current))
         .any(|(before, now)| rates::rates_differ_significantly(before, now));
     has_moved || *sent != ZoneReport { weight: sent.weight, upstream_rate: sent.upstream_rate, ..current.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn round_trip_of_the_handshake_never_moves_a_neighbour_to_another_zone() {
+        let (mut zones, peer, start) = (Zones::new(NodeId([1; 16]), None), NodeId([2; 16]), Instant::default());
+        let round_trip = 5 * SAME_ZONE_ON_LINK_RTT_MAX;
+        let path = PeerPathStats { round_trip, least_round_trip: round_trip, is_on_link: true };
+        zones.register_connected_peer(start, peer, None);
+        zones.record_round_trips(start, peer, path);
+        zones.record_zone_report(peer, ZoneReport::default());
+        assert!(!zones.peers[&peer].is_far);
+        zones.record_round_trips(start + ROUND_TRIP_SETTLING_TIME, peer, path);
+        assert!(zones.peers[&peer].is_far);
+    }
 }

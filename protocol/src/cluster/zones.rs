@@ -136,7 +136,7 @@ impl Cluster {
     }
 
     pub(super) fn handle_zone_report(&mut self, from: NodeId, report: ZoneReport) {
-        self.zones.record_zone_report(self.now, from, report);
+        self.zones.record_zone_report(from, report);
         self.update_response_timeout(from);
         self.schedule_zone_recomputation();
     }
