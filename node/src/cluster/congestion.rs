@@ -1,4 +1,4 @@
-//! The congestion control between nodes: Cubic, with a window that is limited to what the path delivers.
+//! The congestion control between nodes: Cubic, with the bytes in flight limited by the measured throughput.
 //!
 //! Cubic alone fills a link's queue until packets are lost. A relay can forward nothing while it waits for a
 //! retransmission, and cannot make up for the pause on a link that is as fast as its source. The pauses of all hops of a

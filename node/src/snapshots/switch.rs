@@ -132,7 +132,8 @@ impl RepositorySnapshots {
         }
     }
 
-    /// Records that the next generation of `top_level` is incomplete, and returns the outcome that serves the old one.
+    /// Records that the package indexes for the new version of `top_level` are not all cached yet. The returned outcome
+    /// makes the node keep serving the old version.
     fn hold_update(&self, top_level: &Url) -> FetchOutcome {
         self.state.held_updates.insert(top_level.key_hash(), self.components().clock.now());
         FetchOutcome::UpstreamOlder

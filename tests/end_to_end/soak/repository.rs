@@ -16,7 +16,7 @@ pub(super) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 /// The number of packages that every generation lists. Together they are larger than a node's cache.
 const BASE_PACKAGE_COUNT: usize = 300;
 
-/// A generation also lists up to this many later packages, so the size of its index stays level.
+/// The index lists only this many of the packages that are published during the run, so that it does not keep growing.
 const RECENT_PACKAGES_MAX: usize = 24;
 const PACKAGES_PER_GENERATION: usize = 4;
 const POPULAR_PACKAGE_COUNT: usize = 40;
@@ -24,7 +24,8 @@ const POPULAR_PACKAGE_COUNT: usize = 40;
 pub(super) struct PublishedFile {
     pub(super) path: String,
     pub(super) page: Page,
-    /// The body that a mirror sends during [`MirrorFault::Damage`]. Only base packages have one.
+    /// The body that a mirror sends during [`MirrorFault::Damage`]. Only the packages that exist from the start of
+    /// the run are ever damaged.
     pub(super) damaged: Option<Arc<Vec<u8>>>,
 }
 
