@@ -301,11 +301,6 @@ impl SourceComparison {
         source: SourceId,
         (rate, remaining): (u64, u64),
     ) -> Option<Trial> {
-        let budget = match source {
-            _ if situation.owner == SourceOwner::OtherNode => 0,
-            SourceId::Mirror(_) => remaining.saturating_add_signed(self.credit) / TRIAL_SHARE_DIVISOR,
-            SourceId::Relays | SourceId::Holder(_) => u64::MAX,
-        };
         // A server that limits each connection can send a second's worth at once, so only more than that is certain.
         let certain = rate.saturating_mul(EXTRA_COPY_SPEEDUP).max(1);
         let has_reserve = now >= self.reserve_returns_at && (self.credit >= 0 || certain <= RESERVE_BYTES);
@@ -314,6 +309,12 @@ impl SourceComparison {
             certain
         } else {
             certain.min(TRIAL_BYTES_MIN.1).max(rate / 10)
+        };
+        let budget = match source {
+            _ if situation.owner == SourceOwner::OtherNode => 0,
+            SourceId::Mirror(_) => remaining.saturating_add_signed(self.credit) / TRIAL_SHARE_DIVISOR,
+            // This costs nothing on the uplink, but it takes this node's link from the download and from all its readers.
+            SourceId::Relays | SourceId::Holder(_) => (remaining / TRIAL_SHARE_DIVISOR).max(least).max(RESERVE_BYTES),
         };
         let bytes = least.max(rate / 2).max(TRIAL_BYTES_MIN.0).min(budget.max(reserve)).min(situation.remaining_bytes);
         let rate_to_beat = situation.rate_to_beat(source, rate);

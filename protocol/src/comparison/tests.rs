@@ -102,6 +102,15 @@ fn fruitless_trials_cost_less_than_five_percent() {
 }
 
 #[test]
+fn trial_of_a_second_holder_delays_a_download_by_less_than_five_percent() {
+    let holders = [HOLDER, SourceId::Holder(NodeId([2; 16]))];
+    let mut node = Node::with_link(MB);
+    let (seconds, last) = node.download(6 * MB, &holders, |_, _| MB);
+    assert!(node.trial_bytes > 0 && seconds < 6.3 && last == HOLDER, "{seconds}");
+    assert_eq!(Node::with_link(MB).download(6 * MB, &holders, only_slow(HOLDER, MB / 2)).1, holders[1]);
+}
+
+#[test]
 fn holder_is_left_only_for_an_upstream_that_is_three_times_as_fast() {
     let last = |link| Node::with_link(link).download(100 * MB, &[HOLDER, FIRST], only_slow(HOLDER, 6 * MB)).1;
     assert_eq!([last(15 * MB), last(37 * MB)], [HOLDER, FIRST]);
