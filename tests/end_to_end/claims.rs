@@ -5,6 +5,7 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use std::thread;
 
+use imirror_tests::http::Connection;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{pseudo_random_bytes, sha256_hex};
@@ -217,6 +218,26 @@ fn mirror_that_has_sent_wrong_bytes_is_not_used_for_clients_of_other_mirrors() {
     let requests = other.requests(&path).len();
     assert_eq!(node.get(&mirror.url(&path)).status, 503);
     assert!(requests > 0 && other.requests(&path).len() == requests);
+}
+
+#[test]
+fn failure_of_a_shared_fetch_does_not_reach_the_client_of_a_mirror_that_was_not_tried() {
+    let (mirror, other, path) = (Origin::start(), Origin::start(), pool_path("tool"));
+    let (node, body) = (Node::start(&[mirror.address(), other.address()], ""), pseudo_random_bytes(1, 5000));
+    publish_deb_repository(&mirror, 1, &[("tool", &body)]);
+    publish_deb_repository(&other, 1, &[("tool", &body)]);
+    other.put(&path, Page::new(Vec::new()).with_status(503).with_misbehaviour(Misbehaviour::NoResponse));
+    let [_first, mut second] = [&other, &mirror].map(|origin| {
+        fetch_metadata(&node, origin);
+        let mut client = Connection::open(&node.address());
+        client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
+        node.wait_for(|| !other.requests(&path).is_empty());
+        client
+    });
+    // The node has read the second request by the time it has responded to a later one.
+    node.status();
+    other.release_stalled_responses();
+    assert!(second.read_response(false).unwrap().body == body);
 }
 
 #[test]

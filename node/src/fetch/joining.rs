@@ -65,7 +65,7 @@ impl Fetcher {
             FetchOutcome::Downloading(download) if !download.admits(fetch.as_reader()) => {
                 self.await_verified_or_fetch_separately(fetch, download).await
             }
-            _ if is_from_other_server && outcome.is_forwarded_response() => {
+            _ if is_from_other_server && !is_valid_for_all_servers(&outcome) => {
                 self.fetch_upstream_without_lease(fetch).await
             }
             _ => (outcome, has_joined),
@@ -137,18 +137,15 @@ impl Fetcher {
         joined: impl Future<Output = FetchOutcome> + Send + 'a,
     ) -> BoxFuture<'a, (FetchOutcome, bool)> {
         async move {
-            let is_usable = |outcome: &FetchOutcome| {
-                !matches!(outcome, FetchOutcome::Failed(_)) && !outcome.is_forwarded_response()
-            };
             let mut joined = pin!(joined.fuse());
             if let Ok(outcome) = timeout(OTHER_CLIENTS_MIRROR_TIMEOUT, &mut joined).await
-                && is_usable(&outcome)
+                && is_valid_for_all_servers(&outcome)
             {
                 return (outcome, true);
             }
             tokio::select! {
                 own_outcome = self.fetch_upstream_without_lease(fetch) => own_outcome,
-                Some(outcome) = joined.map(|outcome| is_usable(&outcome).then_some(outcome)) => (outcome, true),
+                Some(outcome) = joined.map(|outcome| Some(outcome).filter(is_valid_for_all_servers)) => (outcome, true),
             }
         }
         .boxed()
@@ -165,6 +162,12 @@ impl Fetcher {
         };
         (shared.run(work.boxed()).await.unwrap_or_else(FetchOutcome::Failed), has_joined)
     }
+}
+
+/// Returns whether `outcome` also holds for a client that named another server. A failure does not, because the fetch may
+/// have skipped that server, or have begun before it became known as a mirror.
+fn is_valid_for_all_servers(outcome: &FetchOutcome) -> bool {
+    !matches!(outcome, FetchOutcome::Failed(_)) && !outcome.is_forwarded_response()
 }
 
 fn stale_after_timeout(url: &Url) -> FetchOutcome {
