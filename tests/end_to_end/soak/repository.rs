@@ -48,7 +48,7 @@ pub(super) enum PackageChoice {
 impl PackageChoice {
     /// Prefers popular packages, which are hits, and new ones, whose downloads the clients share.
     pub(super) fn random(random: &mut Random) -> Self {
-        match random.below(10) {
+        match random.below(20) {
             0 => Self::FromOldest(random.below(BASE_PACKAGE_COUNT + RECENT_PACKAGES_MAX)),
             1 => Self::FromNewest(random.below(PACKAGES_PER_GENERATION)),
             _ => Self::FromOldest(random.below(POPULAR_PACKAGE_COUNT)),
