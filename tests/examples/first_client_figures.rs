@@ -3,7 +3,7 @@
 //!
 //!     cargo run -p imirror-tests --example first_client_figures
 //!
-//! This program needs root, nginx and apt-cacher-ng. Set `IMIRROR_BIN` to measure a release binary. This is a
+//! This program needs root and `tests/install-dependencies`. Set `IMIRROR_BIN` to measure a release binary. This is a
 //! benchmark, not a test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::disallowed_methods)]
 
@@ -220,12 +220,14 @@ impl AptCacherNg {
     fn start() -> Self {
         let (directory, address) = (TempDir::new().unwrap(), low_port_listener().local_addr().unwrap());
         let path = directory.path().display();
-        let process = Command::new("/usr/sbin/apt-cacher-ng")
+        let unpacked = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/apt-cacher-ng/usr");
+        let process = Command::new(format!("{unpacked}/sbin/apt-cacher-ng"))
+            .env("LD_LIBRARY_PATH", format!("{unpacked}/lib/{}-linux-gnu", std::env::consts::ARCH))
             .args(["ForeGround=1", "BindAddress=127.0.0.1", "AllowUserPorts=0"])
             .args([format!("Port={}", address.port()), format!("SocketPath={path}/socket")])
             .args([format!("CacheDir={path}"), format!("LogDir={path}")])
             .spawn()
-            .expect("apt-cacher-ng is installed");
+            .expect("tests/install-dependencies has unpacked apt-cacher-ng");
         let cacher = Self { address, process, _directory: directory };
         let deadline = Instant::now() + Duration::from_secs(10);
         while TcpStream::connect(address).is_err() {
