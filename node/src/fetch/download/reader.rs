@@ -321,15 +321,18 @@ async fn stream_directly_after_failure(
     from: u64,
     mut fault: Fault,
 ) -> Result<UncachedStream, Fault> {
-    if download.could_not_be_cached() || is_caching_failure(&fault) {
+    // After a digest mismatch, any byte that the reader has already received may be wrong.
+    if from > 0 && matches!(fault.cause, Cause::WrongDigest { .. }) {
+        return Err(fault);
+    }
+    // A replica gives up with its first source unless it has a reader, and this reader may have come just too late.
+    if download.could_not_be_cached() || is_caching_failure(&fault) || download.destination.is_replica() {
         match UncachedStream::after_caching_failure(download, from, fault).await {
             Ok(stream) => return Ok(stream),
             Err(next) => fault = next,
         }
     }
-    // After a digest mismatch, any byte that the reader has already received may be wrong.
-    let is_tainted = from > 0 && matches!(fault.cause, Cause::WrongDigest { .. });
-    match fallback.filter(|_| !is_tainted) {
+    match fallback {
         Some(fallback) => UncachedStream::from_fallback_urls(download, &fallback.urls, from, fault).await,
         None => Err(fault),
     }

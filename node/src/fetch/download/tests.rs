@@ -11,7 +11,7 @@ use crate::content::Url;
 use crate::fetch::Fetcher;
 use crate::fetch::tests::components_caching_in;
 use crate::os::clock::Clock;
-use crate::store::{CachedResponseHead, ReplicationStatus, StoreObserver};
+use crate::store::{CachedResponseHead, ReplicationStatus, StoreObserver, WritePurpose};
 use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
 
 /// A timeout that no passing test reaches.
@@ -29,17 +29,22 @@ async fn upstream_response(upstreams: &UpstreamClient, content: &[u8]) -> Upstre
 
 /// Returns the response of a server that sends `message`.
 async fn raw_upstream_response(upstreams: &UpstreamClient, message: Vec<u8>) -> UpstreamResponse {
+    let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
+    let request = Request { timeouts, ..Request::new(Method::GET, serve_once(message).await, HeaderMap::new()) };
+    upstreams.fetch(request).await.unwrap()
+}
+
+/// Returns the URL of a server that sends `message` in response to one request.
+async fn serve_once(message: Vec<u8>) -> Url {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let timeouts = Timeouts { connect: UNREACHED_TIMEOUT, head: UNREACHED_TIMEOUT, stall: UNREACHED_TIMEOUT };
-    let request = Request { timeouts, ..Request::new(Method::GET, url, HeaderMap::new()) };
     tasks::spawn("server", async move {
         let (mut stream, _) = server.accept().await.unwrap();
         let _ = stream.read(&mut [0; 4096]).await;
         // The node may close the connection before the end of the body.
         let _ = stream.write_all(&message).await;
     });
-    upstreams.fetch(request).await.unwrap()
+    url
 }
 
 #[test]
@@ -279,4 +284,20 @@ async fn complete_prefetch_is_committed_while_prefetching_is_paused() {
     // Release the download even if the test fails, so that the runtime can shut down.
     throttle.set_downloads_allowed(true);
     assert!(stored.is_ok_and(|entry| entry.is_some()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reader_that_arrives_after_a_replica_has_given_up_gets_the_file() {
+    const HEAD: &str = "HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: 4\r\n\r\n";
+    let dir = tempfile::tempdir().unwrap();
+    let fetcher = fetcher_caching_in(&dir);
+    let response = raw_upstream_response(&fetcher.components().upstreams, HEAD.into()).await;
+    let headers = response.headers.clone();
+    let mut parameters = package_download_parameters(response);
+    parameters.metadata.head.headers = headers;
+    parameters.destination = Destination::Cache(WritePurpose::Replica);
+    parameters.sources = Sources::new(vec![serve_once(format!("{HEAD}file").into()).await], false);
+    let Ok(download) = fetcher.start_download(parameters) else { panic!("the download did not start") };
+    assert!(download.wait_until_stored().await.is_none());
+    assert_eq!(download.unprotected_reader().next_chunk(0..4).await.unwrap().unwrap(), "file");
 }
