@@ -16,7 +16,7 @@ pub(super) enum Fault {
     /// an open file has changed, so flipping bits while it runs would make the verdict depend on time.
     FlipBits(usize),
     FullDisk(usize),
-    /// Packages are purged through the node.
+    /// A tenth of the packages are purged through the node, and one more when the fault ends.
     Purge(usize),
     /// The node's link is throttled, which makes the node a slow relay.
     SlowLink(usize),
@@ -45,7 +45,7 @@ impl Fault {
             Self::Kill(node) => site.nodes[node].kill(),
             Self::FlipBits(node) => site.kill_and_flip_bits(node),
             Self::FullDisk(node) => site.fill_disk(node),
-            Self::Purge(node) => site.purge(node, &upstream.random_package_url(random)),
+            Self::Purge(node) => site.purge(node, &["--repo", &upstream.random_directory_url(random)]),
             Self::SlowLink(node) => site.lan.limit_host_bandwidth_with_queue(node, "20mbit", "20ms"),
             Self::Isolation(node) => site.partition(|other| other == node),
             Self::ZoneSplit => site.partition(|node| super::MACHINES[node].zone == "annex"),
@@ -60,7 +60,7 @@ impl Fault {
                 site.nodes[node].run();
             }
             Self::FullDisk(node) => site.free_disk(node),
-            Self::Purge(_) => self.begin(site, upstream, random),
+            Self::Purge(node) => site.purge(node, &[&upstream.random_package_url(random)]),
             Self::SlowLink(node) => site.lan.remove_host_bandwidth_limit(node),
             Self::Isolation(_) | Self::ZoneSplit => site.lan.remove_partitions(),
             Self::Mirror(mirror, _) => upstream.set_fault(mirror, None),

@@ -13,12 +13,13 @@ use super::faults::MirrorFault;
 pub(super) const MIRROR_COUNT: usize = 2;
 pub(super) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 
-/// The number of packages that every generation lists. Together they are larger than a node's cache.
+/// The number of packages that every generation lists.
 const BASE_PACKAGE_COUNT: usize = 300;
 
 /// The index lists only this many of the packages that are published during the run, so that it does not keep growing.
 const RECENT_PACKAGES_MAX: usize = 24;
 const PACKAGES_PER_GENERATION: usize = 4;
+const DIRECTORY_COUNT: usize = 10;
 const POPULAR_PACKAGE_COUNT: usize = 40;
 
 pub(super) struct PublishedFile {
@@ -97,7 +98,7 @@ impl Repository {
 
     fn add_package(&mut self, len: usize, random: &mut Random) {
         let (number, body) = (self.files.len(), pseudo_random_bytes(random.below(usize::MAX) as u64, len));
-        let name = format!("pool/main/p{number}_1_amd64.deb");
+        let name = format!("pool/{}/p{number}_1_amd64.deb", number % DIRECTORY_COUNT);
         let paragraph = format!(
             "Package: p{number}\nVersion: 1\nArchitecture: amd64\nFilename: {name}\nSize: {len}\nSHA256: {}\n\n",
             sha256_hex(&body)
@@ -181,6 +182,10 @@ impl Upstream {
 
     pub(super) fn newest_generation(&self) -> Arc<Generation> {
         self.generation_for(&[])
+    }
+
+    pub(super) fn random_directory_url(&self, random: &mut Random) -> String {
+        self.mirrors[random.below(MIRROR_COUNT)].url(&format!("/d/pool/{}/", random.below(DIRECTORY_COUNT)))
     }
 
     pub(super) fn random_package_url(&self, random: &mut Random) -> String {

@@ -7,21 +7,19 @@ use std::process::{Command, Stdio};
 
 use imirror_tests::node::memory_mib;
 
-pub(super) const CACHE_SIZE_KIB: u64 = 8 << 10;
-
 /// The allocator keeps a varying amount of freed memory.
 const MEMORY_TOLERANCE_MIB: u64 = 24;
 const OPEN_FILES_TOLERANCE: u64 = 8;
 
 const MEASURES: [&str; 5] =
-    ["MiB of memory", "open files besides objects", "deleted open files", "temporary files", "KiB in the cache"];
+    ["MiB of memory", "open files besides objects", "deleted open files", "temporary files", "% of the cache size"];
 
 /// One value for each of [`MEASURES`].
 #[derive(Clone, Copy, Default)]
 pub(super) struct Usage([u64; MEASURES.len()]);
 
 impl Usage {
-    pub(super) fn measure(pid: u32, cache: &Path) -> Self {
+    pub(super) fn measure(pid: u32, cache: &Path, cache_mib: u64) -> Self {
         let links = list(Path::new(&format!("/proc/{pid}/fd"))).filter_map(|link| link.read_link().ok());
         let open_files: Vec<_> = links.map(|target| target.to_string_lossy().into_owned()).collect();
         // An interrupted download with a journal is not temporary. It can be resumed, and counts towards the cache.
@@ -34,7 +32,7 @@ impl Usage {
             open_files.iter().filter(|name| !name.contains("/objects/")).count() as u64,
             open_files.iter().filter(|name| name.ends_with(" (deleted)")).count() as u64,
             temporary.len() as u64,
-            contents.map(|content| content.len()).sum::<u64>() >> 10,
+            contents.map(|content| 100 * content.len()).sum::<u64>().div_ceil(cache_mib << 20),
         ])
     }
 
@@ -45,7 +43,7 @@ impl Usage {
     /// Describes each measure that is too high for an idle node whose usage was at `level` early in the run.
     pub(super) fn leaks_since(self, level: Self) -> Vec<String> {
         let Self([memory, open_files, ..]) = level;
-        let limits = [memory + MEMORY_TOLERANCE_MIB, open_files + OPEN_FILES_TOLERANCE, 0, 0, CACHE_SIZE_KIB];
+        let limits = [memory + MEMORY_TOLERANCE_MIB, open_files + OPEN_FILES_TOLERANCE, 0, 0, 100];
         let exceeded = self.0.iter().zip(limits).zip(MEASURES).filter(|((value, limit), _)| *value > limit);
         exceeded.map(|((value, limit), name)| format!("{value} {name}, but at most {limit} are expected")).collect()
     }
@@ -72,7 +70,7 @@ fn each_kind_of_leak_is_reported() {
     let mut usage_after = |statement: &str| {
         writeln!(process.stdin.as_mut().unwrap(), "{statement}").unwrap();
         process.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        Usage::measure(process.id(), cache.path())
+        Usage::measure(process.id(), cache.path(), 8)
     };
     let level = usage_after("mkdir for qw(partial objects objects/00)");
     let leaking_statements = [

@@ -11,24 +11,26 @@ use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::wait::{poll_until, wait_until};
 
-use super::resources::{CACHE_SIZE_KIB, Usage};
+use super::resources::Usage;
 use super::{Random, Upstream};
 use crate::lan_site::SITE_TOKEN;
 
 pub(super) struct Machine {
     role: &'static str,
     pub(super) zone: &'static str,
+    cache_mib: u64,
 }
 
-/// While the only server of the annex is down, the workstations there share their downloads among themselves.
+/// While the only server of the annex is down, the workstations there share their downloads among themselves. The listed
+/// packages take about 17 MiB, so the small caches evict them all the time. The others fill up with old versions.
 pub(super) const MACHINES: [Machine; 7] = [
-    Machine { role: "server", zone: "main" },
-    Machine { role: "workstation", zone: "annex" },
-    Machine { role: "server", zone: "main" },
-    Machine { role: "server", zone: "main" },
-    Machine { role: "workstation", zone: "main" },
-    Machine { role: "server", zone: "annex" },
-    Machine { role: "workstation", zone: "annex" },
+    Machine { role: "server", zone: "main", cache_mib: 8 },
+    Machine { role: "workstation", zone: "annex", cache_mib: 24 },
+    Machine { role: "server", zone: "main", cache_mib: 24 },
+    Machine { role: "server", zone: "main", cache_mib: 24 },
+    Machine { role: "workstation", zone: "main", cache_mib: 8 },
+    Machine { role: "server", zone: "annex", cache_mib: 24 },
+    Machine { role: "workstation", zone: "annex", cache_mib: 24 },
 ];
 
 /// This many of the first nodes keep running after their upgrade, so that a leak adds up in them.
@@ -59,10 +61,10 @@ impl Site {
                 .with_env_var("IMIRROR_SITE_TOKEN", SITE_TOKEN)
                 .with_env_var("IMIRROR_SITE_ZONE", machine.zone)
                 .with_env_var("IMIRROR_ROLE", machine.role)
-                .with_env_var("IMIRROR_CACHE_SIZE", format!("{CACHE_SIZE_KIB}KiB"))
+                .with_env_var("IMIRROR_CACHE_SIZE", format!("{}MiB", machine.cache_mib))
                 .with_env_var("IMIRROR_MEMORY_SIZE", "4MiB");
             let namespace = Namespace::new();
-            namespace.mount_tmpfs(&node.dir().join("cache"), "size=48m");
+            namespace.mount_tmpfs(&node.dir().join("cache"), "size=64m");
             let mut node = node.in_mount_namespace(namespace);
             node.set_ip_address(NODE_ADDRESS.ip());
             node.set_binary(binary);
@@ -95,7 +97,7 @@ impl Site {
                 servers.all(|server| alive().any(|member| member["name"] == format!("node{server}")))
             });
             for download in status()["flights"].as_array().unwrap() {
-                self.purge(index, download["url"].as_str().unwrap());
+                self.purge(index, &[download["url"].as_str().unwrap()]);
             }
         }
     }
@@ -114,7 +116,7 @@ impl Site {
     }
 
     fn usage(&self, node: usize) -> Usage {
-        Usage::measure(self.nodes[node].pid(), &self.cache_directory(node))
+        Usage::measure(self.nodes[node].pid(), &self.cache_directory(node), MACHINES[node].cache_mib)
     }
 
     pub(super) fn highest_usage(&self) -> Usage {
@@ -172,9 +174,9 @@ impl Site {
         std::fs::remove_file(self.cache_directory(node).join("filler")).unwrap();
     }
 
-    pub(super) fn purge(&self, node: usize, url: &str) {
+    pub(super) fn purge(&self, node: usize, arguments: &[&str]) {
         // The exit status is not checked: the package may not be cached, and a peer may be down.
-        self.nodes[node].command(&["purge", url]).output().unwrap();
+        self.nodes[node].command(&["purge"]).args(arguments).output().unwrap();
     }
 
     /// Drops all packets between the nodes that `is_separated` selects and the other nodes.
