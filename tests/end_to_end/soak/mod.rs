@@ -35,6 +35,11 @@ fn overlapping_faults_cause_no_wrong_bytes_unexplained_failures_or_leaks() {
     let (seed, requests) = (number("SOAK_SEED", 1), number("SOAK_REQUESTS", SHORT_RUN_REQUESTS));
     let previous_binary = std::env::var_os("SOAK_PREVIOUS_BINARY").map_or_else(imirror_binary, PathBuf::from);
     let round_length = (requests / (FAULT_ROUNDS_MIN + 1)).min(REQUESTS_PER_ROUND_MAX) as usize;
+    let wait_until_idle = |site: &Site| {
+        if requests > SHORT_RUN_REQUESTS {
+            site.wait_for_spare_threads_to_exit();
+        }
+    };
 
     let mut random = Random(seed);
     let (mut site, upstream) = Site::start(&MACHINES, &previous_binary, &mut random);
@@ -47,14 +52,13 @@ fn overlapping_faults_cause_no_wrong_bytes_unexplained_failures_or_leaks() {
         println!("round {rounds}: {total}; {}", site.highest_usage());
         // The first quarter of the run fills the caches and the nodes' bounded tables.
         if level.is_none() && total.requests >= requests / 4 {
-            if requests > SHORT_RUN_REQUESTS {
-                site.wait_for_spare_threads_to_exit();
-            }
+            wait_until_idle(&site);
             level = Some(site.highest_usage());
         }
     }
     let level = level.unwrap();
     site.wait_for_newest_metadata(&upstream);
+    wait_until_idle(&site);
     total.violations.extend(site.wait_for_leaks_to_end(level));
     total.violations.extend(site.panics());
     println!("seed {seed}: {total}\nlevel: {level}\nat the end: {}", site.highest_usage());
