@@ -81,13 +81,16 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     let own_url = reader.sources.first().filter(|_| download.has_exact_digest);
     let holds_back = own_url.is_some() && should_hold_back(provenance, reader.expected);
     let is_unnamed = |server| !reader.sources.iter().any(|url| is_same_origin(url, server));
+    let is_relayed = download.current_mirror.is_none() && !provenance.is_cached_copy();
+    // Unless the relaying peer reports another URL, it downloads from the server in the first client's request.
+    let first_clients_url = Some(download.unverified.url).filter(|url| is_relayed && !is_same_origin(url, reader.url));
+    let server = download.current_mirror.or(provenance.other_server()).or(first_clients_url);
     let fallback = own_url.and_then(|own_url| {
-        if download.current_mirror.or(provenance.other_server()).is_some_and(is_unnamed) {
+        if server.is_some_and(is_unnamed) {
             Some(FallbackTrigger::SlowServer)
         } else if !download.mirrors.contains(own_url) {
             Some(FallbackTrigger::SilentServer)
         } else {
-            let is_relayed = download.current_mirror.is_none() && !provenance.is_cached_copy();
             (holds_back || is_relayed).then_some(FallbackTrigger::SilentPeer)
         }
     });
@@ -153,6 +156,7 @@ mod tests {
             (apt, foreign, Some((Some(SlowServer), false, false))),
             (by_digest, foreign, None),
             (elsewhere, upstream, Some((Some(SlowServer), false, false))),
+            (elsewhere, relayed, Some((Some(SlowServer), false, false))),
             (elsewhere, copy, Some((Some(SilentServer), false, false))),
             (apt, untrusted, Some((Some(SilentPeer), true, false))),
             (by_digest, untrusted, Some((None, false, false))),
