@@ -58,15 +58,15 @@ impl Fetcher {
             Some(joined) if self.has_different_mirror(fetch, joined) => {
                 self.await_shared_or_fetch_separately(fetch, outcome).await
             }
+            Some(joined) if !is_same_origin(&joined.url, &fetch.url) => match outcome.await {
+                outcome if is_valid_for_all_servers(&outcome) => (outcome, true),
+                _ => self.fetch_upstream_without_lease(fetch).await,
+            },
             _ => (outcome.await, has_joined),
         };
-        let is_from_other_server = has_joined && joined.is_some_and(|joined| !is_same_origin(&joined.url, &fetch.url));
         match &outcome {
             FetchOutcome::Downloading(download) if !download.admits(fetch.as_reader()) => {
                 self.await_verified_or_fetch_separately(fetch, download).await
-            }
-            _ if is_from_other_server && !is_valid_for_all_servers(&outcome) => {
-                self.fetch_upstream_without_lease(fetch).await
             }
             _ => (outcome, has_joined),
         }
