@@ -313,7 +313,7 @@ impl SourceComparison {
         let budget = match source {
             _ if situation.owner == SourceOwner::OtherNode => 0,
             SourceId::Mirror(_) => remaining.saturating_add_signed(self.credit) / TRIAL_SHARE_DIVISOR,
-            // This costs nothing on the uplink, but it takes this node's link from the download and from all its readers.
+            // Trying a peer uses no uplink bandwidth, but it slows this download and every node that reads from it.
             SourceId::Relays | SourceId::Holder(_) => (remaining / TRIAL_SHARE_DIVISOR).max(least).max(RESERVE_BYTES),
         };
         let bytes = least.max(rate / 2).max(TRIAL_BYTES_MIN.0).min(budget.max(reserve)).min(situation.remaining_bytes);

@@ -234,7 +234,7 @@ fn failure_of_a_shared_fetch_does_not_reach_the_client_of_a_mirror_that_was_not_
         node.wait_for(|| !other.requests(&path).is_empty());
         client
     });
-    // The node has read the second request by the time it has responded to a later one.
+    // The node does not report that a request has joined a fetch. This round trip lets it read the second request first.
     node.status();
     other.release_stalled_responses();
     assert!(second.read_response(false).unwrap().body == body);

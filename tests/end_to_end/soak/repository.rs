@@ -13,7 +13,7 @@ use super::faults::MirrorFault;
 pub(super) const MIRROR_COUNT: usize = 2;
 pub(super) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 
-/// The number of packages that every generation lists.
+/// The number of packages that every version of the package index lists.
 const BASE_PACKAGE_COUNT: usize = 300;
 
 /// The index lists only this many of the packages that are published during the run, so that it does not keep growing.

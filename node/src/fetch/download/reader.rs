@@ -325,7 +325,7 @@ async fn stream_directly_after_failure(
     if from > 0 && matches!(fault.cause, Cause::WrongDigest { .. }) {
         return Err(fault);
     }
-    // A replica gives up with its first source unless it has a reader, and this reader may have come just too late.
+    // Replication tries no second source unless a client is reading, and this client may have joined after that check.
     if download.could_not_be_cached() || is_caching_failure(&fault) || download.destination.is_replica() {
         match UncachedStream::after_caching_failure(download, from, fault).await {
             Ok(stream) => return Ok(stream),
