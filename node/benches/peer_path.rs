@@ -154,7 +154,11 @@ async fn receive_object(connection: &Connection, size: u64) {
         spans: Vec::new(),
         delegation: None,
     };
-    let timeout = TransferTimeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(60) };
+    let timeout = TransferTimeouts {
+        first_byte: Duration::from_secs(60),
+        stall: Duration::from_secs(60),
+        ..TransferTimeouts::default()
+    };
     let reply =
         send_object_request(NodeId([1; 16]), open_stream(connection, STREAM_KIND_OBJECT).await, &request, timeout)
             .await

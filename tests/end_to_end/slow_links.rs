@@ -122,3 +122,26 @@ fn peer_transfers_keep_working_when_the_path_mtu_shrinks() {
     assert!(site[1].get(&url).body == body);
     assert_eq!(origin.body_bytes_sent("/Packages/b-1-1.x86_64.rpm"), body.len());
 }
+
+#[test]
+#[ignore = "needs root, iproute2 and nftables"]
+fn more_requests_than_a_peer_accepts_at_once_do_not_go_upstream() {
+    // A peer accepts 32 requests at once, and those take about three seconds here.
+    const FILES: u64 = 40;
+    let lan = Lan::new(2);
+    let origin = start_origin(&lan);
+    let site = start_site(&lan, 2);
+    let files: Vec<_> =
+        (0..FILES).map(|n| (format!("/Packages/p{n}-1-1.x86_64.rpm"), pseudo_random_bytes(n, 200_000))).collect();
+    for (path, body) in &files {
+        origin.put(path, Page::new(body.clone()));
+        assert!(site[0].get(&origin.url(path)).body == *body);
+    }
+    site[1].wait_for(|| knows_object_count_of_peer(&site[1], NODE_NAMES[0], FILES));
+    lan.limit_host_bandwidth(0, "18mbit");
+    let clients: Vec<_> = files.iter().map(|(path, _)| send_request_to_node(&lan, 1, &origin.url(path))).collect();
+    for (mut client, (path, body)) in clients.into_iter().zip(&files) {
+        assert!(client.read_response(false).unwrap().body == *body);
+        assert_eq!(origin.body_bytes_sent(path), body.len(), "{}", site[1].log());
+    }
+}

@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use super::discovery::is_on_link;
 use super::identity::{TLS_SERVER_NAME, node_id_from_certificate};
+use super::traffic::LinkTraffic;
 
 /// The first byte of a control stream, which is the QUIC stream that carries a node's protocol messages to a peer.
 const CONTROL_STREAM_TAG: u8 = 1;
@@ -75,7 +76,7 @@ pub struct LinkByteCounts {
 }
 
 /// A reference count that every user of a connection holds, so that the connection stays open while it is in use.
-type LinkUseGuard = Arc<()>;
+type LinkUseGuard = Arc<LinkTraffic>;
 
 /// A connection that has just completed its handshake.
 pub(super) struct NewConnection {
@@ -232,14 +233,15 @@ impl PeerLink {
     ///
     /// Fails if the connection has closed or has too many requests in progress.
     pub(super) async fn open_stream(&self, kind: StreamKind) -> io::Result<PeerStream> {
-        let (mut send, receive) = timeout(STREAM_START_TIMEOUT, self.connection.open_bi()).await??;
+        let (mut send, receive) =
+            self.in_use.timeout_unless_busy(STREAM_START_TIMEOUT, self.connection.open_bi()).await??;
         let tag = match kind {
             StreamKind::Object => OBJECT_REQUEST_STREAM_TAG,
             StreamKind::Report => REPORT_REQUEST_STREAM_TAG,
             StreamKind::Probe => SPEED_TEST_STREAM_TAG,
         };
         send.write_all(&[tag]).await?;
-        Ok(PeerStream { send, receive, _in_use: self.in_use.clone() })
+        Ok(PeerStream { send, receive, in_use: self.in_use.clone() })
     }
 }
 
@@ -307,7 +309,7 @@ async fn accept_request_streams(
         tokio::select! {
             opened = connection.accept_bi() => {
                 let (send, receive) = opened.ok()?;
-                on_event(LinkEvent::Request(PeerStream { send, receive, _in_use: in_use.clone() }));
+                on_event(LinkEvent::Request(PeerStream { send, receive, in_use: in_use.clone() }));
             }
             // Dropping the stream tells the peer that it will not be read.
             opened = connection.accept_uni() => drop(opened.ok()?),
@@ -320,10 +322,15 @@ async fn accept_request_streams(
 pub struct PeerStream {
     send: SendStream,
     receive: RecvStream,
-    _in_use: LinkUseGuard,
+    in_use: LinkUseGuard,
 }
 
 impl PeerStream {
+    /// Returns the traffic of the connection that carries this stream.
+    pub(super) fn link_traffic(&self) -> LinkTraffic {
+        LinkTraffic::clone(&self.in_use)
+    }
+
     /// Reads the stream's first byte, which specifies whether the peer requests an object, a report or a speed test.
     /// Returns `None` for an unknown kind, an error or a timeout.
     pub(super) async fn read_stream_kind(&mut self) -> Option<StreamKind> {
@@ -354,7 +361,10 @@ impl PeerStream {
 
 impl AsyncRead for PeerStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        AsyncRead::poll_read(Pin::new(&mut self.receive), cx, buffer)
+        let filled_before = buffer.filled().len();
+        let result = AsyncRead::poll_read(Pin::new(&mut self.receive), cx, buffer);
+        self.in_use.record_received(buffer.filled().len() - filled_before);
+        result
     }
 }
 

@@ -16,4 +16,5 @@ pub(crate) mod roster;
 pub mod site;
 pub mod site_keys;
 pub mod source;
+pub mod traffic;
 pub mod transfer;

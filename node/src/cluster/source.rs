@@ -220,13 +220,14 @@ impl Site {
     ) -> Option<(TrackedPeerRequest, PeerResponse<PeerStream>)> {
         let mut tracked_request = TrackedPeerRequest::begin(self, peer);
         let response_time = self.min_timeout_for_peer(peer);
-        let timeouts = TransferTimeouts {
-            first_byte: first_byte_timeout.max(2 * response_time),
-            stall: PEER_STALL_TIMEOUT.max(2 * response_time),
-        };
         let exchange = async {
             let broken = |_| TransferError { peer, kind: TransferErrorKind::Broken };
             let stream = self.open_object_request_stream(peer).await.map_err(broken)?;
+            let timeouts = TransferTimeouts {
+                first_byte: first_byte_timeout.max(2 * response_time),
+                stall: PEER_STALL_TIMEOUT.max(2 * response_time),
+                traffic: stream.link_traffic(),
+            };
             transfer::send_object_request(peer, stream, &request, timeouts).await
         };
         let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) });

@@ -21,6 +21,7 @@ use imirror_protocol::wire::{self, BoundedVec, OptionalTrailingField};
 use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
+use super::traffic::LinkTraffic;
 use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
 use crate::store::{BlockHashes, ObjectId};
 
@@ -54,17 +55,23 @@ pub enum KnownContentHashes {
 }
 
 /// The timeouts for a transfer from a peer.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct TransferTimeouts {
     /// Timeout for the start of the response.
     pub first_byte: Duration,
     /// Timeout for each read after the response has started.
     pub stall: Duration,
+    /// The traffic of the connection to the peer, which extends both timeouts.
+    pub traffic: LinkTraffic,
 }
 
 impl Default for TransferTimeouts {
     fn default() -> Self {
-        Self { first_byte: Duration::from_millis(200), stall: Duration::from_millis(200) }
+        Self {
+            first_byte: Duration::from_millis(200),
+            stall: Duration::from_millis(200),
+            traffic: LinkTraffic::default(),
+        }
     }
 }
 
@@ -148,7 +155,8 @@ where
         delegation: OptionalTrailingField(request.delegation.clone()),
     };
     debug_assert!(request.spans.len() <= RANGES_PER_REQUEST_MAX, "too many ranges for one request");
-    let mut reader = FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeouts.first_byte };
+    let mut reader =
+        FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeouts.first_byte, traffic: timeouts.traffic };
     reader.send(&get.encode()).await?;
     let response = reader.read_response().await?;
     reader.timeout = timeouts.stall;
@@ -288,6 +296,7 @@ struct FrameReader<S> {
     /// cancel-safe.
     buffer: BytesMut,
     timeout: Duration,
+    traffic: LinkTraffic,
 }
 
 impl<S: AsyncWrite + Unpin> FrameReader<S> {
@@ -312,7 +321,7 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
         while self.buffer.len() < length {
             let missing = (length - self.buffer.len()) as u64;
             let mut stream = (&mut self.stream).take(missing);
-            match tokio::time::timeout(self.timeout, stream.read_buf(&mut self.buffer)).await {
+            match self.traffic.timeout_unless_busy(self.timeout, stream.read_buf(&mut self.buffer)).await {
                 Ok(Ok(1..)) => {}
                 Ok(_) => return Err(self.transfer_error(TransferErrorKind::Broken)),
                 Err(_) => return Err(self.transfer_error(TransferErrorKind::Stalled(self.timeout))),

@@ -271,11 +271,19 @@ async fn stall_at_any_point_times_out() {
     let valid = valid_response(&content);
     for silent_after in [0, 1, valid.len() - content.len() - 1, valid.len() - HASH_BLOCK_LEN - 1, valid.len() - 1] {
         let (local_end, _peer_end) = stream_with_peer_bytes(&valid[..silent_after]).await;
-        let timeout = TransferTimeouts { first_byte: Duration::from_secs(5), stall: Duration::from_secs(3) };
+        let timeout = TransferTimeouts {
+            first_byte: Duration::from_secs(5),
+            stall: Duration::from_secs(3),
+            ..TransferTimeouts::default()
+        };
         let transfer = async {
-            let PeerResponse::Finished(mut complete) =
-                send_object_request(PEER_ID, local_end, &object_request(KnownContentHashes::Nothing, &[]), timeout)
-                    .await?
+            let PeerResponse::Finished(mut complete) = send_object_request(
+                PEER_ID,
+                local_end,
+                &object_request(KnownContentHashes::Nothing, &[]),
+                timeout.clone(),
+            )
+            .await?
             else {
                 panic!("expected a finished object")
             };

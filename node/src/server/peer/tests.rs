@@ -205,7 +205,7 @@ fn example_object_metadata(url: &str, total: Option<usize>) -> NewObjectMetadata
 }
 
 fn long_timeouts() -> TransferTimeouts {
-    TransferTimeouts { first_byte: LONG_TIMEOUT, stall: LONG_TIMEOUT }
+    TransferTimeouts { first_byte: LONG_TIMEOUT, stall: LONG_TIMEOUT, ..TransferTimeouts::default() }
 }
 
 fn object_request(url: &str) -> ObjectRequest {
@@ -492,7 +492,7 @@ async fn peer_request_waits_for_a_download_that_is_about_to_start() {
         node.fetcher.components().downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
     let (requester_end, server_end) = duplex(1024);
     // Keep-alive frames stop the peer's first-byte timeout from expiring.
-    let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, stall: LONG_TIMEOUT };
+    let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, ..long_timeouts() };
     let request = object_request(PACKAGE_URL);
     let cancel_announcement = async {
         tokio::time::sleep(KEEP_ALIVE_INTERVAL * 100).await;
