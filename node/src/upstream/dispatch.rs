@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use http::header::{RANGE, RETRY_AFTER};
 use http::{Method, Response, StatusCode, Version};
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::attempt::{AttemptResult, OutgoingRequest};
 use super::exchange::{Exchange, keeps_connection_open};
@@ -50,9 +50,10 @@ impl UpstreamClient {
         let (mut profile, _unanswered) = (profile_of(request), request.requester.count_unanswered());
         profile.can_multiplex &= self.0.allows_http2;
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
-        let (mut http2_failures, mut http2_status) = (0, None);
+        let (mut http2_failures, mut http2_status, mut response_time) = (0, None, Duration::ZERO);
         loop {
             let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
+            let sent_at = Instant::now();
             let result = tokio::select! {
                 biased;
                 result = self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed() => Some(result),
@@ -75,7 +76,12 @@ impl UpstreamClient {
                 }
                 Some(Finished(result)) => {
                     let refusal = match &result {
-                        Ok(exchange) => self.refusal_in_response(&exchange.response, profile.priority),
+                        Ok(exchange) => {
+                            response_time += sent_at.elapsed();
+                            let is_slow = response_time >= SLOW_HOST_RESPONSE_TIME;
+                            self.refusal_in_response(&exchange.response, profile.priority)
+                                .map(|refusal| Refusal { is_slow, ..refusal })
+                        }
                         Err(fault) => refusal_in_fault(request, fault),
                     };
                     if refusal.is_some_and(|refusal| ticket.refuse(refusal)) {

@@ -41,6 +41,9 @@ pub(crate) struct Refusal {
     pub(crate) needs_retry: bool,
     /// Whether the host has ignored the connection.
     pub(crate) is_silent: bool,
+    /// Whether the host has taken seconds to send the request's refusals. A limit is enforced at once, so the host is
+    /// probably failing, and retries would only keep the client from its next mirror.
+    pub(crate) is_slow: bool,
 }
 
 /// The recent refusals of one request.
@@ -171,7 +174,7 @@ impl HostLimiter {
         history.pause_ends_at.take_if(|end| now >= *end || !refusal.retry_after.is_zero());
         let may_be_final = !is_excess && !refusal.needs_retry && history.pause_ends_at.is_none();
         history.as_demand += u32::from(may_be_final);
-        if may_be_final && !self.deserves_retry(id, history, are_many_refused, now) {
+        if may_be_final && (refusal.is_slow || !self.deserves_retry(id, history, are_many_refused, now)) {
             if !are_others_refused && confirmed.is_none() || other_lanes == 0 && !self.is_serving(now) {
                 self.lift_limit();
             }

@@ -114,6 +114,15 @@ fn real_refusal_is_retried_once_and_only_beside_other_downloads() {
 }
 
 #[test]
+fn slow_refusal_is_not_retried() {
+    for is_slow in [false, true] {
+        let limiter = &mut HostLimiter::new(8);
+        let [_, (id, _)] = [1, 2].map(|host| send(limiter, RequestProfile::default(), &[waiter(host)]));
+        assert_eq!(limiter.refuse(id, Refusal { is_slow, ..Refusal::default() }, Instant::now()), !is_slow);
+    }
+}
+
+#[test]
 fn mirror_that_refuses_everything_fails_all_requests_quickly() {
     let outcome =
         run_with_node(&Mirror { outage: 0..Millis::MAX, ..MIRROR }, &[plan(Tool::without_hook(8), 0, &[MEDIUM; 8])]);
