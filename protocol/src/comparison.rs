@@ -80,11 +80,13 @@ pub struct Situation<'a> {
     pub remaining_bytes: u64,
 }
 
-/// The party that has chosen a source. Another node keeps its transfer running if this download leaves.
+/// The party that has chosen a source. Another party keeps its transfer running if this download leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SourceOwner {
     /// The download itself.
     ThisDownload,
+    /// Another client of this node.
+    OtherClient,
     /// Another node. A whole crowd can depend on such a source, so it is doubted late and with small trials only.
     OtherNode,
 }
@@ -269,7 +271,7 @@ impl SourceComparison {
         let rate = match situation.owner {
             SourceOwner::OtherNode if meter.samples.len() < self.shared_source_samples => None,
             SourceOwner::OtherNode => meter.rate_over(self.shared_source_samples),
-            SourceOwner::ThisDownload => meter.rate_over(2),
+            SourceOwner::ThisDownload | SourceOwner::OtherClient => meter.rate_over(2),
         };
         let Some(rate) = rate.filter(|rate| meter.remaining > bytes_in(REMAINING_TIME_FOR_CHANGE_MIN, *rate)) else {
             return Decision::Stay;

@@ -1,7 +1,6 @@
 //! Tests relay chains and the comparison of sources with real nodes, by counting bytes. `simulations/tests/crowds.rs`
 //! tests larger crowds, rooms and slow relays in virtual time.
 
-use imirror_tests::http::Connection;
 use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin};
@@ -52,29 +51,4 @@ fn slow_mirror_is_left_and_not_used_for_the_next_file() {
     assert!(node.get(&slow.url(&path)).body == first && node.get(&slow.url(&pool_path("next"))).body == next);
     assert_eq!((slow.body_bytes_sent(&path), slow.body_bytes_sent(&pool_path("next"))), (1000, 0));
     assert!(fast.body_bytes_sent(&path) < first.len() * 105 / 100);
-}
-
-#[test]
-fn clients_of_a_fast_mirror_share_one_transfer_when_they_leave_another_clients_mirror() {
-    const CLIENTS: u64 = 10;
-    let ([slow, fast], body, path) =
-        ([Origin::start(), Origin::start()], pseudo_random_bytes(1, 1_000_000), pool_path("large"));
-    let node = Node::start(&[slow.address(), fast.address()], "");
-    for (origin, misbehaviour) in [(&slow, Misbehaviour::StallAt(1000)), (&fast, Misbehaviour::None)] {
-        publish_deb_repository(origin, 3, &[("large", &body)]);
-        origin.put(&path, origin.page(&path).with_misbehaviour(misbehaviour));
-        fetch_metadata(&node, origin);
-    }
-    let send_request = |origin: &Origin| {
-        let mut client = Connection::open(&node.address());
-        client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
-        client
-    };
-    let first = send_request(&slow);
-    node.wait_for(|| !slow.requests(&path).is_empty());
-    let others: Vec<_> = (0..CLIENTS).map(|_| send_request(&fast)).collect();
-    for mut client in others.into_iter().chain([first]) {
-        assert!(client.read_response(false).unwrap().body == body);
-    }
-    assert!(fast.body_bytes_sent(&path) < 2 * body.len(), "{}", node.log());
 }

@@ -133,11 +133,6 @@ impl ExpectedContent {
         }
     }
 
-    /// Returns whether the digest comes from a repository's metadata, which this node or the requesting peer has read.
-    pub fn is_listed(&self) -> bool {
-        matches!(self.digest_origin(), Some(DigestOrigin::Metadata | DigestOrigin::Peer))
-    }
-
     /// Returns the expected size in bytes, if repository metadata provides it.
     pub fn size(&self) -> Option<u64> {
         self.checksum()?.size

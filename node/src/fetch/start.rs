@@ -11,7 +11,6 @@ use super::{
 use crate::cluster::source::PeerDownload;
 use crate::content::Url;
 use crate::fault::Fault;
-use crate::rules::cross_server::UnverifiedDownload;
 use crate::rules::{CachedResponseHead, Provenance, cross_server, packages};
 use crate::store::{NewObjectMetadata, WritePurpose};
 use crate::upstream::UpstreamResponse;
@@ -116,13 +115,8 @@ impl Fetcher {
 
     /// Returns whether the client of `fetch` may get the offered bytes, or their length, before they are verified.
     pub(super) fn may_serve_unverified(&self, fetch: &FetchRequest, offer: &AcceptedOffer) -> bool {
-        let download = UnverifiedDownload {
-            url: &fetch.url,
-            provenance: &offer.provenance,
-            total: offer.total,
-            is_listed: fetch.expected.is_listed(),
-            has_failed_before: self.0.engine.has_failed_before(&fetch.url, &offer.provenance, fetch.expected.digest()),
-        };
+        let download =
+            self.0.engine.describe_unverified(&fetch.url, &offer.provenance, offer.total, fetch.expected.digest());
         cross_server::may_stream_unverified(download, &fetch.url, &fetch.expected)
     }
 
@@ -130,7 +124,6 @@ impl Fetcher {
         DownloadOptions {
             headers: fetch.request_headers(&self.components().hops),
             requester: fetch.requester.clone(),
-            is_listed: fetch.expected.is_listed(),
             listed_size: fetch.expected.size(),
             detects_truncation: fetch.plan.detects_truncation,
             withhold_tail: fetch.plan.withholds_tail,

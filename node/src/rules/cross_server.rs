@@ -10,7 +10,7 @@ use http::HeaderMap;
 use super::version::has_validators;
 use super::{CachedResponseHead, Provenance};
 use crate::content::{Digest, Url, is_same_origin};
-use crate::family::{ExpectedContent, classify_url};
+use crate::family::{DigestOrigin, ExpectedContent, classify_url};
 
 /// Returns the status and headers with which a file that was obtained for `obtained_for` is served or cached under
 /// `requested`. The result has no headers if the two URLs name different servers.
@@ -45,46 +45,26 @@ pub struct UnverifiedDownload<'a> {
     pub provenance: &'a Provenance,
     /// The length in bytes that the download's server has announced.
     pub total: Option<u64>,
-    /// Whether repository metadata lists the file for the request that has started the download on this node.
-    pub is_listed: bool,
     /// Whether an earlier download of the same digest, or from the same host, has delivered wrong content.
     pub has_failed_before: bool,
 }
 
-impl UnverifiedDownload<'_> {
-    /// Returns whether mirrors that other clients have named may supply bytes. Each package would otherwise cross the
-    /// uplink once for each mirror. A client can set up such a mirror too, so this ends for a digest once it has failed.
-    pub fn accepts_other_mirrors(&self) -> bool {
-        self.is_listed && !self.has_failed_before
-    }
-
-    fn first_url(&self) -> &Url {
-        self.provenance.other_server().unwrap_or(self.url)
-    }
-}
-
 /// Returns whether a request for `requested` may receive the bytes of `download` before they are verified.
+///
+/// Mirrors of one repository share a download, because each package would otherwise cross the uplink once for each
+/// mirror. A client can set up such a mirror too, so the sharing ends for a digest once it has failed.
 pub fn may_stream_unverified(download: UnverifiedDownload<'_>, requested: &Url, expected: &ExpectedContent) -> bool {
-    download.provenance.is_cached_copy()
-        || is_same_origin(download.first_url(), requested)
-        || are_mirrors_of_listed_file(download, requested, expected)
-}
-
-/// Returns whether the server of `download` and the server of `requested` may supply unverified bytes to each other's
-/// clients.
-pub fn are_mirrors_of_listed_file(
-    download: UnverifiedDownload<'_>,
-    requested: &Url,
-    expected: &ExpectedContent,
-) -> bool {
-    let kind_of_file = |url| {
-        let classification = classify_url(url);
-        (classification.family, classification.class)
+    let first_url = download.provenance.other_server().unwrap_or(download.url);
+    let is_same_kind_of_file = || {
+        let (theirs, ours) = (classify_url(first_url), classify_url(requested));
+        (theirs.family, theirs.class) == (ours.family, ours.class)
     };
-    download.accepts_other_mirrors()
-        && expected.is_listed()
-        && download.total.zip(expected.size()).is_none_or(|(announced, listed)| announced == listed)
-        && kind_of_file(download.first_url()) == kind_of_file(requested)
+    download.provenance.is_cached_copy()
+        || is_same_origin(first_url, requested)
+        || matches!(expected.digest_origin(), Some(DigestOrigin::Metadata | DigestOrigin::Peer))
+            && !download.has_failed_before
+            && download.total.zip(expected.size()).is_none_or(|(announced, listed)| announced == listed)
+            && is_same_kind_of_file()
 }
 
 #[cfg(test)]
@@ -119,7 +99,6 @@ mod tests {
                 url: &url(downloading),
                 provenance: &Provenance::OwnServer,
                 total: Some(total),
-                is_listed: true,
                 has_failed_before,
             };
             assert_eq!(
@@ -127,8 +106,6 @@ mod tests {
                 is_allowed,
                 "{requested}: {download:?}"
             );
-            let claimed = UnverifiedDownload { is_listed: false, ..download };
-            assert!(!are_mirrors_of_listed_file(claimed, &url(requested), &expected));
         }
     }
 

@@ -33,8 +33,6 @@ pub struct DownloadFacts<'a> {
     pub has_exact_digest: bool,
     /// The upstream URLs that the download tries if its source fails.
     pub mirrors: &'a [Url],
-    /// Those of `mirrors` to which the download changes if they are faster.
-    pub compared_mirrors: &'a [Url],
     /// The upstream URL that supplies the bytes now, or `None` if a peer does.
     pub current_mirror: Option<&'a Url>,
 }
@@ -53,8 +51,6 @@ pub struct ReadPermission<'a> {
 pub struct ReaderProtections {
     /// If this is set, the reader turns to its own servers in that event, and also if the download fails.
     pub fallback: Option<FallbackTrigger>,
-    /// Whether the download compares its source with the reader's servers, and changes to one that is faster.
-    pub offers_mirrors: bool,
     /// Whether the reader briefly waits for the file to be verified, so that it can use upstream if the file is wrong.
     pub holds_back: bool,
     /// Whether the reader gets no unverified bytes at all once an untrusted peer has supplied any. Withholding the end of
@@ -65,7 +61,9 @@ pub struct ReaderProtections {
 /// The event that makes a reader leave a shared download.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FallbackTrigger {
-    /// The download has stalled at a server that the client has not named, or will not try the client's preferred URL.
+    /// A server that the client has not named is slow.
+    SlowServer,
+    /// The download has stalled, and will not try the client's preferred URL.
     SilentServer,
     /// A peer that is untrusted, or is itself still downloading, has stalled.
     SilentPeer,
@@ -88,21 +86,21 @@ pub fn permit_reading<'a>(reader: ReaderDescription<'_>, download: DownloadFacts
     let first_clients_url = Some(download.unverified.url).filter(|url| is_relayed && !is_same_origin(url, reader.url));
     let server = download.current_mirror.or(provenance.other_server()).or(first_clients_url);
     let fallback = own_url.and_then(|own_url| {
-        if server.is_some_and(is_unnamed) || !download.mirrors.contains(own_url) {
+        if server.is_some_and(is_unnamed) {
+            Some(FallbackTrigger::SlowServer)
+        } else if !download.mirrors.contains(own_url) {
             Some(FallbackTrigger::SilentServer)
         } else {
             (holds_back || is_relayed).then_some(FallbackTrigger::SilentPeer)
         }
     });
-    let offers_mirrors = own_url.is_some_and(|own_url| !download.compared_mirrors.contains(own_url))
-        && cross_server::are_mirrors_of_listed_file(download.unverified, reader.url, reader.expected);
     // The client gets the whole file instead of ranges if the length is unknown.
     let needs_verified_peer_bytes =
         total.is_some() && reader.range_request.is_some_and(|request| if_range_allows_range(request, &head.headers));
     Some(ReadPermission {
         head,
         total,
-        protections: ReaderProtections { fallback, offers_mirrors, holds_back, needs_verified_peer_bytes },
+        protections: ReaderProtections { fallback, holds_back, needs_verified_peer_bytes },
     })
 }
 
@@ -115,7 +113,7 @@ fn should_hold_back(provenance: &Provenance, expected: &ExpectedContent) -> bool
 
 #[cfg(test)]
 mod tests {
-    use super::FallbackTrigger::{SilentPeer, SilentServer};
+    use super::FallbackTrigger::{SilentPeer, SilentServer, SlowServer};
     use super::Provenance::{OtherServer, OwnServer, TrustedCopy, UntrustedCopy};
     use super::*;
     use crate::content::{Algorithm, Digest};
@@ -139,18 +137,11 @@ mod tests {
 
         let head = CachedResponseHead { status: http::StatusCode::OK, headers: header_map(&[("etag", "\"new\"")]) };
         let from_peer = |provenance| DownloadFacts {
-            unverified: UnverifiedDownload {
-                url: &own[0],
-                provenance,
-                total: Some(9),
-                is_listed: true,
-                has_failed_before: false,
-            },
+            unverified: UnverifiedDownload { url: &own[0], provenance, total: Some(9), has_failed_before: false },
             head: &head,
             trusted_total: Some(9),
             has_exact_digest: true,
             mirrors: &own,
-            compared_mirrors: &own,
             current_mirror: None,
         };
         let provenances = [TrustedCopy, OwnServer, OtherServer(other[0].clone()), UntrustedCopy];
@@ -162,10 +153,10 @@ mod tests {
             (apt, copy, Some((None, false, false))),
             (apt, relayed, Some((Some(SilentPeer), false, false))),
             (apt, DownloadFacts { has_exact_digest: false, ..relayed }, Some((None, false, false))),
-            (apt, foreign, Some((Some(SilentServer), false, false))),
+            (apt, foreign, Some((Some(SlowServer), false, false))),
             (by_digest, foreign, None),
-            (elsewhere, upstream, Some((Some(SilentServer), false, false))),
-            (elsewhere, relayed, Some((Some(SilentServer), false, false))),
+            (elsewhere, upstream, Some((Some(SlowServer), false, false))),
+            (elsewhere, relayed, Some((Some(SlowServer), false, false))),
             (elsewhere, copy, Some((Some(SilentServer), false, false))),
             (apt, untrusted, Some((Some(SilentPeer), true, false))),
             (by_digest, untrusted, Some((None, false, false))),
@@ -178,9 +169,6 @@ mod tests {
             let found = protections.map(|it| (it.fallback, it.holds_back, it.needs_verified_peer_bytes));
             assert_eq!(found, expected, "{reader:?}, {download:?}");
         }
-        let readers = [apt, elsewhere, ReaderDescription { expected: &claimed, ..elsewhere }];
-        let offers = readers.map(|reader| permit_reading(reader, copy).unwrap().protections.offers_mirrors);
-        assert_eq!(offers, [false, true, false]);
         assert_eq!([apt, elsewhere].map(|reader| permit_reading(reader, upstream).unwrap().head.headers.len()), [1, 0]);
     }
 }

@@ -212,9 +212,12 @@ impl Download {
     /// Returns whether the clients that are already reading may get bytes with this `provenance`. Of the servers that
     /// other clients have named, only mirrors of a file that the repository's metadata lists qualify.
     fn may_add_bytes_from(&self, provenance: &Provenance) -> bool {
+        let metadata = self.object_metadata();
+        let facts =
+            || self.engine.describe_unverified(&metadata.url, provenance, metadata.total, metadata.digest.as_ref());
         provenance.other_server().is_none_or(|server| {
             *server == self.originally_requested_url()
-                || self.describe_unverified(provenance, self.content_version().digest).accepts_other_mirrors()
+                || self.options.listed_size.is_some() && !facts().has_failed_before
         })
     }
 

@@ -26,6 +26,7 @@ use crate::os::rate::RateLimiter;
 use crate::os::tasks;
 use crate::os::workers::WorkerPool;
 use crate::rules::Provenance;
+use crate::rules::cross_server::UnverifiedDownload;
 use crate::rules::resume::BodyPositionInFile;
 use crate::store::{CacheEntry, Store};
 use crate::telemetry::Telemetry;
@@ -100,10 +101,17 @@ impl DownloadEngine {
         })
     }
 
-    /// Returns whether the server that supplies a download for `url`, or its `digest`, has had wrong content before.
-    pub(crate) fn has_failed_before(&self, url: &Url, provenance: &Provenance, digest: Option<&Digest>) -> bool {
-        self.upstreams.has_host_sent_wrong_content(provenance.other_server().unwrap_or(url))
-            || digest.is_some_and(|digest| (self.has_digest_failed)(digest))
+    /// Describes a download for `url`, including whether its server or its `digest` has had wrong content before.
+    pub(crate) fn describe_unverified<'a>(
+        &self,
+        url: &'a Url,
+        provenance: &'a Provenance,
+        total: Option<u64>,
+        digest: Option<&Digest>,
+    ) -> UnverifiedDownload<'a> {
+        let has_failed_before = self.upstreams.has_host_sent_wrong_content(provenance.other_server().unwrap_or(url))
+            || digest.is_some_and(|digest| (self.has_digest_failed)(digest));
+        UnverifiedDownload { url, provenance, total, has_failed_before }
     }
 
     /// Starts a download. Bytes that arrived with the response headers are handled on this thread, so that the client
@@ -203,7 +211,6 @@ impl DownloadEngine {
             peer_readers: AtomicUsize::new(0),
             attempt: Mutex::default(),
             meter: Mutex::new(None),
-            readers_mirrors: Mutex::default(),
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
             has_changed_mirror: AtomicBool::new(false),

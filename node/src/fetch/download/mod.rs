@@ -34,7 +34,7 @@ mod write_buffer;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use imirror_protocol::NodeId;
@@ -107,8 +107,6 @@ pub struct Download {
     attempt: Mutex<Attempt>,
     /// Set while the rate of the main transfer is being measured.
     meter: Mutex<Option<TransferMeter>>,
-    /// The upstream URLs of the readers that have named other mirrors. Each entry expires with its reader.
-    readers_mirrors: Mutex<Vec<Weak<[Url]>>>,
     had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     is_too_slow: AtomicBool,

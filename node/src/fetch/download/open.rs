@@ -5,12 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Destination, Download, DownloadReader, PeerReader};
-use crate::content::Digest;
 use crate::os::tasks;
-use crate::rules::cross_server::UnverifiedDownload;
 use crate::rules::reading::{DownloadFacts, ReadPermission, ReaderDescription, ReaderProtections, permit_reading};
 use crate::rules::{CachedResponseHead, Provenance};
-use crate::store::NewObjectMetadata;
 
 /// Everything that one client may get from a download.
 pub struct OpenedDownload {
@@ -52,26 +49,14 @@ impl Download {
             && metadata.digest.as_ref() == digest;
         let provenance = if is_verified { Provenance::TrustedCopy } else { provenance };
         let facts = DownloadFacts {
-            unverified: self.describe_unverified(&provenance, digest),
+            unverified: self.engine.describe_unverified(&metadata.url, &provenance, metadata.total, digest),
             head: &metadata.head,
             trusted_total: self.trusted_total_len(),
             has_exact_digest: metadata.has_byte_exact_digest(),
             mirrors: self.sources.mirrors(),
-            compared_mirrors: self.sources.comparable_mirrors(),
             current_mirror: current_mirror.as_ref(),
         };
         permit_reading(client, facts).map(then)
-    }
-
-    /// Describes the download for the rules in `rules/cross_server.rs`, as if its bytes had this `provenance`.
-    pub(super) fn describe_unverified<'a>(
-        &'a self,
-        provenance: &'a Provenance,
-        digest: Option<&Digest>,
-    ) -> UnverifiedDownload<'a> {
-        let NewObjectMetadata { url, total, .. } = self.object_metadata();
-        let has_failed_before = self.engine.has_failed_before(url, provenance, digest);
-        UnverifiedDownload { url, provenance, total: *total, is_listed: self.options.is_listed, has_failed_before }
     }
 
     /// Opens the download for another node, which protects its own clients and finds its own fallback.

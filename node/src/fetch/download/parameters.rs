@@ -37,8 +37,6 @@ pub struct DownloadOptions {
     pub headers: HeaderMap,
     /// The client, or the node itself, against whose connection limit requests for missing ranges count.
     pub requester: Requester,
-    /// Whether the file's digest comes from a repository's metadata.
-    pub is_listed: bool,
     /// The size that the repository's metadata lists for the file, if any.
     pub listed_size: Option<u64>,
     /// Whether a later check reveals a truncated body, so that the end of the connection may end the body.

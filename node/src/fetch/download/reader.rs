@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use tokio::task::{JoinHandle, unconstrained};
 use tokio::time::Instant;
 
 use super::stream::UncachedStream;
@@ -14,6 +16,7 @@ use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
+use crate::os::tasks;
 use crate::rules::reading::{FallbackTrigger, ReaderProtections};
 use crate::store::run_blocking;
 
@@ -23,8 +26,6 @@ pub struct DownloadReader {
     /// A direct stream from a peer or upstream, which this reader uses once the shared download cannot serve it.
     direct_stream: Option<Box<UncachedStream>>,
     fallback_sources: Option<ClientFallbackSources>,
-    /// The download compares its source with these upstream URLs until they are dropped.
-    _offered_mirrors: Option<Arc<[Url]>>,
     /// Whether the reader gets the whole content even if the content does not match its digest.
     accepts_mismatch: bool,
     /// Until this time, the reader gets no bytes unless the download has ended.
@@ -35,25 +36,46 @@ pub struct DownloadReader {
 }
 
 /// The upstream URLs from a client's own request. They are tried if the client shares a download from another client's
-/// server and that download fails or stalls.
+/// server and that download fails, stalls or is much slower.
 struct ClientFallbackSources {
     urls: Vec<Url>,
     /// `urls` are tried if the download receives nothing for this long.
     timeout: Duration,
     /// The number of received bytes and the time when the download was last seen to advance.
     checkpoint: (u64, Instant),
+    /// The task that compares `urls` with the download's source, if the download does not do that itself.
+    comparison: Option<JoinHandle<bool>>,
+}
+
+impl Drop for ClientFallbackSources {
+    fn drop(&mut self) {
+        self.comparison.iter().for_each(JoinHandle::abort);
+    }
 }
 
 impl ClientFallbackSources {
-    /// Waits until the download has received nothing for the timeout.
-    async fn wait_until_stalled(&mut self, download: &Download) {
-        while tokio::time::timeout_at(self.checkpoint.1 + self.timeout, self.wait_for_progress(download)).await.is_ok()
-        {
+    /// Returns true once if the client's own server has proved much faster than the download.
+    fn take_faster_verdict(&mut self) -> bool {
+        let finished = self.comparison.take_if(|task| task.is_finished());
+        finished.and_then(|task| unconstrained(task).now_or_never()).is_some_and(|verdict| verdict.unwrap_or(false))
+    }
+
+    /// Waits until the download has stalled or the client's own server has proved faster, and returns true in the latter
+    /// case.
+    async fn wait_until_stalled_or_outrun(&mut self, download: &Download) -> bool {
+        while !self.take_faster_verdict() {
+            if tokio::time::timeout_at(self.checkpoint.1 + self.timeout, self.wait_for_progress(download))
+                .await
+                .is_err()
+            {
+                return false;
+            }
             if download.has_all_bytes() || download.ending.get().is_some() {
                 return std::future::pending().await;
             }
             self.restart_measurement(download);
         }
+        true
     }
 
     /// Waits until the download has advanced since the checkpoint, or has ended.
@@ -82,14 +104,16 @@ impl DownloadReader {
         let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
         let fallback_sources = protections.fallback.zip(urls.first()).map(|(trigger, url)| {
             let timeout = match trigger {
-                FallbackTrigger::SilentServer => OTHER_CLIENTS_MIRROR_TIMEOUT,
+                FallbackTrigger::SlowServer | FallbackTrigger::SilentServer => OTHER_CLIENTS_MIRROR_TIMEOUT,
                 FallbackTrigger::SilentPeer => silent_peer_timeout(url),
             };
+            let compares =
+                trigger == FallbackTrigger::SlowServer && !download.sources.comparable_mirrors().contains(url);
+            let comparison =
+                compares.then(|| tasks::spawn("compare servers", download.clone().wait_until_outrun_by(urls.to_vec())));
             let checkpoint = (download.partial.received_byte_count(), Instant::now());
-            ClientFallbackSources { urls: urls.to_vec(), timeout, checkpoint }
+            ClientFallbackSources { urls: urls.to_vec(), timeout, checkpoint, comparison }
         });
-        let offered_mirrors = protections.offers_mirrors.then(|| Arc::from(urls));
-        offered_mirrors.iter().for_each(|urls| download.offer_mirrors(urls));
         let held_back_until = protections.holds_back.then(|| {
             let age = download.engine.clock.now().since(download.started);
             Instant::now() + UNTRUSTED_COPY_HOLD_BACK_MAX.saturating_sub(age)
@@ -99,7 +123,6 @@ impl DownloadReader {
             download,
             direct_stream,
             fallback_sources,
-            _offered_mirrors: offered_mirrors,
             accepts_mismatch: false,
             held_back_until,
             urls_for_partial_read,
@@ -186,18 +209,18 @@ impl DownloadReader {
             let (download, read) =
                 (&self.download, wait_for_bytes_and_read(&self.download, range.clone(), needs_memory));
             let Some(fallback) = &mut self.fallback_sources else { break read.await };
-            tokio::select! {
+            let is_outrun = tokio::select! {
                 biased;
                 arrived = read => break arrived,
-                () = fallback.wait_until_stalled(download) => {}
-            }
+                is_outrun = fallback.wait_until_stalled_or_outrun(download) => is_outrun,
+            };
             let stalled = Fault::internal("the download that this request shares with other clients has stalled");
             let own = Box::pin(UncachedStream::from_fallback_urls(download, &fallback.urls, range.start, stalled));
             // The client's own server may be no better, so return to the download if it recovers first.
             let stream = tokio::select! {
                 biased;
                 stream = own => stream,
-                () = fallback.wait_for_progress(download) => continue,
+                () = fallback.wait_for_progress(download), if !is_outrun => continue,
             };
             match stream {
                 Ok(stream) => return self.direct_stream.insert(Box::new(stream)).next_chunk(range).await,

@@ -1,8 +1,7 @@
 //! Looks for a better source while a transfer is running. [`imirror_protocol::comparison`] decides, and this module
 //! sends the requests. A new source is opened before the current one is dropped, so a failed attempt costs no time.
 
-use std::collections::HashSet;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_protocol::chains::LeaderSource;
@@ -48,7 +47,7 @@ impl Download {
                 None => {
                     let mut alternatives = self.alternatives_to(supplier);
                     alternatives.retain(|source| !refused.contains(&id_of(source)));
-                    self.compare_with(alternatives).await?
+                    self.compare_with(alternatives, SourceOwner::ThisDownload).await?
                 }
             };
             if let Some(source) = better {
@@ -87,24 +86,17 @@ impl Download {
         }
     }
 
-    /// Makes `urls`, which a reader has named, alternatives to the download's source for as long as the reader holds them.
-    pub(super) fn offer_mirrors(&self, urls: &Arc<[Url]>) {
-        let mut offers = self.readers_mirrors.lock();
-        // Cleaning up only before the list grows keeps the average cost constant.
-        if offers.len() == offers.capacity() {
-            offers.retain(|offer| offer.strong_count() > 0);
+    /// Waits until one of `urls`, which a client has named, has proved much faster than the download's source. Returns
+    /// false if the download ends first.
+    pub(super) async fn wait_until_outrun_by(self: Arc<Self>, urls: Vec<Url>) -> bool {
+        while self.ending.get().is_none() {
+            let alternatives = urls.iter().map(mirror_source).collect();
+            if let Ok(Some(_)) = self.compare_with(alternatives, SourceOwner::OtherClient).await {
+                return true;
+            }
+            sleep(DECISION_INTERVAL).await;
         }
-        offers.push(Arc::downgrade(urls));
-    }
-
-    /// Returns the download's own comparable mirrors, followed by those of its readers.
-    fn mirrors_to_compare(&self) -> Vec<Source> {
-        let offers: Vec<_> = self.readers_mirrors.lock().iter().filter_map(Weak::upgrade).collect();
-        let offered = offers.iter().flat_map(|urls| urls.iter());
-        let mut known: HashSet<_> = self.sources.comparable_mirrors().iter().collect();
-        let offered =
-            offered.filter(|url| known.insert(*url) && !self.engine.upstreams.has_host_sent_wrong_content(url));
-        self.sources.comparable_mirrors().iter().chain(offered).map(mirror_source).collect()
+        false
     }
 
     /// Measures the transfer from `supplier`, except while this node slows it down on purpose.
@@ -145,25 +137,22 @@ impl Download {
         };
         let holders = compares_holders.then(|| self.sources.untried_holders(&self.engine.site, self.cache_key()));
         let holders = holders.into_iter().flatten().take(COMPARED_HOLDERS_MAX).map(|it| self.peer_source(it.peer));
-        holders.chain(self.mirrors_to_compare()).collect()
+        holders.chain(self.sources.comparable_mirrors().iter().map(mirror_source)).collect()
     }
 
     fn peer_source(&self, peer: NodeId) -> Source {
         Source::Peer(PeerCandidate::new(peer, self.sources.key_at_peer(peer, self.cache_key())))
     }
 
-    /// Runs the trials that are due, and returns the alternative to change to, if any.
-    async fn compare_with(&self, mut sources: Vec<Source>) -> Result<Option<Source>, Fault> {
+    /// Runs the trials that are due, and returns the alternative to change to, if any. `owner` tells who has chosen the
+    /// current source, unless that is a relay.
+    async fn compare_with(&self, mut sources: Vec<Source>, owner: SourceOwner) -> Result<Option<Source>, Fault> {
         let alternatives = &sources.iter().map(id_of).collect::<Vec<_>>();
         loop {
             let current = self.meter.lock().as_ref().map(|meter| meter.source);
             let Some((current, remaining_bytes)) = current.zip(self.remaining_bytes()) else { return Ok(None) };
             let has_turn = || self.sources.chain().is_some_and(|chain| chain.has_turn_to_compare());
-            let owner = if current == SourceId::Relays && !has_turn() {
-                SourceOwner::OtherNode
-            } else {
-                SourceOwner::ThisDownload
-            };
+            let owner = if current == SourceId::Relays && !has_turn() { SourceOwner::OtherNode } else { owner };
             match self.engine.rates.decide(Situation { current, owner, alternatives, remaining_bytes }) {
                 Decision::Stay => return Ok(None),
                 Decision::Change(index) => return Ok(Some(sources.swap_remove(index))),
