@@ -43,6 +43,9 @@ pub enum Misbehaviour {
     CutAt(usize, usize),
     /// Stalls at this content offset until the test calls [`Origin::release_stalled_responses`].
     StallAt(usize),
+    /// Sends 100 bytes every 100 ms from this content offset on, until the test calls
+    /// [`Origin::release_stalled_responses`].
+    TrickleFrom(usize),
     /// Announces a longer body than it sends.
     TooShort,
     /// Ignores `Range`.
@@ -437,6 +440,11 @@ impl Origin {
                     } else {
                         until = until.min(stall);
                     }
+                }
+                Misbehaviour::TrickleFrom(slow) if offset < slow => until = until.min(slow),
+                Misbehaviour::TrickleFrom(_) if !*self.0.released.0.lock().unwrap() => {
+                    std::thread::sleep(Duration::from_millis(100));
+                    until = until.min(offset + 100);
                 }
                 _ => {}
             }

@@ -4,7 +4,7 @@
 //! A [`Download`] writes to a file at the speed of its source, while any number of readers (responses to clients or
 //! peers) read that file at their own speed. `engine.rs` starts a download, `pump.rs` drives it, `open.rs` admits its
 //! readers, and `reader.rs` reads it. A reader that the file cannot serve continues in `stream.rs`. `relay.rs` reads
-//! a download for a peer, and `steering.rs` looks for a faster source.
+//! a download for a peer, `steering.rs` looks for a faster source, and `rivals.rs` uses a reader's faster mirror.
 
 mod active;
 mod connect;
@@ -21,6 +21,7 @@ mod rates;
 mod reader;
 mod relay;
 mod retries;
+mod rivals;
 mod sources;
 mod steering;
 mod stream;
@@ -70,6 +71,7 @@ use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
 use gaps::ParallelRangeRequests;
 use rates::TransferMeter;
+use rivals::Rivals;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content.
@@ -113,6 +115,7 @@ pub struct Download {
     /// Whether any bytes have been requested from an upstream URL other than the first.
     has_changed_mirror: AtomicBool,
     range_requests: Mutex<ParallelRangeRequests>,
+    rivals: Rivals,
 }
 
 /// One attempt to fill a download's file. The download starts over if the content turns out to be wrong.

@@ -97,8 +97,8 @@ fn reject_supplier(download: &Download, fault: &Fault) -> bool {
 enum TransferEnd {
     /// The response has ended. The value is the file's length, if that was unknown and the end has been reached.
     Finished(Option<u64>),
-    /// The tracker has assigned another source.
-    Reassigned,
+    /// The tracker has assigned another source, or a rival has delivered the missing bytes.
+    Superseded,
     /// A better source has responded.
     Replaced(OpenResponse),
 }
@@ -124,8 +124,9 @@ async fn run_transfer(
     let end = tokio::select! {
         biased;
         received = receiving => received.map(TransferEnd::Finished),
+        () = download.rivals.delivered.notified() => Ok(TransferEnd::Superseded),
         better = download.sources.unless_reassigned(download.wait_for_better_source(&supplier)) => {
-            better.map_or(Ok(TransferEnd::Reassigned), |better| better.map(TransferEnd::Replaced))
+            better.map_or(Ok(TransferEnd::Superseded), |better| better.map(TransferEnd::Replaced))
         }
     };
     *download.meter.lock() = None;
@@ -153,7 +154,7 @@ async fn receive_with_retries(
                     ResponseBodyReceiver { response, compare_until: download.partial.end_of_received_data_at(0) };
                 continue;
             }
-            Ok(TransferEnd::Reassigned) => {}
+            Ok(TransferEnd::Superseded) => {}
             Ok(TransferEnd::Finished(Some(total))) => return Ok(total),
             Ok(TransferEnd::Finished(None)) if has_progressed || download.has_all_bytes() => {}
             Ok(TransferEnd::Finished(None)) => {

@@ -54,7 +54,7 @@ impl Drop for ClientFallbackSources {
 }
 
 impl ClientFallbackSources {
-    /// Returns true once if the client's own server has proved much faster than the download.
+    /// Returns true once if the client's own server is much faster than the download, and cannot complete it.
     fn take_faster_verdict(&mut self) -> bool {
         let finished = self.comparison.take_if(|task| task.is_finished());
         finished.and_then(|task| unconstrained(task).now_or_never()).is_some_and(|verdict| verdict.unwrap_or(false))

@@ -86,13 +86,13 @@ impl Download {
         }
     }
 
-    /// Waits until one of `urls`, which a client has named, has proved much faster than the download's source. Returns
-    /// false if the download ends first.
+    /// Completes the download from one of `urls`, which a client has named, if that proves much faster than the source.
+    /// Returns true if that has failed, so that the client needs a transfer of its own.
     pub(super) async fn wait_until_outrun_by(self: Arc<Self>, urls: Vec<Url>) -> bool {
         while self.ending.get().is_none() {
             let alternatives = urls.iter().map(mirror_source).collect();
-            if let Ok(Some(_)) = self.compare_with(alternatives, SourceOwner::OtherClient).await {
-                return true;
+            if let Ok(Some(Source::Upstream(rival))) = self.compare_with(alternatives, SourceOwner::OtherClient).await {
+                return !self.complete_from_rival(&rival.url).await;
             }
             sleep(DECISION_INTERVAL).await;
         }

@@ -116,6 +116,11 @@ impl UncachedStream {
         Ok(self)
     }
 
+    /// Returns whether the stream will fail before its last bytes if the whole file does not match its digest.
+    pub(super) fn checks_digest(&self) -> bool {
+        self.verifier.is_some()
+    }
+
     pub(super) fn skip_digest_check(&mut self) {
         (self.verifier, self.has_unverifiable_start) = (None, false);
     }

@@ -1,0 +1,105 @@
+//! Completes a download from a *rival*: a mirror that one of its readers has named, and that has proved much faster.
+//!
+//! Any client can name a mirror, so a rival's bytes reach the download only after the whole file has matched its
+//! digest. Until then they go to a temporary file, and the download continues with its own source. All readers that
+//! name the same rival wait for one transfer, and no reader waits for a rival that it has not named.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::stream::UncachedStream;
+use super::{Destination, Download};
+use crate::content::{KeyHash, Url};
+use crate::fault::Fault;
+use crate::os::tasks;
+use crate::store::{BYTES_PER_WRITE_MAX, NewObjectMetadata, PartialObject, run_blocking};
+
+/// Maximum number of rivals of one download.
+const RIVALS_MAX: usize = 8;
+
+/// The transfers from the rivals of one download.
+#[derive(Default)]
+pub(super) struct Rivals {
+    /// Each future tells whether the mirror has delivered the rest of the file.
+    transfers: Mutex<HashMap<Url, Shared<BoxFuture<'static, bool>>>>,
+    /// Notified when a rival's bytes have been copied into the download, which then no longer needs its own source.
+    pub(super) delivered: Notify,
+}
+
+impl Download {
+    /// Gets the rest of the file from `mirror`, and returns whether that has succeeded. The transfer continues without
+    /// the caller, because a client that gives up on a slow response usually requests the file again.
+    pub(super) async fn complete_from_rival(self: &Arc<Self>, mirror: &Url) -> bool {
+        let transfer = {
+            let mut transfers = self.rivals.transfers.lock();
+            if transfers.len() >= RIVALS_MAX && !transfers.contains_key(mirror) {
+                return false;
+            }
+            let start = || {
+                let task = tasks::spawn("rival transfer", self.clone().race_rival(mirror.clone()));
+                task.map(|has_delivered| has_delivered.unwrap_or(false)).boxed().shared()
+            };
+            transfers.entry(mirror.clone()).or_insert_with(start).clone()
+        };
+        transfer.await
+    }
+
+    async fn race_rival(self: Arc<Self>, mirror: Url) -> bool {
+        let outcome = tokio::select! {
+            () = self.wait_for_completion() => return false,
+            outcome = self.copy_verified_rest_from(&mirror) => outcome,
+        };
+        let url = &self.object_metadata().url;
+        match &outcome {
+            Ok(()) => tracing::info!(%url, source = %mirror, "completed a download from a client's faster mirror"),
+            Err(fault) => {
+                tracing::debug!(%url, source = %mirror, %fault, "a faster mirror did not complete a download")
+            }
+        }
+        outcome.is_ok()
+    }
+
+    async fn copy_verified_rest_from(self: &Arc<Self>, mirror: &Url) -> Result<(), Fault> {
+        let unverifiable = || Fault::internal("the file cannot be verified");
+        let has_strong_digest = self.content_version().digest.is_some_and(|digest| digest.is_collision_resistant());
+        let total = self.trusted_total_len().filter(|_| has_strong_digest).ok_or_else(unverifiable)?;
+        let start = self.partial.end_of_received_data_at(0);
+        let rest = self.create_rival_file(mirror, total.saturating_sub(start)).await?;
+        let mirrors = std::slice::from_ref(mirror);
+        let mut stream = UncachedStream::from_fallback_urls(self, mirrors, start, unverifiable()).await?;
+        if !stream.checks_digest() {
+            return Err(unverifiable());
+        }
+        let mut length = 0;
+        while let Some(chunk) = stream.next_chunk(start + length..u64::MAX).await? {
+            let (rest, offset) = (rest.clone(), length);
+            length += chunk.len() as u64;
+            run_blocking("write a rival's bytes", move || rest.write_at(offset, &chunk)).await?;
+        }
+        let download = self.clone();
+        run_blocking("copy a rival's bytes", move || {
+            for offset in (0..length).step_by(BYTES_PER_WRITE_MAX) {
+                let chunk = rest.read_bytes(offset..length.min(offset + BYTES_PER_WRITE_MAX as u64))?;
+                download.partial.write_at(start + offset, &chunk)?;
+                download.updates.notify_waiters();
+            }
+            download.rivals.delivered.notify_one();
+            Ok(())
+        })
+        .await
+    }
+
+    async fn create_rival_file(&self, mirror: &Url, length: u64) -> Result<Arc<PartialObject>, Fault> {
+        let NewObjectMetadata { url, key, class, head, .. } = self.object_metadata();
+        // A file with the download's own key would replace the download's file.
+        let key = KeyHash::of(&[&key.0[..], mirror.as_str().as_bytes()].concat());
+        let metadata = NewObjectMetadata::new(url.clone(), key, *class, head.clone(), Some(length));
+        let store = self.engine.store.clone();
+        run_blocking("create a rival's file", move || Destination::TemporaryFile.create_file(&store, &metadata)).await
+    }
+}
