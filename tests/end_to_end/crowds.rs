@@ -106,3 +106,17 @@ fn fast_mirror_with_wrong_content_does_not_reach_the_clients_of_other_mirrors() 
     assert!(range_client.read_response(false).unwrap().body == body[500_000..600_000]);
     assert!(first_client.read_response(false).unwrap().body == body);
 }
+
+#[test]
+fn faster_mirror_completes_a_download_that_is_waiting_for_a_response() {
+    let (body, path) = (pseudo_random_bytes(1, 1_000_000), pool_path("large"));
+    let SlowSharedDownload { node, slow, fast, mut first_client } = SlowSharedDownload::start(&body, &body);
+    fast.put(&path, fast.page(&path).with_misbehaviour(Misbehaviour::StallAt(body.len() / 2)));
+    let _second_client = request_package(&node, &fast, "");
+    node.wait_for(|| fast.body_bytes_sent(&path) >= body.len() / 3);
+    slow.put(&path, slow.page(&path).with_misbehaviour(Misbehaviour::NoResponse));
+    node.wait_for(|| slow.requests(&path).len() > 1);
+    fast.release_stalled_responses();
+    assert!(first_client.read_response(false).unwrap().body == body);
+    assert!(!node.log().contains("did not respond"), "{}", node.log());
+}

@@ -44,7 +44,7 @@ pub enum Misbehaviour {
     /// Stalls at this content offset until the test calls [`Origin::release_stalled_responses`].
     StallAt(usize),
     /// Sends 100 bytes every 100 ms from this content offset on, until the test calls
-    /// [`Origin::release_stalled_responses`].
+    /// [`Origin::release_stalled_responses`]. Closes the connection if the test changes the page's misbehaviour.
     TrickleFrom(usize),
     /// Announces a longer body than it sends.
     TooShort,
@@ -440,6 +440,9 @@ impl Origin {
                     } else {
                         until = until.min(stall);
                     }
+                }
+                Misbehaviour::TrickleFrom(_) if self.page(&request.path).misbehaviour != page.misbehaviour => {
+                    return false;
                 }
                 Misbehaviour::TrickleFrom(slow) if offset < slow => until = until.min(slow),
                 Misbehaviour::TrickleFrom(_) if !*self.0.released.0.lock().unwrap() => {

@@ -38,7 +38,12 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
     let mut transfer = ResponseBodyReceiver { compare_until: response.position.at, response };
     loop {
         let hasher = DownloadHasher::new(download);
-        let (fault, can_continue) = match receive_with_retries(download, &hasher, transfer).await {
+        let received = tokio::select! {
+            biased;
+            received = receive_with_retries(download, &hasher, transfer) => received,
+            total = download.wait_until_completed_by_rival() => Ok(total),
+        };
+        let (fault, can_continue) = match received {
             Ok(total) => match commit_download(download, hasher, total).await {
                 Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => {
                     let can_continue = reject_supplier(download, &fault) && download.start_over(&fault);
@@ -97,8 +102,8 @@ fn reject_supplier(download: &Download, fault: &Fault) -> bool {
 enum TransferEnd {
     /// The response has ended. The value is the file's length, if that was unknown and the end has been reached.
     Finished(Option<u64>),
-    /// The tracker has assigned another source, or a rival has delivered the missing bytes.
-    Superseded,
+    /// The tracker has assigned another source.
+    Reassigned,
     /// A better source has responded.
     Replaced(OpenResponse),
 }
@@ -124,9 +129,8 @@ async fn run_transfer(
     let end = tokio::select! {
         biased;
         received = receiving => received.map(TransferEnd::Finished),
-        () = download.rivals.delivered.notified() => Ok(TransferEnd::Superseded),
         better = download.sources.unless_reassigned(download.wait_for_better_source(&supplier)) => {
-            better.map_or(Ok(TransferEnd::Superseded), |better| better.map(TransferEnd::Replaced))
+            better.map_or(Ok(TransferEnd::Reassigned), |better| better.map(TransferEnd::Replaced))
         }
     };
     *download.meter.lock() = None;
@@ -154,7 +158,7 @@ async fn receive_with_retries(
                     ResponseBodyReceiver { response, compare_until: download.partial.end_of_received_data_at(0) };
                 continue;
             }
-            Ok(TransferEnd::Superseded) => {}
+            Ok(TransferEnd::Reassigned) => {}
             Ok(TransferEnd::Finished(Some(total))) => return Ok(total),
             Ok(TransferEnd::Finished(None)) if has_progressed || download.has_all_bytes() => {}
             Ok(TransferEnd::Finished(None)) => {

@@ -27,8 +27,8 @@ const RIVALS_MAX: usize = 8;
 pub(super) struct Rivals {
     /// Each future tells whether the mirror has delivered the rest of the file.
     transfers: Mutex<HashMap<Url, Shared<BoxFuture<'static, bool>>>>,
-    /// Notified when a rival's bytes have been copied into the download, which then no longer needs its own source.
-    pub(super) delivered: Notify,
+    /// Notified when a rival's bytes have been copied into the download.
+    delivered: Notify,
 }
 
 impl Download {
@@ -47,6 +47,19 @@ impl Download {
             transfers.entry(mirror.clone()).or_insert_with(start).clone()
         };
         transfer.await
+    }
+
+    /// Waits until a rival has supplied the last missing bytes, and returns the file's length. The download's own source
+    /// is then no longer needed, even if a request to it is still waiting for a response.
+    pub(super) async fn wait_until_completed_by_rival(&self) -> u64 {
+        loop {
+            self.rivals.delivered.notified().await;
+            // Bytes are still missing if the download has started over since the rival's transfer began.
+            if let Some(total) = self.partial.total_length().filter(|_| self.has_all_bytes()) {
+                *self.meter.lock() = None;
+                return total;
+            }
+        }
     }
 
     async fn race_rival(self: Arc<Self>, mirror: Url) -> bool {
@@ -83,11 +96,13 @@ impl Download {
         }
         let download = self.clone();
         run_blocking("copy a rival's bytes", move || {
-            for offset in (0..length).step_by(BYTES_PER_WRITE_MAX) {
-                let chunk = rest.read_bytes(offset..length.min(offset + BYTES_PER_WRITE_MAX as u64))?;
-                download.partial.write_at(start + offset, &chunk)?;
-                download.updates.notify_waiters();
+            // Copy backwards, because the main transfer would request the rest again if the copy overtook it.
+            while length > 0 {
+                let offset = length.saturating_sub(BYTES_PER_WRITE_MAX as u64);
+                download.partial.write_at(start + offset, &rest.read_bytes(offset..length)?)?;
+                length = offset;
             }
+            download.updates.notify_waiters();
             download.rivals.delivered.notify_one();
             Ok(())
         })
