@@ -29,7 +29,7 @@ pub(super) use values::compute_block_hashes;
 
 /// Open objects up to this size, in bytes, are copied into memory. For larger objects, `sendfile` is cheaper than a
 /// copy.
-const IN_MEMORY_OBJECT_BYTES_MAX: u64 = 8 * 1024;
+pub(super) const IN_MEMORY_OBJECT_BYTES_MAX: u64 = 8 * 1024;
 
 /// Maximum number of bytes that one read of a cached object verifies against the object's hash.
 const VERIFIED_BYTES_PER_READ_MAX: u64 = 4 * 1024 * 1024;

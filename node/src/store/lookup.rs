@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
+use super::blob::IN_MEMORY_OBJECT_BYTES_MAX;
 use super::hot::HotObject;
 use super::index::IndexChange;
 use super::{Blob, CacheEntry, CachedResponseHead, NewObjectMetadata, ObjectId, Store, run_blocking};
@@ -73,9 +74,13 @@ impl Store {
         }
     }
 
-    /// Closes the former file of `object` under all keys, which frees its disk space. Blocks on the disk.
-    pub(super) fn close_replaced_file(&self, object: &ObjectId) {
-        let keys = self.0.files.keys_of_object(object).unwrap_or_default();
+    /// Closes the former file of the object of `entry` under all keys, which frees its disk space. Blocks on the disk.
+    pub(super) fn close_replaced_file(&self, entry: &CacheEntry) {
+        // A small object keeps no file open. It can have thousands of keys, and listing them would delay every commit.
+        if entry.size <= IN_MEMORY_OBJECT_BYTES_MAX {
+            return;
+        }
+        let keys = self.0.files.keys_of_object(&entry.object).unwrap_or_default();
         let _entry_guard = self.lock_entry_changes();
         let is_replaced = |key: &&KeyHash| self.0.hot.peek(*key).is_some_and(|hot| hot.blob.is_file_deleted());
         keys.iter().filter(is_replaced).for_each(|key| drop(self.0.hot.remove(key)));

@@ -144,7 +144,7 @@ impl PartialObject {
         // size twice, even briefly, could cause a needless eviction.
         self.release_reservation();
         if is_replacement {
-            self.store.close_replaced_file(&object);
+            self.store.close_replaced_file(&entry);
         }
         self.store.make_entry_visible_to_lookups(&entry, blob);
         drop(files_guard);
