@@ -15,7 +15,8 @@ use tokio::time::{Instant, timeout};
 /// A peer that sends this many bytes within a timeout is busy. Its keep-alive messages add up to much less.
 const BUSY_PEER_BYTES_MIN: u64 = 16 * 1024;
 
-/// A timeout is no longer extended after this time. pacman gives up after ten seconds without a byte.
+/// How long a request waits for a busy peer. This leaves time for another source, because pacman gives up after ten
+/// seconds without a byte.
 const BUSY_PEER_WAIT_MAX: Duration = Duration::from_secs(6);
 
 /// Counts the bytes that have been read from all request streams of one connection. Clones share the count.
@@ -27,7 +28,8 @@ impl LinkTraffic {
         self.0.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Awaits `work` for `limit`, or for longer while the peer is sending data for other requests.
+    /// Awaits `work` with the timeout `limit`. The timeout starts again if the peer has sent data for other requests
+    /// meanwhile, until `BUSY_PEER_WAIT_MAX` has passed.
     pub(super) async fn timeout_unless_busy<T>(
         &self,
         limit: Duration,

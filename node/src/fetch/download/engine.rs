@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::connect::{OpenResponse, ReportedHashes};
+use super::faster_mirrors::FasterMirrors;
 use super::gaps::run_parallel_range_requests;
 use super::pump::run_download;
 use super::rates::SourceRates;
-use super::rivals::Rivals;
 use super::{
     ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, Ending, Suppliers, WITHHELD_TAIL_BYTES,
     is_caching_failure,
@@ -216,7 +216,7 @@ impl DownloadEngine {
             is_too_slow: AtomicBool::new(false),
             has_changed_mirror: AtomicBool::new(false),
             range_requests: Mutex::default(),
-            rivals: Rivals::default(),
+            faster_mirrors: FasterMirrors::default(),
         };
         Ok((Arc::new(download), response))
     }

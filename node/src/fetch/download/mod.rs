@@ -4,13 +4,15 @@
 //! A [`Download`] writes to a file at the speed of its source, while any number of readers (responses to clients or
 //! peers) read that file at their own speed. `engine.rs` starts a download, `pump.rs` drives it, `open.rs` admits its
 //! readers, and `reader.rs` reads it. A reader that the file cannot serve continues in `stream.rs`. `relay.rs` reads
-//! a download for a peer, `steering.rs` looks for a faster source, and `rivals.rs` uses a reader's faster mirror.
+//! a download for a peer, `steering.rs` looks for a faster source, and `faster_mirrors.rs` uses a mirror that
+//! only one of the clients has named.
 
 mod active;
 mod connect;
 mod continuation;
 mod destination;
 mod engine;
+mod faster_mirrors;
 mod gaps;
 mod hasher;
 mod multi_peer;
@@ -21,7 +23,6 @@ mod rates;
 mod reader;
 mod relay;
 mod retries;
-mod rivals;
 mod sources;
 mod steering;
 mod stream;
@@ -69,9 +70,9 @@ use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::status;
 use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
+use faster_mirrors::FasterMirrors;
 use gaps::ParallelRangeRequests;
 use rates::TransferMeter;
-use rivals::Rivals;
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content.
@@ -115,7 +116,7 @@ pub struct Download {
     /// Whether any bytes have been requested from an upstream URL other than the first.
     has_changed_mirror: AtomicBool,
     range_requests: Mutex<ParallelRangeRequests>,
-    rivals: Rivals,
+    faster_mirrors: FasterMirrors,
 }
 
 /// One attempt to fill a download's file. The download starts over if the content turns out to be wrong.

@@ -41,7 +41,7 @@ async fn fetch_and_commit(download: &Arc<Download>, response: OpenResponse) -> R
         let received = tokio::select! {
             biased;
             received = receive_with_retries(download, &hasher, transfer) => received,
-            total = download.wait_until_completed_by_rival() => Ok(total),
+            total = download.wait_until_completed_by_faster_mirror() => Ok(total),
         };
         let (fault, can_continue) = match received {
             Ok(total) => match commit_download(download, hasher, total).await {

@@ -110,7 +110,7 @@ impl DownloadReader {
             let compares =
                 trigger == FallbackTrigger::SlowServer && !download.sources.comparable_mirrors().contains(url);
             let comparison =
-                compares.then(|| tasks::spawn("compare servers", download.clone().wait_until_outrun_by(urls.to_vec())));
+                compares.then(|| tasks::spawn("compare servers", download.clone().try_clients_mirrors(urls.to_vec())));
             let checkpoint = (download.partial.received_byte_count(), Instant::now());
             ClientFallbackSources { urls: urls.to_vec(), timeout, checkpoint, comparison }
         });

@@ -86,13 +86,14 @@ impl Download {
         }
     }
 
-    /// Completes the download from one of `urls`, which a client has named, if that proves much faster than the source.
-    /// Returns true if that has failed, so that the client needs a transfer of its own.
-    pub(super) async fn wait_until_outrun_by(self: Arc<Self>, urls: Vec<Url>) -> bool {
+    /// Compares a client's own mirrors (`urls`) with the download's source, and completes the download from one that is
+    /// much faster. Returns true if such a mirror could not complete it, so that the client needs a transfer of its own.
+    pub(super) async fn try_clients_mirrors(self: Arc<Self>, urls: Vec<Url>) -> bool {
         while self.ending.get().is_none() {
             let alternatives = urls.iter().map(mirror_source).collect();
-            if let Ok(Some(Source::Upstream(rival))) = self.compare_with(alternatives, SourceOwner::OtherClient).await {
-                return !self.complete_from_rival(&rival.url).await;
+            if let Ok(Some(Source::Upstream(faster))) = self.compare_with(alternatives, SourceOwner::OtherClient).await
+            {
+                return !self.complete_from_mirror(&faster.url).await;
             }
             sleep(DECISION_INTERVAL).await;
         }
