@@ -2,12 +2,14 @@
 //! files from an origin that can withhold them, which keeps downloads concurrent until the test releases them.
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::process::Command;
 
 use imirror_tests::nginx::{LoggedRequest, Nginx};
 use imirror_tests::node::{Node, reserve_loopback_port};
 use imirror_tests::origin::{Misbehaviour, Origin};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::relay::RecordingRelay;
 use imirror_tests::tls::CertificateAuthority;
 
 use crate::repositories::{PACKAGES_PATH, RELEASE_PATH, pool_path, publish_deb_repository};
@@ -22,6 +24,9 @@ const CLOSED_WITHOUT_RESPONSE: u16 = 444;
 struct Mirror {
     origin: Origin,
     nginx: Nginx,
+    relay: RecordingRelay,
+    /// The address that clients request, which is that of nginx or of the relay in front of it.
+    address: SocketAddr,
     node: Node,
     is_https: bool,
 }
@@ -50,16 +55,22 @@ impl Mirror {
             Some(directives) => Nginx::start_http2_mirror(&authority, directives, &location),
             None => Nginx::start_mirror(&location),
         };
-        let node = Node::new(reserve_loopback_port(), &[&nginx.address().to_string()], node_config);
+        let (address, relay) = (nginx.address(), RecordingRelay::start(nginx.address()));
+        let node =
+            Node::new(reserve_loopback_port(), &[&address.to_string(), &relay.address().to_string()], node_config);
         let authority_file = node.dir().join("authority.pem");
         std::fs::write(&authority_file, authority.pem()).unwrap();
         let mut node = node.with_env_var("SSL_CERT_FILE", authority_file.to_str().unwrap());
         node.run();
-        Self { origin, nginx, node, is_https: http2_directives.is_some() }
+        Self { origin, nginx, relay, address, node, is_https: http2_directives.is_some() }
+    }
+
+    fn behind_relay(self) -> Self {
+        Self { address: self.relay.address(), ..self }
     }
 
     fn url(&self, path: &str) -> String {
-        format!("http://{}{}{path}", if self.is_https { "HTTPS///" } else { "" }, self.nginx.address())
+        format!("http://{}{}{path}", if self.is_https { "HTTPS///" } else { "" }, self.address)
     }
 
     /// Lets the node learn the sizes and digests of the packages.
@@ -67,6 +78,7 @@ impl Mirror {
         for path in [RELEASE_PATH, PACKAGES_PATH] {
             assert_eq!(self.node.get(&self.url(path)).status, 200);
         }
+        self.node.wait_for(|| self.node.status()["repos"][0]["roots"][0]["packages"] == PUBLISHED_PACKAGE_COUNT);
     }
 
     /// Downloads `PACKAGE_COUNT` packages at once. The origin withholds the packages until `condition` holds.
@@ -129,14 +141,15 @@ fn one_client_causes_as_many_connections_as_configured() {
 #[test]
 #[ignore = "needs nginx"]
 fn small_packages_with_known_digests_are_pipelined() {
-    let mirror = Mirror::start(None, "", "");
+    let mirror = Mirror::start(None, "", "").behind_relay();
     mirror.fetch_metadata();
-    mirror.download_packages(|| mirror.origin_request_count() >= 8);
+    // While the origin withholds all packages, a second request for one on the same connection must be pipelined.
+    let has_pipelined = || mirror.relay.sent_text().iter().any(|requests| requests.matches("/pool/").count() > 1);
+    mirror.download_packages(|| mirror.origin_request_count() >= 8 && has_pipelined());
     // A revalidation of the metadata does not wait for the packages, so it can need one more connection.
     let has_revalidated = mirror.origin.requests(RELEASE_PATH).len() > 1;
     assert!((8..=8 + usize::from(has_revalidated)).contains(&mirror.connection_count()));
     assert_eq!(mirror.package_requests().len(), PACKAGE_COUNT);
-    assert!(mirror.package_requests().iter().any(|request| request.is_pipelined));
     mirror.node.wait_for_objects(PACKAGE_COUNT as u64 + 2);
 }
 

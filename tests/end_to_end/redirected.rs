@@ -1,6 +1,6 @@
 //! Tests unconfigured clients whose port 80 traffic a firewall redirects to a node.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
 use imirror_tests::http::{Connection, Response, request_on_connection};
@@ -8,6 +8,7 @@ use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::pseudo_random_bytes;
+use imirror_tests::relay::relay_connection;
 use tempfile::TempDir;
 
 use crate::clients::{apt_get, create_deb_repository};
@@ -165,7 +166,7 @@ fn requests_through_a_reverse_proxy_or_port_forward_are_not_taken_for_intercepte
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let node = proxy.connect(node).unwrap();
-            std::thread::spawn(move || relay(&client, &node));
+            std::thread::spawn(move || relay_connection(&client, &node, |_| {}));
         }
     });
     // The router maps a port of its own to the node.
@@ -179,15 +180,4 @@ fn requests_through_a_reverse_proxy_or_port_forward_are_not_taken_for_intercepte
         );
         assert_eq!(network.get(name, "/v2/").status, 200, "{name}");
     }
-}
-
-fn relay(client: &TcpStream, node: &TcpStream) {
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let _ = std::io::copy(&mut &*client, &mut &*node);
-            let _ = node.shutdown(std::net::Shutdown::Write);
-        });
-        let _ = std::io::copy(&mut &*node, &mut &*client);
-        let _ = client.shutdown(std::net::Shutdown::Both);
-    });
 }

@@ -13,6 +13,7 @@ pub mod nginx;
 pub mod node;
 pub mod origin;
 pub mod registry;
+pub mod relay;
 pub mod snap_store;
 pub mod squid;
 pub mod terminal;

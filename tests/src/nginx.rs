@@ -22,7 +22,8 @@ pub struct LoggedRequest {
     /// The serial number of the request's connection.
     pub connection: u64,
     pub is_http2: bool,
-    /// Whether the request arrived on its HTTP/1.1 connection before the previous response had been sent.
+    /// Whether nginx read the request together with the previous one on its HTTP/1.1 connection. That proves pipelining,
+    /// but a pipelined request can also be read on its own.
     pub is_pipelined: bool,
     pub status: u16,
     pub path: String,
