@@ -202,9 +202,8 @@ fn bind_icp_socket(address: SocketAddr) -> anyhow::Result<UdpSocket> {
 /// Fails if the parent proxy is this node itself, because every request would loop.
 fn ensure_parent_proxy_is_not_this_node(config: &Config) -> anyhow::Result<()> {
     let Some(proxy) = &config.upstream.proxy else { return Ok(()) };
-    let is_listen_address =
-        |ip: IpAddr| net::is_own_address(ip) && (config.listen.ip().is_unspecified() || ip == config.listen.ip());
-    let is_this_node = proxy.port == config.listen.port() && proxy.host.parse().is_ok_and(is_listen_address);
+    let is_this_node =
+        proxy.host.parse().is_ok_and(|ip: IpAddr| net::reaches_listener((ip, proxy.port).into(), config.listen));
     anyhow::ensure!(
         !is_this_node,
         "`[upstream] proxy` = {}:{} is this node itself. Set it to a proxy with internet access, or remove the setting.",

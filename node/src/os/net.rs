@@ -132,6 +132,12 @@ pub fn is_own_address(address: IpAddr) -> bool {
     std::net::UdpSocket::bind((address, 0)).is_ok()
 }
 
+/// Returns whether traffic to `destination` arrives at a socket of this machine that listens on `listen`.
+pub fn reaches_listener(destination: SocketAddr, listen: SocketAddr) -> bool {
+    let ip = destination.ip().to_canonical();
+    destination.port() == listen.port() && (ip == listen.ip() || listen.ip().is_unspecified() && is_own_address(ip))
+}
+
 /// Returns the original destination address of a connection. If a firewall redirected the connection here, this is the
 /// address of another machine.
 pub fn original_destination(stream: &tokio::net::TcpStream) -> Option<IpAddr> {

@@ -66,10 +66,8 @@ impl FileSearch {
         }
         let Ok(mut addresses) = tokio::net::lookup_host((url.host(), port)).await else { return false };
         addresses.any(|address| {
-            let ip = address.ip().to_canonical();
-            let is_this_node =
-                port == listen.port() && (ip == listen.ip() || listen.ip().is_unspecified() && net::is_own_address(ip));
-            is_this_node || peer_addresses.contains(&SocketAddr::new(ip, port))
+            net::reaches_listener(address, listen)
+                || peer_addresses.contains(&SocketAddr::new(address.ip().to_canonical(), port))
         })
     }
 }

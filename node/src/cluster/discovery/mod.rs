@@ -121,12 +121,12 @@ impl Discovery {
         let (member_addresses, receiver) = watch::channel(MemberAddresses::default());
         let (leaving, leaving_receiver) = watch::channel(false);
         let (address_sender, addresses) = watch::channel(addresses_to_advertise(announcement.listen));
-        let port = announcement.listen.port();
+        let listen = announcement.listen;
         let mut tasks: Vec<_> = options
             .seeds
             .into_iter()
             .map(|seed| {
-                tasks::spawn("resolve a seed", seeds::resolve_seed_periodically(seed, port, discovered.clone()))
+                tasks::spawn("resolve a seed", seeds::resolve_seed_periodically(seed, listen, discovered.clone()))
             })
             .collect();
         tasks.push(tasks::spawn(

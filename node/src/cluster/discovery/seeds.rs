@@ -21,7 +21,7 @@ const ADDRESSES_PER_SEED_MAX: usize = 16;
 /// closed. A resolution failure is logged once per outage.
 pub(super) async fn resolve_seed_periodically(
     seed: String,
-    own_port: u16,
+    listen: SocketAddr,
     discovered: mpsc::Sender<DiscoveredAddress>,
 ) {
     let Some((host, port)) = units::parse_seed_address(&seed) else {
@@ -46,7 +46,7 @@ pub(super) async fn resolve_seed_periodically(
         last_lookup_succeeded = !addresses.is_empty();
         for address in addresses {
             // Skip this node's own address, because all nodes of a site can share one seed list.
-            let is_own = address.port() == own_port && net::is_own_address(address.ip());
+            let is_own = net::reaches_listener(address, listen);
             let candidate = DiscoveredAddress { address, peer: None, method: DiscoveryMethod::Seed };
             if !is_own && discovered.send(candidate).await.is_err() {
                 return;
@@ -68,7 +68,8 @@ mod tests {
     async fn seed_address_is_rediscovered_every_thirty_seconds() {
         let start = tokio::time::Instant::now();
         let (discovered, mut receiver) = mpsc::channel(1);
-        let task = tasks::spawn("seed", resolve_seed_periodically("[2001:db8::2]:4000".into(), 3142, discovered));
+        let listen = "[::]:3142".parse().unwrap();
+        let task = tasks::spawn("seed", resolve_seed_periodically("[2001:db8::2]:4000".into(), listen, discovered));
         for after in [0, 30, 60] {
             let candidate = receiver.recv().await.unwrap();
             assert_eq!(
@@ -82,12 +83,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn own_address_in_the_seed_list_is_skipped() {
-        let (discovered, mut receiver) = mpsc::channel(8);
-        tasks::spawn("own", resolve_seed_periodically("127.0.0.1:3142".into(), 3142, discovered.clone()));
-        tasks::spawn("other", resolve_seed_periodically("127.0.0.1:3143".into(), 3142, discovered));
-        for _ in 0..3 {
-            assert_eq!(receiver.recv().await.unwrap().address.port(), 3143);
+    async fn only_the_nodes_own_address_in_the_seed_list_is_skipped() {
+        for (listen, other) in [("0.0.0.0:3142", "127.0.0.1:3143"), ("127.0.0.1:3142", "127.0.0.2:3142")] {
+            let ((discovered, mut receiver), listen) = (mpsc::channel(8), listen.parse().unwrap());
+            tasks::spawn("own", resolve_seed_periodically("127.0.0.1:3142".into(), listen, discovered.clone()));
+            tasks::spawn("other", resolve_seed_periodically(other.into(), listen, discovered));
+            for _ in 0..3 {
+                let candidate = tokio::time::timeout(2 * SEED_DNS_LOOKUP_INTERVAL, receiver.recv()).await.unwrap();
+                assert_eq!(candidate.unwrap().address.to_string(), other);
+            }
         }
     }
 }
