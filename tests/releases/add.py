@@ -202,6 +202,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("commit", help="the released commit; an existing fixture of this commit is replaced")
     arguments = parser.parse_args()
+    if arguments.commit.startswith("-"):
+        parser.error(f"not a commit: {arguments.commit}")
     build = subprocess.run([SOURCE / "tests/build-release", arguments.commit], stdout=subprocess.PIPE, check=False)
     if build.returncode:
         sys.exit(build.returncode)
