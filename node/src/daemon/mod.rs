@@ -37,6 +37,10 @@ use peers::ClusterCallbacks;
 /// The grace period for responses that are in progress when the node is told to stop.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// The stack size of the runtime's threads. Unoptimised code keeps several copies of each nested future on the stack, so
+/// that an ordinary miss nearly fills Rust's default of 2 MiB. Optimised code keeps that default.
+const THREAD_STACK_BYTES: usize = if cfg!(debug_assertions) { 8 << 20 } else { 2 << 20 };
+
 /// Runs the node until it receives SIGTERM or SIGINT.
 pub fn run(config: Config) -> anyhow::Result<()> {
     let inherited =
@@ -51,6 +55,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         .worker_threads(workers)
         .enable_all()
         .thread_name("imirror")
+        .thread_stack_size(THREAD_STACK_BYTES)
         .build()?;
     let result = runtime.block_on(serve(config, inherited));
     // Do not wait for open tunnels, or for reads that are stuck on a failing disk.
