@@ -87,8 +87,9 @@ fn faults_that_the_checks_do_not_know_of_are_violations() {
     Fault::Kill(0).begin(&mut site, &upstream, &mut random);
     assert_eq!(violations(&site), 1);
 
-    std::fs::write(site.nodes[0].dir().join("node.log"), "thread 'imirror' panicked at src/main.rs").unwrap();
-    assert_eq!(site.panics().len(), 1);
+    let log = "thread 'imirror' panicked at src/main.rs\nfatal runtime error: stack overflow, aborting";
+    std::fs::write(site.nodes[0].dir().join("node.log"), log).unwrap();
+    assert_eq!(site.panics().len(), 2);
 }
 
 /// A SplitMix64 generator.

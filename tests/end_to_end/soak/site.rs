@@ -144,10 +144,11 @@ impl Site {
         leaks
     }
 
-    /// Returns the log lines that report a panic.
+    /// Returns the log lines that report a panic or a stack overflow.
     pub(super) fn panics(&self) -> Vec<String> {
         let logs: String = self.nodes.iter().map(Node::log).collect();
-        logs.lines().filter(|line| line.contains("panicked")).map(String::from).collect()
+        let is_panic = |line: &&str| line.contains("panicked") || line.contains("fatal runtime error");
+        logs.lines().filter(is_panic).map(String::from).collect()
     }
 
     pub(super) fn kill_and_flip_bits(&mut self, node: usize) {
