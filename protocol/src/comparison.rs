@@ -26,6 +26,19 @@ const REMAINING_TIME_FOR_CHANGE_MIN: Duration = Duration::from_millis(100);
 /// Trials that find nothing better read at most one part in this many of the downloaded bytes from upstream.
 pub(crate) const TRIAL_SHARE_DIVISOR: u64 = 32;
 
+/// The shortest wait for the response headers of an alternative source. The current source keeps sending meanwhile.
+pub const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+
+/// The longest wait for the response headers of an alternative source, after which pacman would give up too.
+pub const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+
+/// A trial waits for response headers for one part in this many of the download's remaining time. The node runs no other
+/// trial meanwhile, so a long wait is worthwhile only if much time can be saved.
+const RESPONSE_WAIT_DIVISOR: u32 = 8;
+
+/// A new HTTPS connection takes about this many round trips until the response headers arrive.
+const ROUND_TRIPS_UNTIL_HEADERS: u32 = 4;
+
 /// How long a source is not tried after it has failed to respond to a trial.
 const FAILED_TRIAL_PAUSE: Duration = Duration::from_secs(15);
 
@@ -107,6 +120,8 @@ pub enum Decision {
 pub struct Trial {
     /// The number of bytes to request.
     pub bytes: u64,
+    /// How long to wait for the response headers.
+    pub response_timeout: Duration,
     /// How long to read the body. After this time, the source can no longer win.
     pub time_limit: Duration,
     source: SourceId,
@@ -114,6 +129,20 @@ pub struct Trial {
     /// Whether the trial competes with the current source for the link that both use.
     shares_link: bool,
     is_from_reserve: bool,
+    /// The number of bytes that the download lacked when the trial began.
+    remaining_bytes: u64,
+}
+
+impl Trial {
+    /// Returns the time by which the source is judged, if its headers took `header_time` and its body then `body_time`.
+    ///
+    /// The first bytes arrive together with the headers, so one round trip is added for them. If the body was much faster
+    /// than the headers, the server was slow and not the path. The download would wait for that server only once, so the
+    /// trial bears only its share of the wait.
+    pub fn transfer_time(&self, header_time: Duration, body_time: Duration) -> Duration {
+        let share_of_wait = header_time.mul_f64(self.bytes as f64 / self.remaining_bytes.max(1) as f64);
+        body_time + (header_time / ROUND_TRIPS_UNTIL_HEADERS).min(body_time + share_of_wait)
+    }
 }
 
 /// The rates of one node's sources, and its budget for trials.
@@ -322,10 +351,17 @@ impl SourceComparison {
             situation.owner == SourceOwner::ThisDownload && situation.current.is_mirror() == source.is_mirror();
         // A trial that shares the link wins if both sources together are clearly faster than the current one alone.
         let slowest_winner = if shares_link { rate_to_beat - rate } else { rate_to_beat };
-        let time_limit =
-            Duration::from_micros(bytes.saturating_mul(1_000_000) / slowest_winner.max(1)).min(SAMPLE_TIME);
-        let is_from_reserve = bytes > budget;
-        (bytes >= least).then_some(Trial { bytes, time_limit, source, rate_to_beat, shares_link, is_from_reserve })
+        let response_wait = time_for(situation.remaining_bytes, rate) / RESPONSE_WAIT_DIVISOR;
+        (bytes >= least).then_some(Trial {
+            bytes,
+            response_timeout: response_wait.clamp(RESPONSE_TIMEOUT_MIN, RESPONSE_TIMEOUT_MAX),
+            time_limit: time_for(bytes, slowest_winner).min(SAMPLE_TIME),
+            source,
+            rate_to_beat,
+            shares_link,
+            is_from_reserve: bytes > budget,
+            remaining_bytes: situation.remaining_bytes,
+        })
     }
 
     /// Records that `trial` has delivered `bytes` in `time`, while the current source delivered `current_bytes`.
@@ -398,6 +434,11 @@ pub(crate) const fn is_clearly_faster(rate: u64, other: u64) -> bool {
 /// Returns the number of bytes that arrive in `time` at `rate`.
 pub(crate) fn bytes_in(time: Duration, rate: u64) -> u64 {
     u64::try_from(time.as_micros().saturating_mul(rate.into()) / 1_000_000).unwrap_or(u64::MAX)
+}
+
+/// Returns the time that `bytes` take at `rate`.
+fn time_for(bytes: u64, rate: u64) -> Duration {
+    Duration::from_micros(bytes.saturating_mul(1_000_000) / rate.max(1))
 }
 
 pub(crate) fn rate_of(bytes: u64, time: Duration) -> u64 {

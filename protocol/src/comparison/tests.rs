@@ -77,6 +77,35 @@ fn slow_mirror_is_left_and_avoided_until_its_rate_is_forgotten() {
     }
 }
 
+/// Returns whether a client leaves another client's mirror, which sends 50 kB/s, for its own. That sends 4 MB/s, but only
+/// after `header_time`.
+fn changes_to_mirror_with_late_headers(remaining_bytes: u64, header_time: Duration) -> bool {
+    let (mut comparison, mut now) = (SourceComparison::new(0), Instant::default());
+    comparison.begin_transfer(now, FIRST, remaining_bytes);
+    for _ in 0..200 {
+        now = now + STEP;
+        comparison.record_bytes(now, FIRST, bytes_in(STEP, 50_000));
+    }
+    let situation =
+        Situation { current: FIRST, owner: SourceOwner::OtherClient, alternatives: &[SECOND], remaining_bytes };
+    let Decision::Try(_, trial) = comparison.decide(now, situation) else { panic!("no trial was planned") };
+    if header_time > trial.response_timeout {
+        return false;
+    }
+    let time = trial.transfer_time(header_time, time_for(trial.bytes, 4 * MB));
+    comparison.finish_trial(now + header_time, trial, (trial.bytes, 0), time);
+    comparison.decide(now + header_time, situation) == Decision::Change(0)
+}
+
+#[test]
+fn fast_mirror_with_late_headers_wins_only_if_much_time_remains() {
+    for seconds in [4, 9] {
+        assert!(changes_to_mirror_with_late_headers(8 * MB, Duration::from_secs(seconds)), "{seconds}");
+        assert!(!changes_to_mirror_with_late_headers(MB / 2, Duration::from_secs(seconds)), "{seconds}");
+    }
+    assert!(!changes_to_mirror_with_late_headers(1000 * MB, 2 * RESPONSE_TIMEOUT_MAX));
+}
+
 #[test]
 fn mirror_that_fades_is_left() {
     let rate = |source, offset| if source == FIRST && offset > 10 * MB { 10_000 } else { 10 * MB };

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_protocol::chains::LeaderSource;
-use imirror_protocol::comparison::{DECISION_INTERVAL, Decision, Situation, SourceId, SourceOwner, Trial};
+use imirror_protocol::comparison::{
+    DECISION_INTERVAL, Decision, RESPONSE_TIMEOUT_MAX, RESPONSE_TIMEOUT_MIN, Situation, SourceId, SourceOwner, Trial,
+};
 use imirror_protocol::{LeaseRequestDetails, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -18,14 +20,8 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::upstream::Requester;
 
-/// Timeout for the response headers of an alternative source. The current source keeps sending meanwhile.
-const ALTERNATIVE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// The number of peers with the whole file that a download compares with its source.
 const COMPARED_HOLDERS_MAX: usize = 2;
-
-/// A new HTTPS connection takes about this many round trips until the response headers arrive.
-const ROUND_TRIPS_UNTIL_HEADERS: u32 = 4;
 
 impl Download {
     /// Returns a response for the rest of the file once a source has proved faster than `supplier`, or once the tracker
@@ -56,7 +52,9 @@ impl Download {
                 // get away from a peer that may trickle on purpose.
                 let may_repeat =
                     invitation.is_none() && (start <= remaining / 4 || supplier.provenance.is_untrusted_peer());
-                let response = self.open_alternative(&source, u64::MAX, &self.options.requester).await?;
+                // Only a source that has proved faster is worth a long wait.
+                let wait = if invitation.is_none() { RESPONSE_TIMEOUT_MAX } else { RESPONSE_TIMEOUT_MIN };
+                let response = self.open_alternative(&source, u64::MAX, wait, &self.options.requester).await?;
                 match response.filter(|response| response.position.at >= start || may_repeat) {
                     Some(response) => return Ok(response),
                     None => refused.push(id_of(&source)),
@@ -165,8 +163,11 @@ impl Download {
     /// Times a short range from `source`. The bytes are discarded, so a source that is only tried cannot spoil the file.
     async fn run_trial(&self, trial: Trial, source: &Source, current: SourceId) -> Result<(), Fault> {
         let (rates, requested_at) = (&self.engine.rates, Instant::now());
-        let running = rates.start_trial(trial);
-        let Some(mut response) = self.open_alternative(source, trial.bytes, &Requester::extra_work()).await? else {
+        let (running, url) = (rates.start_trial(trial), &self.object_metadata().url);
+        let response =
+            self.open_alternative(source, trial.bytes, trial.response_timeout, &Requester::extra_work()).await?;
+        let Some(mut response) = response else {
+            tracing::debug!(%url, source = ?id_of(source), "a trial of another source got no usable response");
             running.fail();
             return Ok(());
         };
@@ -179,9 +180,8 @@ impl Download {
             }
         };
         let _ = timeout(trial.time_limit, read).await;
-        // The first bytes arrive together with the headers, so one round trip is added for them.
-        let time = responded_at.elapsed() + (responded_at - requested_at) / ROUND_TRIPS_UNTIL_HEADERS;
-        tracing::debug!(url = %self.object_metadata().url, source = ?id_of(source), bytes, ?time, "tried another source");
+        let time = trial.transfer_time(responded_at - requested_at, responded_at.elapsed());
+        tracing::debug!(%url, source = ?id_of(source), bytes, ?time, "tried another source");
         running.finish((bytes, rates.received_from(current).saturating_sub(current_before)), time);
         Ok(())
     }
@@ -191,12 +191,13 @@ impl Download {
         &self,
         source: &Source,
         bytes: u64,
+        response_timeout: Duration,
         requester: &Requester,
     ) -> Result<Option<OpenResponse>, Fault> {
         let start = self.partial.end_of_received_data_at(0);
         let range = start..start.saturating_add(bytes);
         let opening = Box::pin(self.open_range_for(requester, source, &range, self.content_version()));
-        match timeout(ALTERNATIVE_RESPONSE_TIMEOUT, opening).await {
+        match timeout(response_timeout, opening).await {
             Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(fault)) if !self.has_reliable_length && matches!(fault.cause, Cause::Changed { .. }) => Err(fault),
             _ => Ok(None),
