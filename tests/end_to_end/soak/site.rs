@@ -129,7 +129,8 @@ impl Site {
         let limit = IDLE_THREADS_MAX + std::thread::available_parallelism().unwrap().get();
         let threads = |node: &Node| std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap().count();
         let are_idle = poll_until(2 * RELEASE_TIMEOUT, || self.nodes.iter().all(|node| threads(node) <= limit));
-        assert!(are_idle, "an idle node keeps more than {limit} threads");
+        let counts: Vec<_> = self.nodes.iter().map(threads).collect();
+        assert!(are_idle, "an idle node keeps more than {limit} threads: {counts:?}");
     }
 
     /// Gives the idle nodes time to return to `level`, and describes the leaks that remain.
