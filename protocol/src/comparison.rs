@@ -26,10 +26,10 @@ const REMAINING_TIME_FOR_CHANGE_MIN: Duration = Duration::from_millis(100);
 /// Trials that find nothing better read at most one part in this many of the downloaded bytes from upstream.
 pub(crate) const TRIAL_SHARE_DIVISOR: u64 = 32;
 
-/// The shortest wait for the response headers of an alternative source. The current source keeps sending meanwhile.
+/// The minimum timeout for the response headers of an alternative source. The current source keeps sending meanwhile.
 pub const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
-/// The longest wait for the response headers of an alternative source, after which pacman would give up too.
+/// The maximum timeout for the response headers of an alternative source. It equals pacman's timeout for a silent server.
 pub const RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// A trial waits for response headers for one part in this many of the download's remaining time. The node runs no other
@@ -134,7 +134,8 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// Returns the time by which the source is judged, if its headers took `header_time` and its body then `body_time`.
+    /// Returns the duration from which the source's rate is computed. `header_time` is the wait for the response headers,
+    /// and `body_time` is the time that the body took after them.
     ///
     /// The first bytes arrive together with the headers, so one round trip is added for them. If the body was much faster
     /// than the headers, the server was slow and not the path. The download would wait for that server only once, so the
