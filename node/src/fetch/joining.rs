@@ -18,18 +18,14 @@ use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, Shared
 use crate::content::{Url, is_same_origin};
 use crate::fault::{Cause, Fault};
 
-/// How long a client waits for upstream before it is served the stale cached version. The fetch continues in the
-/// background for the next client.
-pub(super) const WAIT_BEFORE_SERVING_STALE: Duration = Duration::from_secs(5);
-
 /// How long a request waits for the verification of a download from a server that another client has named, before it
 /// starts a separate download. The wait is short, because the client receives nothing meanwhile.
 pub(crate) const FOREIGN_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Fetcher {
     /// Joins the pending fetch or the running download of the same content, or else runs `work`, which performs
-    /// `fetch`. Also returns whether the outcome came from another request. If an older version is cached and the fetch
-    /// takes more than five seconds, the outcome is [`FetchOutcome::Stale`].
+    /// `fetch`. Also returns whether the outcome came from another request. If an older version is cached and upstream
+    /// stays silent, the outcome is [`FetchOutcome::Stale`].
     pub(crate) async fn share_fetch(
         &self,
         fetch: &FetchRequest,
@@ -51,8 +47,9 @@ impl Fetcher {
         };
         let outcome = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
         if fetch.cached.is_some() {
-            let outcome = fetch.requester.timeout_outside_queue(WAIT_BEFORE_SERVING_STALE, outcome).await;
-            return (outcome.unwrap_or_else(|| stale_after_timeout(&fetch.url)), has_joined);
+            let limit = self.0.silence_limits.for_file(&fetch.key);
+            let outcome = fetch.requester.unless_silent_for(limit, outcome).await;
+            return (outcome.unwrap_or_else(|| stale_after_timeout(&fetch.url, limit)), has_joined);
         }
         let (outcome, has_joined) = match &joined {
             Some(joined) if self.has_different_mirror(fetch, joined) => {
@@ -170,7 +167,7 @@ fn is_valid_for_all_servers(outcome: &FetchOutcome) -> bool {
     !matches!(outcome, FetchOutcome::Failed(_)) && !outcome.is_forwarded_response()
 }
 
-fn stale_after_timeout(url: &Url) -> FetchOutcome {
-    let waited_ms = u64::try_from(WAIT_BEFORE_SERVING_STALE.as_millis()).unwrap_or(u64::MAX);
+fn stale_after_timeout(url: &Url, limit: Duration) -> FetchOutcome {
+    let waited_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
     FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: url.host().into(), waited_ms }))
 }

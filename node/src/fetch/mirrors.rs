@@ -144,6 +144,9 @@ impl Fetcher {
         let requested_at = self.components().clock.now();
         let to_mirror_response = |partial, response| {
             let exchange = RequestResponseTimes { requested_at, responded_at: self.components().clock.now() };
+            if fetch.expected.may_change() {
+                self.0.silence_limits.record_response_time(fetch.key, exchange.responded_at.since(requested_at));
+            }
             MirrorResponse { response, partial, exchange }
         };
         // The attempt at an earlier mirror may have discarded the partial download.

@@ -34,6 +34,8 @@ impl Fetcher {
                     outcome = upstream_fallback => return outcome.into(),
                 };
             }
+            // The wait for other nodes was not upstream's silence.
+            fetch.requester.record_activity();
             let mut outcome = self.fetch_from_mirrors_or_other_zone(fetch, &sources).await;
             match &mut outcome {
                 SourceOutcome::Final(outcome) => leases.report_revalidated_version(fetch, outcome),

@@ -22,6 +22,7 @@ mod purge;
 mod request;
 mod response;
 mod rfc9111;
+mod silence;
 mod start;
 mod stored;
 #[cfg(test)]
@@ -66,6 +67,7 @@ pub(crate) use stored::{freshness_state, matches_digest, merge_etags_and_mark_re
 use download::{DownloadEngine, EngineOptions};
 use pending::PendingFetches;
 use rfc9111::UNSHAREABLE_URLS_MAX;
+use silence::SilenceLimits;
 
 /// Settings for fetching and serving content.
 #[derive(Debug, Clone)]
@@ -180,6 +182,7 @@ struct FetcherInner {
     engine: Arc<DownloadEngine>,
     pending: PendingFetches<FetchOutcome>,
     pending_rfc9111: PendingFetches<Rfc9111Outcome>,
+    silence_limits: SilenceLimits,
 }
 
 impl Fetcher {
@@ -212,6 +215,7 @@ impl Fetcher {
             engine,
             pending: PendingFetches::default(),
             pending_rfc9111: PendingFetches::default(),
+            silence_limits: SilenceLimits::new(),
         }))
     }
 }

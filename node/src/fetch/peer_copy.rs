@@ -5,7 +5,6 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Method, StatusCode};
 
-use super::joining::WAIT_BEFORE_SERVING_STALE;
 use super::mirrors::MirrorResponse;
 use super::offer::AcceptedOffer;
 use super::response::MirrorResults;
@@ -72,7 +71,7 @@ impl Fetcher {
             }
             let requested_at = self.components().clock.now();
             let request = self.first_mirror_response(&conditional, &Method::GET);
-            let request = fetch.requester.timeout_outside_queue(WAIT_BEFORE_SERVING_STALE, request);
+            let request = fetch.requester.unless_silent_for(self.0.silence_limits.for_file(&fetch.key), request);
             let Some(Ok((response, source))) = request.await else { return PeerCopyRevalidation::Unconfirmed };
             let their_version = FileVersion { headers: &response.headers, total: response.body.length(), digest: None };
             let is_same = || match has_validators(copy.headers) {

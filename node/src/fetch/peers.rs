@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::download::{PEER_FIRST_BYTE_TIMEOUT, PeerCandidate, PeerScope};
-use super::joining::WAIT_BEFORE_SERVING_STALE;
 use super::offer::{AcceptedOffer, check_offer};
 use super::peer_copy::PeerCopyRevalidation;
+use super::silence::SILENCE_LIMIT_MIN;
 use super::{
     Destination, Download, DownloadParameters, FetchOutcome, FetchRequest, Fetcher, MetadataSource,
     NewTopLevelMetadata, SourceOutcome, Sources,
@@ -33,9 +33,9 @@ use crate::rules::packages::RequestDirectives;
 use crate::rules::{CacheDecision, FetchPurpose, FileVersion};
 use crate::store::WritePurpose;
 
-/// How long a revalidation may wait for other nodes in total, before this node contacts upstream itself. The rest of
-/// `WAIT_BEFORE_SERVING_STALE` is left for upstream, so that a failing peer does not cause a stale response.
-const REVALIDATION_VIA_PEERS_TIMEOUT: Duration = WAIT_BEFORE_SERVING_STALE.saturating_sub(Duration::from_secs(2));
+/// How long a revalidation may wait for other nodes in total, before this node contacts upstream itself. This is shorter
+/// than any limit on silence, so that a failing peer does not cause a stale response.
+const REVALIDATION_VIA_PEERS_TIMEOUT: Duration = SILENCE_LIMIT_MIN.saturating_sub(Duration::from_secs(2));
 
 /// How the attempt to get a file from other nodes has ended.
 pub(super) enum PeerStageResult {

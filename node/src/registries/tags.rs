@@ -97,7 +97,7 @@ async fn resolve_tag(
     if let Some(fault) = upstreams.known_outage_error(&client_request.url) {
         return Err(fault);
     }
-    let response = client_request.requester.timeout_outside_queue(TAG_LOOKUP_TIMEOUT, upstreams.fetch(request));
+    let response = client_request.requester.unless_silent_for(TAG_LOOKUP_TIMEOUT, upstreams.fetch(request));
     response.await.unwrap_or_else(|| {
         let waited_ms = u64::try_from(TAG_LOOKUP_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         Err(Fault::new(Cause::NoResponse { host: client_request.url.host().into(), waited_ms }))

@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::{FutureExt, select_ok};
 use http::header::{CONTENT_LENGTH, HOST, HeaderValue, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TRANSFER_ENCODING};
@@ -102,6 +103,7 @@ impl UpstreamClient {
         if let NextHop::Direct(address) = hop {
             self.0.records.remove(&address_health_key(&host, address));
         }
+        requester.record_activity();
         let (parts, source) = response.into_parts();
         let mut headers = parts.headers;
         detach_headers_from_read_buffer(&mut headers);
@@ -214,6 +216,14 @@ impl UpstreamClient {
         let OutgoingRequest { url, head, timeouts, requester, .. } = request;
         // The new connection replaces an idle one that this request cannot use.
         drop(ticket.and_then(|ticket| ticket.queue().take_idle_http2()));
+        let has_advanced = AtomicBool::new(true);
+        let record_step = || {
+            has_advanced.store(true, Ordering::Relaxed);
+            // A connection without a ticket repeats a request to which the server has not responded.
+            if ticket.is_some() {
+                requester.record_activity();
+            }
+        };
         let connecting = async {
             let (connector, deadline) = (&self.0.connector, || ConnectDeadline::after(timeouts.connect));
             let (mut stream, hop) = match request.parent.is_some() && url.is_https() {
@@ -225,14 +235,18 @@ impl UpstreamClient {
             if let NextHop::Direct(address) = hop {
                 dialled.lock().replace(address);
             }
+            record_step();
             if url.is_https() {
                 stream = connector.start_tls(url.host(), stream, url.host(), offers_http2, deadline()).await?;
+                record_step();
             }
             Ok(Connection { stream, hop })
         };
         let mut connecting = connecting.boxed();
-        if let Ok(connected) = tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut connecting).await {
-            return connected;
+        while has_advanced.swap(false, Ordering::Relaxed) {
+            if let Ok(connected) = tokio::time::timeout(SLOW_HOST_RESPONSE_TIME, &mut connecting).await {
+                return connected;
+            }
         }
         if request.parent.is_some() && self.0.parent_queue.is_restricted() {
             // The delay comes from the parent proxy's connection limit, and says nothing about the host.

@@ -55,10 +55,11 @@ impl UpstreamClient {
             let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
             let sent_at = Instant::now();
             let result = tokio::select! {
-                biased;
-                result = self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed() => Some(result),
-                () = ticket.wait_until_displaced() => None,
-            };
+                           biased;
+                           result = self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed() => Some(result),
+                           () = ticket.wait_until_displaced() => None,
+            never = ticket.report_host_activity(request.requester) => match never {},
+                       };
             http2_failures += u32::from(matches!(result, Some(Http2Closed)));
             let refusal = match result {
                 Some(Http2Closed) if http2_failures >= ROUTINE_HTTP2_FAILURES_MAX => {

@@ -1,6 +1,7 @@
 //! Drives the limiter of each host: makes requests wait for their turn, and holds the connections that requests share.
 
 use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,7 +15,7 @@ use super::http2::Http2Connection;
 use super::limiter::{Action, HostLimiter, LaneId, Refusal, RequestId, RequestProfile, TICK, Transport, Waiter};
 use super::pipelining::Pipeline;
 use super::pool::IDLE_CONNECTIONS_PER_SERVER_MAX;
-use super::requester::UpstreamWork;
+use super::requester::{SILENCE_CHECK_INTERVAL, UpstreamWork};
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 
@@ -302,6 +303,18 @@ impl Ticket {
     /// Records that the host has sent something, which keeps the requests in its queue from timing out.
     pub(super) fn record_progress(&self) {
         self.queue.progress.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Reports the progress of the host's other responses to `requester`. They can fill the uplink and delay this
+    /// request, but show that the host is working.
+    pub(super) async fn report_host_activity(&self, requester: &Requester) -> Infallible {
+        loop {
+            let before = self.queue.progress.load(Ordering::Relaxed);
+            sleep(SILENCE_CHECK_INTERVAL).await;
+            if self.queue.progress.load(Ordering::Relaxed) != before {
+                requester.record_activity();
+            }
+        }
     }
 
     /// Records that the host has responded without refusing the request. `is_persistent_http1` is known only after a

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,11 +15,11 @@ use tokio::time::{Instant, timeout};
 use super::limiter::{ClientId, Parallelism, RequestId, Waiter, count};
 use super::queue::HostQueue;
 
-/// The precision with which a timeout leaves out the time in a queue.
-const QUEUE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The precision with which silence is measured.
+pub(super) const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The most time in a queue that a timeout leaves out. apt and dnf give up after 30 seconds.
-const TIMEOUT_EXTENSION_MAX: Duration = Duration::from_secs(20);
+/// The longest wait for upstream if there is a fallback. apt and dnf give up after 30 seconds without a response.
+const WAIT_WITH_FALLBACK_MAX: Duration = Duration::from_secs(25);
 
 /// The party for which upstream requests are sent, by default the node itself. Clones share their state, so one value
 /// follows all requests for one file.
@@ -39,6 +40,8 @@ struct Interest {
 pub(super) struct UpstreamWork {
     pub(super) links: Mutex<WorkLinks>,
     progress: watch::Sender<WorkProgress>,
+    /// Counts the signs that upstream is working on the requests.
+    activity: AtomicU64,
 }
 
 #[derive(Default)]
@@ -54,12 +57,19 @@ struct WorkProgress {
     unanswered: usize,
     /// The unanswered requests that are waiting for a connection.
     queued: usize,
+    /// The running tasks in which the node processes a response.
+    local_tasks: usize,
     is_displaced: bool,
 }
 
 impl WorkProgress {
     fn are_all_queued(&self) -> bool {
         self.queued > 0 && self.queued >= self.unanswered
+    }
+
+    /// Returns whether the work waits for the node itself, and not for upstream.
+    fn waits_for_node(&self) -> bool {
+        self.are_all_queued() || self.local_tasks > 0 && self.unanswered == 0
     }
 }
 
@@ -129,16 +139,33 @@ impl Requester {
         self.interest.lock().works.iter().any(|work| work.progress.borrow().are_all_queued())
     }
 
-    /// Awaits `work` for at most `limit`, without counting the time for which [`Self::is_queued`] holds.
-    pub async fn timeout_outside_queue<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-        let (mut work, deadline, mut extension) = (pin!(work), Instant::now() + limit, Duration::ZERO);
-        while Instant::now() < deadline + extension.min(TIMEOUT_EXTENSION_MAX) {
-            match timeout(QUEUE_CHECK_INTERVAL, &mut work).await {
-                Ok(output) => return Some(output),
-                Err(_) => extension += QUEUE_CHECK_INTERVAL * u32::from(self.is_queued()),
+    /// Awaits `work`. Returns `None` if upstream is silent for `limit`, or if the client is about to give up. Time in a
+    /// queue or in a local task is not silence.
+    pub async fn unless_silent_for<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        let (mut work, started_at) = (pin!(work), Instant::now());
+        let (mut silent_since, mut last_activity) = (started_at, 0);
+        while silent_since.elapsed() < limit && started_at.elapsed() < WAIT_WITH_FALLBACK_MAX {
+            if let Ok(output) = timeout(SILENCE_CHECK_INTERVAL, &mut work).await {
+                return Some(output);
+            }
+            let works = &self.interest.lock().works;
+            let activity: u64 = works.iter().map(|work| work.activity.load(Ordering::Relaxed)).sum();
+            if activity != last_activity || works.iter().any(|work| work.progress.borrow().waits_for_node()) {
+                (silent_since, last_activity) = (Instant::now(), activity);
             }
         }
         None
+    }
+
+    /// Ends the current silence, for example because a connection has been established or bytes have arrived.
+    pub fn record_activity(&self) {
+        self.work.activity.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Runs `task`, whose duration counts as upstream's silence only while one of this requester's requests is unanswered.
+    pub async fn run_local_task<T>(&self, task: impl Future<Output = T>) -> T {
+        let _running = CountedRequest::new(&self.work, |progress| &mut progress.local_tasks);
+        task.await
     }
 
     /// Waits until the first request has reached the limiter of an upstream server.

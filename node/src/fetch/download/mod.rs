@@ -309,6 +309,7 @@ impl Download {
             meter.record(bytes as u64);
         }
         self.sources.renew_lease();
+        self.options.requester.record_activity();
         let elapsed = self.engine.clock.now().since(self.started);
         let is_too_slow = elapsed >= SLOW_DOWNLOAD_GRACE_PERIOD
             && self.partial.received_byte_count() < DOWNLOAD_BYTES_PER_SECOND_MIN * elapsed.as_secs();

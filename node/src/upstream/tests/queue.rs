@@ -46,9 +46,9 @@ async fn time_in_the_queue_does_not_count_towards_a_timeout() {
     let (running, queued) = (queue.enqueue(Default::default(), &owner), queue.enqueue(Default::default(), &owner));
     joiner.join(&owner);
     let limit = Duration::from_secs(5);
-    let turn = joiner.timeout_outside_queue(limit, queued.wait_for_turn(&owner, 6 * limit));
+    let turn = joiner.unless_silent_for(limit, queued.wait_for_turn(&owner, 6 * limit));
     assert!(tokio::join!(turn, tokio::time::sleep(3 * limit).map(|()| drop(running))).0.is_some());
-    assert!(joiner.timeout_outside_queue(limit, tokio::time::sleep(2 * limit)).await.is_none());
+    assert!(joiner.unless_silent_for(limit, tokio::time::sleep(2 * limit)).await.is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -62,4 +62,26 @@ async fn request_is_displaced_only_after_all_its_clients_have_gone() {
         drop(leaving.presence());
     }
     assert!(owner.wait_until_displaced().now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_task_is_not_silence_unless_it_waits_for_a_response() {
+    let (requester, limit) = (Requester::default(), Duration::from_secs(5));
+    let run = |duration| requester.unless_silent_for(limit, requester.run_local_task(tokio::time::sleep(duration)));
+    assert!(run(4 * limit).await.is_some());
+    assert!(run(6 * limit).await.is_none(), "the client would give up");
+    let _unanswered = requester.count_unanswered();
+    assert!(run(2 * limit).await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_is_not_silent_while_it_sends_another_response() {
+    let (queue, requester, limit) = (HostQueue::new("example.org", 2), Requester::default(), Duration::from_secs(5));
+    let [sending, waiting] = [&Requester::default(), &requester].map(|it| queue.enqueue(Default::default(), it));
+    let mut silence = std::pin::pin!(requester.unless_silent_for(limit, waiting.report_host_activity(&requester)));
+    for _ in 0..4 {
+        assert!(tokio::time::timeout(limit / 2, &mut silence).await.is_err());
+        sending.record_progress();
+    }
+    assert!(tokio::time::timeout(2 * limit, silence).await.is_ok());
 }

@@ -1,0 +1,49 @@
+//! Decides how long upstream may be silent before a client gets the stale cached version of a file. The fetch then
+//! continues in the background for the next client.
+
+use std::time::Duration;
+
+use quick_cache::sync::Cache;
+
+use crate::content::KeyHash;
+
+/// The limit for a server that has responded quickly so far. pacman gives up after ten seconds.
+pub(super) const SILENCE_LIMIT_MIN: Duration = Duration::from_secs(5);
+
+const REMEMBERED_FILES_MAX: usize = 4096;
+
+/// The limits for files whose last response was slow, for example because the server generates them on request.
+pub(super) struct SilenceLimits(Cache<KeyHash, Duration>);
+
+impl SilenceLimits {
+    pub(super) fn new() -> Self {
+        Self(Cache::new(REMEMBERED_FILES_MAX))
+    }
+
+    pub(super) fn for_file(&self, key: &KeyHash) -> Duration {
+        self.0.get(key).unwrap_or(SILENCE_LIMIT_MIN)
+    }
+
+    /// Records how long upstream has taken to send the response headers for a file.
+    pub(super) fn record_response_time(&self, key: KeyHash, time: Duration) {
+        match time.saturating_mul(2) {
+            limit if limit > SILENCE_LIMIT_MIN => self.0.insert(key, limit),
+            _ => drop(self.0.remove(&key)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limit_follows_the_last_response_time_of_the_same_file() {
+        let (limits, key) = (SilenceLimits::new(), KeyHash::of(b"slow"));
+        for (response_seconds, limit_seconds) in [(7, 14), (3, 6), (1, 5)] {
+            limits.record_response_time(key, Duration::from_secs(response_seconds));
+            assert_eq!(limits.for_file(&key).as_secs(), limit_seconds);
+            assert_eq!(limits.for_file(&KeyHash::of(b"other")), SILENCE_LIMIT_MIN);
+        }
+    }
+}
