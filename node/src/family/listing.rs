@@ -83,6 +83,14 @@ impl MetadataListing {
     }
 }
 
+/// Returns the path or URL of a package index without the digest and the extensions in its file name. The result is the
+/// same for all versions and compression formats of the index.
+pub fn index_identity(path: &str) -> String {
+    let (dir, name) = path.split_at(path.rfind('/').map_or(0, |at| at + 1));
+    let name = name.rsplit_once('-').map_or(name, |(_, name)| name);
+    format!("{dir}{}", name.split_once('.').map_or(name, |(stem, _)| stem))
+}
+
 /// Returns the `by-hash` path under which a mirror can offer the file at `path`.
 pub fn by_hash_path(path: &str, digest: &Digest) -> String {
     let dir = path.rfind('/').map_or("", |at| &path[..=at]);

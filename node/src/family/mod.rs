@@ -39,7 +39,7 @@ use classify::{InstallerFile, PathClassification};
 pub use display_name::{display_name, package_or_image_name};
 pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
-pub use listing::{MetadataListing, by_hash_path};
+pub use listing::{MetadataListing, by_hash_path, index_identity};
 pub use magic::{first_bytes_match_file_type, is_html};
 pub use name_pattern::SearchPattern;
 pub use naming::{file_name_has_version, package_name_from_path, package_name_with_arch};

@@ -395,6 +395,7 @@ impl Proxy {
         // the client has.
         if request.line.is_some()
             && !self.components().options.generations.has_conflicting_checksums(&request.key)
+            && self.components().options.generations.unconfirmed_checksum(&request.key).is_none()
             && !is_above_repository_base(&request.key)
         {
             self.cache_fast_path_entry(request, expected, &hot, &response, epoch);

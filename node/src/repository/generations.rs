@@ -19,6 +19,7 @@ mod parsing;
 mod paths;
 mod state;
 mod storage;
+mod succession;
 mod view;
 
 use std::collections::BTreeSet;
@@ -43,6 +44,7 @@ use paths::{directory_prefixes, percent_decode, percent_encoded_suffix};
 pub use state::TRACKED_REPOSITORIES_MAX;
 use state::{GenerationsState, MetadataGeneration, TopLevelMetadata};
 use storage::MetadataDir;
+pub use succession::{PendingReplacement, UnconfirmedChecksum};
 pub use view::{RepositoryView, smallest_indexes_for_arch};
 
 /// Maximum number of alternative mirrors returned for one file.
@@ -145,7 +147,12 @@ impl MetadataGenerations {
             }
             None => None,
         };
-        after_parsing.or_else(|| self.current_checksum(url)).or_else(|| self.checksum_from_python_index_page(url))
+        let current = || {
+            self.checksum_if_metadata_agrees(url, |_, top_level| {
+                top_level.generations.first().filter(|current| !current.is_being_replaced())
+            })
+        };
+        after_parsing.or_else(current).or_else(|| self.checksum_from_python_index_page(url))
     }
 
     /// Returns whether the last few versions of the repository metadata, which the node retains, list different

@@ -15,7 +15,7 @@ use crate::family::{
 };
 use crate::fetch::{Download, FileMismatch};
 use crate::os::tasks;
-use crate::repository::{ExpectedChecksum, root};
+use crate::repository::{ExpectedChecksum, UnconfirmedChecksum, root};
 use crate::rules::packages::RequestDirectives;
 use crate::store::CacheEntry;
 
@@ -73,7 +73,10 @@ impl RepositorySnapshots {
             let mut checksum =
                 if is_package { generations.expected_checksum(url, connection_version).await } else { None };
             if checksum.is_none() && (!is_package || generations.top_level_url_for_file(url).is_none()) {
-                checksum = generations.expected_checksum(url, client_version).await;
+                checksum = match generations.unconfirmed_checksum(url) {
+                    Some(unconfirmed) => self.checksum_if_revalidated(url, unconfirmed).await,
+                    None => generations.expected_checksum(url, client_version).await,
+                };
             }
             if let Some(checksum) = checksum
                 && !(is_package && self.must_upstream_resolve_checksum_conflict(url, &checksum).await)
@@ -91,6 +94,16 @@ impl RepositorySnapshots {
         } else {
             expected
         }
+    }
+
+    /// Returns a package's checksum from older metadata if upstream has revalidated a copy with that checksum since the
+    /// current metadata arrived.
+    async fn checksum_if_revalidated(&self, url: &Url, unconfirmed: UnconfirmedChecksum) -> Option<ExpectedChecksum> {
+        let UnconfirmedChecksum { checksum, replaced_at, .. } = unconfirmed;
+        let (store, replaced_at) = (&self.components().store, replaced_at?);
+        let entry = store.lookup(url.key_hash()).await.ok()?.filter(|entry| entry.revalidated_at() > replaced_at)?;
+        let hashed_entry = store.entry_with_digest(&entry, checksum.digest.algorithm()).await.ok()?;
+        (hashed_entry.digest.as_ref() == Some(&checksum.digest)).then_some(checksum)
     }
 
     /// Returns whether a cached package differs from the digest that the client's metadata lists for the same path.
@@ -220,7 +233,9 @@ impl RepositorySnapshots {
         }
         let is_package = classification.class == ContentClass::Package;
         let Some(client) = client.filter(|_| is_package) else { return };
-        let Some(top_level) = self.components().options.generations.top_level_url_for_file(url) else { return };
+        let generations = &self.components().options.generations;
+        let listed_earlier = || Some(generations.unconfirmed_checksum(url)?.top_level);
+        let Some(top_level) = generations.top_level_url_for_file(url).or_else(listed_earlier) else { return };
         let now = self.components().clock.now();
         if self.state.client_generations.version_for_connection(client, &top_level).is_some() {
             return;
@@ -326,7 +341,9 @@ impl RepositorySnapshots {
                 // Record which version the client received, identified by its hash, once the download is cached. The
                 // hash is known before the client has received the last byte.
                 let (snapshots, download, top_level) = (self.clone(), download.clone(), url.clone());
+                let replacement = self.components().options.generations.begin_replacement(url);
                 tasks::spawn("record served metadata", async move {
+                    let _replacement = replacement;
                     if let Some(entry) = download.wait_until_stored().await {
                         snapshots.state.client_generations.record(client, &top_level, Some(entry.object.0), now);
                     } else if download.could_not_be_cached() {

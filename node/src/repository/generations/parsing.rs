@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use super::paths::directory_prefixes;
 use super::state::{MetadataGeneration, index_name_from_digest};
 use super::storage::MetadataDir;
-use super::{ContentId, ListedFile, MetadataGenerations};
+use super::{ContentId, ListedFile, MetadataGenerations, PendingReplacement};
 use crate::content::{Digest, Url};
-use crate::family::Family;
+use crate::family::{ContentClass, Family, classify_url, index_identity};
 use crate::os::clock::Timestamp;
 use crate::repository::catalogue::PackageCatalogue;
 use crate::repository::root;
@@ -38,6 +38,7 @@ pub struct MetadataParseJob {
     generations: Arc<MetadataGenerations>,
     base: String,
     kind: MetadataKind,
+    _replacement: Option<PendingReplacement>,
 }
 
 #[derive(Debug, Clone)]
@@ -95,12 +96,13 @@ impl MetadataGenerations {
                 (base, MetadataKind::PackageIndex(name, family))
             }
         };
+        let _replacement = self.begin_replacement(url);
         let mut in_progress = self.in_progress.write();
         *in_progress.active_parse_count_mut(&base, &kind) += 1;
         if let MetadataKind::PackageIndex(name, _) = &kind {
             in_progress.indexes.push(name.clone());
         }
-        Some(MetadataParseJob { generations: self.clone(), base, kind })
+        Some(MetadataParseJob { generations: self.clone(), base, kind, _replacement })
     }
 
     /// Checks by its digest whether the file at `url` is a package index that a known repository lists. If the file
@@ -185,9 +187,13 @@ impl MetadataGenerations {
                 let top_levels = state.repositories_containing(url).flat_map(|(_, top_levels)| top_levels.values());
                 let mut current = top_levels.filter_map(|top_level| top_level.generations.first());
                 let is_being_parsed = |generation: &MetadataGeneration| {
-                    in_progress.indexes.iter().any(|name| generation.package_indexes.contains(name))
+                    in_progress.indexes.iter().any(|name| generation.package_indexes.contains_key(name))
                 };
                 current.any(is_being_parsed).then_some(INDEX_PARSE_WAIT_MAX)
+            })
+            // A package index lists no other metadata.
+            .filter(|limit| {
+                *limit == TOP_LEVEL_PARSE_WAIT_MAX || classify_url(url).class != ContentClass::MutableMetadata
             })
     }
 
@@ -209,18 +215,21 @@ impl MetadataGenerations {
         });
         let listed = listed.collect();
         let own_index_name = listing.own_digest.as_ref().map(index_name_from_digest);
+        let named_indexes = listing.package_indexes.iter().filter_map(|path| {
+            Some((index_name_from_digest(&listing.files.get(path)?.digest).into(), index_identity(path)))
+        });
         let mut generation = MetadataGeneration {
             object,
             family: location.kind.family(),
             since,
             bytes: bytes.len() as u64,
-            package_indexes: listing
-                .package_index_digests()
-                .map(|digest| index_name_from_digest(digest).into())
+            package_indexes: named_indexes
+                .chain(own_index_name.as_deref().map(|name| (name.into(), String::new())))
                 .collect(),
             listing,
             parsed_indexes: BTreeMap::new(),
             has_unreadable_index: false,
+            replacements: Arc::default(),
         };
         // Open only the package indexes that no known metadata lists yet. The parsed form of any other index is either
         // already open or does not exist.
@@ -229,7 +238,7 @@ impl MetadataGenerations {
             let is_own = |name: &str| own_index_name.as_deref() == Some(name) && !state.has_parsed_index(name);
             generation
                 .package_indexes
-                .iter()
+                .keys()
                 .filter(|name| !state.is_package_index_listed(name) || is_own(name))
                 .cloned()
                 .collect()

@@ -98,12 +98,15 @@ pub(super) struct MetadataGeneration {
     /// The size of the top-level metadata file in bytes.
     pub(super) bytes: u64,
     pub(super) listing: MetadataListing,
-    /// The names of all package indexes that this version of the metadata lists. A distribution can have a thousand.
-    pub(super) package_indexes: BTreeSet<Arc<str>>,
+    /// The names of all package indexes that this version of the metadata lists, each with its `index_identity`. A
+    /// distribution can have a thousand.
+    pub(super) package_indexes: BTreeMap<Arc<str>, String>,
     /// The package indexes that have been parsed. Package lookups search only these indexes.
     pub(super) parsed_indexes: BTreeMap<Arc<str>, Arc<PackageCatalogue>>,
     /// Whether one of the parsed package indexes existed on disk but could not be opened, or was dropped as damaged.
     pub(super) has_unreadable_index: bool,
+    /// Shared with each pending replacement of this version.
+    pub(super) replacements: Arc<()>,
 }
 
 impl GenerationsState {
@@ -174,7 +177,7 @@ impl GenerationsState {
         location: TopLevelMetadataLocation,
         mut generation: MetadataGeneration,
     ) {
-        for name in &generation.package_indexes {
+        for name in generation.package_indexes.keys() {
             let package_index = self.package_indexes.entry(name.clone()).or_default();
             package_index.listed_by.push(url.clone());
             if let Some(catalogue) = &package_index.catalogue {
@@ -202,7 +205,12 @@ impl GenerationsState {
         let mut discarded: Vec<MetadataGeneration> =
             existing.map(|at| top_level.generations.remove(at)).into_iter().collect();
         top_level.generations.insert(0, generation);
-        discarded.extend(top_level.generations.drain(RETAINED_GENERATIONS_MAX.min(top_level.generations.len())..));
+        if let [older, oldest] = top_level.generations.get(RETAINED_GENERATIONS_MAX - 1..).unwrap_or_default() {
+            // A version whose new indexes no client has fetched must not displace the version that clients still use.
+            let is_unused = older.parsed_indexes.len() < oldest.parsed_indexes.len()
+                && older.parsed_indexes.keys().all(|name| oldest.parsed_indexes.contains_key(name));
+            discarded.push(top_level.generations.remove(RETAINED_GENERATIONS_MAX - usize::from(is_unused)));
+        }
         discarded.iter().for_each(|generation| self.release_generation_files(url, generation));
         self.record_dirs_above_base(&location.base, &location.base);
         if self.count > TRACKED_REPOSITORIES_MAX {
@@ -233,7 +241,7 @@ impl GenerationsState {
     /// Drops the references that a discarded metadata version holds to its saved top-level file and its parsed package
     /// indexes. Files that no other version uses are marked for deletion.
     fn release_generation_files(&mut self, url: &Url, generation: &MetadataGeneration) {
-        for name in &generation.package_indexes {
+        for name in generation.package_indexes.keys() {
             let Some(package_index) = self.package_indexes.get_mut(name) else { continue };
             if let Some(at) = package_index.listed_by.iter().position(|listing_url| listing_url == url) {
                 package_index.listed_by.swap_remove(at);
@@ -292,7 +300,7 @@ impl GenerationsState {
         for url in top_levels {
             let generations =
                 self.top_level_metadata_mut(&url).map(|top_level| &mut top_level.generations).into_iter().flatten();
-            for generation in generations.filter(|generation| generation.package_indexes.contains(name)) {
+            for generation in generations.filter(|generation| generation.package_indexes.contains_key(name)) {
                 generation.parsed_indexes.insert(name.clone(), catalogue.clone());
             }
         }
@@ -340,7 +348,7 @@ impl GenerationsState {
     /// Returns the base URLs of the repositories whose current metadata lists this package index, and of their mirrors.
     pub(super) fn base_urls_with_package_index(&self, package_index: &str) -> BTreeSet<&str> {
         let is_current = |top_level: &TopLevelMetadata| {
-            top_level.generations.first().is_some_and(|current| current.package_indexes.contains(package_index))
+            top_level.generations.first().is_some_and(|current| current.package_indexes.contains_key(package_index))
         };
         let listed_by =
             self.package_indexes.get(package_index).map(|package_index| &*package_index.listed_by).unwrap_or_default();
@@ -467,10 +475,15 @@ impl MetadataGeneration {
         !is_lost && self.index_name_if_top_level_is_index().is_none_or(|own| self.parsed_indexes.contains_key(&*own))
     }
 
+    /// Returns whether the package index with this `index_identity` has been parsed in any compression format.
+    pub(super) fn has_parsed(&self, identity: &str) -> bool {
+        self.parsed_indexes.keys().any(|name| self.package_indexes.get(name).is_some_and(|parsed| parsed == identity))
+    }
+
     /// Returns the name and family of the package index with this digest.
     pub(super) fn package_index_with_digest(&self, digest: &Digest) -> Option<(Arc<str>, Family)> {
         let name = index_name_from_digest(self.listing.digest_aliases.get(digest).unwrap_or(digest));
-        self.package_indexes.get(&*name).cloned().zip(self.family)
+        Some((self.package_indexes.get_key_value(&*name)?.0.clone(), self.family?))
     }
 
     pub(super) fn checksum_for_path(&self, top_level: &TopLevelMetadata, path: &str) -> Option<ExpectedChecksum> {
