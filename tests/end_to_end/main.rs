@@ -47,6 +47,7 @@ mod prefetch_upgrades;
 mod read_ahead;
 mod redirected;
 mod reference;
+mod refresh;
 mod registries;
 mod releases;
 mod repositories;

@@ -147,14 +147,16 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     node.get(&other.url(RELEASE_PATH));
     node.wait_for(|| node.status()["repos"].as_array().is_some_and(|repos| repos.len() == 2));
     publish_deb_repository(&origin, 2, &[("hello", &second)]);
-    for _ in 0..2 {
-        let (digest, day) = client.get_release(&origin);
-        assert_eq!(client.get_packages(&origin, &digest), sha256_hex(if day == 1 { &first } else { &second }));
-    }
-    let mut written = std::fs::File::open(&pipe).unwrap();
-    std::fs::remove_file(&pipe).unwrap();
-    std::io::copy(&mut written, &mut std::io::sink()).unwrap();
-    node.wait_for(|| new_client_gets_updated_repository(&node, &origin, &second));
+    std::thread::scope(|scope| {
+        let refresh = scope.spawn(|| new_client_gets_updated_repository(&node, &origin, &second));
+        node.wait_for(|| origin.requests(PACKAGES_PATH).len() == 2);
+        let only_cached = node.get_with_headers(&origin.url(RELEASE_PATH), &["Cache-Control: only-if-cached"]);
+        assert!(String::from_utf8(only_cached.body).unwrap().contains(&old));
+        let moved = pipe.with_extension("moved");
+        std::fs::rename(&pipe, &moved).unwrap();
+        let _reader = std::fs::File::options().read(true).write(true).open(&moved).unwrap();
+        assert!(refresh.join().unwrap());
+    });
 }
 
 #[test]
@@ -416,7 +418,8 @@ fn index_requested_only_once_is_not_prefetched() {
         publish(day, Misbehaviour::NoResponse);
         update(&[RELEASE_PATH, &package_index_path("main")]);
     }
-    assert_eq!(origin.requests(contents).len(), 2, "a recently requested file is prefetched for a limited time");
+    let methods: Vec<_> = origin.requests(contents).into_iter().map(|request| request.method).collect();
+    assert_eq!(methods, ["GET", "HEAD"], "only the next version of the file is checked");
 }
 
 #[test]

@@ -17,10 +17,9 @@ const DELAYED_UPDATES_MAX: usize = 4096;
 pub(crate) enum UpdateDelayReason {
     /// Upstream's version is older than the cached version, because a mirror lags or upstream has rolled back.
     Older,
-    /// A package index that the new top-level metadata (`InRelease`, `repomd.xml`) lists is missing upstream or is
-    /// uncacheable.
+    /// A package index that the new top-level metadata (`InRelease`, `repomd.xml`) lists is missing upstream.
     MissingFiles,
-    /// The download of a package index that the new top-level metadata lists did not complete.
+    /// The download of a package index that the new top-level metadata lists has failed.
     Unfinished,
     /// The new top-level metadata lists a file that is unavailable but is not a package index. Most clients do not need
     /// such files.

@@ -48,8 +48,7 @@ pub(crate) enum FetchOutcome {
     Revalidated,
     /// The cache has changed since the caller's lookup, so the caller should look again.
     AlreadyStored,
-    /// Keep serving the cached version, because upstream's version is older or the package indexes that it lists are
-    /// not all cached yet.
+    /// Keep serving the cached version, because upstream's version is older or lists a file that upstream lacks.
     UpstreamOlder,
     /// The stored version has been replaced by this newer cache entry.
     Replaced(Arc<CacheEntry>),

@@ -32,8 +32,8 @@ use tokio::sync::watch;
 
 use super::ExpectedChecksum;
 use crate::content::{Digest, Url};
-use crate::family::MetadataListing;
 use crate::family::package::{PARENT_DIR, normalise_path};
+use crate::family::{MetadataListing, by_hash_path};
 use crate::telemetry::status;
 use pages::IndexPageDigests;
 use parsing::ActiveParses;
@@ -81,6 +81,13 @@ pub struct MetadataGenerations {
 pub struct ListedFile {
     pub url: Url,
     pub checksum: ExpectedChecksum,
+}
+
+impl ListedFile {
+    /// Returns the `by-hash` URL that the file would have on a Debian mirror.
+    pub fn by_hash_url(&self) -> Option<Url> {
+        Url::parse(&by_hash_path(self.url.as_str(), &self.checksum.digest)).ok()
+    }
 }
 
 impl MetadataGenerations {

@@ -100,7 +100,7 @@ impl FetchPlan {
             withholds_tail: has_digest || is_top_level,
             // Any other digest is somebody's claim, which may be invented.
             blames_mirror: expected.digest_origin() == Some(DigestOrigin::Metadata),
-            // A package index that is cached under its URL counts as in use, and is prefetched again when it changes.
+            // A package index that is cached under its URL counts as in use, and is checked when it changes.
             registers_url: purpose == FetchPurpose::Client || is_package,
             // A fetch of metadata continues, so that the next client gets the new version.
             ends_with_its_clients: purpose == FetchPurpose::Client && is_package,

@@ -11,12 +11,13 @@ use tokio::time::timeout;
 
 use super::RepositorySnapshots;
 use crate::content::{Digest, Url};
-use crate::family::{ContentClass, UrlClassification};
-use crate::fetch::FetchOutcome;
+use crate::family::{ContentClass, UrlClassification, classify_url};
+use crate::fetch::{FetchOutcome, FetchRequest};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::ListedFile;
 use crate::rules::FetchPurpose;
+use crate::store::CacheEntry;
 
 /// How long a request for a package waits for the package index. apt and dnf wait 30 seconds for a response.
 /// After the timeout, the package is downloaded, and the index continues to load for later requests.
@@ -76,20 +77,33 @@ impl RepositorySnapshots {
 
     /// Downloads and parses a package index. The download is not throttled, because a client is waiting.
     async fn load_index(&self, index: &ListedFile) {
-        let components = self.components();
-        let (key, expected) = components.options.cache_url_and_expected_content(&index.url, Some(&index.checksum));
-        if components.find_cached_entry(&key, &expected).await.is_none() {
-            let request = components.new_fetch(
-                components.options.repos.resolve(&index.url),
-                expected.clone(),
-                FetchPurpose::Node,
-            );
-            if let FetchOutcome::Downloading(download) = self.fetcher.fetch(request).await.0 {
-                download.wait_until_stored().await;
-            }
+        let fetch = self.fetch_for_listed_file(index, false);
+        if let Some(entry) = self.find_or_download(&fetch).await {
+            self.fetcher.parse_metadata_if_new(&fetch.url, &entry).await;
         }
-        if let Some(entry) = components.find_cached_entry(&key, &expected).await {
-            self.fetcher.parse_metadata_if_new(&key, &entry).await;
+    }
+
+    /// Builds the node's own fetch of `file`. `is_by_hash` says whether the repository has `by-hash` URLs.
+    pub(super) fn fetch_for_listed_file(&self, file: &ListedFile, is_by_hash: bool) -> FetchRequest {
+        let repos = &self.components().options.repos;
+        let mut resolved = repos.resolve(&file.url);
+        if let Some(hashed) = file.by_hash_url().filter(|_| is_by_hash) {
+            // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
+            // URL.
+            resolved.sources.splice(0..0, repos.resolve(&hashed).sources);
         }
+        let expected = classify_url(&resolved.key).expected_content().with_checksum(&file.checksum);
+        self.components().new_fetch(resolved, expected, FetchPurpose::Node)
+    }
+
+    /// Returns the cached file of `fetch`, after downloading it if necessary.
+    pub(super) async fn find_or_download(&self, fetch: &FetchRequest) -> Option<Arc<CacheEntry>> {
+        let find = || self.components().find_cached_entry(&fetch.url, &fetch.expected);
+        if find().await.is_none()
+            && let FetchOutcome::Downloading(download) = self.fetcher.fetch(fetch.clone()).await.0
+        {
+            download.wait_for_completion().await;
+        }
+        find().await
     }
 }

@@ -7,6 +7,7 @@
 
 mod checksums;
 mod client_roots;
+mod consistency;
 mod imported;
 mod index_loading;
 mod previous_node;
@@ -95,8 +96,8 @@ impl RepositorySnapshots {
         Self { fetcher, state }
     }
 
-    /// Fetches a file. New top-level metadata (`InRelease`, `repomd.xml`) is served only after the package indexes that
-    /// it lists and that clients use are cached. Also returns whether the request joined another request's fetch.
+    /// Fetches a file, and switches its repository to the next generation if the file is new top-level metadata.
+    /// Also returns whether the request joined another request's fetch.
     pub(crate) fn fetch(&self, fetch: FetchRequest) -> BoxFuture<'_, (FetchOutcome, bool)> {
         let (snapshots, request) = (self.clone(), fetch.clone());
         let work = async move { snapshots.fetch_without_collapsing(request).await }.boxed();

@@ -199,7 +199,9 @@ impl RepositorySnapshots {
     ) -> Option<SignatureOutcome> {
         use SignatureOutcome::{Fetched, Paired};
         let (store, url) = (&self.components().store, fetch.url.clone());
-        let current = self.components().options.generations.current_metadata_hash(top_level);
+        let generations = &self.components().options.generations;
+        let current =
+            generations.current_metadata_hash(top_level).filter(|_| !generations.is_being_replaced(top_level));
         let object = client.and_then(|client| self.state.client_generations.get(client, top_level)).or(current)?;
         let paired = self.cached_signature(&object, &url).await;
         let decision = self.components().cache_decision(&fetch.expected, paired.as_ref(), directives);

@@ -1,38 +1,32 @@
 //! Switches a repository from one generation to the next. A generation is one version of the top-level metadata
 //! (`InRelease`, `repomd.xml`), with the package indexes that it lists.
 //!
-//! New top-level metadata is served only after the new versions of the files that clients use are cached. Until then,
-//! for example while a mirror is still synchronising, clients get the complete old generation. If the repository has a
-//! metalink, only versions that the metalink permits are accepted.
+//! New top-level metadata is downloaded under a temporary key, so that the old version stays available. The new version
+//! is served unless its signature is invalid, it comes from a lagging mirror, or the mirror lacks a file that it lists
+//! (`consistency.rs`). If the repository has a metalink, only versions that the metalink permits are accepted.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::stream::{self, StreamExt};
 use http::StatusCode;
 
 use super::RepositorySnapshots;
 use crate::content::{KeyHash, Url};
-use crate::family::{self, MetadataListing, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
     Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, SharedFetchKey,
-    SourceOutcome, UpdateDelayReason, is_caching_failure, merge_etags_and_mark_revalidated,
+    SourceOutcome, is_caching_failure, merge_etags_and_mark_revalidated,
 };
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::repository::metalink::RepomdVersions;
-use crate::repository::{ExpectedChecksum, ListedFile, root};
-use crate::rules::FetchPurpose;
-use crate::store::{CacheEntry, NewObjectMetadata, Store};
+use crate::repository::{ExpectedChecksum, root};
+use crate::store::{CacheEntry, NewObjectMetadata};
 
-/// How long a client waits for new repository metadata and its package indexes to be cached before it is served the old
-/// metadata. The downloads continue in the background.
-const NEW_METADATA_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// Maximum number of concurrent downloads of the package indexes and other files that new repository metadata lists.
-const CONCURRENT_INDEX_DOWNLOADS_MAX: usize = 16;
+/// New top-level metadata that takes longer than this is streamed to clients, which would otherwise time out. pacman
+/// gives up after ten seconds without a byte.
+const WAIT_BEFORE_STREAMING: Duration = Duration::from_secs(5);
 
 /// Maximum number of `repomd.xml` versions from a metalink to try. Older versions are needed while the mirrors are
 /// still synchronising.
@@ -105,9 +99,14 @@ impl RepositorySnapshots {
         })
     }
 
-    /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also fetches the
-    /// listed package indexes that clients use, and then starts to serve the new version.
+    /// Fetches a file. If the file is a new version of top-level metadata (`InRelease`, `repomd.xml`), also decides
+    /// whether to serve that version.
     pub(super) async fn fetch_file_or_switch_metadata(&self, mut fetch: FetchRequest) -> FetchOutcome {
+        if self.components().options.generations.is_being_replaced(&fetch.url)
+            && let Some(download) = self.streamable_next_version(&fetch)
+        {
+            return FetchOutcome::Downloading(download);
+        }
         let next = match self.fetcher.fetch_from_sources(&mut fetch).await {
             SourceOutcome::Final(outcome) => return outcome,
             SourceOutcome::NewTopLevel(next) => next,
@@ -115,25 +114,22 @@ impl RepositorySnapshots {
         let mut others =
             fetch.supplier_of_cached_version().map_or_else(|| fetch.sources.clone(), |it| vec![it.clone()]);
         others.retain(|other| !matches!(&next.from, MetadataSource::Mirror(mirror) if mirror == other));
-        let Some(outcome) = self.switch_to_new_metadata(&fetch, *next).await else {
-            return self.hold_update(&fetch.url);
-        };
+        let outcome = self.switch_to_new_metadata(&fetch, *next).await;
         if !matches!(outcome, FetchOutcome::UpstreamOlder) || others.is_empty() {
             return outcome;
         }
         // A lagging mirror must not hide an update or a withdrawal at the mirror that supplied the cached version.
-        (fetch.sources, fetch.plan.may_use_peers) = (others, false);
-        match self.fetcher.fetch_from_sources(&mut fetch).await {
-            SourceOutcome::NewTopLevel(next) => {
-                self.switch_to_new_metadata(&fetch, *next).await.unwrap_or_else(|| self.hold_update(&fetch.url))
-            }
+        let mut retry = FetchRequest { sources: others, ..fetch.clone() };
+        retry.plan.may_use_peers = false;
+        match self.fetcher.fetch_from_sources(&mut retry).await {
+            SourceOutcome::NewTopLevel(next) => self.switch_to_new_metadata(&fetch, *next).await,
             SourceOutcome::Final(FetchOutcome::Revalidated) => FetchOutcome::Revalidated,
             SourceOutcome::Final(_) => outcome,
         }
     }
 
-    /// Records that the package indexes for the new version of `top_level` are not all cached yet. The returned outcome
-    /// makes the node keep serving the old version.
+    /// Records that the mirror lacks a file that the new version of `top_level` lists. The returned outcome makes the node
+    /// keep serving the old version.
     fn hold_update(&self, top_level: &Url) -> FetchOutcome {
         self.state.held_updates.insert(top_level.key_hash(), self.components().clock.now());
         FetchOutcome::UpstreamOlder
@@ -144,33 +140,44 @@ impl RepositorySnapshots {
         self.state.held_updates.get(&top_level.key_hash()).is_some_and(|held_at| held_at >= since)
     }
 
-    /// Downloads the new top-level metadata `next` and the listed package indexes that clients use, and then starts to
-    /// serve them. Returns `None` if the downloads continue in the background.
-    async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> Option<FetchOutcome> {
+    /// Downloads the new top-level metadata `next` and starts to serve it, or joins the request that is already doing so.
+    async fn switch_to_new_metadata(&self, fetch: &FetchRequest, next: NewTopLevelMetadata) -> FetchOutcome {
         let NewTopLevelMetadata { mut download, from, mut lease } = next;
-        // Use a temporary cache key so that the old version stays available. The new version is parsed once the package
-        // indexes that it lists are cached.
-        let key = KeyHash::of(format!("next {}", fetch.url).as_bytes());
+        let key = next_version_key(&fetch.url);
         download.metadata = NewObjectMetadata { key, digest: fetch.expected.digest().cloned(), ..download.metadata };
         (download.options.withhold_tail, download.options.on_complete, download.options.throttle) = (false, None, None);
-        // If another request is already downloading new metadata for this repository, keep serving the cached version.
         let shared = self.fetcher.join_pending(SharedFetchKey::NextMetadata(fetch.url.key_hash()), fetch);
-        if shared.joined().is_some() {
-            return None;
-        }
         let (snapshots, old) = (self.clone(), fetch.clone());
         let work = async move { snapshots.cache_metadata_or_pass_through(&old, &from, download).await };
-        let switch = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed));
-        let outcome = match fetch.cached {
-            Some(_) => match tokio::time::timeout(NEW_METADATA_WAIT_TIMEOUT, switch).await {
-                Ok(FetchOutcome::Failed(fault)) => FetchOutcome::Stale(fault),
-                Ok(outcome) => outcome,
-                Err(_) => return None,
-            },
-            None => switch.await,
+        let mut switch = shared.run(work.boxed()).map(|outcome| outcome.unwrap_or_else(FetchOutcome::Failed)).boxed();
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut switch => outcome,
+            Some(download) = self.next_version_if_slow(fetch) => {
+                let replacement = self.components().options.generations.begin_replacement(&fetch.url);
+                tasks::spawn("switch to streamed metadata", switch.map(|_| drop(replacement)));
+                download.keep_running();
+                return FetchOutcome::Downloading(download);
+            }
         };
         lease.report_revalidated_version(fetch, &outcome);
-        Some(outcome)
+        match outcome {
+            FetchOutcome::Failed(fault) if fetch.cached.is_some() => FetchOutcome::Stale(fault),
+            outcome => outcome,
+        }
+    }
+
+    /// Returns the download of the next version if its bytes are still arriving after [`WAIT_BEFORE_STREAMING`].
+    async fn next_version_if_slow(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
+        tokio::time::sleep(WAIT_BEFORE_STREAMING).await;
+        let download = self.streamable_next_version(fetch)?;
+        download.advances_without_ending().await.then_some(download)
+    }
+
+    /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first.
+    fn streamable_next_version(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
+        let download = self.components().downloads.find_joinable(&next_version_key(&fetch.url))?;
+        (fetch.plan.may_pass_through && fetch.expected.digest().is_none()).then_some(download)
     }
 
     /// Switches to new top-level metadata. If the store cannot cache the metadata, it is passed through, because
@@ -217,7 +224,7 @@ impl RepositorySnapshots {
                 merge_etags_and_mark_revalidated(&self.components().store, cached, &entry.head);
                 Ok(FetchOutcome::Revalidated)
             }
-            None => self.activate_new_metadata(fetch, from, &entry).await,
+            None => fetch.requester.run_local_task(self.activate_new_metadata(fetch, from, &entry).boxed()).await,
         };
         let _ = self.components().store.remove(entry.key).await;
         switched
@@ -243,7 +250,8 @@ impl RepositorySnapshots {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 return Ok(FetchOutcome::UpstreamOlder);
             }
-            if !self.fetch_indexes_clients_use(fetch, from, cached, &listing).await {
+            let is_already_streamed = generations.is_being_replaced(url);
+            if !is_already_streamed && self.should_wait_for_mirror(fetch, from, cached, &listing).await {
                 return Ok(self.hold_update(url));
             }
         }
@@ -258,6 +266,10 @@ impl RepositorySnapshots {
             .add_key_for_object(entry, url.key_hash(), url.clone())
             .await
             .ok_or_else(removed_error)?;
+        if matches!(from, MetadataSource::Mirror(_)) {
+            // A hook queries the freshness next, which should not cost another upstream request.
+            self.components().store.mark_revalidated(&linked, None);
+        }
         Ok(FetchOutcome::Replaced(linked))
     }
 
@@ -271,124 +283,11 @@ impl RepositorySnapshots {
                 None => !self.fetcher.should_ignore_older_version(fetch, cached),
             }
     }
-
-    /// Fetches the files that the new metadata lists, if clients have requested their previous versions. Returns
-    /// whether the new metadata can be served: either these files are cached, or the time limit for waiting for them
-    /// has passed.
-    async fn fetch_indexes_clients_use(
-        &self,
-        fetch: &FetchRequest,
-        from: &MetadataSource,
-        cached: &CacheEntry,
-        next: &MetadataListing,
-    ) -> bool {
-        let (url, delayed_updates) = (&fetch.url, &self.components().delayed_updates);
-        let mut in_use = Vec::new();
-        for (old, new) in self.components().options.generations.files_changed_by_new_metadata(url, next) {
-            if was_requested_by_client(&self.components().store, &old).await {
-                in_use.push(new);
-            }
-        }
-        let downloads = in_use.into_iter().map(|new| async move {
-            let is_package_index = next.package_index_digests().any(|digest| *digest == new.checksum.digest);
-            let limit = if is_package_index { UpdateDelayReason::Unfinished } else { UpdateDelayReason::Optional }
-                .longest_delay();
-            let result = tokio::time::timeout(limit, self.fetch_listed_index(&new, next.by_hash, from)).await;
-            (new, is_package_index, result)
-        });
-        let mut downloads = stream::iter(downloads).buffer_unordered(CONCURRENT_INDEX_DOWNLOADS_MAX);
-        let mut is_any_missing = false;
-        while let Some((new, is_package_index, result)) = downloads.next().await {
-            let is_delayed = match result {
-                Ok(Ok(())) => continue,
-                Ok(Err(delay_reason)) => {
-                    let delay_reason = if is_package_index { delay_reason } else { UpdateDelayReason::Optional };
-                    // New metadata waits for a missing file only for a limited time. A file that is missing once is
-                    // likely to be missing from the next update too, so that time limit starts again only after an
-                    // update without missing files.
-                    let since = if delay_reason == UpdateDelayReason::Unfinished {
-                        cached.revalidated_at()
-                    } else {
-                        Timestamp::default()
-                    };
-                    delayed_updates.should_delay_update(fetch.key, delay_reason, since, self.components().clock.now())
-                }
-                // The download's timeout equals the longest time for which new metadata may be delayed, so serve the
-                // metadata now.
-                Err(_) => false,
-            };
-            if is_delayed {
-                tracing::info!(%url, part = %new.url, "a file that the new repository metadata lists is not available yet; serving the previous metadata");
-                return false;
-            }
-            tracing::warn!(%url, part = %new.url, "serving the new repository metadata although a file that it lists is missing upstream");
-            is_any_missing = true;
-        }
-        if !is_any_missing {
-            delayed_updates.reset_delay(fetch.key, UpdateDelayReason::MissingFiles);
-            delayed_updates.reset_delay(fetch.key, UpdateDelayReason::Optional);
-        }
-        true
-    }
-
-    /// Caches a file that new metadata lists, or returns the reason why the file is unavailable.
-    async fn fetch_listed_index(
-        &self,
-        listed: &ListedFile,
-        is_by_hash: bool,
-        from: &MetadataSource,
-    ) -> Result<(), UpdateDelayReason> {
-        let fetcher = &self.fetcher;
-        let expected = classify_url(&listed.url).expected_content().with_checksum(&listed.checksum);
-        // A peer that has the top-level metadata also has this file, even if the peer has not announced the file yet.
-        if let (MetadataSource::Peer(peer), Some(key)) = (from, listed.checksum.digest.content_cache_key()) {
-            fetcher.replicate_from_peer(key, *peer).await;
-        }
-        if fetcher.components().find_cached_entry(&listed.url, &expected).await.is_some() {
-            return Ok(());
-        }
-        let mut resolved = self.components().options.repos.resolve(&listed.url);
-        if let Some(hashed) = by_hash_url(listed).filter(|_| is_by_hash) {
-            // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
-            // URL.
-            resolved.sources.splice(0..0, self.components().options.repos.resolve(&hashed).sources);
-        }
-        let fetch = self.components().new_fetch(resolved, expected.clone(), FetchPurpose::Node);
-        let delay_reason = match fetcher.fetch(fetch).await.0 {
-            FetchOutcome::Downloading(download) => {
-                download.wait_for_completion().await;
-                if download.could_not_be_cached() {
-                    return Ok(());
-                }
-                UpdateDelayReason::Unfinished
-            }
-            // Upstream has the file, and it will be passed through to clients uncached.
-            FetchOutcome::Unshared(_, StatusCode::OK) if self.components().store.has_disk_problem() => return Ok(()),
-            FetchOutcome::SmallResponse(_) | FetchOutcome::Unshared(..) => UpdateDelayReason::MissingFiles,
-            _ => UpdateDelayReason::Unfinished,
-        };
-        fetcher.components().find_cached_entry(&listed.url, &expected).await.map(|_| ()).ok_or(delay_reason)
-    }
 }
 
-/// Returns whether a client has requested this file, which an earlier version of the repository metadata lists.
-///
-/// A requested file is cached under its URL or its `by-hash` URL, whereas a prefetched file is cached only under its
-/// digest. A file therefore stops being prefetched once no client has requested it in any of the metadata versions that
-/// the node remembers.
-async fn was_requested_by_client(store: &Store, listed: &ListedFile) -> bool {
-    for url in [Some(&listed.url), by_hash_url(listed).as_ref()].into_iter().flatten() {
-        let entry = store.lookup(url.key_hash()).await.unwrap_or_default();
-        if entry.is_some_and(|entry| entry.digest.as_ref() == Some(&listed.checksum.digest)) {
-            return true;
-        }
-    }
-    false
-}
-
-/// Returns the `by-hash` URL of a file on a Debian mirror.
-fn by_hash_url(listed: &ListedFile) -> Option<Url> {
-    Url::parse(&family::by_hash_path(listed.url.as_str(), &listed.checksum.digest)).ok()
+/// Returns the cache key under which a new version of the top-level metadata at `url` is downloaded.
+fn next_version_key(url: &Url) -> KeyHash {
+    KeyHash::of(format!("next {url}").as_bytes())
 }
 
 /// Returns whether the mirrors were reachable but did not have the requested version.

@@ -408,6 +408,16 @@ impl Download {
         }
     }
 
+    /// Waits until more bytes have arrived or the download has ended, and returns whether it is still incomplete.
+    pub(crate) async fn advances_without_ending(&self) -> bool {
+        let before = self.partial.received_byte_count();
+        self.wait_until(|| match self.has_all_bytes() || self.ending.get().is_some() {
+            true => Some(false),
+            false => (self.partial.received_byte_count() > before).then_some(true),
+        })
+        .await
+    }
+
     /// Waits until the download has succeeded or failed.
     pub async fn wait_for_completion(&self) {
         self.wait_until(|| self.ending.get().map(drop)).await;

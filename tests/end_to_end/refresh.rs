@@ -1,0 +1,97 @@
+//! Tests that a refresh shows the current metadata, however slowly its files arrive.
+
+use imirror_tests::http::Connection;
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::{pseudo_random_bytes, sha256_hex};
+
+use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish_deb_repository};
+
+fn rebuilt_package(day: u8) -> Vec<u8> {
+    pseudo_random_bytes(day.into(), 5000)
+}
+
+/// Publishes an index of more than 100 kB that grows every day. Only the package `rebuilt` changes its content.
+fn publish(origin: &Origin, day: u8) {
+    let (names, rebuilt): (Vec<_>, _) =
+        ((0..700 + u16::from(day)).map(|n| format!("p{n}")).collect(), rebuilt_package(day));
+    let unchanged = names.iter().map(|name| (name.as_str(), name.as_bytes()));
+    publish_deb_repository(origin, day, &unchanged.chain([("rebuilt", &*rebuilt)]).collect::<Vec<_>>());
+}
+
+/// Starts a node that has cached and parsed the first day's metadata.
+fn start_on_first_day() -> (Origin, Node) {
+    let origin = Origin::start();
+    publish(&origin, 1);
+    let node = Node::start(&[origin.address()], "");
+    fetch_metadata(&node, &origin);
+    node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
+    (origin, node)
+}
+
+fn serves_current(node: &Node, origin: &Origin, path: &str) -> bool {
+    node.get(&origin.url(path)).body == *origin.page(path).body
+}
+
+fn misbehave(origin: &Origin, path: &str, misbehaviour: Misbehaviour) {
+    origin.put(path, origin.page(path).with_misbehaviour(misbehaviour));
+}
+
+#[test]
+fn concurrent_clients_get_new_metadata_before_its_index_and_share_that_download() {
+    let (origin, node) = start_on_first_day();
+    let sent_before = origin.body_bytes_sent(PACKAGES_PATH);
+    publish(&origin, 2);
+    misbehave(&origin, PACKAGES_PATH, Misbehaviour::NoResponse);
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
+        std::thread::scope(|scope| {
+            (0..5).for_each(|_| drop(scope.spawn(|| assert!(serves_current(&node, &origin, path), "{path}"))));
+        });
+        origin.release_stalled_responses();
+    }
+    assert_eq!(origin.body_bytes_sent(PACKAGES_PATH) - sent_before, origin.page(PACKAGES_PATH).body.len());
+}
+
+#[test]
+fn slow_top_level_metadata_is_streamed() {
+    let (origin, node) = start_on_first_day();
+    publish(&origin, 2);
+    let release = [format!("Label: {}\n", "x".repeat(100_000)).as_bytes(), &origin.page(RELEASE_PATH).body].concat();
+    let page = Page::new(release.clone()).with_last_modified(&format!("{} GMT", http_date(2)));
+    origin.put(RELEASE_PATH, page.with_misbehaviour(Misbehaviour::TrickleFrom(100)));
+    let mut client = Connection::open(&node.address());
+    client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(RELEASE_PATH), origin.address()));
+    let head = client.read_response(true).unwrap();
+    assert_eq!(head.header("content-length"), Some(&*release.len().to_string()));
+    assert!(serves_current(&node, &origin, PACKAGES_PATH), "the old metadata's checksum no longer applies");
+    origin.release_stalled_responses();
+    assert_eq!(sha256_hex(&node.get(&origin.url(RELEASE_PATH)).body), sha256_hex(&release));
+}
+
+#[test]
+fn missing_or_old_large_index_holds_new_metadata_back() {
+    let (origin, node) = start_on_first_day();
+    let (old_release, old_index) = (origin.page(RELEASE_PATH), origin.page(PACKAGES_PATH));
+    publish(&origin, 2);
+    for index in [old_index.clone().with_status(404), old_index] {
+        origin.put(PACKAGES_PATH, index);
+        assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, *old_release.body);
+    }
+    publish(&origin, 2);
+    assert!(serves_current(&node, &origin, RELEASE_PATH));
+}
+
+#[test]
+fn unrequested_index_is_not_downloaded_and_its_packages_are_revalidated_once() {
+    let (origin, node) = start_on_first_day();
+    let index_bytes = origin.body_bytes_sent(PACKAGES_PATH);
+    for day in 1..=6 {
+        publish(&origin, day);
+        assert!(serves_current(&node, &origin, RELEASE_PATH));
+        for name in ["rebuilt", "p1"].repeat(3) {
+            assert!(serves_current(&node, &origin, &pool_path(name)), "{name} on day {day}");
+        }
+        assert_eq!(origin.requests(&pool_path("p1")).len(), usize::from(day));
+    }
+    assert_eq!(origin.body_bytes_sent(PACKAGES_PATH), index_bytes);
+}
