@@ -95,3 +95,15 @@ fn unrequested_index_is_not_downloaded_and_its_packages_are_revalidated_once() {
     }
     assert_eq!(origin.body_bytes_sent(PACKAGES_PATH), index_bytes);
 }
+
+#[test]
+fn update_is_reported_to_a_hook_until_its_client_has_received_it() {
+    let (origin, node) = start_on_first_day();
+    let path = format!("/-/freshness/{}{RELEASE_PATH}", origin.address());
+    let freshness = || node.request("GET", &path, &node.address(), &[]).body;
+    publish(&origin, 2);
+    node.wait_for(|| freshness() == b"updated\n");
+    assert_eq!(freshness(), b"updated\n");
+    assert!(serves_current(&node, &origin, RELEASE_PATH));
+    assert_eq!(freshness(), b"current\n");
+}

@@ -76,9 +76,9 @@ impl ClientService {
     }
 
     /// Revalidates the cached metadata that the node serves at `target`. Responds with 502 and `stale` if that fails,
-    /// with 409 and `pending` if the node holds back a new version, with `updated` if it now serves a new version, and
-    /// with `current` otherwise. A file that is not cached cannot be stale, and is not fetched. `Location` names the
-    /// other server to which upstream has last redirected the file.
+    /// with 409 and `pending` if the node holds back a new version, with `updated` if `client` last received an older
+    /// version than the node now serves, and with `current` otherwise. A file that is not cached cannot be stale, and is
+    /// not fetched. `Location` names the other server to which upstream has last redirected the file.
     pub(super) async fn report_freshness(
         &self,
         target: Option<ParsedTarget>,
@@ -120,9 +120,10 @@ impl ClientService {
         let (status, text) = match outcome {
             // Respond with 502 rather than 504, because wget retries a 504 for several minutes.
             Outcome::Stale => (StatusCode::BAD_GATEWAY, "stale\n"),
-            Outcome::RefreshModified | Outcome::Collapsed => (StatusCode::OK, "updated\n"),
-            // With 502, every client would download the package indexes that the node is already downloading.
+            // With 502, every client would go to the inconsistent mirror itself.
             _ if self.proxy.snapshots.has_held_update(&key, started_at) => (StatusCode::CONFLICT, "pending\n"),
+            // The apt hooks of earlier releases bypass the node after this response.
+            _ if self.proxy.snapshots.has_client_outdated_version(client, &key) => (StatusCode::OK, "updated\n"),
             _ => (StatusCode::OK, "current\n"),
         };
         let mut response = ProxyResponse::text(status, text, Outcome::Own);

@@ -1,6 +1,7 @@
 //! Determines the checksum that a client expects for a file, based on the metadata that the client has, and decides
 //! what to serve when upstream's content does not match.
 
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -305,6 +306,12 @@ impl RepositorySnapshots {
             Some((used.requested_at, self.components().options.repos.configured_name_for_url(&used.url)?.to_owned()))
         });
         repositories.max().map(|(_, name)| name)
+    }
+
+    /// Returns whether the version of `top_level` that was last served to the address `client` has been replaced.
+    pub(crate) fn has_client_outdated_version(&self, client: IpAddr, top_level: &Url) -> bool {
+        let served = self.state.client_generations.version_for_address(client, top_level);
+        served.is_some_and(|served| self.components().options.generations.is_earlier_version(top_level, &served))
     }
 
     /// Records that a client received or revalidated top-level metadata, because the client will next request the files

@@ -82,6 +82,11 @@ impl ClientMetadataVersions {
         self.0.get(&(client, top_level.key_hash())).map(|(object, _)| object)
     }
 
+    /// Returns the version of `top_level` that was last served to a client at this IP address.
+    pub(super) fn version_for_address(&self, address: IpAddr, top_level: &Url) -> Option<ContentId> {
+        self.version_for_connection(ClientConnection { address, connection: None }, top_level)
+    }
+
     /// Returns when `top_level` was last served to a client at this IP address.
     pub(super) fn last_served_at(&self, address: IpAddr, top_level: &Url) -> Option<Timestamp> {
         self.0.get(&(ClientConnection { address, connection: None }, top_level.key_hash())).map(|(_, at)| at)

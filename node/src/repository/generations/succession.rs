@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::MetadataGenerations;
 use super::state::MetadataGeneration;
+use super::{ContentId, MetadataGenerations};
 use crate::content::Url;
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
@@ -51,6 +51,14 @@ impl MetadataGenerations {
         let state = self.read_state();
         let current = state.top_level_metadata(url).and_then(|top_level| top_level.generations.first());
         current.is_some_and(MetadataGeneration::is_being_replaced)
+    }
+
+    /// Returns whether `object` is a retained version of the top-level metadata at `url`, but not the current one.
+    pub fn is_earlier_version(&self, url: &Url, object: &ContentId) -> bool {
+        let state = self.read_state();
+        state
+            .top_level_metadata(url)
+            .is_some_and(|top_level| top_level.generations[1..].iter().any(|it| it.object == *object))
     }
 
     /// Returns the newest known checksum of the package at `url`, if newer metadata may list another one.
