@@ -107,3 +107,26 @@ fn update_is_reported_to_a_hook_until_its_client_has_received_it() {
     assert!(serves_current(&node, &origin, RELEASE_PATH));
     assert_eq!(freshness(), b"current\n");
 }
+
+#[test]
+fn outage_serves_the_last_generation_whose_index_has_arrived() {
+    for last_complete_day in [1, 2, 5] {
+        let (origin, mut node) = start_on_first_day();
+        for day in 2..=5 {
+            publish(&origin, day);
+            assert!(serves_current(&node, &origin, RELEASE_PATH));
+            if day == last_complete_day {
+                assert!(serves_current(&node, &origin, PACKAGES_PATH));
+                node.wait_for(|| node.status()["repos"][0]["roots"][0]["lists"] == 1);
+            }
+        }
+        origin.set_down(true);
+        node.stop();
+        node.run();
+        let has_newest = format!("If-Modified-Since: {} GMT", http_date(5));
+        assert_eq!(node.get_with_headers(&origin.url(RELEASE_PATH), &[&has_newest]).status, 304);
+        let [release, index] = [RELEASE_PATH, PACKAGES_PATH].map(|path| node.get(&origin.url(path)).body);
+        let release = String::from_utf8(release).unwrap();
+        assert!(release.contains(&http_date(last_complete_day)) && release.contains(&sha256_hex(&index)), "{release}");
+    }
+}

@@ -15,6 +15,7 @@ mod fail_fast;
 mod fast_path;
 mod generated;
 mod operator;
+mod outage;
 mod page_claims;
 mod pass;
 pub mod privacy;
@@ -295,6 +296,11 @@ impl Proxy {
         if let Some(response) = self.serve_signature(request, &expected, directives).await {
             return response;
         }
+        if directives.only_if_cached
+            && let Some((entry, blob)) = self.open_fallback_metadata(request).await
+        {
+            return Ok(self.respond_from_cache(request, entry, blob, Outcome::Stale));
+        }
         if let Some(response) = self.serve_open_fresh_object(request, &expected, directives, epoch) {
             return Ok(response);
         }
@@ -478,6 +484,7 @@ impl Proxy {
             FetchOutcome::AlreadyStored => respond_with_cached(request, None, Outcome::Collapsed).await,
             FetchOutcome::Stale(fault) => {
                 tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
+                let cached = self.open_fallback_metadata(request).await.or(cached);
                 respond_with_cached(&request.without_unconditional_range(), cached, Outcome::Stale).await
             }
             FetchOutcome::SmallResponse(response) => Ok(self.forward_buffered_response(request, &response)),

@@ -14,6 +14,7 @@
 //! Requests can perform lookups while metadata is being parsed: no lock that a lookup needs is held while a file is
 //! read.
 
+mod changes;
 mod pages;
 mod parsing;
 mod paths;
@@ -22,7 +23,6 @@ mod storage;
 mod succession;
 mod view;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,7 +31,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::ExpectedChecksum;
-use crate::content::{Digest, Url};
+use crate::content::Url;
 use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::family::{MetadataListing, by_hash_path};
 use crate::telemetry::status;
@@ -195,38 +195,6 @@ impl MetadataGenerations {
     /// Returns whether any version of the top-level metadata at `top_level` is known.
     pub fn has_top_level_metadata(&self, top_level: &Url) -> bool {
         self.read_state().top_level_metadata(top_level).is_some()
-    }
-
-    /// Compares `next`, a new version of the top-level metadata at `url`, with the versions that the node retains, and
-    /// returns each changed file as a pair of the old file and its replacement. Replacements that the current version
-    /// already lists are omitted. Versions before the current one are considered only for package indexes. Otherwise,
-    /// the node would keep prefetching updates of any other file that one client requested once.
-    pub fn files_changed_by_new_metadata(&self, url: &Url, next: &MetadataListing) -> Vec<(ListedFile, ListedFile)> {
-        let state = self.read_state();
-        let Some((top_level, current)) =
-            state.top_level_metadata(url).and_then(|top_level| Some((top_level, top_level.generations.first()?)))
-        else {
-            return Vec::new();
-        };
-        let listed = |path: &str, checksum: &ExpectedChecksum| {
-            Some(ListedFile { url: Url::parse(&format!("{}{path}", top_level.dir)).ok()?, checksum: checksum.clone() })
-        };
-        let changed =
-            |path: &str| next.files.get(path).filter(|listed| current.listing.files.get(path) != Some(listed));
-        let package_indexes: BTreeSet<&Digest> = next.package_index_digests().collect();
-        let parts = top_level.generations.iter().flat_map(|old| {
-            let is_relevant =
-                |listed: &&ExpectedChecksum| old.object == current.object || package_indexes.contains(&listed.digest);
-            let parts = old.listing.files.iter().filter_map(|(path, checksum)| {
-                let replacement_path = next.path_of_replacement_file(&old.listing, path)?;
-                Some((
-                    listed(path, checksum)?,
-                    listed(replacement_path, changed(replacement_path).filter(is_relevant)?)?,
-                ))
-            });
-            parts.collect::<Vec<_>>()
-        });
-        parts.collect()
     }
 
     /// Returns whether the current metadata of any repository, or an older version that the node still retains, lists

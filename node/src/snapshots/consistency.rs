@@ -41,9 +41,9 @@ impl RepositorySnapshots {
     ) -> bool {
         let (url, delayed_updates) = (&fetch.url, &self.components().delayed_updates);
         let mut in_use = Vec::new();
-        for (old, new) in self.components().options.generations.files_changed_by_new_metadata(url, next) {
-            if !in_use.contains(&new) && self.was_requested_by_client(&old).await {
-                in_use.push(new);
+        for change in self.components().options.generations.files_changed_by_new_metadata(url, next) {
+            if !in_use.contains(&change.new) && self.was_requested_by_client(&change.old).await {
+                in_use.push(change.new);
             }
         }
         let checks = in_use.into_iter().map(|new| async move { (self.check_file(fetch, from, next, &new).await, new) });

@@ -8,6 +8,7 @@
 mod checksums;
 mod client_roots;
 mod consistency;
+mod fallback;
 mod imported;
 mod index_loading;
 mod previous_node;
@@ -153,7 +154,7 @@ impl RepositorySnapshots {
         if let Some(digest) = expected.digest() {
             return Some(metalink::RepomdVersion::new(digest, expected.size()));
         }
-        let _ = timeout(
+        let revalidated = timeout(
             METALINK_REVALIDATION_TIMEOUT,
             self.revalidate_top_level_metadata(url, RequestDirectives::default()),
         )
@@ -163,6 +164,8 @@ impl RepositorySnapshots {
             .find_cached_entry(url, &expected)
             .await
             .filter(|_| root::locate_top_level_metadata(url).is_some())?;
+        let fallback = if revalidated == Ok(false) { self.fallback_for_outage(url).await } else { None };
+        let stored = fallback.unwrap_or(stored);
         let digest = Digest::new(
             Algorithm::Sha256,
             &Sha256::digest(read_metadata_into_memory(&self.components().store, &stored).await.ok()?),

@@ -254,6 +254,9 @@ impl RepositorySnapshots {
             if !is_already_streamed && self.should_wait_for_mirror(fetch, from, cached, &listing).await {
                 return Ok(self.hold_update(url));
             }
+            if root::has_separate_package_indexes(url) {
+                self.keep_as_fallback(url, cached).await;
+            }
         }
         self.activate_signature(url, entry).await;
         // The checksums in the new metadata must be known before any client receives it.

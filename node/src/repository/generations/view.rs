@@ -190,11 +190,7 @@ impl TopLevelMetadata {
     /// Returns the URLs and expected checksums of `paths` according to the current metadata version. Unlisted paths are
     /// skipped.
     fn listed_files<'p>(&self, paths: impl Iterator<Item = &'p String>) -> Vec<ListedFile> {
-        let listed = |path: &String| {
-            let checksum = self.generations.first()?.listing.files.get(path)?.clone();
-            Some(ListedFile { url: Url::parse(&format!("{}{path}", self.dir)).ok()?, checksum })
-        };
-        paths.filter_map(listed).collect()
+        paths.filter_map(|path| self.file_in(&self.generations.first()?.listing, path)).collect()
     }
 
     fn updated_indexes_not_yet_parsed(&self, current: &MetadataGeneration) -> Vec<ListedFile> {

@@ -1,0 +1,59 @@
+//! Matches the files of one generation with their versions in another.
+
+use std::collections::BTreeSet;
+
+use super::state::TopLevelMetadata;
+use super::{ContentId, ListedFile, MetadataGenerations};
+use crate::content::Url;
+use crate::family::MetadataListing;
+
+/// Two different versions of a file that top-level metadata lists.
+pub struct ChangedFile {
+    pub old: ListedFile,
+    pub new: ListedFile,
+    pub is_package_index: bool,
+}
+
+impl TopLevelMetadata {
+    /// Returns the URL and checksum of `path` according to `listing`, which is a version of this metadata.
+    pub(super) fn file_in(&self, listing: &MetadataListing, path: &str) -> Option<ListedFile> {
+        let checksum = listing.files.get(path)?.clone();
+        Some(ListedFile { url: Url::parse(&format!("{}{path}", self.dir)).ok()?, checksum })
+    }
+
+    fn changes(&self, old: &MetadataListing, new: &MetadataListing) -> Vec<ChangedFile> {
+        let package_indexes: BTreeSet<&String> = old.package_indexes.iter().collect();
+        let changes = old.files.iter().filter_map(|(path, checksum)| {
+            let new_path = new.path_of_replacement_file(old, path).filter(|it| new.files.get(*it) != Some(checksum))?;
+            let is_package_index = package_indexes.contains(path);
+            Some(ChangedFile { old: self.file_in(old, path)?, new: self.file_in(new, new_path)?, is_package_index })
+        });
+        changes.collect()
+    }
+}
+
+impl MetadataGenerations {
+    /// Returns the files that `next`, a new version of the top-level metadata at `url`, changes. A package index appears
+    /// once for each of its retained versions. Any other file appears only with its current version, so that a file that
+    /// one client has requested once does not count as in use for long.
+    pub fn files_changed_by_new_metadata(&self, url: &Url, next: &MetadataListing) -> Vec<ChangedFile> {
+        let state = self.read_state();
+        let Some(top_level) = state.top_level_metadata(url) else { return Vec::new() };
+        let mut by_generation = top_level.generations.iter().map(|old| top_level.changes(&old.listing, next));
+        let mut changes = by_generation.next().unwrap_or_default();
+        let indexes: BTreeSet<Url> =
+            changes.iter().filter(|it| it.is_package_index).map(|it| it.new.url.clone()).collect();
+        changes.extend(by_generation.flatten().filter(|change| indexes.contains(&change.new.url)));
+        changes
+    }
+
+    /// Returns the files that have changed from the version `object` of the top-level metadata at `url` to the current
+    /// version. Returns `None` if `object` is not retained, or has been withdrawn.
+    pub fn files_changed_since(&self, url: &Url, object: &ContentId) -> Option<Vec<ChangedFile>> {
+        let state = self.read_state();
+        let top_level = state.top_level_metadata(url)?;
+        let (old, new) =
+            (&top_level.generation_with_hash(Some(*object))?.listing, &top_level.generations.first()?.listing);
+        (old.published <= new.published).then(|| top_level.changes(old, new))
+    }
+}
