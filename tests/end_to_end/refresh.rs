@@ -130,3 +130,23 @@ fn outage_serves_the_last_generation_whose_index_has_arrived() {
         assert!(release.contains(&http_date(last_complete_day)) && release.contains(&sha256_hex(&index)), "{release}");
     }
 }
+
+#[test]
+fn older_response_of_the_supplier_rolls_nothing_back_unless_a_second_mirror_agrees() {
+    for copied_on_day in [1, 3] {
+        let (supplier, other) = (Origin::start(), Origin::start());
+        let config = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", supplier.url("/d"), other.url("/d"));
+        let node = Node::start(&[supplier.address(), other.address()], &config);
+        [&supplier, &other].into_iter().for_each(|origin| publish(origin, 2));
+        fetch_metadata(&node, &supplier);
+        publish(&supplier, 1);
+        let copied_at = format!("{} GMT", http_date(copied_on_day));
+        supplier.put(RELEASE_PATH, supplier.page(RELEASE_PATH).with_last_modified(&copied_at));
+        for misbehaviour in [Misbehaviour::None, Misbehaviour::None, Misbehaviour::Status(500)] {
+            misbehave(&other, RELEASE_PATH, misbehaviour);
+            assert_eq!(node.get(&supplier.url(RELEASE_PATH)).body, *other.page(RELEASE_PATH).body);
+        }
+        publish(&other, 1);
+        assert!(serves_current(&node, &supplier, RELEASE_PATH));
+    }
+}

@@ -48,7 +48,9 @@ pub(super) struct MirrorResults {
     /// The first response that is older than the cached version, and the mirror that sent it.
     older_response: Option<(Box<MirrorResponse>, Url)>,
     /// Whether `older_response` came from the mirror that had supplied the cached version.
-    is_withdrawn: bool,
+    is_supplier_older: bool,
+    /// The number of mirrors that have an older version than the cache.
+    older_count: usize,
 }
 
 impl MirrorResults {
@@ -101,8 +103,6 @@ impl Fetcher {
             return None;
         }
         match response.status {
-            // A mirror that still has a withdrawn version is lagging.
-            StatusCode::NOT_MODIFIED if results.is_withdrawn => None,
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
                 self.components().store.mark_revalidated(
@@ -136,7 +136,7 @@ impl Fetcher {
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => {
                 match self.compare_with_cached_version(fetch, source, response) {
-                    Some(VersionOrder::Same) => (!results.is_withdrawn).then(|| FetchOutcome::Revalidated.into()),
+                    Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated.into()),
                     // The response is older than the cached file, so this mirror may be lagging. Try the other mirrors,
                     // unless the cached file is top-level metadata that could not be parsed, such as a truncated file
                     // or a captive portal's page.
@@ -144,10 +144,10 @@ impl Fetcher {
                         if !fetch.conditions.is_top_level
                             || self.components().options.generations.has_top_level_metadata(&fetch.url) =>
                     {
-                        // The only name of a repository often resolves to several servers, one of which may lag.
-                        if fetch.sources.len() > 1 && fetch.supplier_of_cached_version() == Some(source) {
-                            (results.is_withdrawn, results.older_response) = (true, None);
+                        if fetch.supplier_of_cached_version() == Some(source) {
+                            (results.is_supplier_older, results.older_response) = (true, None);
                         }
+                        results.older_count += 1;
                         results.older_response.get_or_insert_with(|| (Box::new(received), source.clone()));
                         None
                     }
@@ -273,8 +273,11 @@ impl Fetcher {
             return self.outcome_without_content(fetch, sources.mirrors().len(), results).await.into();
         };
         let all_mirrors_are_older = results.reason_to_serve_stale().is_none() && results.error_response.is_none();
-        match fetch.cached.as_ref().filter(|_| !results.is_withdrawn) {
-            Some(entry) if !all_mirrors_are_older || self.should_ignore_older_version(fetch, entry) => {
+        // A mirror's name often resolves to several servers, one of which may lag, so a second mirror must agree.
+        let is_withdrawn = results.is_supplier_older && results.older_count > 1;
+        let may_be_withdrawn = results.is_supplier_older || all_mirrors_are_older;
+        match fetch.cached.as_ref().filter(|_| !is_withdrawn) {
+            Some(entry) if !may_be_withdrawn || self.should_ignore_older_version(fetch, entry) => {
                 FetchOutcome::UpstreamOlder.into()
             }
             _ => self.download_or_pass_through(fetch, sources, &source, *older).await,

@@ -1,7 +1,7 @@
 //! Records which mirror supplied a version of top-level metadata.
 //!
-//! If the supplier later serves an older version, the publisher has withdrawn the update. If another mirror does, that
-//! mirror is lagging. The record is a header of the cached response, so it survives a restart and reaches the peers.
+//! If the supplier later serves an older version, the publisher may have withdrawn the update. If another mirror does,
+//! that mirror is lagging. The record is a header of the cached response, so it survives a restart and reaches the peers.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 

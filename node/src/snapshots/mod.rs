@@ -14,6 +14,7 @@ mod index_loading;
 mod previous_node;
 mod signatures;
 mod switch;
+mod withdrawal;
 
 use std::sync::Arc;
 use std::time::Duration;

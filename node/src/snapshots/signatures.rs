@@ -6,7 +6,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use http::{Method, StatusCode};
 
@@ -21,13 +20,9 @@ use crate::repository::{ContentId, root};
 use crate::rules::CacheDecision;
 use crate::rules::packages::{self, RequestDirectives};
 use crate::rules::supplier::find_supplier;
-use crate::rules::version::{conditional_headers, has_reliable_etag, not_modified_confirms_cached_response};
 use crate::store::{CacheEntry, NewObjectMetadata, Store, run_blocking};
 use crate::telemetry::Outcome;
 use crate::upstream::Request;
-
-/// How long upstream may take to show which version of the metadata a new signature belongs to.
-const METADATA_COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a request for a detached signature.
 pub(crate) enum SignatureOutcome {
@@ -248,7 +243,8 @@ impl RepositorySnapshots {
         if paired.is_some()
             && matches!(&outcome, FetchOutcome::SmallResponse(response) if response.status.is_client_error())
             && !self.checks_signature_of(top_level)
-            && self.upstream_serves_metadata(&fetch, &object, metadata.as_ref()).await == Some(true)
+            && self.upstream_serves_metadata(&fetch, metadata_urls(&fetch), &object, metadata.as_ref()).await
+                == Some(true)
         {
             let _ = store.remove(signature_cache_key(&object)).await;
             return Some(Fetched(outcome, has_joined));
@@ -276,39 +272,7 @@ impl RepositorySnapshots {
             let bytes = read_metadata_into_memory(&self.components().store, signature).await.ok();
             return Some(self.verify_signature(keyring, metadata, bytes).await.is_ok());
         }
-        self.upstream_serves_metadata(fetch, object, metadata).await
-    }
-
-    /// Returns whether upstream serves the metadata `object` beside the signature that `fetch` requests, or `None` if
-    /// upstream does not respond with any version.
-    async fn upstream_serves_metadata(
-        &self,
-        fetch: &FetchRequest,
-        object: &ContentId,
-        metadata: Option<&Arc<CacheEntry>>,
-    ) -> Option<bool> {
-        // An ordinary revalidation would also accept the confirmation of a peer, a metalink or another mirror.
-        let mut check = FetchRequest { sources: metadata_urls(fetch), ..fetch.clone() };
-        // A date proves nothing, because many servers also respond with 304 if their version is older.
-        let cached_headers = metadata.map(|metadata| &metadata.head.headers).filter(|it| has_reliable_etag(it));
-        check.headers.extend(cached_headers.map(conditional_headers).unwrap_or_default());
-        let compare = async {
-            let (mut response, _) = self.fetcher.first_mirror_response(&check, &Method::GET).await.ok()?;
-            match response.status {
-                StatusCode::NOT_MODIFIED => {
-                    Some(not_modified_confirms_cached_response(cached_headers?, &response.headers))
-                }
-                StatusCode::OK => {
-                    let mut hasher = blake3::Hasher::new();
-                    while let Some(chunk) = response.body.next_chunk().await.ok()? {
-                        hasher.update(&chunk);
-                    }
-                    Some(hasher.finalize().as_bytes() == object)
-                }
-                _ => None,
-            }
-        };
-        tokio::time::timeout(METADATA_COMPARISON_TIMEOUT, compare).await.ok()?
+        self.upstream_serves_metadata(fetch, metadata_urls(fetch), object, metadata).await
     }
 
     /// Returns the cache key of the current signature, if `url` is the signature of top-level metadata.

@@ -246,7 +246,8 @@ impl RepositorySnapshots {
         });
         // Check the new metadata's age and listed files. Metadata that cannot be parsed is served without these checks.
         if let (Ok(Ok(listing)), Some(cached)) = (parsed.await, &fetch.cached) {
-            if generations.is_older_than_served_metadata(url, &listing) && !self.is_withdrawn(fetch, from, cached) {
+            if generations.is_older_than_served_metadata(url, &listing) && !self.is_withdrawn(fetch, from, cached).await
+            {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 return Ok(FetchOutcome::UpstreamOlder);
             }
@@ -274,17 +275,6 @@ impl RepositorySnapshots {
             self.components().store.mark_revalidated(&linked, None);
         }
         Ok(FetchOutcome::Replaced(linked))
-    }
-
-    /// Returns whether older metadata from the source `from` means that the publisher has withdrawn the `cached`
-    /// version, and not that the source is lagging.
-    fn is_withdrawn(&self, fetch: &FetchRequest, from: &MetadataSource, cached: &CacheEntry) -> bool {
-        let is_named_by_metalink = fetch.expected.digest().is_some();
-        is_named_by_metalink
-            || match fetch.supplier_of_cached_version() {
-                Some(supplier) => matches!(from, MetadataSource::Mirror(mirror) if mirror == supplier),
-                None => !self.fetcher.should_ignore_older_version(fetch, cached),
-            }
     }
 }
 
