@@ -288,13 +288,15 @@ fn upstream_304_for_another_version_does_not_revalidate_the_cached_copy() {
     let newer = Page::new(new.clone()).with_last_modified("Tue, 03 Jan 2023 03:04:05 GMT");
     origin.put(RELEASE_PATH, Page::new(old.clone()));
     assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
+    // A client that requests metadata again causes one unconditional request.
+    assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
     // Upstream sends a 304 with an ETag that the node has not cached, and sends it again when the node retries
     // unconditionally.
     origin.put(RELEASE_PATH, newer.clone().with_misbehaviour(Misbehaviour::AlwaysNotModified));
     let stale = node.get(&origin.url(RELEASE_PATH));
     assert_eq!((stale.status, &stale.body), (200, &old));
-    assert_eq!(origin.requests(RELEASE_PATH).len(), 3);
-    assert!(!origin.requests(RELEASE_PATH)[2].headers.contains_key("if-none-match"));
+    assert_eq!(origin.requests(RELEASE_PATH).len(), 4);
+    assert!(!origin.requests(RELEASE_PATH)[3].headers.contains_key("if-none-match"));
     // This time the unconditional request returns the new version.
     origin.put(RELEASE_PATH, newer.with_misbehaviour(Misbehaviour::NotModified));
     assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, new);

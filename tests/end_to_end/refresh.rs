@@ -150,3 +150,26 @@ fn older_response_of_the_supplier_rolls_nothing_back_unless_a_second_mirror_agre
         assert!(serves_current(&node, &supplier, RELEASE_PATH));
     }
 }
+
+#[test]
+fn damaged_metadata_with_valid_validators_is_replaced_when_its_client_tries_again() {
+    for (intact, damaged) in [("stable", "stXble"), ("SHA256:", "SHA256X")] {
+        let (origin, node) = start_on_first_day();
+        publish(&origin, 2);
+        let page = origin.page(RELEASE_PATH);
+        let body = String::from_utf8_lossy(&page.body).replace(intact, damaged).into_bytes().into();
+        origin.put(RELEASE_PATH, Page { body, ..page.clone() });
+        assert!(serves_current(&node, &origin, RELEASE_PATH));
+        origin.put(RELEASE_PATH, page);
+        assert!(serves_current(&node, &origin, RELEASE_PATH), "{damaged}");
+
+        let (sent, condition) =
+            (origin.body_bytes_sent(RELEASE_PATH), format!("If-Modified-Since: {} GMT", http_date(2)));
+        assert_eq!(node.get_with_headers(&origin.url(RELEASE_PATH), &[&condition]).status, 304);
+        assert_eq!(
+            origin.body_bytes_sent(RELEASE_PATH),
+            sent,
+            "a client that has accepted the file causes no download"
+        );
+    }
+}

@@ -79,6 +79,7 @@ impl SharedComponents {
         let conditions = FetchConditions {
             purpose,
             force_revalidate: false,
+            may_be_damaged: false,
             is_top_level: root::locate_top_level_metadata(&url).is_some(),
             has_keyring: self.options.keyring_for(&url).is_some(),
             distrusts_peers: !self.options.trusts_peers,
@@ -125,6 +126,12 @@ impl FetchRequest {
         Self { plan: FetchPlan::new(&self.expected, conditions), conditions, ..self }
     }
 
+    /// Returns a fetch that downloads the file from upstream even if the cached version's validators still match.
+    pub(crate) fn ignoring_validators(mut self) -> Self {
+        self.conditions.may_be_damaged = true;
+        self.forcing_revalidation(true)
+    }
+
     /// Returns a fetch of the version with `checksum`, which comes from the repository's metadata.
     pub(crate) fn with_checksum(self, checksum: &ExpectedChecksum) -> Self {
         let expected = self.expected.clone().with_checksum(checksum);
@@ -149,7 +156,8 @@ impl FetchRequest {
 
     /// Returns whether the validators of `entry` are reliable enough for a conditional request.
     pub(super) fn has_reliable_validators(&self, entry: &CacheEntry) -> bool {
-        self.trusts_dates || !self.expected.may_change() || has_reliable_etag(&entry.head.headers)
+        !self.conditions.may_be_damaged
+            && (self.trusts_dates || !self.expected.may_change() || has_reliable_etag(&entry.head.headers))
     }
 
     /// Returns whether this request must not be served with the response to the pending request `other`. The response

@@ -344,8 +344,11 @@ impl Proxy {
                 fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
 
                 fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
-                if fetch.cached.is_some() {
+                if let Some((entry, _)) = &cached {
                     self.components().telemetry.count_revalidation();
+                    if let Some(client) = request.client.filter(|_| request.needs_body_of(entry)) {
+                        fetch = self.snapshots.recheck_if_due(fetch, client);
+                    }
                 }
                 let (outcome, has_joined) = self.snapshots.fetch(fetch).await;
                 if !has_joined && cached.is_none() && expected.digest().is_none() {

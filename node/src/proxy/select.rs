@@ -40,6 +40,13 @@ impl SelectedResponseParts {
 }
 
 impl ClientRequest {
+    /// Returns whether a response from `entry` would have a body, because the client does not have that version.
+    pub(super) fn needs_body_of(&self, entry: &CacheEntry) -> bool {
+        let result =
+            conditional::evaluate_preconditions(&self.method, &self.headers, entry.head.status, &entry.head.headers);
+        self.method == Method::GET && result == PreconditionResult::Full
+    }
+
     /// Describes this request's client as a reader of `expected`.
     pub(super) fn as_reader<'a>(&'a self, expected: &'a ExpectedContent) -> ReaderDescription<'a> {
         let range_request = self.headers.contains_key(RANGE).then_some(&self.headers);

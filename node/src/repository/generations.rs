@@ -197,6 +197,11 @@ impl MetadataGenerations {
         self.read_state().top_level_metadata(top_level).is_some()
     }
 
+    /// Returns whether the top-level metadata with the hash `object` has turned out to be malformed.
+    pub fn is_unparsable(&self, object: &ContentId) -> bool {
+        self.read_state().is_metadata_unparsable(object)
+    }
+
     /// Returns whether the current metadata of any repository, or an older version that the node still retains, lists
     /// `url`.
     pub fn is_listed_in_retained_metadata(&self, url: &Url) -> bool {

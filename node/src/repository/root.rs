@@ -89,6 +89,12 @@ pub fn has_separate_package_indexes(url: &Url) -> bool {
         .is_some()
 }
 
+/// Returns whether `url` is top-level metadata that lists the packages itself, as pacman's `core.db` does.
+pub fn is_own_package_index(url: &Url) -> bool {
+    locate_top_level_metadata(url).is_some_and(|location| location.kind.lists_packages())
+        && !has_separate_package_indexes(url)
+}
+
 /// For an optional file such as `InRelease` or `Release.gpg`, returns the top-level metadata that clients use when the
 /// repository lacks that file.
 pub fn fallback_metadata_url(url: &Url) -> Option<Url> {

@@ -22,6 +22,8 @@ pub struct FetchConditions {
     pub purpose: FetchPurpose,
     /// Whether the requester requires revalidation. If so, `no-cache` is sent to upstream caches too.
     pub force_revalidate: bool,
+    /// Whether the cached copy may have been damaged in transit. The peers may have the same copy.
+    pub may_be_damaged: bool,
     /// Whether the file is top-level metadata (`InRelease`, `repomd.xml`).
     pub is_top_level: bool,
     /// Whether the configuration names a keyring against which this file must be verified.
@@ -66,7 +68,8 @@ pub struct FetchPlan {
 
 impl FetchPlan {
     pub fn new(expected: &ExpectedContent, conditions: FetchConditions) -> Self {
-        let FetchConditions { purpose, force_revalidate, is_top_level, has_keyring, distrusts_peers } = conditions;
+        let FetchConditions { purpose, force_revalidate, may_be_damaged, is_top_level, has_keyring, distrusts_peers } =
+            conditions;
         let (has_digest, is_package) = (expected.digest().is_some(), expected.class == ContentClass::Package);
         let is_shared_within_site = expected.class.is_repository_content();
         // A peer cannot forge content that has a collision-resistant digest from upstream or from the client.
@@ -75,7 +78,8 @@ impl FetchPlan {
             && expected.digest_origin() != Some(DigestOrigin::Peer);
         // Metadata whose signature is verified must come from the same mirror as that signature. A replica of such
         // metadata is harmless, because every cached copy is verified before it is served.
-        let may_use_peers = is_shared_within_site && !has_keyring && (is_verifiable || !distrusts_peers);
+        let may_use_peers =
+            is_shared_within_site && !has_keyring && !may_be_damaged && (is_verifiable || !distrusts_peers);
         // A node in another zone would not apply this node's rate limit for prefetching.
         let may_use_other_zones = may_use_peers && purpose != FetchPurpose::Prefetch;
         let is_same_for_all_nodes = !is_top_level && (has_digest || !(expected.may_change() || force_revalidate));

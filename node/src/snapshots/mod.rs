@@ -12,6 +12,7 @@ mod fallback;
 mod imported;
 mod index_loading;
 mod previous_node;
+mod rechecks;
 mod signatures;
 mod switch;
 mod withdrawal;
@@ -70,6 +71,7 @@ struct RepositorySnapshotsInner {
     client_generations: ClientMetadataVersions,
     previous_nodes: PreviousNodeByClient,
     refreshes: MetadataRevalidationLimiter,
+    rechecks: rechecks::RecheckSchedule,
     index_load_attempts: index_loading::IndexLoadAttempts,
     /// When each top-level metadata file was last kept in service because its next generation was incomplete.
     held_updates: Cache<KeyHash, Timestamp>,
@@ -90,6 +92,7 @@ impl RepositorySnapshots {
             client_generations: ClientMetadataVersions::new(),
             previous_nodes: PreviousNodeByClient::new(),
             refreshes: MetadataRevalidationLimiter::new(),
+            rechecks: rechecks::RecheckSchedule::new(),
             index_load_attempts: index_loading::IndexLoadAttempts::default(),
             held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
