@@ -85,4 +85,5 @@ mod uplink;
 mod visitors;
 mod web_ui;
 mod workstations;
+mod zchunk;
 mod zones;

@@ -166,6 +166,11 @@ impl Fetcher {
             }
             discard_partial_download(partial_object).await;
         }
+        if fetch.url.path().ends_with(".zck")
+            && let Some(response) = self.request_changed_chunks(fetch, source).boxed().await?
+        {
+            return Ok(to_mirror_response(None, response));
+        }
         let cached = fetch.cached_entry_to_revalidate().filter(|entry| fetch.has_reliable_validators(entry));
         let response = send(cached.map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default()).await?;
         let confirms_cached =

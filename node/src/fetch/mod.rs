@@ -27,6 +27,7 @@ mod start;
 mod stored;
 #[cfg(test)]
 pub(crate) mod tests;
+mod zchunk;
 mod zones;
 
 use std::path::Path;

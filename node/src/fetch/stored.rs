@@ -13,11 +13,11 @@ use crate::family::{ContentClass, DigestOrigin, ExpectedContent, classify_url};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::repository::MetadataParseJob;
+use crate::repository::{ListedFile, MetadataParseJob};
 use crate::rules::packages::{self, FreshnessState, RequestDirectives};
 use crate::rules::version::add_etags;
-use crate::rules::{CacheDecision, CachedResponseHead, cross_server};
-use crate::store::{CacheEntry, Store};
+use crate::rules::{CacheDecision, CachedResponseHead, FetchPurpose, cross_server};
+use crate::store::{Blob, CacheEntry, Store};
 
 /// Once an object has this many keys, it is not registered under further URLs that only a client's request connects
 /// with its digest. Such URLs are never contacted, so a client could invent any number of them. The object is still
@@ -111,6 +111,23 @@ impl SharedComponents {
 }
 
 impl Fetcher {
+    /// Opens a file that this node has cached or can copy from a peer. Returns `None` if only upstream has it.
+    pub(crate) async fn open_file_within_site(&self, file: &ListedFile) -> Option<Arc<Blob>> {
+        let components = self.components();
+        let (url, expected) = components.options.cache_url_and_expected_content(&file.url, Some(&file.checksum));
+        let entry = match components.find_cached_entry(&url, &expected).await {
+            Some(entry) => entry,
+            None if components.site.is_available_from_peers(&expected.cache_lookup_key(&url)) => {
+                let fetch = components.new_fetch(components.options.repos.resolve(&url), expected, FetchPurpose::Node);
+                let download = self.fetch_only_from_peers(&fetch).await?;
+                download.keep_running();
+                download.wait_until_stored().await?
+            }
+            None => return None,
+        };
+        components.store.open_blob(&entry).await.ok()
+    }
+
     /// Returns the callback to run when the download for `fetch` ends.
     pub(super) fn download_completion_callback(&self, fetch: &FetchRequest) -> CompletionCallback {
         let (fetcher, url, previous) = (self.clone(), fetch.url.clone(), fetch.cached.clone());

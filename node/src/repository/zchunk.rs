@@ -1,9 +1,11 @@
-//! Decompresses zchunk (`.zck`) files. The format has a header that lists separately compressed chunks, so that clients
-//! can download only the chunks that changed. This module reads a file sequentially.
+//! Reads zchunk (`.zck`) files. The format has a header that lists separately compressed chunks, so that clients can
+//! download only the chunks that changed.
 //!
-//! Chunk checksums are not verified, because the digest of the whole file has already been checked.
+//! Chunk checksums only identify chunks. They are not verified, because a digest covers the whole file.
 
+use std::collections::HashMap;
 use std::io::{self, Read};
+use std::ops::Range;
 
 use zstd::bulk::Decompressor;
 
@@ -20,10 +22,91 @@ const OPTIONAL_ELEMENTS_FLAG: u64 = 1 << 1;
 /// The zchunk header flag that indicates that each chunk also has a checksum of its decompressed data.
 const UNCOMPRESSED_CHECKSUMS_FLAG: u64 = 1 << 2;
 
-/// The compressed and decompressed sizes of a chunk, in bytes.
-struct ChunkSizes {
+/// An entry of the header. Sizes are in bytes.
+#[derive(PartialEq, Eq, Hash)]
+struct Chunk {
+    /// The first bytes of the checksum, of which the shortest type has this many.
+    checksum: [u8; 16],
     compressed: usize,
     decompressed: usize,
+}
+
+/// The header of a zchunk file. The chunks follow it without gaps.
+pub(crate) struct ZchunkHeader {
+    /// The header's size in bytes, from the start of the file.
+    pub(crate) length: u64,
+    is_compressed: bool,
+    chunks: Vec<Chunk>,
+}
+
+/// A part of a file that an earlier version of the file contains too.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ReusedRange {
+    pub(crate) range: Range<u64>,
+    /// The offset of the same bytes in the earlier version.
+    pub(crate) old_offset: u64,
+}
+
+impl ZchunkHeader {
+    /// Returns the size of the header in bytes, given the first bytes of the file.
+    ///
+    /// # Errors
+    /// Fails if `lead` is not the start of a zchunk file, or if the header is larger than 32 MiB.
+    pub(crate) fn length_from_lead(mut lead: &[u8]) -> io::Result<u64> {
+        let available = lead.len();
+        let (checksum_bytes, rest) = read_lead(&mut lead)?;
+        Ok((available - lead.len()) as u64 + checksum_bytes + rest)
+    }
+
+    /// Reads exactly the header from the start of a file.
+    ///
+    /// # Errors
+    /// Fails if the header is truncated, is malformed, or uses an unsupported feature.
+    pub(crate) fn read(input: impl Read) -> io::Result<Self> {
+        let mut input = input.take(u64::MAX);
+        let (checksum_bytes, rest) = read_lead(&mut input)?;
+        skip_bytes(&mut input, checksum_bytes)?;
+        let mut header = Vec::new();
+        if input.by_ref().take(rest).read_to_end(&mut header)? as u64 != rest {
+            return Err(invalid_zchunk_error("the header is truncated"));
+        }
+        let (is_compressed, chunks) = parse_chunk_index(&mut &header[..], checksum_bytes)?;
+        Ok(Self { length: u64::MAX - input.limit(), is_compressed, chunks })
+    }
+
+    /// Returns the parts of this file that the file with the header `old` contains too, in ascending order.
+    pub(crate) fn ranges_shared_with(&self, old: &Self) -> Vec<ReusedRange> {
+        let old_offsets: HashMap<&Chunk, u64> = old.chunk_ranges().map(|(chunk, range)| (chunk, range.start)).collect();
+        let mut shared: Vec<ReusedRange> = Vec::new();
+        for (chunk, range) in self.chunk_ranges().filter(|(_, range)| !range.is_empty()) {
+            let Some(&old_offset) = old_offsets.get(chunk) else { continue };
+            match shared.last_mut().filter(|last| last.range.end == range.start) {
+                Some(last) if last.old_offset + (range.start - last.range.start) == old_offset => {
+                    last.range.end = range.end
+                }
+                _ => shared.push(ReusedRange { range, old_offset }),
+            }
+        }
+        shared
+    }
+
+    fn chunk_ranges(&self) -> impl Iterator<Item = (&Chunk, Range<u64>)> {
+        self.chunks.iter().scan(self.length, |end, chunk| {
+            let start = std::mem::replace(end, *end + chunk.compressed as u64);
+            Some((chunk, start..*end))
+        })
+    }
+}
+
+/// Reads the start of a file. Returns the sizes of the header's checksum, which comes next, and of the rest of the header.
+fn read_lead(input: &mut impl Read) -> io::Result<(u64, u64)> {
+    let mut magic = [0; MAGIC.len()];
+    input.read_exact(&mut magic)?;
+    let (checksum_bytes, rest) = (checksum_length(read_varint(input)?)?, read_varint(input)?);
+    if magic != MAGIC || rest > HEADER_BYTES_MAX {
+        return Err(invalid_zchunk_error("the header is invalid"));
+    }
+    Ok((checksum_bytes, rest))
 }
 
 /// A reader that yields the decompressed content of a zchunk file.
@@ -31,7 +114,7 @@ pub struct ZchunkReader<R> {
     input: R,
     /// `None` if the chunks are not compressed.
     decompressor: Option<Decompressor<'static>>,
-    chunks: std::vec::IntoIter<ChunkSizes>,
+    chunks: std::vec::IntoIter<Chunk>,
     compressed: Vec<u8>,
     decompressed: Vec<u8>,
     /// The number of bytes of `decompressed` that have already been returned.
@@ -44,20 +127,7 @@ impl<R: Read> ZchunkReader<R> {
     /// # Errors
     /// Fails if the file is truncated, is malformed, or uses an unsupported feature.
     pub fn new(mut input: R) -> io::Result<Self> {
-        let mut magic = [0; MAGIC.len()];
-        input.read_exact(&mut magic)?;
-        let checksum_bytes = checksum_length(read_varint(&mut input)?)?;
-        let length = read_varint(&mut input)?;
-        if magic != MAGIC || length > HEADER_BYTES_MAX {
-            return Err(invalid_zchunk_error("the header is invalid"));
-        }
-        skip_bytes(&mut input, checksum_bytes)?;
-        let mut header = Vec::new();
-        input.by_ref().take(length).read_to_end(&mut header)?;
-        if header.len() as u64 != length {
-            return Err(invalid_zchunk_error("the header is truncated"));
-        }
-        let (is_compressed, chunks) = parse_chunk_index(&mut &header[..], checksum_bytes)?;
+        let ZchunkHeader { is_compressed, chunks, .. } = ZchunkHeader::read(&mut input)?;
         let mut file = Self {
             input,
             decompressor: None,
@@ -80,7 +150,7 @@ impl<R: Read> ZchunkReader<R> {
         Ok(file)
     }
 
-    fn decompress_chunk(&mut self, chunk: &ChunkSizes) -> io::Result<()> {
+    fn decompress_chunk(&mut self, chunk: &Chunk) -> io::Result<()> {
         self.compressed.clear();
         self.position = 0;
         self.input.by_ref().take(chunk.compressed as u64).read_to_end(&mut self.compressed)?;
@@ -111,8 +181,8 @@ impl<R: Read> Read for ZchunkReader<R> {
     }
 }
 
-/// Parses the zchunk header. Returns whether the chunks are compressed, and their sizes.
-fn parse_chunk_index(header: &mut &[u8], checksum_bytes: u64) -> io::Result<(bool, Vec<ChunkSizes>)> {
+/// Parses the zchunk header. Returns whether the chunks are compressed, and their entries.
+fn parse_chunk_index(header: &mut &[u8], checksum_bytes: u64) -> io::Result<(bool, Vec<Chunk>)> {
     skip_bytes(header, checksum_bytes)?;
     let flags = read_varint(header)?;
     if flags & !(OPTIONAL_ELEMENTS_FLAG | UNCOMPRESSED_CHECKSUMS_FLAG) != 0 {
@@ -137,14 +207,16 @@ fn parse_chunk_index(header: &mut &[u8], checksum_bytes: u64) -> io::Result<(boo
     let _count = read_varint(&mut index)?;
     let mut chunks = Vec::new();
     while !index.is_empty() {
-        skip_bytes(&mut index, chunk_checksum_bytes)?;
+        let mut checksum = [0; 16];
+        index.read_exact(&mut checksum)?;
+        skip_bytes(&mut index, chunk_checksum_bytes - checksum.len() as u64)?;
         let mut length = || {
             usize::try_from(read_varint(&mut index)?)
                 .ok()
                 .filter(|n| *n <= CHUNK_BYTES_MAX)
                 .ok_or_else(|| invalid_zchunk_error(&format!("a chunk exceeds {CHUNK_BYTES_MAX} bytes")))
         };
-        chunks.push(ChunkSizes { compressed: length()?, decompressed: length()? });
+        chunks.push(Chunk { checksum, compressed: length()?, decompressed: length()? });
     }
     Ok((is_compressed, chunks))
 }
@@ -215,7 +287,9 @@ pub(super) mod tests {
             if i == 0 {
                 compressor = zstd::bulk::Compressor::with_dictionary(3, piece).unwrap();
             }
-            index.extend(vec![7; if flags & UNCOMPRESSED_CHECKSUMS_FLAG == 0 { 16 } else { 32 }]);
+            index.extend(
+                &blake3::hash(&compressed).as_bytes()[..if flags & UNCOMPRESSED_CHECKSUMS_FLAG == 0 { 16 } else { 32 }],
+            );
             index.extend([encode_varint(compressed.len()), encode_varint(piece.len())].concat());
             data.extend(compressed);
         }
@@ -263,6 +337,20 @@ pub(super) mod tests {
         }
         assert!(decompress_all(&build_zchunk_file(1, true, &pieces)).is_err(), "data streams are not supported");
         assert!(decompress_all(&build_zchunk_file(0, true, &[])).is_err());
+    }
+
+    #[test]
+    fn unchanged_chunks_are_found_and_merged_if_adjacent_in_both_files() {
+        let old = build_zchunk_file(0, false, &[b"", b"one", b"two", b"six", b"ten"]);
+        let new = build_zchunk_file(0, false, &[b"", b"ten", b"one", b"two", b"new", b"six"]);
+        let [old_header, header] = [&old, &new].map(|file| ZchunkHeader::read(&file[..]).unwrap());
+        assert_eq!(ZchunkHeader::length_from_lead(&new[..10]).unwrap(), header.length);
+        let shared = header.ranges_shared_with(&old_header).into_iter().map(|ReusedRange { range, old_offset }| {
+            let bytes = &new[range.start as usize..range.end as usize];
+            assert!(old[old_offset as usize..].starts_with(bytes));
+            String::from_utf8_lossy(bytes)
+        });
+        assert_eq!(shared.collect::<Vec<_>>(), ["ten", "onetwo", "six"]);
     }
 
     #[test]

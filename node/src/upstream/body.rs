@@ -10,8 +10,10 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http_body::{Body, Frame, SizeHint};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
+use super::Timeouts;
 use super::exchange::{Http1Body, fault_from_hyper_error};
 use super::http2::Http2Body;
 use super::queue::Ticket;
@@ -24,6 +26,8 @@ pub(super) enum BodySource {
     Http2(Http2Body),
     /// The complete body of a pipelined response.
     Buffered(Bytes),
+    /// A file that the node assembles from cached bytes and from the responses to range requests.
+    Assembled(mpsc::Receiver<Bytes>),
     /// The body is empty, has been read or has failed.
     Ended,
 }
@@ -38,7 +42,7 @@ impl BodySource {
     fn enforced_length(&self) -> Option<u64> {
         match self {
             Self::Http1(body) => body.incoming.size_hint().exact(),
-            Self::Http2(_) => None,
+            Self::Http2(_) | Self::Assembled(_) => None,
             Self::Buffered(bytes) => Some(bytes.len() as u64),
             Self::Ended => Some(0),
         }
@@ -52,6 +56,7 @@ impl BodySource {
                 .map_ok(Frame::data)
                 .map_err(|error| Cause::Truncated { host: host.clone(), detail: format!("HTTP/2: {error}").into() }),
             Self::Buffered(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
+            Self::Assembled(chunks) => chunks.poll_recv(cx).map(|chunk| chunk.map(Frame::data).map(Ok)),
             Self::Ended => Poll::Ready(None),
         }
     }
@@ -115,6 +120,17 @@ impl UpstreamBody {
         };
         body.finish_if_complete();
         body
+    }
+
+    /// Creates a body from `chunks`, which fails as truncated if they end before the `Content-Length` in `headers`.
+    pub fn assembled(chunks: mpsc::Receiver<Bytes>, headers: &HeaderMap, host: &str) -> Self {
+        let (unlimited, stall_timeout) = (Arc::new(RateLimiter::new(None)), Timeouts::PACKAGE_MANAGER_DEFAULTS.stall);
+        Self::new(BodySource::Assembled(chunks), headers, Vec::new(), host.into(), unlimited, stall_timeout)
+    }
+
+    /// Returns whether the remaining bytes are [assembled](Self::assembled), and so do not measure upstream's traffic.
+    pub fn is_assembled(&self) -> bool {
+        matches!(self.source, BodySource::Assembled(_))
     }
 
     /// Returns the length of the whole body, if upstream reported it.

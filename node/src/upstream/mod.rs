@@ -11,6 +11,7 @@
 mod attempt;
 mod blocked;
 mod body;
+mod byteranges;
 mod connect;
 pub mod destination;
 mod dial;
@@ -44,6 +45,7 @@ use http::header::LOCATION;
 use http::{HeaderMap, Method, StatusCode};
 
 pub use body::UpstreamBody;
+pub use byteranges::RangesReader;
 pub use connect::NextHop;
 pub use destination::ListenAddress;
 pub use exchange::RequestBody;

@@ -31,6 +31,7 @@ pub enum DownloadSource {
 impl DownloadSource {
     /// Returns the next bytes, or `None` at the end of a complete body. The bytes are counted in `telemetry`, if given.
     pub(super) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
+        let telemetry = telemetry.filter(|_| !self.is_assembled());
         let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
             Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::count_bytes_from_upstream),
             Self::Peer(peer) => (peer.next_chunk().await?, Telemetry::count_bytes_from_peers),
@@ -39,6 +40,10 @@ impl DownloadSource {
             count(telemetry, chunk.len() as u64);
         }
         Ok(chunk)
+    }
+
+    fn is_assembled(&self) -> bool {
+        matches!(self, Self::Upstream(response) if response.body.is_assembled())
     }
 
     /// Returns whether the end of the body is marked by something other than the connection closing.
@@ -61,6 +66,9 @@ pub(super) struct Supplier {
     pub(super) host: Arc<str>,
     /// The description for `imirror status` and the access log.
     pub(super) log_name: Arc<str>,
+    /// Whether most bytes come from an earlier version in the cache. Their rate says nothing about the server, and a
+    /// parallel range request would only waste the uplink.
+    pub(super) is_assembled: bool,
 }
 
 impl Supplier {
@@ -71,6 +79,7 @@ impl Supplier {
             mirror: None,
             host: name.into(),
             log_name: SquidHierarchy::Sibling(name).to_string().into(),
+            is_assembled: false,
         }
     }
 }
@@ -96,6 +105,7 @@ impl OpenResponse {
             DownloadSource::Upstream(response) => Supplier {
                 provenance,
                 peer: None,
+                is_assembled: body.is_assembled(),
                 mirror: mirror.cloned(),
                 host: response.url.host().into(),
                 log_name: response.via.to_string().into(),

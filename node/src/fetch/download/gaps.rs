@@ -123,11 +123,16 @@ impl Download {
         Fault::internal("the download was suspended, because no client reads it and others need its connection")
     }
 
+    /// Returns the length of the file, or `None` if the download makes no parallel range requests at present.
+    fn length_for_parallel_requests(&self) -> Option<u64> {
+        self.partial.total_length().filter(|_| !self.suppliers.lock().current.is_assembled)
+    }
+
     /// Queues a parallel range request for a range that a client is waiting for, if the range starts far beyond the
     /// bytes downloaded so far.
     pub(super) fn queue_range_if_far_ahead(&self, range: Range<u64>) {
         let contiguous_end = self.partial.end_of_received_data_at(0);
-        let Some(total) = self.partial.total_length() else { return };
+        let Some(total) = self.length_for_parallel_requests() else { return };
         if range.start < contiguous_end.saturating_add(PARALLEL_RANGE_DISTANCE_BYTES_MIN) || range.start >= total {
             return;
         }
@@ -144,7 +149,7 @@ impl Download {
     /// Queues a parallel range request for the rest of the file, if possible, because the source has stalled at offset
     /// `at`.
     pub(super) fn queue_request_for_remainder(&self, at: u64) {
-        let Some(total) = self.partial.total_length() else { return };
+        let Some(total) = self.length_for_parallel_requests() else { return };
         let mut range_requests = self.range_requests.lock();
         if !range_requests.has_failed {
             range_requests.is_source_stalled = true;

@@ -30,7 +30,7 @@ impl Download {
     /// # Errors
     /// Fails if upstream contradicts a length that only an untrusted peer has stated.
     pub(super) async fn wait_for_better_source(&self, supplier: &Supplier) -> Result<OpenResponse, Fault> {
-        if !self.object_metadata().has_byte_exact_digest() {
+        if !self.object_metadata().has_byte_exact_digest() || supplier.is_assembled {
             return std::future::pending().await;
         }
         let mut refused = Vec::new();
@@ -103,7 +103,7 @@ impl Download {
         let is_throttled = self.options.throttle.is_some() && !self.has_readers() || self.destination.is_replica();
         let is_measurable = self.object_metadata().has_byte_exact_digest() && !is_throttled && self.should_continue();
         let mut meter = self.meter.lock();
-        match self.remaining_bytes().filter(|_| is_measurable) {
+        match self.remaining_bytes().filter(|_| is_measurable && !supplier.is_assembled) {
             Some(bytes) if meter.is_none() => *meter = Some(self.engine.rates.start_meter(self.id_of(supplier), bytes)),
             Some(_) => {}
             None => *meter = None,

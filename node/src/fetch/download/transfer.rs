@@ -53,7 +53,8 @@ impl ResponseBodyReceiver {
         };
         let started = Instant::now();
         let result = self.receive(&mut writes).await;
-        if self.response.supplier.peer.is_none() && download.options.throttle.is_none() {
+        let supplier = &self.response.supplier;
+        if supplier.peer.is_none() && !supplier.is_assembled && download.options.throttle.is_none() {
             let bytes = (writes.buffer.end - at).saturating_sub(RATE_MEASUREMENT_SKIP_BYTES);
             download.engine.site.record_download_rate(None, bytes, started.elapsed());
         }

@@ -47,6 +47,20 @@ impl MetadataGenerations {
         changes
     }
 
+    /// Returns the versions that the earlier generations list of the file at `url`, newest first.
+    pub fn earlier_versions_of_file(&self, url: &Url) -> Vec<ListedFile> {
+        let versions = self.find_in_repositories(url, |_, top_level, path| {
+            let (current, earlier) = top_level.generations.split_first()?;
+            let path = path
+                .strip_prefix(&*top_level.relative_path)
+                .filter(|path| current.listing.files.contains_key(*path))?;
+            let version_in =
+                |old: &MetadataListing| top_level.file_in(old, old.path_of_replacement_file(&current.listing, path)?);
+            Some(earlier.iter().filter_map(|generation| version_in(&generation.listing)).collect())
+        });
+        versions.unwrap_or_default()
+    }
+
     /// Returns the files that have changed from the version `object` of the top-level metadata at `url` to the current
     /// version. Returns `None` if `object` is not retained, or has been withdrawn.
     pub fn files_changed_since(&self, url: &Url, object: &ContentId) -> Option<Vec<ChangedFile>> {

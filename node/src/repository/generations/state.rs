@@ -81,7 +81,7 @@ pub(super) struct TopLevelMetadata {
     pub(super) dir: String,
     /// The directory of the files that this metadata lists, as a percent-decoded path relative to the repository's base
     /// URL. The path is empty or ends with a slash.
-    relative_path: String,
+    pub(super) relative_path: String,
     /// The retained versions of this metadata, newest first. Never empty.
     pub(super) generations: Vec<MetadataGeneration>,
     /// When a client last requested this metadata, in milliseconds since the Unix epoch.
