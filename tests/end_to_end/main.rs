@@ -41,6 +41,7 @@ mod node_lists;
 mod operations;
 mod ostree;
 mod packages;
+mod patches;
 mod power_cut;
 mod prefetch;
 mod prefetch_upgrades;

@@ -36,6 +36,7 @@ pub use classify::{
     classify_url, is_checksum_file,
 };
 use classify::{InstallerFile, PathClassification};
+pub use deb::pdiff;
 pub use display_name::{display_name, package_or_image_name};
 pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;

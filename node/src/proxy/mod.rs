@@ -198,6 +198,7 @@ impl Proxy {
         let is_inherited = matches!(inherited, PreviousNodeChecksum::Checksum(..));
         if !is_inherited && !RequestDirectives::from_headers(&request.headers).only_if_cached {
             snapshots.refresh_metadata_for_client(url, classification, request.client, &inherited).await;
+            snapshots.follow_patch_request(url);
             snapshots.prepare_imported_package(url, classification).await;
             snapshots.prepare_sharing_with_untrusted_peers(url, classification).await;
         }

@@ -11,7 +11,7 @@ use crate::family::{MetadataFormat, Package};
 
 /// Maximum size of a decompressed package index, in bytes. Debian's largest is about 60 MB, and Fedora's `primary` is
 /// about 300 MB.
-const DECOMPRESSED_INDEX_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
+pub(super) const DECOMPRESSED_INDEX_BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 
 /// Maximum number of packages in one index.
 const PACKAGES_PER_INDEX_MAX: u64 = 4_000_000;

@@ -9,6 +9,7 @@ mod generations;
 pub mod list;
 pub mod metalink;
 pub mod name_index;
+pub mod patching;
 pub mod resolve;
 pub mod root;
 pub mod signature;

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::RepositorySnapshots;
 use crate::content::{Digest, Url};
-use crate::family::{ContentClass, UrlClassification, classify_url};
+use crate::family::{ContentClass, UrlClassification, classify_url, index_identity};
 use crate::fetch::{FetchOutcome, FetchRequest};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -28,9 +28,33 @@ const INDEX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 const REMEMBERED_INDEX_ATTEMPTS_MAX: usize = 1024;
 
-/// When the node last tried to load each package index. An index's lock is held while that index is loaded, so that
-/// pipelined requests do not all parse it.
-pub(super) struct IndexLoadAttempts(Cache<Digest, Arc<Mutex<Option<Timestamp>>>>);
+/// The last attempt to load or patch each package index, by its [`index_identity`]. The lock is held during an attempt, so
+/// that pipelined requests do not all parse the index, and do not download an index that is being patched.
+pub(super) struct IndexLoadAttempts(Cache<String, Arc<Mutex<LastAttempt>>>);
+
+/// The digest of the file that the node last tried to load, and the time of that attempt.
+#[derive(Default)]
+pub(super) struct LastAttempt(Option<(Digest, Timestamp)>);
+
+impl IndexLoadAttempts {
+    pub(super) fn of(&self, index: &ListedFile) -> Arc<Mutex<LastAttempt>> {
+        let Ok(attempt) =
+            self.0.get_or_insert_with(&index_identity(index.url.as_str()), || Ok::<_, Infallible>(Arc::default()));
+        attempt
+    }
+}
+
+impl LastAttempt {
+    /// Records an attempt to load `index` and returns true, unless the same file has been tried recently.
+    pub(super) fn begin_if_due(&mut self, index: &ListedFile, now: Timestamp) -> bool {
+        let digest = &index.checksum.digest;
+        let is_due = self.0.as_ref().is_none_or(|(last, at)| last != digest || now.since(*at) >= INDEX_RETRY_DELAY);
+        if is_due {
+            self.0 = Some((digest.clone(), now));
+        }
+        is_due
+    }
+}
 
 impl Default for IndexLoadAttempts {
     fn default() -> Self {
@@ -58,18 +82,15 @@ impl RepositorySnapshots {
 
     /// Loads the package indexes that may list the package at `url`, until one of them does.
     async fn load_indexes_until_listed(self, url: Url) {
-        let (attempts, components) = (&self.state.index_load_attempts.0, self.components());
-        let generations = &components.options.generations;
+        let generations = &self.components().options.generations;
         for index in generations.unparsed_indexes_for_package(&url) {
-            let Ok(attempt) =
-                attempts.get_or_insert_with(&index.checksum.digest, || Ok::<_, Infallible>(Arc::default()));
-            let mut attempted_at = attempt.lock().await;
+            let mut attempt = self.state.index_load_attempts.of(&index).lock_owned().await;
             if generations.current_checksum(&url).is_some() {
                 return;
             }
-            let now = components.clock.now();
-            if attempted_at.is_none_or(|at| now.since(at) >= INDEX_RETRY_DELAY) {
-                *attempted_at = Some(now);
+            // The index may have been patched while this request was waiting for the lock.
+            let is_unparsed = generations.unparsed_indexes_for_package(&url).contains(&index);
+            if is_unparsed && attempt.begin_if_due(&index, self.components().clock.now()) {
                 self.load_index(&index).await;
             }
         }

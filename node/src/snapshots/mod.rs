@@ -11,6 +11,7 @@ mod consistency;
 mod fallback;
 mod imported;
 mod index_loading;
+mod patches;
 mod previous_node;
 mod rechecks;
 mod signatures;
@@ -79,6 +80,8 @@ struct RepositorySnapshotsInner {
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
     verification_slots: Semaphore,
+    /// Lets one package index be patched at a time, which bounds the memory for patches.
+    patching_slot: Semaphore,
 }
 
 impl RepositorySnapshots {
@@ -97,6 +100,7 @@ impl RepositorySnapshots {
             held_updates: Cache::new(REMEMBERED_HELD_UPDATES_MAX),
             trusted: Cache::new(REMEMBERED_VALID_SIGNATURES_MAX),
             verification_slots: Semaphore::new(CONCURRENT_SIGNATURE_CHECKS_MAX),
+            patching_slot: Semaphore::new(1),
         });
         Self { fetcher, state }
     }

@@ -2,6 +2,7 @@
 
 mod metadata;
 mod packages;
+pub mod pdiff;
 mod relation;
 mod release;
 mod version;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::state::TopLevelMetadata;
+use super::state::{TopLevelMetadata, index_name_from_digest};
 use super::{ContentId, ListedFile, MetadataGenerations};
-use crate::content::Url;
-use crate::family::MetadataListing;
+use crate::content::{Digest, Url};
+use crate::family::{MetadataListing, index_identity};
 
 /// Two different versions of a file that top-level metadata lists.
 pub struct ChangedFile {
@@ -19,6 +19,13 @@ impl TopLevelMetadata {
     pub(super) fn file_in(&self, listing: &MetadataListing, path: &str) -> Option<ListedFile> {
         let checksum = listing.files.get(path)?.clone();
         Some(ListedFile { url: Url::parse(&format!("{}{path}", self.dir)).ok()?, checksum })
+    }
+
+    /// Returns all compression formats in which `listing` has the package index at `path`.
+    pub(super) fn formats_in(&self, listing: &MetadataListing, path: &str) -> Vec<ListedFile> {
+        let identity = index_identity(path);
+        let paths = listing.package_indexes.iter().filter(|other| index_identity(other) == identity);
+        paths.filter_map(|path| self.file_in(listing, path)).collect()
     }
 
     fn changes(&self, old: &MetadataListing, new: &MetadataListing) -> Vec<ChangedFile> {
@@ -59,6 +66,23 @@ impl MetadataGenerations {
             Some(earlier.iter().filter_map(|generation| version_in(&generation.listing)).collect())
         });
         versions.unwrap_or_default()
+    }
+
+    /// Returns all compression formats of one version of the package index at `url`. `digest` is that version's digest in
+    /// the format of `url`. The result is empty unless a retained generation lists the version.
+    pub fn formats_of_index(&self, url: &Url, digest: &Digest) -> Vec<ListedFile> {
+        let formats = self.find_in_repositories(url, |_, top_level, path| {
+            let path = path.strip_prefix(&*top_level.relative_path)?;
+            let mut listings = top_level.generations.iter().map(|generation| &generation.listing);
+            let listing = listings.find(|listing| listing.files.get(path).is_some_and(|it| it.digest == *digest))?;
+            Some(top_level.formats_in(listing, path))
+        });
+        formats.unwrap_or_default()
+    }
+
+    /// Returns whether the package index `file` has been parsed in exactly this version and format.
+    pub fn has_parsed_index(&self, file: &ListedFile) -> bool {
+        self.read_state().has_parsed_index(&index_name_from_digest(&file.checksum.digest))
     }
 
     /// Returns the files that have changed from the version `object` of the top-level metadata at `url` to the current

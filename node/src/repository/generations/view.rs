@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use super::state::{MetadataGeneration, TopLevelMetadata, index_name_from_digest};
 use super::{ContentId, ListedFile, MetadataGenerations};
 use crate::content::Url;
-use crate::family::{MetadataFormat, package_name_with_arch};
+use crate::family::{MetadataFormat, index_identity, package_name_with_arch};
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 use crate::repository::catalogue::PackageCatalogue;
@@ -194,18 +194,26 @@ impl TopLevelMetadata {
     }
 
     fn updated_indexes_not_yet_parsed(&self, current: &MetadataGeneration) -> Vec<ListedFile> {
-        let mut missing: BTreeMap<&str, ListedFile> = BTreeMap::new();
+        let mut missing: BTreeMap<Url, ListedFile> = BTreeMap::new();
         for earlier in &self.generations[1..] {
             for (path, checksum) in &earlier.listing.files {
                 if !earlier.parsed_indexes.contains_key(&*index_name_from_digest(&checksum.digest)) {
                     continue;
                 }
                 let Some(next) = current.listing.path_of_replacement_file(&earlier.listing, path) else { continue };
-                let Some(checksum) = current.listing.files.get(next) else { continue };
-                let is_parsed = current.parsed_indexes.contains_key(&*index_name_from_digest(&checksum.digest));
-                if let (false, Ok(url)) = (is_parsed, Url::parse(&format!("{}{next}", self.dir))) {
-                    missing.insert(next, ListedFile { url, checksum: checksum.clone() });
+                let formats = self.formats_in(&current.listing, next);
+                if formats
+                    .iter()
+                    .any(|it| current.parsed_indexes.contains_key(&*index_name_from_digest(&it.checksum.digest)))
+                {
+                    continue;
                 }
+                // Patches yield the uncompressed index, which mirrors list but usually do not have.
+                let file = match index_identity(next) == next {
+                    true => formats.into_iter().min_by_key(|format| format.checksum.size),
+                    false => self.file_in(&current.listing, next),
+                };
+                missing.extend(file.map(|file| (file.url.clone(), file)));
             }
         }
         missing.into_values().collect()
