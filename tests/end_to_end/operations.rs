@@ -209,8 +209,6 @@ fn startup_failure_reports_cause_and_remedy() {
     expect(&node, &[&node.address(), "another imirror or apt-cacher-ng", "`listen` or IMIRROR_LISTEN"], 1);
     drop(taken);
 
-    expect(&new_node().with_env_var("http_proxy", "socks5://proxy.example.org"), &["http_proxy", "socks5"], 2);
-
     let node = new_node().with_env_var("IMIRROR_SOCKET", "/proc/nowhere/control.sock");
     expect(&node, &["/proc/nowhere", "--socket or IMIRROR_SOCKET"], 1);
 

@@ -318,3 +318,14 @@ fn every_configured_upstream_is_tried() {
     let node = Node::start(&[origin.address()], &format!("[repos.lab]\nupstreams = {upstreams:?}\n"));
     assert_eq!(node.request("GET", "/lab/a_1_all.deb", &node.address(), &[]).status, 200);
 }
+
+#[test]
+fn node_with_a_socks_variable_warns_and_connects_directly() {
+    let origin = Origin::start();
+    origin.put("/a_1_all.deb", Page::new(vec![1; 100]));
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "")
+        .with_env_var("all_proxy", format!("socks5://{}", reserve_loopback_port()));
+    node.run();
+    node.wait_for_log("all_proxy uses socks5://");
+    assert_eq!(node.get(&origin.url("/a_1_all.deb")).status, 200);
+}

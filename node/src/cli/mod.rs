@@ -254,9 +254,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             print_text_or_json(&findings, output, |findings| {
                 tables::wrap_lines(&doctor::format_findings(findings), terminal_width(), doctor::TEXT_COLUMN)
             })?;
-            let has_warning = !loaded.warnings.is_empty()
-                || loaded.proxy_problem.is_some()
-                || findings.iter().any(|finding| finding.describe_problem().is_some());
+            let has_warning =
+                !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.describe_problem().is_some());
             return Ok(ExitCode::from(if !doctor::has_no_failed_check(&findings) || strict && has_warning {
                 4
             } else {
@@ -347,7 +346,7 @@ fn print_config_warnings(loaded: &LoadedConfig) {
     for warning in &loaded.warnings {
         let _ = writeln!(io::stderr(), "imirror: warning: {warning}");
     }
-    for problem in loaded.token_problem.iter().chain(&loaded.proxy_problem) {
+    if let Some(problem) = &loaded.token_problem {
         let _ = writeln!(io::stderr(), "imirror: warning: {problem}");
     }
 }

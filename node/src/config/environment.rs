@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use imirror_common::proxy_url::ProxyUrl;
 
-use super::raw::{ConfigProblem, RawSettings, RawValue, SettingOrigin};
+use super::raw::{RawSettings, RawValue, SettingOrigin};
 use super::surroundings::ProcessEnvironment;
 use super::units::{self, DEFAULT_HTTP_PROXY_PORT};
 use crate::os::net;
@@ -14,38 +14,25 @@ use crate::os::net;
 const PROXY_VARIABLES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
 /// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
-/// `no_proxy`.
-///
-/// # Errors
-/// Fails if the variables require a proxy and the node can use none of them, because it must not bypass that proxy.
-pub(super) fn apply_proxy_variables(
-    raw: &mut RawSettings,
-    environment: &ProcessEnvironment,
-) -> Result<Vec<String>, ConfigProblem> {
+/// `no_proxy`. An invalid or unsupported proxy URL causes only a warning, because it may be meant for other programs.
+pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &ProcessEnvironment) -> Vec<String> {
     if raw.settings.contains_key("upstream.proxy") {
-        return Ok(Vec::new());
+        return Vec::new();
     }
     let exceptions = environment.variable("no_proxy").or_else(|| environment.variable("NO_PROXY")).unwrap_or_default();
-    let mut unusable = Vec::new();
     for name in PROXY_VARIABLES {
-        match environment.variable(name).map(normalise_proxy_url) {
-            None => {}
-            Some(Err(reason)) => unusable.push((name, reason)),
-            Some(Ok(url)) if proxy_points_at_this_node(&url, raw) => {
-                raw.warnings.push(format!("{name} points to this node itself, so the node ignores this variable"));
-            }
+        let reason = match environment.variable(name).map(normalise_proxy_url) {
+            None => continue,
+            Some(Err(reason)) => reason,
+            Some(Ok(url)) if proxy_points_at_this_node(&url, raw) => "points to this node itself".into(),
             Some(Ok(url)) => {
-                raw.warnings
-                    .extend(unusable.iter().map(|(other, why)| format!("{other} {why}, so the node uses {name}")));
                 raw.set("upstream.proxy", RawValue::Text(url), SettingOrigin::Variable(name.into()));
-                return Ok(exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect());
+                return exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect();
             }
-        }
+        };
+        raw.warnings.push(format!("{name} {reason}, so the node ignores this variable"));
     }
-    let Some((name, reason)) = unusable.into_iter().next().filter(|_| exceptions != "*") else { return Ok(Vec::new()) };
-    let message =
-        format!("the value {reason}. Set `[upstream] proxy` to an HTTP proxy, or to \"\" to connect directly");
-    Err(ConfigProblem { origin: SettingOrigin::Variable(name.into()), message })
+    Vec::new()
 }
 
 /// Normalises a proxy URL by adding the default scheme and port. The error message omits the URL, because it may

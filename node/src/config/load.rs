@@ -37,8 +37,6 @@ pub struct LoadedConfig {
     /// The error if a site token is configured but is unreadable or invalid. The daemon must refuse to start in that
     /// case.
     pub token_problem: Option<ConfigProblem>,
-    /// The error if the environment requires a proxy that the node cannot use.
-    pub proxy_problem: Option<ConfigProblem>,
 }
 
 /// One line of the output of `imirror config`, with secrets redacted.
@@ -53,8 +51,7 @@ pub struct DisplayedSetting {
 impl LoadedConfig {
     /// Fails with the problems that keep a node from starting, but do not affect the other subcommands.
     pub fn check_node_can_start(&self) -> Result<(), ConfigError> {
-        let problems: Vec<_> = self.token_problem.iter().chain(&self.proxy_problem).cloned().collect();
-        if problems.is_empty() { Ok(()) } else { Err(ConfigError(problems)) }
+        self.token_problem.clone().map_or(Ok(()), |problem| Err(ConfigError(vec![problem])))
     }
 
     /// Returns `settings`, followed by a copy of each renamed setting under its former key, which scripts may look for.
@@ -138,7 +135,7 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     let is_container = std::process::id() == 1;
     config.is_trial = files.is_empty() && !is_service && !is_container;
     config.site.token = token;
-    config.upstream.no_proxy = no_proxy.clone().unwrap_or_default();
+    config.upstream.no_proxy = no_proxy;
     let missing = missing_keyring_warnings(&raw, &config);
     raw.warnings.extend(missing);
     Ok(LoadedConfig {
@@ -147,7 +144,6 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
         files,
         warnings: raw.warnings,
         token_problem,
-        proxy_problem: no_proxy.err(),
     })
 }
 

@@ -367,10 +367,8 @@ fn environment_proxy_applies_only_if_none_is_configured() {
     assert!(loaded.warnings[0].contains("this node itself"), "{:?}", loaded.warnings);
     let socks = ("http_proxy", "socks5://u:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@x:1080");
     let loaded = machine.load(&[socks]).unwrap();
-    assert!(loaded.check_node_can_start().unwrap_err().to_string().contains("http_proxy: the value uses socks5://"));
-    for direct in [("IMIRROR_UPSTREAM_PROXY", ""), ("no_proxy", "*")] {
-        machine.load(&[socks, direct]).unwrap().check_node_can_start().unwrap();
-    }
+    assert!(loaded.config.upstream.proxy.is_none());
+    assert!(loaded.warnings[0].starts_with("http_proxy uses socks5://"), "{:?}", loaded.warnings);
     let loaded = machine.load(&[socks, ("HTTPS_PROXY", "http://squid"), ("NO_PROXY", "a, b,c")]).unwrap();
     let proxy = loaded.config.upstream.proxy.as_ref().unwrap();
     assert_eq!((proxy.host.as_str(), proxy.port), ("squid", 1080));
