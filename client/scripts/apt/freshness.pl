@@ -7,7 +7,10 @@
 # shared/freshness.sh implements the same rule.
 my $UPSTREAM_TIMEOUT = 5;
 
-my ($is_upstream_silent, %revalidation_sockets);
+# How often a request is repeated because the node has received newer metadata than it has just served.
+my $REPEATS_MAX = 2;
+
+my ($is_upstream_silent, %revalidation_sockets, %repeat_counts);
 
 # Returns whether apt requests metadata whose checksum it does not know yet. A signature follows its Release file.
 sub is_mutable_metadata {
@@ -20,7 +23,12 @@ sub handle_metadata {
   my ($node_url, $request, $response) = @_;
   my $uri = field($request, 'URI');
   my $freshness = query_freshness($node_url);
-  if ($freshness =~ m{\AHTTP/1[.]\d (?:502|200.*\r\n\r\nupdated)}s) {
+  if ($freshness =~ /\A\S+ 200.*\r\n\r\nupdated/s && $repeat_counts{$uri}++ < $REPEATS_MAX) {
+    debug("$uri: $node has a newer version now");
+    unlink field($request, 'Filename');
+    return handle_apt_message($request);
+  }
+  if ($freshness =~ /\A\S+ 502/) {
     # apt requests Release files one at a time. Make the node wait for all the others at once.
     $revalidation_sockets{$_} //= send_request($node, freshness_path($_))
       for grep { is_mutable_metadata($pending{$_}) } keys %pending;

@@ -2,7 +2,7 @@
 # --- Choosing and probing nodes
 
 # Timeouts in seconds. `imirror client choose` has its own timeout, so $CHOOSE_TIMEOUT only guards against a damaged
-# binary. $FRESHNESS_TIMEOUT is longer than a node waits for upstream before it serves stale metadata.
+# binary. After $FRESHNESS_TIMEOUT, apt gets the metadata that the node has served.
 my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT, $FRESHNESS_TIMEOUT) = (2, 5, 10);
 
 # apt's timeout in seconds for a server that has failed a probe.

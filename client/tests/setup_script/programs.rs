@@ -110,6 +110,23 @@ fn apt_does_not_send_a_request_to_the_node_again_after_both_have_timed_out() {
     assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(code), Stdio::null()), "1 2 Timeout");
 }
 
+#[test]
+fn apt_repeats_a_request_at_the_node_after_an_update_and_accepts_an_unanswered_freshness_query() {
+    let code = r#"
+        ($node, $configuration) = ('node:1', '');
+        $is_server_reachable{'example.org:80'} = 1;
+        for my $updates (0, 1, 9) {
+          ($apt, $node_transport, $trial_transport) = map { new_peer() } 1 .. 3;
+          my @responses = ("HTTP/1.0 200 OK\r\n\r\nupdated\n") x $updates;
+          no warnings 'redefine';
+          *query_freshness = sub { shift @responses // '' };
+          handle_apt_message("600 URI Acquire\nURI: http://example.org/$updates/Release\nIndex-File: true\n");
+          handle_node_message("201 URI Done\nURI: http://node:1/example.org/$updates/Release\n") while %pending;
+          print join(' ', map { scalar(() = $_->{output} =~ /^URI/gm) } $node_transport, $trial_transport, $apt), ';';
+        }"#;
+    assert_eq!(run_with_interpreter(&["perl"], &apt_transport_with_main(code), Stdio::null()), "1 0 1;2 0 1;3 0 1;");
+}
+
 /// The two downloads meet at a named pipe, so neither ends unless both are running.
 #[test]
 #[ignore = "needs dash and busybox"]
