@@ -151,3 +151,27 @@ fn read_only_hook_skips_one_package_manager_and_a_directory_of_a_user_stops_the_
     let output = lab.client.sh(&format!("chown 4242 /usr/local/lib; ! {set_up}"));
     assert!(output.contains("a user other than root can change /usr/local/lib,"), "{output}");
 }
+
+/// A curl whose requests time out at once if they depend on the uplink and allow at most ten seconds.
+const CONGESTED_CURL_SCRIPT: &str = r#"#!/bin/sh
+case "$*" in */-/proxy.pac*) ;; *' -m 2 '* | *' -m 10 '*) exit 28 ;; esac
+exec /usr/bin/curl "$@"
+"#;
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn hooks_keep_a_working_node_when_their_requests_for_metadata_time_out() {
+    let lab = HooksFixture::new("dash");
+    lab.origin.put("/list", Page::new(lab.origin.url("").into_bytes()));
+    std::fs::write(lab.client.path("/usr/sbin/curl"), CONGESTED_CURL_SCRIPT).unwrap();
+    lab.client.sh(&format!(
+        "chmod 755 /usr/sbin/curl; rm -r /var/cache/dnf; printf '[listed]\\nmirrorlist={}' >/etc/yum.repos.d/listed.repo",
+        lab.origin.url("/list")
+    ));
+    for (command, path) in REFRESH_COMMANDS {
+        let output = lab.client.sh(command);
+        let mut downloads = lab.origin.requests(path).into_iter().filter(|seen| !seen.headers.contains_key("range"));
+        assert!(downloads.all(|seen| seen.headers.contains_key("via")), "{command}: {output}");
+        assert!(!output.contains(STALE_WARNING), "{command}: {output}");
+    }
+}

@@ -56,7 +56,7 @@ class Imirror(dnf.Plugin):
                 file.write(settings.encode(errors='replace'))
                 file.seek(0)
                 result = subprocess.run(
-                    [PROGRAM, str(os.getpid())], stdin=file, stdout=subprocess.PIPE, check=False, timeout=60)
+                    [PROGRAM, str(os.getpid())], stdin=file, stdout=subprocess.PIPE, check=False, timeout=120)
             for line in result.stdout.decode().splitlines():
                 repo_id, key, value = line.split(' ', 2)
                 setattr(repos[repo_id], key, value.split(',') if key == 'baseurl' else value)

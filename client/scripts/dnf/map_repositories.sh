@@ -282,12 +282,19 @@ print_url_hash() { # TEXT
   printf %.16s "$(printf %s "$1" | sha256sum)"
 }
 
-# Succeeds if the node can serve the repository. Tries each base URL, because the first one may be down.
+# Succeeds if the node can serve the repository. Tries each base URL, because the first one may be down. If none
+# responds in time, dnf waits for the first slow one with its own timeout.
 # Reads $list, $upstream_urls, $node. Sets $at (the base URL on the node), and $why if it fails.
 probe_repository() {
-  if [ -n "$list" ]; then serves_repomd; return; fi
-  for url in $upstream_urls; do ! at_node "$url" || ! serves_repomd || return 0; done
-  return 1
+  if [ -n "$list" ]; then serves_repomd || is_upstream_slow "$list"; return; fi
+  slow_url=''
+  for url in $upstream_urls; do
+    at_node "$url" || continue
+    ! serves_repomd || return 0
+    ! is_upstream_slow "$url" || slow_url=${slow_url:-$at}
+  done
+  at=$slow_url
+  [ -n "$at" ]
 }
 
 # Succeeds if the node serves a repomd.xml under $at.

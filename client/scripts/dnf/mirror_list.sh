@@ -22,10 +22,18 @@ map_list() {
   # The node sends dnf's weekly `countme` request, unless the URL forbids it.
   case $countme:$at in 1:*) ;; *\?*) at="$at&countme=0" ;; *) at="$at?countme=0" ;; esac
   base_urls=$upstream_urls list_on_node=$at
-  url_of_file "$at" ''
+  map_list_within $UPSTREAM_TIMEOUT 10 && return
+  # The short timeouts suit a machine without internet access. Before bypassing the cache, allow dnf's own timeout.
+  [ -z "$list_text" ] && server_of "$list" && node_reaches "$server" && map_list_within 30 30
+}
+
+# Makes one attempt for `map_list`.
+# Reads $list_on_node, $base_urls and the variables of `map_list`. Sets those of `map_list`, and $list_text.
+map_list_within() { # CONNECT_SECONDS SECONDS
+  url_of_file "$list_on_node" ''
   # The node and this machine download the list at the same time. The node's status and mirrors come before the `|`.
-  lists=$({ request 10 "$file_url" && print_mirrors "$answer"; printf %s "$code"; } | {
-    text=$(run_curl -fL --connect-timeout $UPSTREAM_TIMEOUT -m 10 --max-filesize 1048576 "$list") || text=''
+  lists=$({ request "$2" "$file_url" && print_mirrors "$answer"; printf %s "$code"; } | {
+    text=$(run_curl -fL --connect-timeout "$1" -m "$2" --max-filesize 1048576 "$list") || text=''
     cat && printf '|%s' "$text"
   })
   node_mirrors=${lists%%|*} list_text=${lists#*|} why='its mirror list cannot be downloaded or has no usable mirror'

@@ -148,6 +148,10 @@ add_next_server() {
   settings="${settings}Server = http://${node%:*}:$zeros${node##*:}/${at#*//*/}$newline" zeros=0$zeros
 }
 
+# How many seconds the node may take to download a database from a mirror that works. pacman itself would bypass the
+# node after ten seconds without data. The node reports a silent mirror much earlier than this.
+DATABASE_TIMEOUT=300
+
 chosen_mirrors=''
 # Chooses the mirror whose database pacman gets through the node: the one at URL, or else the first one that works.
 # Fails if that mirror works only without the node. A mirror's repositories usually fail together, so the choice is
@@ -165,13 +169,16 @@ choose_mirror() { # URL
       ;;
   esac
   mirror=$1
-  if has_current_database; then
+  if has_current_database 10; then
     :
   elif working_mirror=$(print_working_mirror "$section.db" print_servers); then
     mirror=$working_mirror
-    [ "$mirror" != "$1" ] && is_cacheable "$mirror" "$is_signed" && has_current_database || return
+    [ "$mirror" != "$1" ] || is_upstream_slow "$1" || return
+    is_cacheable "$mirror" "$is_signed" && has_current_database $DATABASE_TIMEOUT || return
   elif [ "$why" = "$STALE" ]; then
     warn_of_stale_metadata "repository $section"
+  elif is_upstream_slow "$1"; then
+    has_current_database $DATABASE_TIMEOUT || [ "$why" != "$STALE" ] || warn_of_stale_metadata "repository $section"
   fi
   chosen=$mirror/ chosen_mirrors="$chosen_mirrors $base=${chosen%/"$section"/*} "
   at_node "$mirror"
@@ -179,8 +186,8 @@ choose_mirror() { # URL
 
 # Succeeds if the node serves the current database of the repository's mirror.
 # Reads $mirror, $section. Sets $at, and $why if it fails.
-has_current_database() {
-  at_node "$mirror" && node_serves "$mirror" "$at/$section.db" || return
+has_current_database() { # SECONDS
+  at_node "$mirror" && node_serves "$mirror" "$at/$section.db" "$1" || return
   ! has_stale_metadata "repository $section" "$at/$section.db" || { why=$STALE && return 1; }
 }
 

@@ -169,6 +169,14 @@ node_reaches() { # SCHEME://HOST[:PORT]
   case $? in 0) ;; 3 | 5) return 1 ;; *) get 2 "http://$node$PROBE?$1/" >/dev/null ;; esac
 }
 
+# Succeeds if the last request got no response although the node is up and knows of no outage of URL's server. On a
+# congested uplink, a single TLS connection can take ten seconds, and a direct connection would be no faster. A report
+# must name only repositories that the node has served, so this always fails with $IMIRROR_CHECK.
+# Reads $code, $IMIRROR_CHECK and the variables of `request`.
+is_upstream_slow() ( # URL
+  [ -z "${code:-}${IMIRROR_CHECK:-}" ] && server_of "$1" && request 2 "http://$node$PROBE?$server/"
+)
+
 has_chosen_node=''
 # Chooses a node with `find_node` on the first call, and returns the same result on later calls.
 # Sets $node, $has_chosen_node, and $why if it fails.

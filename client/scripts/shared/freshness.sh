@@ -4,8 +4,8 @@
 
 STALE='the node has only an old copy of its metadata'
 stale_warnings=''
-# Upstream works if it accepts a connection within two seconds and responds within this many, which is as long as a node
-# waits before it serves a stale copy. apt/freshness.pl implements the same rule.
+# Upstream works if it accepts a connection within two seconds and responds within this many. apt/freshness.pl
+# implements the same rule.
 UPSTREAM_TIMEOUT=5
 
 # Succeeds if a repository may use its metadata file PATH under NODE_URL: the node's copy is current, or upstream fails

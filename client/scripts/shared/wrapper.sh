@@ -111,7 +111,7 @@ node_can_serve() { # URL
 
 # Succeeds if the node serves the metadata at NODE_URL, which belongs to the repository at URL.
 # Reads $node. Sets the variables of `probe_node` and `request`.
-node_serves() { # URL NODE_URL
+node_serves() { # URL NODE_URL SECONDS
   probe_node "${2#http://"$node"}" "$2"
   case $? in
     0) return 0 ;;
@@ -119,7 +119,7 @@ node_serves() { # URL NODE_URL
     # After an error response, `request` finds out the reason.
     *) request 2 "$2" && return ;;
   esac
-  [ -z "$code" ] && node_can_serve "$1" && request 10 "$2"
+  [ -z "$code" ] && node_can_serve "$1" && request "$3" "$2"
 }
 
 # Succeeds if a repository can be fetched through a node. The node is chosen when the first cacheable repository is

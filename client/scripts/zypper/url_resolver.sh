@@ -42,7 +42,8 @@ load_node() {
   return 1
 } 2>/dev/null
 
-# Succeeds if the node serves the repository's repomd.xml, and that file does not hide updates.
+# Succeeds if the node serves the repository's repomd.xml, and that file does not hide updates. libzypp gives a
+# plugin only 30 seconds, so a slow download is left to its own timeout.
 # Reads $work, $node, $url, $list. Sets $at, and $why if it fails.
 node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
@@ -50,7 +51,8 @@ node_has_repository() {
   # Wait only once in each run for a server that is silent.
   server_of "$url$list" && set -- "$server" "$work/silent-${server#*://}"
   [ ! -e "$2" ] || return 0
-  node_serves "$url$list" "$file_url" && accept_node_metadata "$url$list" "$at" $REPOMD print_upstream_urls || return
+  node_serves "$url$list" "$file_url" 10 || is_upstream_slow "$url$list" || return
+  accept_node_metadata "$url$list" "$at" $REPOMD print_upstream_urls || return
   [ -z "$stale_warnings" ] || is_reachable "$1/" || true >"$2"
 }
 

@@ -136,6 +136,7 @@ fn dnf_hook_waits_only_once_for_a_silent_mirror_list() {
         "{}{}cd {} && rm -f pipe && mkfifo pipe
          request() {{ timeout 30 cat pipe >&2 || echo alone >&2; code=''; false; }}
          run_curl() {{ timeout 30 sh -c 'echo together >pipe'; false; }}
+         node_reaches() {{ false; }}
          HERE=. node=node:1 list=http://example.org/list; map_list || echo unchanged",
         installable_script_text("client.sh"),
         read_script_sources()["dnf/mirror_list.sh"],
