@@ -176,12 +176,16 @@ fn apt_downloads_from_an_https_upstream() {
 }
 
 pub(super) fn create_rpm_repository(root: &Path) -> PathBuf {
-    let spec = "Name: imirror-hello\nVersion: 1.0\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n%description\ntest\n\
+    create_rpm_repository_with_version(root, "1.0")
+}
+
+pub(super) fn create_rpm_repository_with_version(root: &Path, version: &str) -> PathBuf {
+    let spec = "Name: imirror-hello\nVersion: VERSION\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n%description\ntest\n\
                 %install\nmkdir -p %{buildroot}/usr/share/hello\ncp %{_sourcedir}/data %{buildroot}/usr/share/hello/data\n\
                 %files\n/usr/share/hello/data\n";
     std::fs::create_dir_all(root.join("repo/Packages")).unwrap();
     std::fs::create_dir_all(root.join("SOURCES")).unwrap();
-    std::fs::write(root.join("hello.spec"), spec).unwrap();
+    std::fs::write(root.join("hello.spec"), spec.replace("VERSION", version)).unwrap();
     std::fs::write(root.join("SOURCES/data"), pseudo_random_bytes(2, 2_000_000)).unwrap();
     run_command(
         Command::new("rpmbuild")

@@ -82,6 +82,7 @@ mod store;
 mod top;
 mod unreachable_nodes;
 mod unstored;
+mod updates;
 mod uplink;
 mod visitors;
 mod web_ui;

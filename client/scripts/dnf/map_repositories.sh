@@ -51,6 +51,7 @@ plan_repository() {
   # The output is separated by spaces, so it cannot represent an ID that contains white space.
   case $id in *[[:space:]]*) echo '- direct' && return 0 ;; esac
   changes='' at='' list_copy=''
+  expire_unconfirmed_metadata
   may_use_node || usable=''
   case $proxy in
     _none_) proxy='' ;;
@@ -63,6 +64,7 @@ plan_repository() {
   esac
   if [ -z "$usable" ] || is_list_unneeded || ! choose_node || { load_result && { [ -z "$at" ] || ! may_refresh; }; }
   then
+    mark_unconfirmed_run
     print_changes
   else
     check_and_print &
@@ -73,6 +75,7 @@ plan_repository() {
 # Sets $at.
 check_and_print() {
   check_repository || at=''
+  mark_unconfirmed_run
   print_changes
 }
 
@@ -87,10 +90,37 @@ check_repository() {
   fi
   [ -n "$at" ] || return
   accept_node_metadata "repository $id" "$at" $REPOMD echo "$upstream_urls" || at=''
-  # Make the next run check again while the node's copy is stale.
-  if [ -z "$at" ] || [ -n "$stale_warnings" ]; then rm -f "$cachedir/imirror-$id" 2>/dev/null; fi
+  ! is_list_server_down || is_confirmed=''
+  # Make the next run check again while the node's copy may be stale.
+  [ -n "$is_confirmed" ] || rm -f "$cachedir/imirror-$id" 2>/dev/null
   printf %s "$stale_warnings" >&2
 }
+
+# Leaves a marker file if this run uses the node without a confirmation that the node's metadata is current.
+# Reads $id, $at, $is_confirmed, $cachedir, $directory.
+mark_unconfirmed_run() {
+  marker=$cachedir/imirror-$id.unconfirmed
+  if [ -n "$cachedir" ] && [ -n "$at" ] && [ -z "$is_confirmed" ]; then
+    printf '%s\n' "$directory" >"$marker"
+  elif [ -e "$marker" ]; then
+    rm -f "$marker"
+  fi
+} 2>/dev/null
+
+# Expires metadata that dnf has downloaded or revalidated since `mark_unconfirmed_run`. dnf would otherwise trust an old
+# copy for hours after an outage. It takes the age of the metadata from the modification time of the primary index.
+# Reads $id, $cachedir, $metadata_expire.
+expire_unconfirmed_metadata() {
+  marker=$cachedir/imirror-$id.unconfirmed
+  [ -f "$marker" ] && read -r marked_directory <"$marker" || return 0
+  set +f
+  set -- "$cachedir/$marked_directory"/repodata/*primary*
+  set -f
+  # shellcheck disable=SC3013 # Every supported shell has -nt. It saves a process, but may compare only whole seconds.
+  if [ ! -e "$1" ] || [ "$marker" -nt "$1" ] || [ -z "$(find "$@" -newer "$marker")" ]; then return 0; fi
+  touch -c -d "$metadata_expire seconds ago 1 minute ago" "$@"
+  rm -f "$cachedir/imirror-$id"
+} 2>/dev/null
 
 # Makes curl use the repository's proxy and CA certificates. dnf uses that proxy for the node too.
 # Reads the variables of `for_each_section`. Sets $proxy, $is_node_proxied, $curl_options and the environment.

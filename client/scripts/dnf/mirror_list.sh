@@ -54,6 +54,14 @@ map_list_within() { # CONNECT_SECONDS SECONDS
   ! print_working_mirror $REPOMD echo "$upstream_urls" >/dev/null && upstream_urls=$base_urls
 }
 
+# Succeeds if `map_list` got no list because of an outage, in which the node confirms its copy against an old metalink.
+# A machine that has never had a copy of the list may just have no internet access, so the node decides in that case.
+# Reads $id, $list, $list_text, $cachedir.
+is_list_server_down() {
+  [ -n "$list" ] && [ -z "$list_text" ] || return
+  [ -e "$cachedir/imirror-$(print_url_hash "$id $list").list" ] || { server_of "$list" && ! node_reaches "$server"; }
+}
+
 # Writes the list with the node as its first mirror. `dnf-cache` recognises the node's entries by their comments.
 # Reads $list, $list_text, $metalink, $at, $cachedir. Sets $list_key, $list_copy, and $why if it fails.
 write_list_copy() {

@@ -3,14 +3,15 @@
 # its old copy. That would hide updates from a machine that can reach the repository itself, so upstream is tried first.
 
 STALE='the node has only an old copy of its metadata'
-stale_warnings=''
+stale_warnings='' is_confirmed=''
 # Upstream works if it accepts a connection within two seconds and responds within this many. apt/freshness.pl
 # implements the same rule.
 UPSTREAM_TIMEOUT=5
 
 # Succeeds if a repository may use its metadata file PATH under NODE_URL: the node's copy is current, or upstream fails
 # too. COMMAND prints the repository's mirrors.
-# Reads $node, $IMIRROR_CHECK. Sets $why if it fails. Appends to $stale_warnings if it accepts a stale copy.
+# Reads $node, $IMIRROR_CHECK. Sets $is_confirmed, and $why if it fails. Appends to $stale_warnings if it accepts a
+# stale copy.
 accept_node_metadata() { # NAME NODE_URL PATH COMMAND…
   url_of_file "$2" "$3"
   has_stale_metadata "$1" "$file_url" || return 0
@@ -25,15 +26,17 @@ copy of its metadata from $node is used. Updates may be missing.$newline"
 }
 
 # Succeeds if the node reports that its copy of the metadata is stale. A node of an earlier version responds with 404.
-# Reads $freshness_probe and the variables of `probe_node`. Sets those of `request`, and may append to $stale_warnings.
+# Reads $freshness_probe and the variables of `probe_node`. Sets those of `request`, and $is_confirmed unless the copy
+# may be old. May append to $stale_warnings.
 has_stale_metadata() { # NAME NODE_URL
-  freshness_path=/-/freshness${2#"http://$node"}
+  freshness_path=/-/freshness${2#"http://$node"} is_confirmed=yes
   case $freshness_probe in
     "current $2") return 1 ;;
     "unconfirmed $2") ;;
     *) [ -n "$is_node_proxied" ] || ! probe_node "$freshness_path" || return ;;
   esac
   request 10 "http://$node$freshness_path"
+  case $code in '' | 409 | 502) is_confirmed='' ;; esac
   [ "$code" != 409 ] || warn_of_stale_metadata "$1" 'has an update that is not fully cached yet'
   [ "$code" = 502 ]
 }

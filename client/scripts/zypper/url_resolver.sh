@@ -80,6 +80,8 @@ if ! load_node; then
 elif ! load_result; then
   if node_has_repository; then
     [ -z "$stale_warnings" ] || printf %s "$stale_warnings" >>"$work/warnings"
+    # The wrapper's `expire_unconfirmed_metadata` looks for this marker.
+    [ -n "$is_confirmed" ] || true >"$RUN/zypper-unconfirmed"
     # Connect to the node directly, because zypper's proxy may be unable to reach it.
     result=$at
     disable_proxy

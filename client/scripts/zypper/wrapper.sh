@@ -74,6 +74,16 @@ print_report() {
   printf '%s' "$excluded" | sed 's/^/#- /'
 }
 
+# Expires zypper's metadata if the URL resolver accepted a copy that may be old in an earlier run. zypper would
+# otherwise skip its automatic refresh for `repo.refresh.delay`, which it counts from the modification of these files.
+# Reads $RUN, $root.
+expire_unconfirmed_metadata() {
+  [ -e "$RUN/zypper-unconfirmed" ] || return 0
+  find /var/cache/zypp/raw ${root:+"$root/var/cache/zypp/raw"} \( -name repomd.xml -o -name media \) \
+    -exec touch -c -d '1 week ago' {} +
+  rm -f "$RUN/zypper-unconfirmed"
+} 2>/dev/null
+
 find_program zypper
 parse_arguments
 case $1 in
@@ -100,6 +110,7 @@ parse_arguments "$@"
 if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$HERE/site" ]; } && can_use_copies &&
   make_run_directory zypper repos.d services.d; then
   unset_node_proxy
+  expire_unconfirmed_metadata
   if ! copy_settings; then
     remove_copies
   elif [ -n "$root" ]; then
