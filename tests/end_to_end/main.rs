@@ -31,6 +31,7 @@ mod installers;
 mod lan;
 mod lan_site;
 mod languages;
+mod manual_recipes;
 mod memory;
 mod metalinks;
 mod mirror_fallback;

@@ -341,3 +341,19 @@ fn node_with_a_socks_variable_warns_and_connects_directly() {
     node.wait_for_log("all_proxy uses socks5://");
     assert_eq!(node.get(&origin.url("/a_1_all.deb")).status, 200);
 }
+
+#[test]
+fn proxy_request_for_a_mirror_url_of_the_node_itself_is_served_unless_another_proxy_sends_it() {
+    let origin = Origin::start();
+    origin.put(DEB_PATH, Page::new(vec![1; 100]));
+    let node = Node::start(&[origin.address()], &format!("[repos.lab]\nupstreams = [\"{}\"]\n", origin.url("")));
+    for host in [node.address(), node.address().replace("127.0.0.1", "localhost")] {
+        for path in [&format!("{}{DEB_PATH}", origin.address()), &format!("lab{DEB_PATH}"), "-/mirrorlist/lab"] {
+            let url = format!("http://{host}/{path}");
+            assert_eq!(node.get(&url).status, 200, "{url}");
+            assert_eq!(node.get_with_headers(&url, &["Via: 1.1 squid"]).status, 403, "{url}");
+        }
+        assert_eq!(node.get(&format!("http://{host}/-/api/status")).status, 403);
+    }
+    assert_eq!(origin.body_bytes_sent(".deb"), 100);
+}

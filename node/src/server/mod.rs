@@ -19,6 +19,7 @@ pub mod fuzzing;
 mod head_timer;
 pub mod lists;
 mod meter;
+mod own_url;
 mod peeking_stream;
 pub mod peer;
 mod pipeline;

@@ -36,10 +36,13 @@ use crate::upstream::Timeouts;
 impl ClientService {
     pub(super) async fn route(
         &self,
-        request: Request<Option<Incoming>>,
+        mut request: Request<Option<Incoming>>,
         client: &ClientConnectionState,
         recorder: &mut ResponseRecorder,
     ) -> Result<ProxyResponse, Fault> {
+        if let Some(path) = self.path_of_own_mirror_url(request.uri(), request.headers(), client).await {
+            *request.uri_mut() = path;
+        }
         let (method, headers) = (request.method(), request.headers());
         let is_repo = |name: &str| self.repos.has_configured_repository(name);
         check_transfer_encoding(headers)?;
