@@ -65,15 +65,20 @@ fn assert_one_upstream_download(
 
 /// Creates a Debian repository in `root/repo` and returns the path of its only package.
 pub(super) fn create_deb_repository(root: &Path) -> PathBuf {
+    create_deb_repository_with_version(root, "1.0")
+}
+
+pub(super) fn create_deb_repository_with_version(root: &Path, version: &str) -> PathBuf {
     let build = root.join("build");
     std::fs::create_dir_all(build.join("DEBIAN")).unwrap();
     std::fs::create_dir_all(build.join("usr/share/hello")).unwrap();
     std::fs::create_dir_all(root.join("repo/pool")).unwrap();
-    let control =
-        "Package: imirror-hello\nVersion: 1.0\nArchitecture: all\nMaintainer: A <a@example.org>\nDescription: test\n";
+    let control = format!(
+        "Package: imirror-hello\nVersion: {version}\nArchitecture: all\nMaintainer: A <a@example.org>\nDescription: test\n"
+    );
     std::fs::write(build.join("DEBIAN/control"), control).unwrap();
     std::fs::write(build.join("usr/share/hello/data"), pseudo_random_bytes(1, 3_000_000)).unwrap();
-    let package = root.join("repo/pool/imirror-hello_1.0_all.deb");
+    let package = root.join(format!("repo/pool/imirror-hello_{version}_all.deb"));
     run_command(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
     let index_script = "mkdir -p dists/stable/main/binary-amd64 && \
         apt-ftparchive packages pool > dists/stable/main/binary-amd64/Packages && \

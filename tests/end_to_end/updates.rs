@@ -1,14 +1,17 @@
 //! Tests that real package managers see an update through a node in the same run in which they would see it directly.
 
 use imirror_tests::node::Node;
-use imirror_tests::origin::{Origin, Page};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::wait::{DEFAULT_TIMEOUT, poll_until};
 use tempfile::TempDir;
 
-use crate::clients::create_rpm_repository_with_version;
+use crate::clients::{create_deb_repository_with_version, create_rpm_repository_with_version};
 use crate::mirror_list_urls::metalink_page;
-use crate::setup::{ClientDistribution, Machine};
+use crate::republished::SigningKey;
+use crate::setup::{APT_SETTINGS, ClientDistribution, Machine};
 
 const REPOMD_PATH: &str = "/repodata/repomd.xml";
+const RELEASE_PATH: &str = "/dists/stable/InRelease";
 const DNF: &str = "dnf -y --releasever=1";
 
 /// A mirror with version 1.0 of an RPM package, a node, and a client that has been set up.
@@ -136,4 +139,70 @@ fn dnf_sees_an_update_in_its_first_run_after_the_mirror_has_completed_it() {
         let output = lab.client.sh(&format!("{DNF} repoquery"));
         assert!(output.contains("2.0-1"), "{system:?}: {output}");
     }
+}
+
+/// Runs `script`, while the origin stalls the new `index` until the client has stored the new `metadata`. Asserts that
+/// the client gets both files through the node.
+fn run_with_held_index(client: &Machine, origin: &Origin, metadata: &str, index: &str, script: &str) -> String {
+    origin.put(index, origin.page(index).with_misbehaviour(Misbehaviour::StallAt(100)));
+    std::fs::write(client.path("/expected"), &*origin.page(metadata).body).unwrap();
+    let find_metadata = "find /var/lib/apt /var/cache/*dnf* \\( -name '*InRelease' -o -name repomd.xml \\) \
+                         -exec cmp -s /expected {} \\; -print 2>/dev/null || :";
+    let (has_metadata, output) = std::thread::scope(|scope| {
+        let run = scope.spawn(|| client.sh(script));
+        let has_metadata = poll_until(DEFAULT_TIMEOUT, || !client.sh(find_metadata).is_empty());
+        origin.release_stalled_responses();
+        (has_metadata, run.join().unwrap())
+    });
+    assert!(has_metadata && !output.contains("Updates may be missing"), "{output}");
+    for path in [metadata, index] {
+        assert!(origin.requests(path).iter().all(|seen| seen.headers.contains_key("via")), "{path}: {output}");
+    }
+    output
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn dnf_installs_an_update_with_a_slow_index_at_its_first_attempt() {
+    for system in ClientDistribution::BOTH {
+        let lab = RpmFixture::new(system, "dnf", "baseurl");
+        lab.client.sh(&format!("{DNF} install imirror-hello"));
+        let (index, script) = (lab.publish("2.0"), format!("{DNF} --refresh upgrade"));
+        let output = run_with_held_index(&lab.client, &lab.origin, REPOMD_PATH, &index, &script);
+        assert_eq!(lab.client.sh("rpm -q --qf '%{version}' imirror-hello"), "2.0", "{system:?}: {output}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn unattended_upgrades_installs_a_fix_with_a_slow_index_in_one_run() {
+    const SETTINGS: &str = r#"
+        APT::Periodic { Update-Package-Lists "always"; Unattended-Upgrade "always"; Verbose "2"; };
+        Unattended-Upgrade { Origins-Pattern { "a=stable"; }; OnlyOnACPower "false"; };
+        Unattended-Upgrade::Skip-Updates-On-Metered-Connections "false";"#;
+    let (origin, key) = (Origin::start(), SigningKey::new());
+    let publish = |version: &str, modified: &str| {
+        let tree = TempDir::new().unwrap();
+        create_deb_repository_with_version(tree.path(), version);
+        origin.serve_directory(&tree.path().join("repo"));
+        let release = std::fs::read_to_string(tree.path().join("repo/dists/stable/Release")).unwrap();
+        origin.put(RELEASE_PATH, Page::new(key.clear_sign(&release)).with_last_modified(modified));
+    };
+    publish("1.0", "Mon, 01 Dec 2025 10:00:00 GMT");
+    let node = Node::start(&[origin.address()], "");
+    let client = Machine::with_files(&[
+        (APT_SETTINGS.0, APT_SETTINGS.1.into()),
+        ("/etc/apt/apt.conf.d/50unattended-upgrades", SETTINGS.into()),
+        ("/etc/apt/sources.list", format!("deb [arch=amd64 signed-by=/key.gpg] {} stable main\n", origin.url(""))),
+    ]);
+    std::fs::copy(key.public_key_path(), client.path("/key.gpg")).unwrap();
+    client.sh(&format!(
+        "curl -fsS http://{0}/-/setup | sh -s -- --no-binary --node {0} --family apt
+         command -v unattended-upgrade; apt-get update; apt-get -y install imirror-hello",
+        node.address()
+    ));
+    publish("2.0", "Tue, 02 Dec 2025 10:00:00 GMT");
+    let index = "/dists/stable/main/binary-amd64/Packages.gz";
+    let output = run_with_held_index(&client, &origin, RELEASE_PATH, index, "/usr/lib/apt/apt.systemd.daily");
+    assert_eq!(client.sh("dpkg-query -W -f '${Version}' imirror-hello"), "2.0", "{output}");
 }
