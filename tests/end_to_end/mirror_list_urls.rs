@@ -290,3 +290,27 @@ fn find_single_matching_file(dir: &std::path::Path, name: &str) -> String {
     let found = find.arg(dir).args(["-name", name, "-printf", "/%P"]).output().unwrap();
     String::from_utf8(found.stdout).unwrap()
 }
+
+#[test]
+fn failed_download_of_a_metalink_does_not_count_as_its_refresh() {
+    let (origin, list) = (Origin::start(), format!("/metalink{MIRROR_LIST_QUERY}"));
+    let publish = |revision: u32| {
+        let repomd = format!("<repomd><revision>{revision}</revision></repomd>").into_bytes();
+        origin.put(REPOMD_PATH, Page::new(repomd.clone()));
+        origin.put(&list, metalink_page(&[&repomd], &[origin.url("")]));
+        repomd
+    };
+    let (old, path) = (publish(1), node_path_for_mirror_list(&origin, "/metalink", REPOMD_PATH));
+    let mut node = Node::start(&[origin.address()], "");
+    assert_eq!(get(&node, &path).body, old);
+    node.stop();
+    // A saved list is as old as its file.
+    let age_saved_list = "touch -c -d '2 minutes ago' */metalinks/*";
+    run_command(std::process::Command::new("sh").args(["-ec", age_saved_list]).current_dir(node.dir()));
+    origin.remove(&list);
+    node.run();
+    assert_eq!(get(&node, &path).body, old);
+    node.wait_for_log("cannot download the mirror list");
+    let new = publish(2);
+    node.wait_for(|| get(&node, &path).body == new);
+}

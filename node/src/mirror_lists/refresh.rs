@@ -138,11 +138,14 @@ impl MirrorListRefresher {
         Ok(repo)
     }
 
-    /// Refreshes a mirror list unless that was attempted within `REPOMD_DIGESTS_AGE_MAX`. If the refresh takes longer
+    /// Refreshes a mirror list unless it was downloaded within `REPOMD_DIGESTS_AGE_MAX`. If the refresh takes longer
     /// than `REPOMD_DIGESTS_REFRESH_TIMEOUT`, the caller continues with the previous list.
     pub async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
         if repo.mirror_list_url().is_some_and(|list| self.upstreams.known_outage_error(list).is_none()) {
-            self.refresh_with_timeout(repo, REPOMD_DIGESTS_AGE_MAX, REPOMD_DIGESTS_REFRESH_TIMEOUT).await;
+            // After an outage, the previous metalink would hide the updates that were published in the meantime.
+            let has_failed = repo.attempts.try_lock().is_ok_and(|attempts| attempts.failures > 0);
+            let min_interval = if has_failed { FIRST_LIST_FETCH_RETRY_DELAY } else { REPOMD_DIGESTS_AGE_MAX };
+            self.refresh_with_timeout(repo, min_interval, REPOMD_DIGESTS_REFRESH_TIMEOUT).await;
         }
     }
 
@@ -195,8 +198,7 @@ impl MirrorListRefresher {
             .insert(ACCEPT, HeaderValue::from_static("application/metalink4+xml, application/metalink+xml, */*;q=0.5"));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
-        let timeouts =
-            Timeouts { connect: Duration::from_secs(5), head: Duration::from_secs(25), stall: Duration::from_secs(5) };
+        let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
         let request = Request { timeouts, ..Request::new(Method::GET, url.clone(), headers) };
         let mut response = self.upstreams.fetch(request).await?;
         let host: Arc<str> = response.url.authority().into();
