@@ -32,3 +32,25 @@ fn download_resumes_after_a_power_cut() {
     let resent = origin.body_bytes_sent(path) - (10 << 20);
     assert!(resent <= 6 << 20, "{resent} bytes were sent after the power cut");
 }
+
+#[test]
+#[ignore = "needs root and loop devices"]
+fn indexed_files_survive_a_power_cut_and_later_files_are_never_wrong() {
+    let (origin, path) = (Origin::start(), |number: u64| format!("/pool/p{number}_1_all.deb"));
+    let body = |number| pseudo_random_bytes(number, 70_000);
+    (0..120).for_each(|number| origin.put(&path(number), Page::new(body(number))));
+    let mut node = Node::new(reserve_loopback_port(), &[origin.address()], "").in_mount_namespace(Namespace::new());
+    let shell = |node: &Node, script: &str| node.namespace().shell(&format!("cd \"$1\"\n{script}"), node.dir());
+    let get = |node: &Node, number| assert!(node.get(&origin.url(&path(number))).body == body(number), "{number}");
+    shell(&node, "mkdir cache\ntruncate -s 128M disk\nmkfs.ext4 -q disk\nmount -o loop disk cache");
+    node.run();
+    (0..100).for_each(|number| get(&node, number));
+    node.wait_for_objects(100);
+    (100..120).for_each(|number| get(&node, number));
+    node.kill();
+    // Syncing a directory commits the names of the last files, but not their content.
+    shell(&node, "sync cache/partial\ncp disk disk-after-cut\numount cache\nmount -o loop disk-after-cut cache");
+    node.run();
+    (0..120).for_each(|number| get(&node, number));
+    assert!((0..100).all(|number| origin.body_bytes_sent(&path(number)) == 70_000));
+}

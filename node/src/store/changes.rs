@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
-use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
@@ -69,11 +68,16 @@ impl Store {
         self.0.insertion_count.load(Ordering::Acquire)
     }
 
-    /// Makes an entry visible to lookups before it is written to the index. If `blob` is given, the object is also kept
-    /// open in the in-memory cache of hot objects.
-    pub(super) fn make_entry_visible_to_lookups(&self, entry: &Arc<CacheEntry>, blob: Option<Blob>) {
-        let _entry_guard = self.lock_entry_changes();
-        self.make_change_visible_to_lookups(&IndexChange::Put(entry.clone()));
+    /// Adds the entry of a completed download. If `blob` is given, the object is also kept open in the in-memory cache of
+    /// hot objects.
+    pub(super) fn add_entry(&self, entry: &Arc<CacheEntry>, blob: Option<Blob>) {
+        let entry_guard = self.lock_entry_changes();
+        self.queue_index_change(&entry_guard, IndexChange::Put(entry.clone()));
+        if self.lock_change_queue().is_none() {
+            // The store is already closed, so the next start must scan the cache directory to find the object.
+            self.0.needs_scan.store(true, Ordering::Relaxed);
+            let _ = std::fs::remove_file(self.0.files.path("clean"));
+        }
         match blob {
             Some(blob) => self.0.hot.insert(entry.key, HotObject::new(entry.clone(), Arc::new(blob))),
             None => drop(self.0.hot.remove(&entry.key)),
@@ -88,20 +92,6 @@ impl Store {
         }
     }
 
-    /// Queues an entry for the index writer thread. The entry must already be visible to lookups. If it has since been
-    /// replaced or removed, its files are deleted instead, which blocks on the disk.
-    pub(super) fn index_entry_or_delete_if_replaced(&self, entry: &Arc<CacheEntry>) {
-        let entry_guard = self.lock_entry_changes();
-        if self.0.index.is_entry_still_pending(entry) {
-            return self.queue_index_change(&entry_guard, IndexChange::Put(entry.clone()));
-        }
-        drop(entry_guard);
-        self.0.delete_unreferenced_files(&UnreferencedFiles {
-            entries: vec![(entry.object, entry.key)],
-            objects: vec![entry.object],
-        });
-    }
-
     /// Discards changes that could not be written to the index. At its next start, the node scans the cache directory
     /// and adds the affected objects to the index again.
     pub(super) fn discard_unwritten_changes(&self, changes: &[IndexChange]) {
@@ -113,7 +103,7 @@ impl Store {
     /// while holding a lock that the writer thread needs would deadlock.
     pub(super) fn wait_for_index_writer(&self) {
         while self.0.index.pending_change_count() >= UNWRITTEN_INDEX_CHANGES_MAX && self.lock_change_queue().is_some() {
-            std::thread::sleep(Duration::from_millis(5));
+            self.yield_to_index_writer();
         }
     }
 
@@ -123,7 +113,7 @@ impl Store {
             if !self.0.index.has_pending_entries() {
                 return;
             }
-            std::thread::sleep(Duration::from_millis(5));
+            self.yield_to_index_writer();
         }
     }
 

@@ -1,49 +1,39 @@
-//! Syncs (fsync) the files of completed downloads to disk on a background thread. Downloads never wait for this thread:
-//! when its queue is full, further objects are indexed without a sync.
+//! Syncs new objects to disk before the index lists them. Only the index writer thread waits for that.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
 
-use super::{CacheEntry, PartialObject, files};
-use crate::fault::Fault;
+use super::index::IndexChange;
+use super::{CacheEntry, Store, files};
 
-/// Maximum number of objects waiting to be synced to disk. Each of them holds an open file.
-pub(super) const FSYNC_QUEUE_OBJECTS_MAX: usize = 1024;
+/// Up to this many objects are synced one by one, which costs a disk flush each. For more, the whole file system is
+/// synced at once, although that also waits for the data of running downloads and of other programs.
+const SEPARATELY_SYNCED_OBJECTS_MAX: usize = 16;
 
-/// Maximum number of objects that are synced to disk in one batch. Each directory is synced once per batch.
-const OBJECTS_PER_FSYNC_BATCH_MAX: usize = 256;
-
-/// A completed download and its index entry. Lookups already see the entry, but the file has not been synced to disk.
-pub(super) type UnsyncedObject = (Arc<PartialObject>, Arc<CacheEntry>);
-
-/// Runs the sync thread, which syncs queued objects to disk until the queue is closed.
-pub(super) fn run_fsync_worker(queue: &Receiver<UnsyncedObject>) {
-    while let Ok(first) = queue.recv() {
-        let mut dirs: BTreeMap<PathBuf, Vec<UnsyncedObject>> = BTreeMap::new();
-        for (partial, entry) in std::iter::once(first).chain(queue.try_iter().take(OBJECTS_PER_FSYNC_BATCH_MAX - 1)) {
-            match partial.sync_data() {
-                Ok(()) => dirs.entry(partial.object_dir(&entry)).or_default().push((partial, entry)),
-                Err(fault) => remove_after_failed_fsync(&partial, &entry, &fault),
-            }
+impl Store {
+    /// Syncs the content of the objects that `batch` adds. Their directories need no sync, because an index entry
+    /// without its file is a miss. Blocks on the disk.
+    pub(super) fn sync_new_objects(&self, batch: &[IndexChange]) {
+        let entries = || batch.iter().filter_map(added_entry);
+        let objects: BTreeSet<_> = entries().map(|entry| entry.object).collect();
+        let sync_file_system = || File::open(self.files().cache_dir()).is_ok_and(|dir| rustix::fs::syncfs(dir).is_ok());
+        if objects.len() > SEPARATELY_SYNCED_OBJECTS_MAX && sync_file_system() {
+            return;
         }
-        for (dir, objects) in dirs {
-            // Some file systems cannot sync a directory. The objects are kept, because their data is on disk. At worst,
-            // a power cut loses a file's name, and an index entry without its file is treated as a miss.
-            if let Err(error) = files::sync_dir(&dir) {
-                tracing::debug!(%error, "cannot sync the directory {} to disk", dir.display());
-            }
-            for (partial, entry) in objects {
-                partial.store().index_entry_or_delete_if_replaced(&entry);
+        for object in objects {
+            let file = files::open_regular_file(&self.files().object_path(&object));
+            let Ok(Err(error)) = file.map(|file| file.sync_data()) else { continue };
+            // The data may be lost even if a later sync succeeds.
+            for entry in entries().filter(|entry| entry.object == object) {
+                if self.remove_entry(entry) {
+                    tracing::warn!(url = %entry.url, %error, "removed a file from the cache because syncing it to disk failed");
+                }
             }
         }
     }
 }
 
-/// Removes an object from the cache after its fsync failed. The data may be lost even if a later fsync succeeds.
-fn remove_after_failed_fsync(partial: &PartialObject, entry: &Arc<CacheEntry>, fault: &Fault) {
-    tracing::warn!(url = %entry.url, %fault, "removed a file from the cache because syncing it to disk failed");
-    partial.store().remove_entry(entry);
-    partial.store().index_entry_or_delete_if_replaced(entry);
+fn added_entry(change: &IndexChange) -> Option<&Arc<CacheEntry>> {
+    if let IndexChange::Put(entry) = change { Some(entry) } else { None }
 }

@@ -326,11 +326,6 @@ pub(super) fn remove_files_in_parallel(paths: &[PathBuf]) {
     });
 }
 
-/// Syncs a directory to disk, so that files renamed into it survive a crash.
-pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
 /// Creates a file for reading and writing. Fails if the file already exists.
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
     private_file_options().read(true).write(true).create_new(true).open(path).inspect(disable_access_time_updates)

@@ -143,11 +143,6 @@ impl Index {
         }
     }
 
-    /// Returns whether `entry` is still waiting to be written to the index, and has not been replaced or removed.
-    pub(super) fn is_entry_still_pending(&self, entry: &Arc<CacheEntry>) -> bool {
-        matches!(self.lock_pending().get(&entry.key), Some(Some(existing)) if Arc::ptr_eq(existing, entry))
-    }
-
     /// Returns whether the index has neither an entry nor an unwritten removal for `key`.
     pub(super) fn has_no_entry_or_pending_change(&self, key: &KeyHash) -> bool {
         let is_pending = self.lock_pending().get(key).is_some();

@@ -14,9 +14,8 @@
 //! 4. [`PartialObject::commit_to_cache`] renames the file. Meanwhile, no other thread can delete an object with that
 //!    hash (`object_files_lock`) or start a download of the same key (`partials`). The entry then becomes visible to
 //!    lookups (`entry_lock`).
-//! 5. The `sync` thread syncs the file and its directory, and queues the entry for the writer (`entry_lock`).
-//! 6. The index writer thread writes the entry to the index (`commit_lock`) and deletes the replaced files
-//!    (`object_files_lock`).
+//! 5. The index writer thread gathers a batch of entries, and syncs their objects to disk.
+//! 6. That thread writes the entries to the index (`commit_lock`) and deletes the replaced files (`object_files_lock`).
 //! 7. A requested object is opened, verified and kept open (`entry_lock`).
 //! 8. Removal and eviction hide the entry from lookups (`entry_lock`), remove it from the index (`commit_lock`), and
 //!    delete its files unless they are in use again (`object_files_lock`).
@@ -64,7 +63,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, channel, sync_channel};
+use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
@@ -90,7 +89,6 @@ use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::{disk, limits, tasks};
-use durable::UnsyncedObject;
 use files::CacheFiles;
 use hot::{HotObjectMemoryWeighter, OPEN_FILE_OVERHEAD_BYTES_MIN};
 use index::{Index, IndexChange};
@@ -131,8 +129,8 @@ struct StoreInner {
     /// writer thread needs.
     changes: Mutex<Option<Sender<IndexChange>>>,
     writer: Mutex<Option<JoinHandle<bool>>>,
-    scrubber: Mutex<Option<WorkerThread<()>>>,
-    evictor: Mutex<Option<WorkerThread<()>>>,
+    scrubber: Mutex<Option<WorkerThread>>,
+    evictor: Mutex<Option<WorkerThread>>,
     /// Held while an index change is made visible to lookups. It prevents a thread that read an entry earlier from
     /// restoring the entry after it has been removed.
     entry_lock: Mutex<()>,
@@ -150,8 +148,6 @@ struct StoreInner {
     /// Held while object files are added or deleted. It prevents a new download from being committed to the cache while
     /// the files of an old object with the same hash are being deleted.
     object_files_lock: Mutex<()>,
-    /// The thread that syncs the files of completed downloads to disk.
-    fsync_worker: Mutex<Option<WorkerThread<UnsyncedObject>>>,
     size: CacheSize,
     /// Upper bound on the cache size, regardless of the configuration: half of the memory on a tmpfs, and unlimited on
     /// other file systems.
@@ -173,14 +169,14 @@ struct StoreInner {
     lock: Mutex<File>,
 }
 
-/// A background thread and its work queue. The thread exits when the queue is closed.
-struct WorkerThread<T> {
-    queue: SyncSender<T>,
+/// A background thread and its queue of wake-ups. The thread exits when the queue is closed.
+struct WorkerThread {
+    queue: SyncSender<()>,
     thread: JoinHandle<()>,
 }
 
-impl<T: Send + 'static> WorkerThread<T> {
-    fn start(name: &str, capacity: usize, run: impl FnOnce(&Receiver<T>) + Send + 'static) -> Result<Self, Fault> {
+impl WorkerThread {
+    fn start(name: &str, capacity: usize, run: impl FnOnce(&Receiver<()>) + Send + 'static) -> Result<Self, Fault> {
         let (queue, received) = sync_channel(capacity);
         Ok(Self { queue, thread: start_thread(name, move || run(&received))? })
     }
@@ -256,7 +252,6 @@ impl Store {
             partials: Mutex::new(partials),
             oversized: quick_cache::sync::Cache::new(REMEMBERED_OVERSIZED_DOWNLOADS_MAX),
             object_files_lock: Mutex::default(),
-            fsync_worker: Mutex::default(),
             size: options.size,
             size_max: if disk::is_on_tmpfs(&options.dir) { memory / 2 } else { u64::MAX },
             location: RwLock::new(CacheDirDevice::of_directory(&options.dir)),
@@ -273,10 +268,8 @@ impl Store {
         }));
         store.delete_expired_suspended_downloads();
         let weak = || Arc::downgrade(&store.0);
-        let inner = weak();
-        *store.0.writer.lock() = Some(start_thread("index", move || writer::run_index_writer(&inner, &queue))?);
-        *store.0.fsync_worker.lock() =
-            Some(WorkerThread::start("sync", durable::FSYNC_QUEUE_OBJECTS_MAX, durable::run_fsync_worker)?);
+        let (inner, clock) = (weak(), store.clock().clone());
+        *store.0.writer.lock() = Some(start_thread("index", move || writer::run_index_writer(&inner, &queue, &clock))?);
         let inner = weak();
         *store.0.scrubber.lock() =
             Some(WorkerThread::start("scrub", 0, move |stop| scrub::run_scrubber(&inner, stop))?);
@@ -328,9 +321,8 @@ impl Store {
         // `evictor` lock to check whether to continue, and would otherwise deadlock.
         let (scrubber, evictor) = (self.0.scrubber.lock().take(), self.0.evictor.lock().take());
         [scrubber, evictor].into_iter().flatten().for_each(WorkerThread::stop);
-        let fsync_worker = self.0.fsync_worker.lock().take();
-        fsync_worker.into_iter().for_each(WorkerThread::stop);
         drop(self.lock_change_queue().take());
+        self.hurry_index_writer();
         let writer = self.0.writer.lock().take();
         let written = writer.is_none_or(|thread| thread.join().unwrap_or(false));
         if written && !self.0.needs_scan.load(Ordering::Relaxed) && !self.is_index_lost() {
@@ -344,23 +336,6 @@ impl Store {
 
     fn clock(&self) -> &Clock {
         &self.0.clock
-    }
-
-    /// Queues a completed download to be synced to disk and then written to the index. If the sync queue is full, the
-    /// object is indexed without a sync. That is safe, because objects are verified before they are served, which
-    /// detects data lost in a power cut.
-    fn queue_for_fsync_and_indexing(&self, partial: Arc<PartialObject>, entry: Arc<CacheEntry>) {
-        let fsync_worker = self.0.fsync_worker.lock().as_ref().map(|worker| worker.queue.clone());
-        match fsync_worker.map(|fsync_worker| fsync_worker.try_send((partial, entry))) {
-            Some(Err(TrySendError::Full((_, entry)))) => self.index_entry_or_delete_if_replaced(&entry),
-            Some(_) => {}
-            None => {
-                // The store is already closed, so this object will not reach the index. Remove the clean shutdown
-                // marker, so that the next start scans the cache directory and finds the object.
-                self.0.needs_scan.store(true, Ordering::Relaxed);
-                let _ = std::fs::remove_file(self.0.files.path("clean"));
-            }
-        }
     }
 }
 

@@ -1,7 +1,6 @@
 //! Removes objects from the cache because they are damaged, were purged, or no longer exist upstream.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::changes::OBJECTS_PER_DELETE_BATCH;
 use super::index::IndexChange;
@@ -126,7 +125,7 @@ impl Store {
             if removed.is_empty() {
                 return;
             }
-            std::thread::sleep(Duration::from_millis(5));
+            self.yield_to_index_writer();
         }
         tracing::warn!("the index cannot be written; files that were just purged may reappear after a crash");
     }

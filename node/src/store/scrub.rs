@@ -159,7 +159,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{cache_content, corrupt_cached_byte, open_store_in};
+    use crate::store::tests::{cache_content, corrupt_cached_byte, open_store_in, wait_until_indexed};
 
     #[test]
     fn scrub_times_of_keys_are_spread_evenly_over_the_month() {
@@ -189,7 +189,7 @@ mod tests {
         for i in 0..20u8 {
             cache_content(&store, &format!("http://example.org/p{i}"), &vec![i; 100_000]).await;
         }
-        store.wait_until_entries_written();
+        wait_until_indexed(&store);
         corrupt_cached_byte(&store, "http://example.org/p3", 70_000);
         let start = clock.now();
         store.save_scrub_progress(&ScrubProgress::new(start));
@@ -216,7 +216,7 @@ mod tests {
         assert!(hours_with_work > 15, "scrubbing was spread over {hours_with_work} hours");
         // The scrub sleeps after each intact object to limit its read rate, and 19 of the objects are intact.
         assert_eq!(slept, Duration::from_millis(100_000 * 1000 / SCRUB_BYTES_PER_SECOND_MAX) * 19);
-        store.wait_until_entries_written();
+        wait_until_indexed(&store);
         assert_eq!(store.usage().objects, 19);
     }
 
@@ -225,7 +225,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (store, clock) = open_store_in(&dir);
         cache_content(&store, "http://example.org/p", &vec![1; 100_000]).await;
-        store.wait_until_entries_written();
+        wait_until_indexed(&store);
         let mut progress = ScrubProgress::new(clock.now());
         clock.advance(SCRUB_PERIOD);
         let before = progress;

@@ -68,48 +68,26 @@ pub(super) fn corrupt_cached_byte(store: &Store, url: &str, at: u64) {
 const URL_A: &str = "http://example.org/a";
 const URL_B: &str = "http://example.org/b";
 
-/// Committing a download to the cache must not wait for fsync. Otherwise each download would hold a thread and its
-/// memory until the disk caught up.
-#[tokio::test]
-async fn slow_fsync_does_not_delay_committing_downloads() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _) = open_store_in(&dir);
-    let (release, released) = channel::<()>();
-    let blocked_worker = WorkerThread::start("sync", 1, move |queue| {
-        let _ = released.recv();
-        durable::run_fsync_worker(queue);
-    });
-    store.0.fsync_worker.lock().replace(blocked_worker.unwrap()).unwrap().stop();
-    let mut written = Vec::new();
-    for name in [URL_A, URL_B, "http://example.org/c"] {
-        written.push(cache_content(&store, name, name.as_bytes()).await);
-    }
-    let is_on_disk = |entry: &Arc<CacheEntry>| store.0.index.references_object(&entry.object);
-    while !is_on_disk(&written[2]) {
-        tokio::task::yield_now().await;
-    }
-    assert_eq!(written.iter().map(is_on_disk).collect::<Vec<_>>(), [false, true, true]);
-    drop(release);
-    store.wait_until_entries_written();
-    assert!(written.iter().all(is_on_disk));
+/// Runs `work` while no change reaches the index writer thread, as if the disk were busy. Returns the result and the
+/// withheld changes.
+fn without_index_writer<T>(store: &Store, work: impl FnOnce() -> T) -> (T, Vec<IndexChange>) {
+    let (queue, withheld) = channel();
+    let writer = store.lock_change_queue().replace(queue);
+    let result = work();
+    *store.lock_change_queue() = writer;
+    (result, withheld.try_iter().collect())
 }
 
-#[tokio::test]
-async fn object_is_kept_if_only_its_directory_cannot_be_synced() {
-    let dir = tempfile::tempdir().unwrap();
-    let (store, _) = open_store_in(&dir);
-    let partial = download_without_committing(&store, URL_A, &[1; 1000]);
-    let (entry, _) = partial.commit_without_fsync().unwrap();
-    // The directory cannot be opened while it is moved away, but the open file can still be synced.
-    let (object_dir, moved) = (partial.object_dir(&entry), dir.path().join("moved"));
-    std::fs::rename(&object_dir, &moved).unwrap();
-    let (queue, unsynced) = channel();
-    queue.send((partial, entry.clone())).unwrap();
-    drop(queue);
-    durable::run_fsync_worker(&unsynced);
-    std::fs::rename(&moved, &object_dir).unwrap();
-    store.close();
-    assert!(store.0.index.references_object(&entry.object));
+/// Stores `content` under `url`, but keeps the entry out of the on-disk index.
+fn cache_without_indexing(store: &Store, url: &str, content: &[u8]) -> Arc<CacheEntry> {
+    without_index_writer(store, || download_without_committing(store, url, content).commit_to_cache().unwrap()).0
+}
+
+/// Waits for the index writer thread, however slow the disk is.
+pub(super) fn wait_until_indexed(store: &Store) {
+    while store.0.index.has_pending_entries() {
+        store.yield_to_index_writer();
+    }
 }
 
 /// Callers rely on an unchanged `entry_insertion_count` to know that a missing entry is still missing.
@@ -132,9 +110,7 @@ async fn insertion_count_changes_whenever_an_entry_is_added() {
     assert!(has_changed());
     store.add_key_for_object(&entry, key_of_url(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
     assert!(has_changed());
-    store.wait_until_entries_written();
-    // `entry_insertion_count` can increase again when the entries are written to the index, so ignore that change.
-    has_changed();
+    wait_until_indexed(&store);
     assert!(store.lookup(key_of_url(URL_B)).await.unwrap().is_some() && !has_changed());
     drop(partial);
     drop(store);
@@ -152,7 +128,7 @@ async fn usage_statistics_are_written_before_shutdown() {
     for url in [URL_A, URL_B] {
         cache_content(&store, url, &[7; 1000]).await;
     }
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     let on_disk = |url: &str| store.0.index.look_up(&key_of_url(url)).unwrap().unwrap();
     for _ in 0..10 {
         clock.advance(Duration::from_secs(61));
@@ -282,7 +258,7 @@ async fn orphaned_objects_are_removed_after_crash() {
     let kept = cache_content(&store, URL_A, &[1; 200_000]).await;
     cache_content(&store, "http://example.org/same", &[1; 200_000]).await;
     let orphan = cache_content(&store, URL_B, &[2; 200_000]).await;
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     let files = store.0.files.clone();
     // Simulate a crash: the clean shutdown marker is missing, and so is the `.entry` file of one object.
     drop(store);
@@ -298,7 +274,7 @@ async fn orphaned_objects_are_removed_after_crash() {
     };
     store.reconcile_index_with_files();
     assert!(!files.object_path(&orphan.object).exists() && !files.block_hashes_path(&orphan.object).exists());
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     assert_eq!(store.usage().objects, 1);
     let entry = store.lookup(key_of_url(URL_A)).await.unwrap().unwrap();
     assert_eq!(entry.object, kept.object);
@@ -348,12 +324,11 @@ async fn entry_removed_during_directory_scan_is_not_restored() {
     store.remove_entry(&entry);
     store.index_entry_file(&path);
     assert!(store.lookup(entry.key).await.unwrap().is_none());
-    // Keeping the removed object open, or finishing its sync to disk, must not restore its index entry.
+    // Keeping the removed object open must not restore its index entry.
     store.keep_object_open(&entry, &blob);
-    store.index_entry_or_delete_if_replaced(&entry);
     assert!(store.lookup_open_object(&entry.key).is_none() && store.lookup(entry.key).await.unwrap().is_none());
     // The directory scan adds an `.entry` file to the index if the index knows nothing about its key.
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     let again = cache_content(&store, URL_B, &[1; 1000]).await;
     assert_eq!(again.object, entry.object);
     // Wait for the removal to complete, which includes deleting the `.entry` file.
@@ -407,7 +382,7 @@ fn removal_also_removes_object_that_is_being_committed() {
     std::thread::scope(|scope| {
         scope.spawn(|| done.send(store.remove_keys(&[entry.key], |_| true).unwrap() > 0));
         assert!(removal.recv_timeout(Duration::from_millis(50)).is_err(), "the removal waits for the lock");
-        store.make_entry_visible_to_lookups(&entry, None);
+        store.add_entry(&entry, None);
         drop(files_guard);
         assert!(removal.recv().unwrap() && store.0.index.look_up(&entry.key).unwrap().is_none());
     });
@@ -419,8 +394,8 @@ async fn purge_is_persisted_before_it_returns() {
     let (store, _) = open_store_in(&dir);
     // Cache two objects: one that is already in the on-disk index, and one that is still waiting for its fsync.
     let indexed = cache_content(&store, URL_A, b"a").await;
-    store.wait_until_entries_written();
-    let (waiting, _) = download_without_committing(&store, URL_B, b"b").commit_without_fsync().unwrap();
+    wait_until_indexed(&store);
+    let waiting = cache_without_indexing(&store, URL_B, b"b");
     assert_eq!(store.remove_where(vec![indexed.key, waiting.key], |_| true).await.unwrap(), 2);
     for entry in [indexed, waiting] {
         assert!(
@@ -435,18 +410,18 @@ async fn directory_scan_after_crash_keeps_newer_of_two_versions() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = open_store_in(&dir);
     let old = cache_content(&store, URL_A, b"old").await;
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     let old_path = store.0.files.entry_file_path(&old.object, &old.key);
     let copy = std::fs::read(&old_path).unwrap();
     clock.advance(Duration::from_secs(1));
-    let (new, _) = download_without_committing(&store, URL_A, b"new").commit_without_fsync().unwrap();
+    let new = cache_without_indexing(&store, URL_A, b"new");
     let indexed = || store.0.index.look_up(&key_of_url(URL_A)).unwrap().unwrap().object;
     // Simulate a crash before the index was written.
     store.0.index.clear_pending_changes(&[IndexChange::Put(new.clone())]);
     assert_eq!(indexed(), old.object);
     store.index_entry_file(&store.0.files.entry_file_path(&new.object, &new.key));
     assert_eq!(indexed(), new.object);
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     assert!(indexed() == new.object && !old_path.exists());
     // Simulate a crash before the files of the older version were deleted.
     std::fs::write(&old_path, copy).unwrap();
@@ -458,8 +433,7 @@ async fn directory_scan_after_crash_keeps_newer_of_two_versions() {
 async fn object_removed_before_fsync_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let publish =
-        |content: &[u8]| download_without_committing(&store, URL_A, content).commit_without_fsync().unwrap().0;
+    let publish = |content: &[u8]| download_without_committing(&store, URL_A, content).commit_to_cache().unwrap();
     let files = &store.0.files;
     let remaining = |entry: &CacheEntry| {
         let all = [
@@ -469,24 +443,17 @@ async fn object_removed_before_fsync_leaves_no_files() {
         ];
         all.iter().filter(|path| path.exists()).count()
     };
-    let (older, newer) = (publish(&[1; 200_000]), publish(&[2; 200_000]));
-    assert_eq!((remaining(&older), remaining(&newer)), (3, 3));
-    store.index_entry_or_delete_if_replaced(&older);
-    assert_eq!((remaining(&older), remaining(&newer)), (0, 3));
     // An object's files are kept if the next version of the URL has identical content.
-    let same = publish(&[2; 200_000]);
-    store.index_entry_or_delete_if_replaced(&newer);
-    store.index_entry_or_delete_if_replaced(&same);
-    store.wait_until_entries_written();
-    assert_eq!((remaining(&same), store.usage().objects), (3, 1));
+    let ([older, _, same], batch) = without_index_writer(&store, || [1, 2, 2].map(|byte| publish(&[byte; 200_000])));
+    assert_eq!((remaining(&older), remaining(&same)), (3, 3));
+    store.0.commit_index_changes(&batch).unwrap();
+    assert_eq!((remaining(&older), remaining(&same), store.usage().objects), (0, 3, 1));
     let removed = publish(&[3; 200_000]);
     store.remove_entry(&removed);
-    store.index_entry_or_delete_if_replaced(&removed);
-    assert_eq!(remaining(&removed), 0);
     while !store.0.index.has_no_entry_or_pending_change(&removed.key) {
         std::thread::yield_now();
     }
-    assert_eq!((remaining(&same), store.usage().objects), (0, 0));
+    assert_eq!((remaining(&same), remaining(&removed), store.usage().objects), (0, 0, 0));
 }
 
 #[test]
@@ -536,7 +503,7 @@ async fn interrupted_downloads_count_towards_cache_size_and_are_evicted_first() 
     };
     cache_content(&store, URL_A, &[7; 1_000_000]).await;
     (0..5).for_each(interrupt_download);
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     let used = 5 * CHUNK_BYTES + 1_000_000;
     assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
     store.close();
@@ -573,7 +540,7 @@ async fn bulk_changes_keep_the_index_write_queue_bounded_and_do_not_deadlock() {
         store.queue_index_change(&store.lock_entry_changes(), IndexChange::Put(Arc::new(entry)));
     };
     put(0, 2);
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     // Stall the index writer thread by holding the lock on the object files. The first index change leaves an
     // unreferenced object, and the writer thread needs that lock to delete the object. All later changes therefore stay
     // unwritten.
@@ -600,7 +567,7 @@ async fn entries_missing_from_index_are_recovered_by_next_directory_scan() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = open_store_in(&dir);
     let entry = cache_content(&store, URL_A, &[1; 1000]).await;
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     store.0.index.commit(&[IndexChange::Remove(entry.key)]).unwrap();
     store.0.index.add_pending_change(&IndexChange::Put(entry.clone()));
     store.discard_unwritten_changes(&[IndexChange::Put(entry.clone())]);
@@ -616,17 +583,12 @@ async fn entries_missing_from_index_are_recovered_by_next_directory_scan() {
 async fn key_that_is_cached_again_during_its_eviction_stays_in_the_index() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    let wait_for_writer = || {
-        while store.0.index.has_pending_entries() {
-            store.wait_until_entries_written();
-        }
-    };
     let mut victim = Some(cache_content(&store, URL_A, &[1; 1000]).await);
-    wait_for_writer();
+    wait_until_indexed(&store);
     let select = |_| {
         if victim.is_none() {
             download_without_committing(&store, URL_A, &[1; 1000]).commit_to_cache().unwrap();
-            wait_for_writer();
+            wait_until_indexed(&store);
         }
         Ok(victim.take().into_iter().collect())
     };
@@ -698,7 +660,7 @@ async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
         for i in 0..more {
             cache_content(&store, &url(&format!("{more}-"), i), &content(&more.to_string(), i)).await;
         }
-        store.wait_until_entries_written();
+        wait_until_indexed(&store);
         assert_eq!(evicted_counts(), expected, "{more} more");
     }
     let size = CHUNK_BYTES as u64;
@@ -709,11 +671,11 @@ async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
     assert!(store.begin_download(new_file(size), WritePurpose::Replica).is_err(), "no spare copy is left");
     assert!(store.begin_download(new_file(size), WritePurpose::Duplicate).is_ok(), "a duplicate can be evicted");
     assert!(store.begin_download(new_file(2 * size), WritePurpose::Duplicate).is_err());
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     assert_eq!(evicted_counts(), [0, 20, 20]);
     cache_content(&store, URL_A, &content("a", 0)).await;
     cache_content(&store, URL_B, &content("b", 0)).await;
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     assert_eq!(store.usage().objects, 64, "eviction finally falls back to the score");
 }
 
@@ -725,7 +687,7 @@ async fn cache_above_size_limit_is_shrunk_in_background() {
     for i in 0..50u8 {
         cache_content(&store, &format!("http://example.org/{i}"), &vec![i; CHUNK_BYTES as usize]).await;
     }
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     // Files outside the store, such as parsed package indexes, will take up 50 MiB of the 64 MiB size limit, which
     // leaves space for 14 cached objects.
     let evictor = store.0.evictor.lock().take();
@@ -769,7 +731,7 @@ async fn unrelated_read_error_is_not_treated_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
     let entry = cache_content(&store, URL_A, &[7; 100_000]).await;
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     let is_known = || store.0.index.look_up(&entry.key).unwrap().is_some();
     let fault = |error: Errno| {
         let error = std::io::Error::from(error);
@@ -817,7 +779,7 @@ async fn digest_entry_is_evicted_together_with_the_last_url_of_its_object() {
     let digest_key = entry.digest.as_ref().unwrap().content_cache_key().unwrap();
     store.0.hot.remove(&key_of_url(URL_A));
     let mirrored = store.add_key_for_object(&entry, key_of_url(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
-    store.wait_until_entries_written();
+    wait_until_indexed(&store);
     let is_stored = |key| store.0.index.look_up(&key).unwrap().is_some();
 
     // An open reader protects the entry for `URL_B` from eviction.
@@ -836,7 +798,7 @@ async fn digest_entry_is_evicted_together_with_the_last_url_of_its_object() {
 async fn walk_includes_an_entry_that_is_still_waiting_for_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open_store_in(&dir);
-    download_without_committing(&store, URL_A, b"a").commit_without_fsync().unwrap();
+    cache_without_indexing(&store, URL_A, b"a");
     let mut keys = Vec::new();
     store.for_each_entry(|entry| keys.push(entry.key)).unwrap();
     assert_eq!(keys, [key_of_url(URL_A)]);

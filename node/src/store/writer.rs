@@ -9,24 +9,32 @@ use super::changes::INDEX_CHANGES_PER_BATCH_MAX;
 use super::index::IndexChange;
 use super::lookup::HIT_STATS_WRITE_INTERVAL;
 use super::{Store, StoreInner};
+use crate::os::clock::Clock;
 
-/// How long the index writer thread waits for more changes to write in the same batch.
-const INDEX_WRITE_BATCHING_DELAY: Duration = Duration::from_millis(50);
+/// The bounds of the time for which the index writer thread waits for more changes to write in the same batch. A power
+/// cut loses the files of that time.
+const BATCHING_DELAY_MIN: Duration = Duration::from_millis(50);
+const BATCHING_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// After a batch, the disk is left to the clients for this many times as long as the batch took. A slow disk therefore
+/// gets few, large batches.
+const PAUSE_TO_WRITE_TIME_RATIO: u32 = 10;
 
 /// Delay before the index writer thread retries a batch of changes that could not be written.
 const INDEX_WRITE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs the index writer thread until the store is closed or dropped. Returns whether the last batch of changes was
 /// written.
-pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexChange>) -> bool {
+pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexChange>, clock: &Clock) -> bool {
     let mut batch = Vec::new();
     let mut failing = false;
     let mut flushed_at = None;
+    let (mut write_time, mut written_at) = (Duration::ZERO, clock.now());
     loop {
         let ended = match queue.recv_timeout(if failing { INDEX_WRITE_RETRY_DELAY } else { HIT_STATS_WRITE_INTERVAL }) {
             Ok(change) => {
                 batch.push(change);
-                std::thread::sleep(INDEX_WRITE_BATCHING_DELAY);
+                std::thread::park_timeout(batching_delay(write_time, clock.now().since(written_at)));
                 batch.extend(queue.try_iter().take(INDEX_CHANGES_PER_BATCH_MAX));
                 false
             }
@@ -34,7 +42,12 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
             Err(RecvTimeoutError::Disconnected) => true,
         };
         let Some(store) = store.upgrade().map(Store) else { return false };
+        let started_at = clock.now();
         let written = batch.is_empty() || store.write_index_batch(&batch);
+        written_at = clock.now();
+        // A full batch leaves a backlog, which a pause would only increase.
+        write_time =
+            if batch.len() < INDEX_CHANGES_PER_BATCH_MAX { written_at.since(started_at) } else { Duration::ZERO };
         if written {
             batch.clear();
         } else {
@@ -53,7 +66,7 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
         }
         store.start_index_rebuild_if_lost();
         store.start_eviction_if_over_limit();
-        let now = store.0.clock.now();
+        let now = clock.now();
         if ended || now.since(*flushed_at.get_or_insert(now)) >= HIT_STATS_WRITE_INTERVAL {
             flushed_at = Some(now);
             if written {
@@ -68,9 +81,29 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
     }
 }
 
+/// Returns how long to gather changes if the previous batch took `write_time` and ended `elapsed` ago.
+fn batching_delay(write_time: Duration, elapsed: Duration) -> Duration {
+    let pause = write_time.saturating_mul(PAUSE_TO_WRITE_TIME_RATIO).min(BATCHING_DELAY_MAX);
+    pause.saturating_sub(elapsed).max(BATCHING_DELAY_MIN)
+}
+
 impl Store {
+    /// Makes the index writer thread write its next batch without waiting for more changes.
+    pub(super) fn hurry_index_writer(&self) {
+        if let Some(writer) = &*self.0.writer.lock() {
+            writer.thread().unpark();
+        }
+    }
+
+    /// Hurries the index writer thread, and blocks for five milliseconds.
+    pub(super) fn yield_to_index_writer(&self) {
+        self.hurry_index_writer();
+        std::thread::sleep(Duration::from_millis(5));
+    }
+
     /// Writes a batch of changes to the index. Returns false if the write failed and must be retried.
     fn write_index_batch(&self, batch: &[IndexChange]) -> bool {
+        self.sync_new_objects(batch);
         match self.0.commit_index_changes(batch) {
             Ok(()) => true,
             Err(fault) => {
@@ -95,5 +128,19 @@ impl Store {
         for batch in unwritten.chunks(INDEX_CHANGES_PER_BATCH_MAX) {
             self.write_index_batch(batch);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_and_busy_disk_delays_the_next_batch() {
+        let delay = |write, elapsed| batching_delay(Duration::from_millis(write), Duration::from_millis(elapsed));
+        assert_eq!(delay(1, 0), BATCHING_DELAY_MIN);
+        assert_eq!(delay(200, 500), Duration::from_millis(1500));
+        assert_eq!(delay(60_000, 0), BATCHING_DELAY_MAX);
+        assert_eq!(delay(60_000, 5000), BATCHING_DELAY_MIN);
     }
 }

@@ -2,7 +2,6 @@
 //! cache.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -82,24 +81,17 @@ impl PartialObject {
     /// Commits a complete download to the cache as an object. [`Self::finish_and_verify_hashes`] must have verified it
     /// first. Blocks on the disk.
     ///
-    /// Lookups see the object immediately. The file and its directory are synced in the background, so that a slow disk
+    /// Lookups see the object immediately. The file is synced in the background, so that a slow disk
     /// delays no client. The entry is written to the index only after that sync. After a crash in between, the object
     /// is either lost, or found by the scan of the cache directory and verified like any other.
     ///
     /// If the download was discarded or replaced by a newer one, its content is still valid, but the returned entry is
     /// not visible to lookups.
-    pub fn commit_to_cache(self: &Arc<Self>) -> Result<Arc<CacheEntry>, Fault> {
-        let (entry, is_visible) =
-            self.commit_without_fsync().inspect_err(|fault| self.store.record_write_result(Some(fault)))?;
-        if is_visible {
-            self.store.queue_for_fsync_and_indexing(self.clone(), entry.clone());
-        }
-        Ok(entry)
+    pub fn commit_to_cache(&self) -> Result<Arc<CacheEntry>, Fault> {
+        self.move_into_cache().inspect_err(|fault| self.store.record_write_result(Some(fault)))
     }
 
-    /// Commits the download to the cache without syncing it to disk. Returns its index entry, and whether that entry is
-    /// visible to lookups.
-    pub(in crate::store) fn commit_without_fsync(&self) -> Result<(Arc<CacheEntry>, bool), Fault> {
+    fn move_into_cache(&self) -> Result<Arc<CacheEntry>, Fault> {
         let verified = *self.verified.lock();
         let (object, total) =
             verified.ok_or_else(|| Fault::internal("a download was committed to the cache before it was verified"))?;
@@ -111,9 +103,8 @@ impl PartialObject {
         let entry = Arc::new(entry);
         let mapping = self.ensure_file()?.mapping.as_ref();
         if !self.is_own_file_in_place() {
-            return Ok((entry, false));
+            return Ok(entry);
         }
-        // Free the hasher's memory now, because the download may wait a long time to be synced to disk.
         let block_hashes = std::mem::take(&mut *self.lock_hasher()).block_hashes;
         if block_hashes.len() > 1 {
             let write = || files.write_atomically(&files.block_hashes_path(&object), block_hashes.as_flattened());
@@ -128,7 +119,7 @@ impl PartialObject {
         let mut partials = self.store.lock_partial_files();
         if !self.is_own_file_in_place() {
             entry_file.remove();
-            return Ok((entry, false));
+            return Ok(entry);
         }
         entry_file.replace(&files.entry_file_path(&object, &entry.key)).map_err(error)?;
         // Replace any existing object with this hash. That file could be corrupt, whereas this data has just been
@@ -146,17 +137,8 @@ impl PartialObject {
         if is_replacement {
             self.store.close_replaced_file(&entry);
         }
-        self.store.make_entry_visible_to_lookups(&entry, blob);
+        self.store.add_entry(&entry, blob);
         drop(files_guard);
-        Ok((entry, true))
-    }
-
-    /// Returns the directory that contains the object.
-    pub(in crate::store) fn object_dir(&self, entry: &CacheEntry) -> PathBuf {
-        self.store.files().object_path(&entry.object).parent().map_or_else(PathBuf::new, Path::to_owned)
-    }
-
-    pub(in crate::store) fn sync_data(&self) -> Result<(), Fault> {
-        self.ensure_file()?.file.sync_data().map_err(|e| Fault::from_disk_error("syncing a download", &e))
+        Ok(entry)
     }
 }

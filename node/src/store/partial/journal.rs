@@ -158,7 +158,7 @@ impl PartialObject {
     /// Syncs the file and returns the ranges that are now durable, which exclude bytes that arrived during the sync.
     pub(super) fn fsync_received_ranges(&self) -> Result<RangeSet, Fault> {
         let present = self.lock_received_ranges().clone();
-        self.sync_data()?;
+        self.ensure_file()?.file.sync_data().map_err(|e| Fault::from_disk_error("syncing a download", &e))?;
         Ok(present)
     }
 
