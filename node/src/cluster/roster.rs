@@ -100,7 +100,9 @@ impl Roster {
         has_left: impl Fn(NodeId) -> bool,
         now: Timestamp,
     ) {
-        self.members = members.iter().map(|(node, _)| *node).collect();
+        let members_before = std::mem::replace(&mut self.members, members.iter().map(|(node, _)| *node).collect());
+        // The time at which a node was last seen matters only once the node is gone.
+        self.has_unsaved_change |= !members_before.is_subset(&self.members);
         let connected_before = std::mem::take(&mut self.connected);
         let mut machines = BTreeSet::new();
         for (node, profile) in members {
@@ -325,5 +327,15 @@ mod tests {
         roster.observe_members(Vec::new(), |_| false, day(2));
         assert!(roster.down_nodes(day(2)).is_empty() && roster.build_update_for_peers(day(2)).records.is_empty());
         assert_eq!([30, 32].map(|now| roster.drop_long_absent_workstations(day(now))), [vec![], vec![node]]);
+    }
+
+    #[test]
+    fn time_of_last_contact_is_saved_when_a_node_goes_missing() {
+        let mut roster = Roster::default();
+        let both = [(1, 1), (2, 2)];
+        for (nodes, minute, is_saved) in [(&both[..], 1, true), (&both[..], 2, false), (&both[..1], 3, true)] {
+            observe_connected_nodes(&mut roster, nodes, minute);
+            assert_eq!(roster.take_entries_to_save(false).is_some(), is_saved, "minute {minute}");
+        }
     }
 }

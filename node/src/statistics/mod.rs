@@ -40,9 +40,12 @@ use records::{ONE_OFF_ROSTER_EXCHANGE_TIMEOUT, RosterAndPeerStatistics};
 use reports::{PEER_STATUS_REPORT_TIMEOUT, PeerStatusReports};
 pub(crate) use site_status::member_name;
 
-/// The number of traffic samples after which the traffic history is saved even if there was no traffic. The saved
-/// samples let the chart distinguish an idle node from a stopped node.
-const SAMPLES_BETWEEN_IDLE_SAVES: u32 = 150;
+/// The number of traffic samples after which the statistics by package, client and server are saved, if they have
+/// changed.
+const SAMPLES_BETWEEN_USAGE_SAVES: u32 = 60;
+
+/// The number of traffic samples after which the copies of the peers' statistics are saved, if they have changed.
+const SAMPLES_BETWEEN_PEER_STATISTICS_SAVES: u32 = 150;
 
 /// The number of traffic samples after which this node next exchanges its traffic totals, its statistics and its list
 /// of known nodes with peers.
@@ -68,8 +71,8 @@ pub(crate) struct SiteStatistics {
     peer_clients: clients::PeerClientLists,
     /// The bytes that this node had sent to clients when a periodic exchange of statistics was last due.
     bytes_at_last_exchange: AtomicU64,
-    /// Serialises writes of the usage statistics.
-    saving_usage: tokio::sync::Mutex<()>,
+    /// The fingerprint of the usage statistics that were last saved or restored. The lock also serialises their writes.
+    saved_usage: tokio::sync::Mutex<Option<blake3::Hash>>,
 }
 
 /// Statistics that a peer has sent, in a query or in a response.
@@ -94,7 +97,7 @@ impl SiteStatistics {
         let open = move || TrafficRecorder::open(&dir, site_id, own_id, now);
         let recorder = tasks::run_blocking("load the traffic history", open).await?;
         let (state_dir, records, reports) = (state_dir.to_owned(), Default::default(), Default::default());
-        let (twin, peer_clients, bytes_at_last_exchange, saving_usage) = Default::default();
+        let (twin, peer_clients, bytes_at_last_exchange, saved_usage) = Default::default();
         let statistics = Self {
             name,
             state_dir,
@@ -107,7 +110,7 @@ impl SiteStatistics {
             twin,
             peer_clients,
             bytes_at_last_exchange,
-            saving_usage,
+            saved_usage,
         };
         statistics.restore_usage_statistics().await;
         statistics.restore_roster_and_peer_statistics().await;
@@ -137,6 +140,7 @@ impl SiteStatistics {
     }
 
     /// Exchanges statistics with peers and saves them, as far as either is due after `sample_count` periodic samples.
+    /// The passing of time alone causes no write, so that the disk of an idle node can sleep.
     pub(crate) async fn exchange_and_save_if_due(&self, sample_count: u32) {
         if sample_count.is_multiple_of(SAMPLES_BETWEEN_STATISTICS_EXCHANGES) && !self.must_stay_silent() {
             tokio::join!(
@@ -144,13 +148,11 @@ impl SiteStatistics {
                 self.exchange_roster_and_statistics(PEERS_PER_STATISTICS_EXCHANGE, PEER_STATUS_REPORT_TIMEOUT, false)
             );
         }
-        let is_full_save_due = sample_count.is_multiple_of(SAMPLES_BETWEEN_IDLE_SAVES);
-        self.save_roster_and_peer_statistics(is_full_save_due).await;
-        if is_full_save_due {
-            self.recorder.save().await;
+        let are_peers_due = sample_count.is_multiple_of(SAMPLES_BETWEEN_PEER_STATISTICS_SAVES);
+        self.save_roster_and_peer_statistics(are_peers_due && self.has_unsaved_peer_traffic().await).await;
+        self.recorder.save_if_changed().await;
+        if sample_count.is_multiple_of(SAMPLES_BETWEEN_USAGE_SAVES) && self.has_unsaved_usage().await {
             self.save_usage_statistics().await;
-        } else {
-            self.recorder.save_if_changed().await;
         }
     }
 
@@ -235,5 +237,27 @@ mod tests {
         statistics.save_traffic_history().await;
         drop(statistics);
         assert_eq!(site_hits(&open().await.unwrap()), 7);
+    }
+
+    #[tokio::test]
+    async fn statistics_are_saved_only_after_a_change() {
+        let (dir, site) = (tempfile::tempdir().unwrap(), Site::standalone());
+        let clock = Clock::manual(Timestamp(1_793_526_185_007).start_of_local_day());
+        let opened = SiteStatistics::open("lab1".into(), dir.path(), site.clone(), Telemetry::new(None), clock.clone());
+        let statistics = opened.await.unwrap();
+        let files_written_in_ten_minutes = async || {
+            for sample_count in 1..=300 {
+                clock.advance(std::time::Duration::from_secs(2));
+                statistics.sample();
+                statistics.exchange_and_save_if_due(sample_count).await;
+            }
+            let files: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path()).collect();
+            files.iter().for_each(|file| std::fs::remove_file(file).unwrap());
+            files
+        };
+        assert!(!files_written_in_ten_minutes().await.contains(&dir.path().join("names")));
+        site.count_served_package(&"hello".into(), &crate::content::KeyHash([1; 16]));
+        assert!(files_written_in_ten_minutes().await.contains(&dir.path().join("names")));
+        assert_eq!(files_written_in_ten_minutes().await, Vec::<PathBuf>::new());
     }
 }

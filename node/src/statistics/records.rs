@@ -170,6 +170,16 @@ impl SiteStatistics {
         *self.records.roster.lock() = Roster::from_records(records);
         let statistics: Vec<NodeStatistics> = self.read_roster_or_statistics(PEER_STATISTICS_FILE).await;
         *self.records.statistics.lock() = statistics.into_iter().map(|it| (it.node, it)).collect();
+        let totals = self.peer_totals();
+        *self.records.saved_totals.lock().await = totals;
+    }
+
+    pub(super) async fn has_unsaved_peer_traffic(&self) -> bool {
+        *self.records.saved_totals.lock().await != self.peer_totals()
+    }
+
+    fn peer_totals(&self) -> Vec<TrafficTotals> {
+        self.records.statistics.lock().values().map(|it| it.totals.total).collect()
     }
 
     /// Saves the list of known nodes and the copies of the peers' statistics if a node has joined, stopped or changed
@@ -178,10 +188,10 @@ impl SiteStatistics {
         let mut saved_totals = self.records.saved_totals.lock().await;
         let Some(records) = self.records.roster.lock().take_entries_to_save(is_due) else { return };
         self.write_roster_or_statistics(ROSTER_FILE, records).await;
-        let statistics: Vec<NodeStatistics> = self.records.statistics.lock().values().cloned().collect();
-        let totals: Vec<TrafficTotals> = statistics.iter().map(|it| it.totals.total).collect();
+        let totals = self.peer_totals();
         if totals != *saved_totals {
             *saved_totals = totals;
+            let statistics: Vec<NodeStatistics> = self.records.statistics.lock().values().cloned().collect();
             self.write_roster_or_statistics(PEER_STATISTICS_FILE, statistics).await;
         }
     }

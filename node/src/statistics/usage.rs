@@ -1,6 +1,5 @@
 //! Saves how often each package was requested, and the traffic by client and by upstream server, so that these
-//! statistics survive a restart. The files are written whenever the traffic history is saved. If a file is lost, its
-//! statistics just start again from zero.
+//! statistics survive a restart. If a file is lost, its statistics just start again from zero.
 
 use std::io;
 
@@ -51,17 +50,32 @@ impl SiteStatistics {
             self.telemetry.restore_upstream_server_totals(server_statistics.servers);
             self.site.restore_last_requested_package_keys(server_statistics.latest_objects);
         }
+        *self.saved_usage.lock().await = self.usage_fingerprint();
     }
 
-    pub(super) async fn save_usage_statistics(&self) {
-        let _saving = self.saving_usage.lock().await;
-        let (dir, request_counts, clients) =
-            (self.state_dir.clone(), self.site.local_package_request_counts(), self.telemetry.all_client_statistics());
-        let server_statistics = SavedServerStatistics {
+    pub(super) async fn has_unsaved_usage(&self) -> bool {
+        *self.saved_usage.lock().await != self.usage_fingerprint()
+    }
+
+    /// Returns a hash that changes with every request. It leaves out the popularity of packages, which decays by itself.
+    fn usage_fingerprint(&self) -> Option<blake3::Hash> {
+        let usage = (self.telemetry.all_client_statistics(), self.server_statistics());
+        serde_json::to_vec(&usage).ok().map(|bytes| blake3::hash(&bytes))
+    }
+
+    fn server_statistics(&self) -> SavedServerStatistics {
+        SavedServerStatistics {
             node: self.site.own_node_id(),
             servers: self.telemetry.all_time_server_totals(),
             latest_objects: self.site.last_requested_package_keys(),
-        };
+        }
+    }
+
+    pub(super) async fn save_usage_statistics(&self) {
+        let mut saved = self.saved_usage.lock().await;
+        *saved = self.usage_fingerprint();
+        let (dir, request_counts) = (self.state_dir.clone(), self.site.local_package_request_counts());
+        let (clients, server_statistics) = (self.telemetry.all_client_statistics(), self.server_statistics());
         let write = move || {
             let save =
                 |name, bytes: Vec<u8>| replace_file(&dir.join(name), &bytes, FileMode::Default, Durability::Synced);
@@ -70,6 +84,7 @@ impl SiteStatistics {
             save(SERVER_STATISTICS_FILE, serde_json::to_vec(&server_statistics)?)
         };
         if let Ok(Err(error)) = tasks::run_blocking("save usage statistics", write).await {
+            *saved = None;
             tracing::warn!(%error, "cannot save the package and client statistics");
         }
     }

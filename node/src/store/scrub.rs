@@ -23,7 +23,7 @@ const SCRUB_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 /// for verification, such as after downtime.
 const SCRUB_BYTES_PER_SECOND_MAX: u64 = 4 * 1024 * 1024;
 
-/// Interval at which the scrub's progress is saved to disk.
+/// Interval at which the scrub's progress is saved to disk, if it has changed.
 const SCRUB_PROGRESS_SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// Delay before scrubbing begins, so that it does not compete with startup for the disk.
@@ -68,7 +68,7 @@ pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     tasks::set_lowest_thread_priority();
     let mut wait = SCRUB_START_DELAY;
     let mut progress = None;
-    let mut saved_at = Timestamp::default();
+    let (mut saved_at, mut saved) = (Timestamp::default(), None);
     loop {
         let stopped = !matches!(stop.recv_timeout(wait.min(SCRUB_SLEEP_MAX)), Err(RecvTimeoutError::Timeout));
         let Some(store) = store.upgrade().map(Store) else { return };
@@ -79,8 +79,8 @@ pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
                 !matches!(stop.recv_timeout(delay), Err(RecvTimeoutError::Timeout))
             });
         }
-        if stopped || now.since(saved_at) >= SCRUB_PROGRESS_SAVE_INTERVAL {
-            saved_at = now;
+        if saved != Some(*current) && (stopped || now.since(saved_at) >= SCRUB_PROGRESS_SAVE_INTERVAL) {
+            (saved_at, saved) = (now, Some(*current));
             store.save_scrub_progress(current);
         }
         if stopped {
