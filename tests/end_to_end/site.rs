@@ -399,12 +399,10 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
         let output = site[index].command(&["lookup", "--json", &origin.url(&path(name))]).output().unwrap();
         !serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()["stored"].is_null()
     };
-    // Make the duplicated objects more popular than the unique one, so that popularity alone would keep them.
     for name in duplicated {
         get(0, name);
         wait_until_all_know_object_count(&site, 0, 1 + duplicated.iter().position(|it| *it == name).unwrap() as u64);
-        (0..8).for_each(|_| get(1, name));
-        (0..8).for_each(|_| get(0, name));
+        get(1, name);
     }
     first.iter().for_each(|name| get(0, name));
     second.iter().for_each(|name| get(1, name));
@@ -422,7 +420,7 @@ fn two_nodes_together_cache_more_objects_than_one_node() {
     first.iter().chain(&new).for_each(|name| get(0, name));
     duplicated.iter().chain(&second).for_each(|name| get(1, name));
     assert!(all.iter().all(|name| origin.body_bytes_sent(&path(name)) == FILE_BYTES));
-    // A second copy is not stored if that would evict the only copy of another object.
+    // One request for a large file does not justify evicting the only copy of another object.
     get(1, "f1");
     assert!(!is_cached(1, "f1"));
 }
@@ -580,7 +578,7 @@ fn object_cached_during_a_drain_is_also_copied_to_a_peer() {
 }
 
 #[test]
-fn full_node_keeps_its_sole_copies_when_it_serves_a_peers_package() {
+fn full_node_keeps_its_sole_copies_until_a_peers_large_package_is_requested_again() {
     const MIB: usize = 1 << 20;
     let (origin, addresses) = (Origin::start(), [reserve_loopback_port(), reserve_loopback_port()]);
     let nodes = [(0, "16MiB"), (1, "1GiB")].map(|(index, cache_size)| {
@@ -600,8 +598,7 @@ fn full_node_keeps_its_sole_copies_when_it_serves_a_peers_package() {
     origin.put(path, Page::new(large.clone()));
     assert!(nodes[1].get(&origin.url(path)).body == large);
     nodes[1].wait_for_objects(1);
-    nodes[0]
-        .wait_for(|| nodes[0].get_with_headers(&origin.url(path), &["Cache-Control: only-if-cached"]).body == large);
+    nodes[0].wait_for(|| knows_object_count_of_peer(&nodes[0], "lab2", 1));
     assert!(nodes[0].get(&origin.url(path)).body == large);
     assert_eq!((nodes[0].cached_object_paths().len(), origin.body_bytes_sent(path)), (15, large.len()));
 
@@ -613,18 +610,18 @@ fn full_node_keeps_its_sole_copies_when_it_serves_a_peers_package() {
     fetch_metadata(&nodes[0], &origin);
     assert!(nodes[0].get(&origin.url(&path)).body == listed);
     assert_eq!(origin.body_bytes_sent(&path), listed.len());
-
-    // The clients of the full node share one temporary file, from which peers could read too.
-    origin.put(RPM_PATH, Page::new(large.clone()).with_misbehaviour(Misbehaviour::StallAt(MIB)));
-    let mut clients = [1, 0, 0].map(|node| {
-        let mut client = send_get_without_reading(&nodes[node], &origin.url(RPM_PATH));
-        assert!(client.read_head().is_some() && client.read(MIB) == large[..MIB]);
-        client
-    });
-    assert_eq!(nodes[0].status()["flights"][0]["readers"], 2);
-    origin.release_stalled_responses();
-    assert!(clients.iter_mut().all(|client| client.read(7 * MIB) == large[MIB..]));
-
-    assert_eq!(nodes[1].command(&["drain"]).output().unwrap().status.code(), Some(4));
     assert_eq!(nodes[0].status()["cache"]["evictions"], 0);
+
+    assert!(nodes[0].get(&origin.url(&path)).body == listed);
+    let is_listed = |file: &std::path::PathBuf| std::fs::read(file).is_ok_and(|content| content == listed);
+    nodes[0].wait_for(|| nodes[0].cached_object_paths().iter().any(is_listed));
+    assert_eq!(origin.body_bytes_sent(&path), listed.len());
+
+    let sole_copies = || {
+        let files = nodes[0].cached_object_paths();
+        files.iter().filter(|file| file.metadata().is_ok_and(|file| file.len() == MIB as u64)).count()
+    };
+    let before = sole_copies();
+    assert_eq!(nodes[1].command(&["drain"]).output().unwrap().status.code(), Some(4));
+    assert_eq!(sole_copies(), before);
 }

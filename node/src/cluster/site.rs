@@ -418,6 +418,11 @@ impl Site {
         !self.has_no_peers() && self.0.lock_state().cluster.is_own_copy_redundant(to_protocol_key(key))
     }
 
+    /// Returns whether `peer` has announced that it is draining.
+    pub fn is_peer_draining(&self, peer: NodeId) -> bool {
+        self.status().members.iter().any(|member| member.node == peer && member.head.is_some_and(|head| head.draining))
+    }
+
     /// Starts or cancels a drain. A draining node is preparing to leave the site: it is given no new clients or
     /// downloads, but continues to serve requests.
     pub fn set_draining(&self, draining: bool) {

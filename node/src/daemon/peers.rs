@@ -22,7 +22,7 @@ use crate::proxy::Proxy;
 use crate::repository::MetadataGenerations;
 use crate::server::backend::NodeQueries;
 use crate::server::peer::PeerTransferService;
-use crate::store::{CacheEntry, ReplicationStatus, StoreObserver};
+use crate::store::{CacheEntry, StoreObserver};
 use crate::telemetry::status::PeerStatusReport;
 
 /// Implements the `SiteCallbacks` callbacks through which the cluster serves, copies and purges this node's objects.
@@ -157,16 +157,8 @@ impl StoreObserver for StoreWatcher {
         self.site.set_key_cached(key, false);
     }
 
-    fn is_alone(&self) -> bool {
-        self.site.has_no_peers()
-    }
-
-    fn copies(&self, key: &KeyHash) -> ReplicationStatus {
-        match self.site.copies_in_own_zone(key) {
-            0 => ReplicationStatus::Sole,
-            _ if self.site.is_own_copy_redundant(key) => ReplicationStatus::Spare,
-            _ => ReplicationStatus::Duplicate,
-        }
+    fn is_kept_by_peer(&self, key: &KeyHash) -> bool {
+        self.site.is_own_copy_redundant(key)
     }
 
     fn is_superseded(&self, entry: &CacheEntry) -> bool {

@@ -310,7 +310,8 @@ impl Fetcher {
         let Some(offer) = self.accept_offer(&fetch, &key, &offer) else { return false };
         let (sources, candidate) = (self.sources_for(&fetch), PeerCandidate::new(from, key));
         let parameters = self.peer_download_parameters(&fetch, &sources, &candidate, (source, offer));
-        let destination = Destination::Cache(WritePurpose::Replica);
+        let is_drain = self.components().site.is_peer_draining(from);
+        let destination = Destination::Cache(if is_drain { WritePurpose::Handover } else { WritePurpose::Replica });
         match self.start_download(DownloadParameters { destination, ..parameters }) {
             Ok(download) => download.wait_until_stored().await.is_some(),
             Err(_) => false,

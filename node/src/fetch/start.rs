@@ -89,10 +89,9 @@ impl Fetcher {
         let destination = Destination::for_peer_copy(PeerCopyFacts {
             class: fetch.expected.class,
             is_worth_a_copy: candidate.is_worth_a_copy || must_verify_first || sources.has_lease(),
-            claimed_percent_of_cache: offer
-                .total
-                .filter(|_| !offer.provenance.has_reliable_length(fetch.expected.size()))
-                .map_or(0, |size| size.saturating_mul(100) / store.usage().limit_bytes.max(1)),
+            is_requested_again: store.was_passed_on(&fetch.key),
+            percent_of_cache: offer.total.unwrap_or(0).saturating_mul(100) / store.usage().limit_bytes.max(1),
+            has_reliable_size: offer.provenance.has_reliable_length(fetch.expected.size()),
             needs_own_copy: offer.provenance.is_untrusted_peer()
                 || sources.has_lease() && self.components().site.is_in_other_zone(candidate.peer),
         });

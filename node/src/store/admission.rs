@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::eviction::{EvictionTier, ReplicationStatus, UsageAndLimits};
+use super::eviction::{EvictionScope, UsageAndLimits};
 use super::{CacheEntry, DiskUsageCategory, NewObjectMetadata, Store};
 use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
@@ -35,27 +35,28 @@ const ENTRIES_PER_OBJECT: u64 = 2;
 /// Why an object is written to the store, which determines what may be evicted for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WritePurpose {
-    /// A client or the prefetcher needs the file, and this node cannot rely on another copy.
+    /// A client or the prefetcher needs the file on this node.
     Needed,
-    /// A client has requested a file that a nearby peer keeps.
+    /// A client has requested a peer's file, which is worth a copy only if no useful file is lost for it.
     Duplicate,
-    /// Clients or peers read a peer's file while it arrives, and it is then deleted. Such files do not count towards the
-    /// cache size, so that a full node can still relay. Together they take at most that size again.
+    /// Clients or peers read the file while it arrives. It is then deleted, unless [`super::PartialObject::keep`] was
+    /// called. Such files may exceed the cache size by a small allowance.
     Temporary,
-    /// Another node has offered the file, because it is popular or that node is draining.
+    /// Another node has offered the file because it is popular.
     Replica,
+    /// A draining node has offered the site's only copy of the file.
+    Handover,
     /// The administrator is importing the file.
     Import,
 }
 
 impl WritePurpose {
-    /// Returns the last tier of objects that the write may evict, or `None` if it may evict nothing.
-    pub(super) fn last_evictable_tier(self) -> Option<EvictionTier> {
+    /// Returns the objects that the write may evict, or `None` if it may evict nothing.
+    pub(super) fn eviction_scope(self) -> Option<EvictionScope> {
         match self {
-            Self::Needed => Some(EvictionTier::LAST),
-            Self::Duplicate | Self::Temporary => Some(EvictionTier::Kept(ReplicationStatus::Duplicate)),
-            // A drain fills several nodes at once, which must not all evict their copies of the same object.
-            Self::Replica => Some(EvictionTier::Kept(ReplicationStatus::Spare)),
+            Self::Needed => Some(EvictionScope::Everything),
+            Self::Handover => Some(EvictionScope::SpareCopies),
+            Self::Duplicate | Self::Temporary | Self::Replica => Some(EvictionScope::IdleSpareCopies),
             Self::Import => None,
         }
     }
@@ -85,28 +86,24 @@ impl Store {
         bytes: u64,
         purpose: WritePurpose,
     ) -> Result<(), Fault> {
-        let last_tier = purpose.last_evictable_tier();
-        if last_tier == Some(EvictionTier::LAST) {
-            return self.evict_to_fit(bytes, EvictionTier::LAST, || self.usage_and_limits());
+        let scope = purpose.eviction_scope();
+        if scope == Some(EvictionScope::Everything) {
+            return self.evict_to_fit(bytes, EvictionScope::Everything, || self.usage_and_limits());
         }
         // The background eviction removes any excess later, and spares nothing. This write must therefore still fit
         // after all running writes have ended.
         let entry_bytes = metadata.entry_disk_usage();
-        let (is_temporary, limit) = (purpose == WritePurpose::Temporary, self.size_limit_bytes());
-        let unreserved = limit.saturating_sub(self.reserved_bytes(purpose));
-        if bytes > unreserved {
-            return Err(Fault::new(Cause::TooLarge { limit: unreserved }));
+        let mut limit = self.size_limit_bytes();
+        if purpose == WritePurpose::Temporary {
+            limit = limit.saturating_add(self.temporary_file_allowance().saturating_sub(self.reserved_bytes(purpose)));
         }
-        let usage = || {
-            let usage = self.usage_after_running_writes(entry_bytes)?;
-            Ok(UsageAndLimits { limit: if is_temporary { u64::MAX } else { limit }, ..usage })
-        };
+        let usage = || self.usage_after_running_writes(entry_bytes).map(|usage| UsageAndLimits { limit, ..usage });
         let mut incoming = bytes.saturating_add(ENTRIES_PER_OBJECT * entry_bytes);
         if purpose == WritePurpose::Import {
             incoming = incoming.saturating_add(limit / 100 * CACHE_PERCENT_LEFT_FREE_BY_IMPORT);
         }
         let shortfall = usage()?.bytes_to_evict_for(incoming);
-        match shortfall == 0 || last_tier.is_some_and(|tier| self.evict_to_fit(incoming, tier, usage).is_ok()) {
+        match shortfall == 0 || scope.is_some_and(|scope| self.evict_to_fit(incoming, scope, usage).is_ok()) {
             true => Ok(()),
             false => Err(Fault::new(Cause::TooLarge { limit: bytes.saturating_sub(shortfall) })),
         }
@@ -212,7 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_optional_writes_stay_within_the_limit_and_evict_no_sole_copy() {
-        for purpose in [WritePurpose::Duplicate, WritePurpose::Replica, WritePurpose::Import] {
+        for purpose in [WritePurpose::Duplicate, WritePurpose::Replica, WritePurpose::Handover, WritePurpose::Import] {
             let dir = tempfile::tempdir().unwrap();
             let (store, _) = open_store_in(&dir);
             let kept_free = if purpose == WritePurpose::Import { CACHE_PERCENT_LEFT_FREE_BY_IMPORT } else { 0 };
@@ -230,12 +227,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_cache_accepts_temporary_files_up_to_its_size_and_evicts_nothing() {
+    async fn full_cache_accepts_temporary_files_up_to_the_allowance_and_evicts_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open_store_in(&dir);
         store.set_bytes_used_by_other_modules(store.size_limit_bytes() - 200_000);
         cache_content(&store, "http://example.org/sole", &[0; 100_000]).await;
-        let half = example_metadata("http://example.org/half", Some(store.size_limit_bytes() / 2));
+        let half = example_metadata("http://example.org/half", Some(store.temporary_file_allowance() / 2));
         let begin = || store.begin_download(half.clone(), WritePurpose::Temporary);
         let (first, _second) = (begin().unwrap(), begin().unwrap());
         assert!(begin().is_err());
@@ -243,5 +240,38 @@ mod tests {
         assert!(begin().is_ok());
         cache_content(&store, "http://example.org/needed", &[1; 10_000]).await;
         assert_eq!(store.usage().evictions, 0);
+    }
+
+    #[test]
+    fn temporary_file_beyond_the_allowance_counts_towards_the_cache_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, _) = open_store_in(&dir);
+        let file = |percent| example_metadata("http://example.org/a", Some(store.size_limit_bytes() / 100 * percent));
+        let _temporary = store.begin_download(file(60), WritePurpose::Temporary).unwrap();
+        for purpose in [WritePurpose::Needed, WritePurpose::Temporary] {
+            assert_eq!([44, 46].map(|percent| store.begin_download(file(percent), purpose).is_ok()), [true, false]);
+        }
+    }
+
+    #[tokio::test]
+    async fn temporary_file_leaves_nothing_behind_unless_it_is_kept() {
+        for (is_kept, is_completed) in [(false, false), (false, true), (true, false), (true, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            let (store, _) = open_store_in(&dir);
+            let metadata = example_metadata("http://example.org/a", Some(4));
+            let (key, file) = (metadata.key, store.begin_download(metadata, WritePurpose::Temporary).unwrap());
+            file.write_at(0, b"file").unwrap();
+            if is_kept {
+                file.keep();
+            }
+            match is_completed {
+                true => drop(file.finish_and_verify_hashes(4).and_then(|_| file.commit_to_cache()).unwrap()),
+                false => file.suspend().unwrap(),
+            }
+            drop(file);
+            assert_eq!(store.lookup(key).await.unwrap().is_some(), is_kept && is_completed);
+            assert_eq!(store.has_resumable_download(&key), is_kept && !is_completed);
+            assert_eq!(store.usage().bytes > 0, is_kept);
+        }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
-use super::eviction::{self, EvictionCandidate, EvictionTier, ReplicationStatus, UsageAndLimits};
+use super::eviction::{self, EvictionCandidate, EvictionScope, UsageAndLimits};
 use super::files::CacheFiles;
 use super::index::{IndexChange, UnreferencedFiles};
 use super::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject, Store, StoreInner, WritePurpose};
@@ -25,8 +25,7 @@ const EVICTION_SAMPLE_ENTRIES: usize = 64;
 /// Number of large objects that are added to each random sample of eviction candidates.
 const LARGE_OBJECTS_PER_EVICTION_SAMPLE: usize = 16;
 
-/// Maximum number of random samples that eviction draws while looking for an object that is cheap to lose: one that has
-/// a newer version, or that another node also holds.
+/// Maximum number of random samples that eviction draws while looking for an object that the write may evict.
 const EVICTION_SAMPLES_MAX: usize = 4;
 
 /// Maximum number of keys that are evicted in one step, which is a single index write. The step is kept short because
@@ -36,6 +35,9 @@ const KEYS_PER_EVICTION_STEP_MAX: usize = 128;
 /// Maximum number of eviction steps (index writes) that a download waits for. The background eviction thread frees the
 /// rest of the space.
 const EVICTION_STEPS_PER_DOWNLOAD_MAX: usize = 2;
+
+/// Temporary files may exceed the cache size by this percentage, so that a full node can still relay.
+const TEMPORARY_FILE_ALLOWANCE_PERCENT: u64 = 5;
 
 /// Number of bytes to evict when a write fails with "disk full" although the file system reports free space.
 const BYTES_EVICTED_ON_DISK_FULL: u64 = 8 * 1024 * 1024;
@@ -77,6 +79,11 @@ impl Store {
         result
     }
 
+    /// Returns whether a temporary file was recently requested for `key`, so that its content was served but not cached.
+    pub fn was_passed_on(&self, key: &KeyHash) -> bool {
+        self.0.passed_on.peek(key).is_some()
+    }
+
     /// Creates a placeholder for content that is streamed without being stored. Every write to the placeholder fails.
     pub fn begin_uncached_download(&self, metadata: NewObjectMetadata) -> Arc<PartialObject> {
         PartialObject::new_uncached(self, metadata, Fault::internal("an uncached stream has no file to write to"))
@@ -88,8 +95,10 @@ impl Store {
         metadata: NewObjectMetadata,
         purpose: WritePurpose,
     ) -> Result<Arc<PartialObject>, Fault> {
-        if purpose == WritePurpose::Needed {
-            self.make_space_for_large_file(&metadata)?;
+        match purpose {
+            WritePurpose::Needed => self.make_space_for_large_file(&metadata)?,
+            WritePurpose::Temporary => self.0.passed_on.insert(metadata.key, ()),
+            _ => {}
         }
         let min_bytes = metadata.total.or_else(|| self.0.oversized.get(&metadata.key)).unwrap_or(0);
         let make_space = || {
@@ -133,9 +142,16 @@ impl Store {
         self.content_bytes() + self.0.index.entry_bytes()
     }
 
-    /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
+    /// Returns the bytes that cannot be evicted: downloads in progress, temporary files beyond their allowance, and the
+    /// files of other modules.
     pub(super) fn unevictable_bytes(&self) -> u64 {
-        self.bytes_reserved_for_downloads() + self.0.external_bytes_stored.load(Ordering::Relaxed)
+        let temporary = self.reserved_bytes(WritePurpose::Temporary).saturating_sub(self.temporary_file_allowance());
+        self.bytes_reserved_for_downloads() + temporary + self.0.external_bytes_stored.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes of temporary files that do not count towards the cache size.
+    pub(super) fn temporary_file_allowance(&self) -> u64 {
+        self.size_limit_bytes() / 100 * TEMPORARY_FILE_ALLOWANCE_PERCENT
     }
 
     /// Returns the bytes that are reserved for the downloads in progress that will be cached.
@@ -207,7 +223,7 @@ impl Store {
         let written =
             self.reopen_cache_dir_if_replaced().and_then(|()| CacheFiles::create(self.0.files.cache_dir()).map(drop));
         let _guard = self.lock_eviction();
-        let result = written.and_then(|()| self.evict_to_fit(0, EvictionTier::LAST, || self.usage_and_limits()));
+        let result = written.and_then(|()| self.evict_to_fit(0, EvictionScope::Everything, || self.usage_and_limits()));
         self.record_write_result(result.err().as_ref());
     }
 
@@ -222,15 +238,14 @@ impl Store {
     }
 
     /// Evicts objects until `incoming` more bytes fit within the cache size limit and leave enough disk space for other
-    /// programs. Objects are evicted in tiers (outdated versions, then objects that peers also hold, then the rest),
-    /// and no tier after `last_tier` is evicted. Nothing is evicted for a download that cannot fit anyway.
+    /// programs. Only objects in `scope` are evicted. Nothing is evicted for a download that cannot fit anyway.
     ///
     /// A download is waiting for this call, so the call evicts only as much as that download needs, in a limited number
     /// of steps. The background eviction thread removes any other excess, for example after the size limit was lowered.
     pub(super) fn evict_to_fit(
         &self,
         incoming: u64,
-        last_tier: EvictionTier,
+        scope: EvictionScope,
         measure_usage: impl Fn() -> Result<UsageAndLimits, Fault>,
     ) -> Result<(), Fault> {
         let before = measure_usage()?;
@@ -251,16 +266,16 @@ impl Store {
                 }));
             }
             let needed = excess.saturating_sub(before.bytes_to_evict_for(0));
-            if needed == 0 || last_tier == EvictionTier::LAST && step == EVICTION_STEPS_PER_DOWNLOAD_MAX {
+            if needed == 0 || scope == EvictionScope::Everything && step == EVICTION_STEPS_PER_DOWNLOAD_MAX {
                 self.evict_in_background();
                 return Ok(());
             }
-            let mut freed = self.evict(needed, last_tier)?;
-            if freed == 0 && last_tier == EvictionTier::LAST {
+            let mut freed = self.evict(needed, scope)?;
+            if freed == 0 && scope == EvictionScope::Everything {
                 // Entries that are not yet in the on-disk index cannot be evicted, so wait until they are written. The
                 // wait blocks all new downloads, which is not justified for an optional copy of a peer's file.
                 self.wait_until_entries_written();
-                freed = self.evict(needed, last_tier)?;
+                freed = self.evict(needed, scope)?;
             }
             if freed == 0 {
                 let detail = format!("the cache needs {needed} more bytes, but no more cached files can be evicted");
@@ -279,7 +294,7 @@ impl Store {
         while self.0.evictor.lock().is_some() {
             let _guard = self.lock_eviction();
             let excess = self.usage_and_limits().map_or(0, |usage| usage.bytes_to_evict_for(0).min(usage.evictable));
-            if excess == 0 || !self.evict(excess, EvictionTier::LAST).is_ok_and(|freed| freed > 0) {
+            if excess == 0 || !self.evict(excess, EvictionScope::Everything).is_ok_and(|freed| freed > 0) {
                 return;
             }
         }
@@ -310,7 +325,7 @@ impl Store {
             let Ok(capacity) = self.usage_and_limits() else { return };
             let excess = capacity.bytes_to_evict_for(0);
             let is_possible = excess > 0 && excess <= capacity.evictable;
-            if !is_possible || !self.evict(excess, EvictionTier::LAST).is_ok_and(|freed| freed > 0) {
+            if !is_possible || !self.evict(excess, EvictionScope::Everything).is_ok_and(|freed| freed > 0) {
                 return;
             }
         }
@@ -328,9 +343,9 @@ impl Store {
         if !written.as_ref().is_err_and(is_full) {
             return written;
         }
-        let has_evicted = purpose.last_evictable_tier().is_some_and(|last_tier| {
+        let has_evicted = purpose.eviction_scope().is_some_and(|scope| {
             let _guard = self.lock_eviction();
-            self.evict(BYTES_EVICTED_ON_DISK_FULL, last_tier).is_ok_and(|freed| freed > 0)
+            self.evict(BYTES_EVICTED_ON_DISK_FULL, scope).is_ok_and(|freed| freed > 0)
         });
         if has_evicted { write() } else { written }
     }
@@ -338,12 +353,12 @@ impl Store {
     /// Frees disk space and returns the number of bytes freed. Deletes interrupted downloads if there are any.
     /// Otherwise evicts the least valuable objects from random samples of the index, until `needed` bytes are freed or
     /// `KEYS_PER_EVICTION_STEP_MAX` keys are evicted.
-    fn evict(&self, needed: u64, last_tier: EvictionTier) -> Result<u64, Fault> {
+    fn evict(&self, needed: u64, scope: EvictionScope) -> Result<u64, Fault> {
         let freed = self.evict_suspended_downloads(needed);
         if freed > 0 {
             return Ok(freed);
         }
-        self.evict_selected(needed, |bytes| self.eviction_candidates(bytes, last_tier))
+        self.evict_selected(needed, |bytes| self.eviction_candidates(bytes, scope))
     }
 
     /// Evicts the index entries that `select` returns, and returns the number of bytes freed. `select` is called
@@ -416,19 +431,13 @@ impl Store {
             })
     }
 
-    /// Selects objects to evict from random samples of the index, until their sizes add up to `needed` bytes. Objects
-    /// are evicted in tiers (outdated versions, then objects that peers also hold, then the rest). The selected objects
-    /// are the least valuable ones of a single tier, which is no later than `last_tier`.
-    fn eviction_candidates(&self, needed: u64, last_tier: EvictionTier) -> Result<Vec<Arc<CacheEntry>>, Fault> {
-        let observer = self.0.observer.get();
-        let samples = if observer.is_none_or(|observer| observer.is_alone()) { 1 } else { EVICTION_SAMPLES_MAX };
+    /// Selects the least valuable objects in `scope` from a random sample of the index, until their sizes add up to
+    /// `needed` bytes.
+    fn eviction_candidates(&self, needed: u64, scope: EvictionScope) -> Result<Vec<Arc<CacheEntry>>, Fault> {
         let mut found = Vec::new();
-        for _ in 0..samples {
-            let (tier, least_valuable) = self.sample_eviction_candidates(last_tier)?;
-            if found.is_empty() || tier < EvictionTier::LAST {
-                found = least_valuable;
-            }
-            if tier < EvictionTier::LAST {
+        for _ in 0..EVICTION_SAMPLES_MAX {
+            found = self.sample_eviction_candidates(scope)?;
+            if !found.is_empty() {
                 break;
             }
         }
@@ -450,13 +459,8 @@ impl Store {
         !(in_use || is_unwritten || self.is_digest_alias_of_url(entry))
     }
 
-    /// Draws a random sample of index entries. Entries are evicted in tiers (outdated versions, then objects that peers
-    /// also hold, then the rest). Returns the earliest tier in the sample, up to `last_tier`, and the less valuable
-    /// half of the sampled entries in that tier.
-    fn sample_eviction_candidates(
-        &self,
-        last_tier: EvictionTier,
-    ) -> Result<(EvictionTier, Vec<Arc<CacheEntry>>), Fault> {
+    /// Draws a random sample of index entries, and returns the least valuable ones in `scope`.
+    fn sample_eviction_candidates(&self, scope: EvictionScope) -> Result<Vec<Arc<CacheEntry>>, Fault> {
         let (now, observer) = (self.0.clock.now(), self.0.observer.get());
         let is_evictable = |entry: &Arc<CacheEntry>| self.is_evictable(entry);
         let from = KeyHash(entropy::random_bytes());
@@ -471,18 +475,20 @@ impl Store {
             sample.len() < drawn + EVICTION_SAMPLE_ENTRIES
         })?;
         let candidate = |entry: Arc<CacheEntry>| {
+            // The index lags by up to a minute, and an object that has just been requested must not count as idle.
+            let recent_use = self.lock_unwritten_hit_stats().get(&entry.key).map(|recent| recent.last_used_at());
             let candidate = EvictionCandidate {
                 class: entry.class,
                 size: entry.size,
                 uses: entry.use_count(),
                 stored_at: entry.stored_at,
-                used_at: entry.last_used_at(),
-                copies: observer.map_or(ReplicationStatus::Sole, |observer| observer.copies(&entry.key)),
+                used_at: entry.last_used_at().max(recent_use.unwrap_or_default()),
+                is_kept_by_peer: observer.is_some_and(|observer| observer.is_kept_by_peer(&entry.key)),
                 is_superseded: observer.is_some_and(|observer| observer.is_superseded(&entry)),
             };
             (candidate, entry)
         };
-        Ok(eviction::select_least_valuable_objects(sample.into_iter().map(candidate), last_tier, now))
+        Ok(eviction::select_least_valuable_objects(sample.into_iter().map(candidate), scope, now))
     }
 
     pub(super) fn lock_eviction(&self) -> MutexGuard<'_, ()> {
@@ -505,23 +511,19 @@ mod tests {
 
     use super::*;
     use crate::store::StoreObserver;
-    use crate::store::tests::{cache_content, key_of_url, open_store_in};
+    use crate::store::tests::{cache_content, key_of_url, open_store_in, wait_until_indexed};
 
     const REPLICA_URL: &str = "http://example.org/replica";
 
-    /// Reports that a peer holds only `REPLICA_URL`, and counts the eviction candidates that the store examines.
+    /// Counts the eviction candidates that the store examines.
     #[derive(Default)]
     struct CandidateCounter(AtomicUsize);
 
     impl StoreObserver for CandidateCounter {
         fn on_stored(&self, _: &CacheEntry) {}
         fn on_removed(&self, _: &KeyHash) {}
-        /// Limits each search for eviction candidates to one sample.
-        fn is_alone(&self) -> bool {
-            true
-        }
-        fn copies(&self, key: &KeyHash) -> ReplicationStatus {
-            if *key == key_of_url(REPLICA_URL) { ReplicationStatus::Duplicate } else { ReplicationStatus::Sole }
+        fn is_kept_by_peer(&self, _: &KeyHash) -> bool {
+            false
         }
         fn is_superseded(&self, _: &CacheEntry) -> bool {
             self.0.fetch_add(1, Ordering::Relaxed);
@@ -536,9 +538,7 @@ mod tests {
         let candidates = Arc::new(CandidateCounter::default());
         store.set_observer(candidates.clone());
         let sole = cache_content(&store, "http://example.org/sole", &[1; 100_000]).await;
-        while store.0.index.has_pending_entries() {
-            store.wait_until_entries_written();
-        }
+        wait_until_indexed(&store);
         let url = crate::content::Url::parse(REPLICA_URL).unwrap();
         let replica = NewObjectMetadata::new(
             url,
@@ -549,6 +549,6 @@ mod tests {
         );
         assert!(store.begin_download(replica, WritePurpose::Replica).is_err());
         assert!(!store.has_disk_problem());
-        assert_eq!(candidates.0.load(Ordering::Relaxed), 1);
+        assert_eq!(candidates.0.load(Ordering::Relaxed), EVICTION_SAMPLES_MAX);
     }
 }

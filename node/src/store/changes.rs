@@ -6,7 +6,6 @@ use std::sync::mpsc::Sender;
 
 use parking_lot::MutexGuard;
 
-use super::eviction::ReplicationStatus;
 use super::hot::HotObject;
 use super::index::{IndexChange, UnreferencedFiles};
 use super::{Blob, CacheEntry, ObjectId, Store, StoreInner, files};
@@ -31,10 +30,9 @@ pub trait StoreObserver: Send + Sync {
     fn on_stored(&self, entry: &CacheEntry);
     /// Called when the index entry for `key` has been removed and lookups no longer find it.
     fn on_removed(&self, key: &KeyHash);
-    /// Returns whether this node has no peers, in which case every cached object is the site's only copy.
-    fn is_alone(&self) -> bool;
-    /// Returns whether other nodes hold this object, and whether this node should keep its copy.
-    fn copies(&self, key: &KeyHash) -> ReplicationStatus;
+    /// Returns whether another node holds this object and is responsible for keeping it. Of several holders, exactly one
+    /// is responsible, so that they do not all treat their copies as spare.
+    fn is_kept_by_peer(&self, key: &KeyHash) -> bool;
     /// Returns whether the repository has a newer version of this file. Superseded objects are evicted first.
     fn is_superseded(&self, entry: &CacheEntry) -> bool;
 }

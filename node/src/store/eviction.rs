@@ -1,19 +1,26 @@
 //! The eviction policy.
 //!
-//! Superseded versions are evicted first, followed by objects that another node also holds, so that the site as a whole
-//! caches more than a single node can. Within each of these tiers, the policy is hyperbolic caching (Blankstein, Sen,
-//! Freedman, USENIX ATC 2017): an object's value is its number of uses divided by its age and size.
+//! Superseded versions are evicted first, followed by objects that nobody has requested for a week. Within each tier, the
+//! policy is hyperbolic caching (Blankstein, Sen, Freedman, USENIX ATC 2017): an object's value is its number of uses
+//! divided by its age and size. A spare copy is worth less, so that the site caches more than a single node can.
 //!
 //! An object's value changes over time, so objects cannot be kept in a priority queue by value. Like Redis, the store
 //! instead draws a random sample and evicts its least valuable objects. The index is ordered by hash, so reading on
 //! from a random key yields a random sample without an in-memory table of all objects. A few large objects are always
 //! added to the sample (`store/large.rs`).
 
-use std::cmp::Ordering;
+use std::time::Duration;
 
 use crate::family::ContentClass;
 use crate::os::clock::Timestamp;
 use crate::os::disk::DiskSpace;
+
+/// An object is idle once nobody has requested it for this long. The machines of a site install an update within about a
+/// week, and until then a large new package must not lose against small old ones.
+const TIME_UNTIL_IDLE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// The value of a spare copy, relative to a copy on which the site relies.
+const SPARE_COPY_WEIGHT: f64 = 0.25;
 
 /// A snapshot of the cache's disk usage and limits.
 #[derive(Debug, Clone, Copy)]
@@ -63,82 +70,67 @@ pub(super) struct EvictionCandidate {
     pub(super) uses: u64,
     pub(super) stored_at: Timestamp,
     pub(super) used_at: Timestamp,
-    pub(super) copies: ReplicationStatus,
+    /// Whether another node also holds the object and is responsible for keeping it.
+    pub(super) is_kept_by_peer: bool,
     /// Whether the repository has replaced this file with a newer version.
     pub(super) is_superseded: bool,
 }
 
-/// Whether other nodes also hold an object that this node has cached. If several nodes hold an object, one of them is
-/// chosen to keep it, so that they do not all evict it.
+/// The objects that a write may evict. Each scope includes the earlier ones, and all include superseded versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ReplicationStatus {
-    /// Another node also holds the object and is responsible for keeping it.
-    Spare,
-    /// Other nodes also hold the object, but this node is responsible for keeping it.
-    Duplicate,
-    /// No other node holds the object.
-    Sole,
+pub(super) enum EvictionScope {
+    IdleSpareCopies,
+    SpareCopies,
+    Everything,
 }
 
-/// The eviction priority of an object. All objects of an earlier tier are evicted before any of a later tier, however
-/// often they are used.
+/// The eviction priority of an object. All objects of an earlier tier are evicted before any of a later tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum EvictionTier {
-    /// The object has a newer version and is unlikely to be requested again.
+enum EvictionTier {
     Superseded,
-    Kept(ReplicationStatus),
-}
-
-impl EvictionTier {
-    pub(super) const LAST: Self = Self::Kept(ReplicationStatus::Sole);
+    Idle,
+    InUse,
 }
 
 impl EvictionCandidate {
-    pub(super) fn eviction_tier(&self) -> EvictionTier {
-        match (self.is_superseded, self.class) {
-            (true, _) => EvictionTier::Superseded,
-            // Repository metadata is evicted last: it is small, every client requests it, and packages are of little
-            // use without it.
-            (_, ContentClass::MutableMetadata | ContentClass::ImmutableMetadata) => EvictionTier::LAST,
-            _ => EvictionTier::Kept(self.copies),
+    fn tier(&self, now: Timestamp) -> EvictionTier {
+        if self.is_superseded {
+            EvictionTier::Superseded
+        } else if now.since(self.used_at) > TIME_UNTIL_IDLE {
+            EvictionTier::Idle
+        } else {
+            EvictionTier::InUse
+        }
+    }
+
+    /// Repository metadata is never spare: every client requests it, and packages are of little use without it.
+    fn is_spare(&self) -> bool {
+        self.is_kept_by_peer && matches!(self.class, ContentClass::Package | ContentClass::Other)
+    }
+
+    fn narrowest_scope(&self, now: Timestamp) -> EvictionScope {
+        match (self.tier(now), self.is_spare()) {
+            (EvictionTier::Superseded, _) | (EvictionTier::Idle, true) => EvictionScope::IdleSpareCopies,
+            (EvictionTier::InUse, true) => EvictionScope::SpareCopies,
+            (_, false) => EvictionScope::Everything,
         }
     }
 }
 
-/// Chooses the objects to evict from a random sample. Objects are evicted in tiers (outdated versions, then objects
-/// that peers also hold, then the rest). Returns the earliest tier in the sample, ignoring tiers after `last_tier`, and
-/// the less valuable half of that tier's objects, least valuable first.
+/// Chooses the objects to evict from a random sample. Of the objects in `scope`, returns the less valuable half of the
+/// earliest tier, least valuable first.
 pub(super) fn select_least_valuable_objects<T>(
     sample: impl IntoIterator<Item = (EvictionCandidate, T)>,
-    last_tier: EvictionTier,
+    scope: EvictionScope,
     now: Timestamp,
-) -> (EvictionTier, Vec<T>) {
-    let scored =
-        sample.into_iter().map(|(it, entry)| (it.eviction_tier(), EvictionScore(eviction_score(&it, now)), entry));
-    let mut sample: Vec<_> = scored.filter(|(tier, ..)| *tier <= last_tier).collect();
-    let first = sample.iter().map(|(tier, ..)| *tier).min().unwrap_or(EvictionTier::LAST);
-    sample.retain(|(tier, ..)| *tier == first);
-    sample.sort_by_key(|(_, score, _)| *score);
+) -> Vec<T> {
+    let in_scope = sample.into_iter().filter(|(it, _)| it.narrowest_scope(now) <= scope);
+    let mut sample: Vec<_> = in_scope.map(|(it, entry)| (it.tier(now), eviction_score(&it, now), entry)).collect();
+    let first = sample.iter().map(|(tier, ..)| *tier).min();
+    sample.retain(|(tier, ..)| Some(*tier) == first);
+    sample.sort_by(|(_, a, _), (_, b, _)| a.total_cmp(b));
     sample.truncate(sample.len().div_ceil(2));
-    (first, sample.into_iter().map(|(.., entry)| entry).collect())
-}
-
-/// How valuable an object is to keep in the cache. The wrapper gives `f64` a total order for sorting.
-#[derive(Debug, Clone, Copy, PartialEq)]
-struct EvictionScore(f64);
-
-impl Eq for EvictionScore {}
-
-impl PartialOrd for EvictionScore {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for EvictionScore {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.0.total_cmp(&other.0)
-    }
+    sample.into_iter().map(|(.., entry)| entry).collect()
 }
 
 /// Returns how valuable an object is to keep: its uses per second of age and per byte, weighted by content class.
@@ -149,6 +141,7 @@ fn eviction_score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
         ContentClass::Package => 1.0,
         ContentClass::Other => 0.25,
     };
+    let weight = if candidate.is_spare() { weight * SPARE_COPY_WEIGHT } else { weight };
     let age = now.since(candidate.stored_at).as_secs_f64() + 1.0;
     let idle = now.since(candidate.used_at).as_secs_f64() + 1.0;
     // The time since the last use also lowers the score, so that objects that were popular long ago are eventually
@@ -221,7 +214,7 @@ mod tests {
             uses: 10,
             stored_at: Timestamp(0),
             used_at: Timestamp(900_000_000),
-            copies: ReplicationStatus::Sole,
+            is_kept_by_peer: false,
             is_superseded: false,
         };
         let score = |c: EvictionCandidate| eviction_score(&c, now);
@@ -233,21 +226,52 @@ mod tests {
         assert!(score(EvictionCandidate { uses: 0, size: 0, stored_at: now, used_at: now, ..base }).is_finite());
     }
 
+    const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+    const NOW: Timestamp = Timestamp(100 * DAY_MS);
+
+    fn package(days_old: u64, is_kept_by_peer: bool) -> EvictionCandidate {
+        let (class, at) = (ContentClass::Package, Timestamp(NOW.0 - days_old * DAY_MS));
+        EvictionCandidate {
+            class,
+            size: 10_000,
+            uses: 1,
+            stored_at: at,
+            used_at: at,
+            is_kept_by_peer,
+            is_superseded: false,
+        }
+    }
+
     #[test]
-    fn objects_that_peers_also_hold_are_evicted_first() {
-        let tier_of = |class, copies, is_superseded| {
-            let at = Timestamp(0);
-            EvictionCandidate { class, size: 1, uses: 1, stored_at: at, used_at: at, copies, is_superseded }
-                .eviction_tier()
-        };
-        let tiers = [
-            tier_of(ContentClass::Package, ReplicationStatus::Sole, true),
-            tier_of(ContentClass::Package, ReplicationStatus::Spare, false),
-            tier_of(ContentClass::Package, ReplicationStatus::Duplicate, false),
-            tier_of(ContentClass::Package, ReplicationStatus::Sole, false),
-        ];
-        assert!(tiers.is_sorted_by(|a, b| a < b), "{tiers:?}");
-        assert_eq!(tier_of(ContentClass::MutableMetadata, ReplicationStatus::Spare, false), tiers[3]);
+    fn demand_outweighs_being_the_sole_copy() {
+        let (sole, spare) = (package(2, false), package(2, true));
+        for (kept, evicted) in [
+            (sole, spare),
+            (EvictionCandidate { uses: 5, ..spare }, sole),
+            (package(0, true), sole),
+            (EvictionCandidate { size: 500_000_000, ..package(6, true) }, package(8, false)),
+            (package(90, true), EvictionCandidate { is_superseded: true, ..sole }),
+        ] {
+            let sample = [(kept, "kept"), (evicted, "evicted")];
+            assert_eq!(
+                select_least_valuable_objects(sample, EvictionScope::Everything, NOW),
+                ["evicted"],
+                "{sample:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_the_widest_scope_includes_sole_copies_and_metadata() {
+        for (candidate, scope) in [
+            (EvictionCandidate { is_superseded: true, ..package(0, false) }, EvictionScope::IdleSpareCopies),
+            (package(8, true), EvictionScope::IdleSpareCopies),
+            (package(6, true), EvictionScope::SpareCopies),
+            (package(90, false), EvictionScope::Everything),
+            (EvictionCandidate { class: ContentClass::MutableMetadata, ..package(8, true) }, EvictionScope::Everything),
+        ] {
+            assert_eq!(candidate.narrowest_scope(NOW), scope, "{candidate:?}");
+        }
     }
 
     /// Simulates several weeks of a small site and returns the hit ratio for packages. Packages with low numbers are
@@ -279,16 +303,14 @@ mod tests {
                 let drawn = stored.range(from..).chain(stored.range(..from)).take(64);
                 let large_objects = large.iter().take(large_sample).map(|key| (key, &stored[key]));
                 let sample = drawn.chain(large_objects).map(|(key, candidate)| (*candidate, *key));
-                for key in select_least_valuable_objects(sample, EvictionTier::LAST, now).1 {
+                for key in select_least_valuable_objects(sample, EvictionScope::Everything, now) {
                     if used + size > SIMULATED_CACHE_BYTES {
                         used -= stored.remove(&key).map_or(0, |removed| removed.size);
                         large.remove(&key);
                     }
                 }
             }
-            let (class, copies, is_superseded) = (ContentClass::Package, ReplicationStatus::Sole, false);
-            let (stored_at, used_at) = (now, now);
-            stored.insert(key, EvictionCandidate { class, size, uses: 1, stored_at, used_at, copies, is_superseded });
+            stored.insert(key, EvictionCandidate { size, stored_at: now, used_at: now, ..package(0, false) });
             used += size;
             if is_image {
                 large.insert(key);

@@ -75,7 +75,6 @@ pub use admission::WritePurpose;
 pub use blob::{Blob, VerifiedBytesLocation};
 pub use blocks::BlockHashes;
 pub use changes::StoreObserver;
-pub use eviction::ReplicationStatus;
 pub(crate) use hashing::DigestHasher;
 pub use hot::HotObject;
 pub use index::DiskUsageCategory;
@@ -103,6 +102,9 @@ const RAM_TO_HOT_CACHE_RATIO: u64 = 4;
 
 /// Maximum number of remembered downloads that had no known length and turned out not to fit in the cache.
 const REMEMBERED_OVERSIZED_DOWNLOADS_MAX: usize = 1024;
+
+/// Maximum number of remembered files that were served without being cached.
+const REMEMBERED_PASSED_ON_FILES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
@@ -145,6 +147,8 @@ struct StoreInner {
     partials: Mutex<PartialDownloadFiles>,
     /// Downloads of unknown length that did not fit, with the number of bytes that they tried to reserve.
     oversized: quick_cache::sync::Cache<KeyHash, u64>,
+    /// The keys for which a temporary file was requested.
+    passed_on: quick_cache::sync::Cache<KeyHash, ()>,
     /// Held while object files are added or deleted. It prevents a new download from being committed to the cache while
     /// the files of an old object with the same hash are being deleted.
     object_files_lock: Mutex<()>,
@@ -251,6 +255,7 @@ impl Store {
             external_bytes_stored: AtomicU64::new(0),
             partials: Mutex::new(partials),
             oversized: quick_cache::sync::Cache::new(REMEMBERED_OVERSIZED_DOWNLOADS_MAX),
+            passed_on: quick_cache::sync::Cache::new(REMEMBERED_PASSED_ON_FILES_MAX),
             object_files_lock: Mutex::default(),
             size: options.size,
             size_max: if disk::is_on_tmpfs(&options.dir) { memory / 2 } else { u64::MAX },

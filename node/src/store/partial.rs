@@ -61,6 +61,7 @@ pub struct PartialObject {
     verified: Mutex<Option<(ObjectId, u64)>>,
     ended: AtomicBool,
     is_journal_frozen: AtomicBool,
+    is_temporary: AtomicBool,
     /// When upstream confirmed that the version being downloaded is current.
     confirmed_at: Timestamp,
     /// This field must be dropped last. Once the guard is dropped, the partial file counts as an interrupted download
@@ -189,6 +190,7 @@ impl PartialObject {
             verified: Mutex::new(None),
             ended: AtomicBool::new(false),
             is_journal_frozen: AtomicBool::new(false),
+            is_temporary: AtomicBool::new(purpose == WritePurpose::Temporary),
             confirmed_at: metadata.confirmed_at.unwrap_or_else(|| store.clock().now()),
             metadata,
             purpose,
@@ -363,7 +365,7 @@ impl PartialObject {
     /// Discards the received data, so that the download can start again from the first byte. Returns false if the
     /// download has ended or its length is unknown. Must not be called during a write or while hashing.
     pub fn reset(&self) -> bool {
-        if self.has_ended() && self.purpose != WritePurpose::Temporary || self.metadata.total.is_none() {
+        if self.has_ended() || self.metadata.total.is_none() {
             return false;
         }
         *self.lock_received_ranges() = RangeSet::default();
@@ -374,8 +376,15 @@ impl PartialObject {
         true
     }
 
-    pub(super) fn store(&self) -> &Store {
-        &self.store
+    /// Returns whether the file will be deleted instead of being cached or resumed.
+    pub fn is_temporary(&self) -> bool {
+        self.is_temporary.load(Ordering::Relaxed)
+    }
+
+    /// Turns a temporary file into an ordinary download, unless it has ended. Other objects are evicted for it only
+    /// afterwards, in the background.
+    pub fn keep(&self) {
+        self.is_temporary.fetch_and(self.has_ended(), Ordering::Relaxed);
     }
 
     /// Returns whether the path under `partial/` for this download's key still refers to this download's file. A newer
@@ -405,6 +414,12 @@ impl PartialObject {
         }
     }
 
+    fn discard_if_temporary(&self) {
+        if self.is_temporary() {
+            self.discard();
+        }
+    }
+
     fn lock_received_ranges(&self) -> MutexGuard<'_, RangeSet> {
         self.received.lock()
     }
@@ -416,6 +431,7 @@ impl PartialObject {
 
 impl Drop for PartialObject {
     fn drop(&mut self) {
+        self.discard_if_temporary();
         self.release_reservation();
     }
 }

@@ -608,18 +608,14 @@ async fn file_that_a_second_download_has_replaced_does_not_stay_open() {
     assert!(replaced.is_file_deleted() && !store.open_blob(&first).await.unwrap().is_file_deleted());
 }
 
-/// A store observer for which the test sets the objects that other nodes hold.
-#[derive(Default)]
-struct FakePeers(Mutex<HashMap<KeyHash, ReplicationStatus>>);
+/// A store observer for which the test sets the objects that other nodes keep.
+struct FakePeers(Vec<KeyHash>);
 
 impl StoreObserver for FakePeers {
     fn on_stored(&self, _: &CacheEntry) {}
     fn on_removed(&self, _: &KeyHash) {}
-    fn is_alone(&self) -> bool {
-        false
-    }
-    fn copies(&self, key: &KeyHash) -> ReplicationStatus {
-        self.0.lock().get(key).copied().unwrap_or(ReplicationStatus::Sole)
+    fn is_kept_by_peer(&self, key: &KeyHash) -> bool {
+        self.0.contains(key)
     }
     fn is_superseded(&self, _: &CacheEntry) -> bool {
         false
@@ -627,56 +623,28 @@ impl StoreObserver for FakePeers {
 }
 
 #[tokio::test]
-async fn object_that_no_peer_holds_is_evicted_last_regardless_of_age() {
-    // Together with its index entry, an object needs a little less than 1 MiB.
-    const CHUNK_BYTES: usize = (1 << 20) - 8192;
-    let dir = tempfile::tempdir().unwrap();
-    let (store, clock) = open_store_in(&dir);
-    let peers = Arc::new(FakePeers::default());
-    store.set_observer(peers.clone());
-    let url = |kind: &str, i: u64| format!("http://example.org/{kind}{i}");
-    let kinds = ["sole", "duplicate", "spare"];
-    let content = |kind: &str, i: u64| format!("{kind:>16}{i:>16}").repeat(CHUNK_BYTES / 32).into_bytes();
-    // Cache the objects that no peer holds first. They are then the oldest, so eviction by age alone would wrongly
-    // remove them first.
-    for (kind, copies) in
-        kinds.into_iter().zip([ReplicationStatus::Sole, ReplicationStatus::Duplicate, ReplicationStatus::Spare])
-    {
-        for i in 0..20 {
-            peers.0.lock().insert(key_of_url(&url(kind, i)), copies);
-            let entry = cache_content(&store, &url(kind, i), &content(kind, i)).await;
-            (0..u64::from(kind != "sole") * 9).for_each(|_| store.record_repeated_hit(&entry, clock.now()));
-        }
-        clock.advance(Duration::from_secs(86_400));
-    }
-    let evicted_counts = || {
-        kinds.map(|kind| {
-            (0..20).filter(|i| store.0.index.has_no_entry_or_pending_change(&key_of_url(&url(kind, *i)))).count()
-        })
-    };
-    // The cache can hold 64 objects. Each step adds `more` objects, and `expected` is the number of evicted objects of
-    // each of the three `kinds` so far.
-    for (more, expected) in [(4, [0, 0, 0]), (6, [0, 0, 6]), (14, [0, 0, 20]), (19, [0, 19, 20])] {
-        for i in 0..more {
-            cache_content(&store, &url(&format!("{more}-"), i), &content(&more.to_string(), i)).await;
-        }
+async fn requested_spare_copy_outlasts_an_unused_sole_copy_except_in_a_drain() {
+    for (purpose, remaining) in [
+        (WritePurpose::Needed, [false, true]),
+        (WritePurpose::Handover, [true, false]),
+        (WritePurpose::Replica, [true, true]),
+        (WritePurpose::Duplicate, [true, true]),
+        (WritePurpose::Import, [true, true]),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, clock) = open_store_in(&dir);
+        store.set_observer(Arc::new(FakePeers(vec![key_of_url(URL_B)])));
+        store.set_bytes_used_by_other_modules(store.size_limit_bytes() - 250_000);
+        let sole = cache_content(&store, URL_A, &[1; 100_000]).await;
+        let spare = cache_content(&store, URL_B, &[2; 100_000]).await;
         wait_until_indexed(&store);
-        assert_eq!(evicted_counts(), expected, "{more} more");
+        clock.advance(Duration::from_secs(30 * 86_400));
+        // This hit counts although it is not in the index yet.
+        store.record_hit(&spare, clock.now());
+        let begun = store.begin_download(example_metadata("http://example.org/new", Some(100_000)), purpose);
+        assert_eq!(begun.is_ok(), remaining.contains(&false), "{purpose:?}");
+        assert_eq!([sole, spare].map(|it| store.0.index.references_object(&it.object)), remaining, "{purpose:?}");
     }
-    let size = CHUNK_BYTES as u64;
-    let new_file = |size| {
-        let head = CachedResponseHead { status: http::StatusCode::OK, headers: http::HeaderMap::new() };
-        NewObjectMetadata::new(Url::parse(URL_A).unwrap(), key_of_url(URL_A), ContentClass::Package, head, Some(size))
-    };
-    assert!(store.begin_download(new_file(size), WritePurpose::Replica).is_err(), "no spare copy is left");
-    assert!(store.begin_download(new_file(size), WritePurpose::Duplicate).is_ok(), "a duplicate can be evicted");
-    assert!(store.begin_download(new_file(2 * size), WritePurpose::Duplicate).is_err());
-    wait_until_indexed(&store);
-    assert_eq!(evicted_counts(), [0, 20, 20]);
-    cache_content(&store, URL_A, &content("a", 0)).await;
-    cache_content(&store, URL_B, &content("b", 0)).await;
-    wait_until_indexed(&store);
-    assert_eq!(store.usage().objects, 64, "eviction finally falls back to the score");
 }
 
 #[tokio::test]

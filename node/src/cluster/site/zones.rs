@@ -71,12 +71,6 @@ impl Site {
         self.0.lock_state().cluster.is_workstation(peer)
     }
 
-    /// Returns how many other nodes in this node's zone (the nodes that it reaches over fast links) have probably
-    /// cached `key`.
-    pub fn copies_in_own_zone(&self, key: &KeyHash) -> usize {
-        if self.has_no_peers() { 0 } else { self.0.lock_state().cluster.peer_copy_count_in_zone(to_protocol_key(key)) }
-    }
-
     /// Returns whether this node would get `key` from another node instead of upstream. See
     /// [`imirror_protocol::Cluster::is_available_from_peers`].
     pub fn is_available_from_peers(&self, key: &KeyHash) -> bool {

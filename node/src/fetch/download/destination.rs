@@ -6,13 +6,17 @@ use crate::family::ContentClass;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::store::{NewObjectMetadata, PartialObject, Store, WritePurpose};
 
+/// A peer's file that takes this percentage of the cache size, or more, must be requested twice before it may displace
+/// any other file.
+const LARGE_COPY_PERCENT_OF_CACHE: u64 = 10;
+
 /// Where the bytes of a download go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Destination {
     /// The file is added to the cache. A replica is copied from one peer within the replication rate limit, and falls
     /// back to other sources only if a client starts to read it.
     Cache(WritePurpose),
-    /// The readers share a file that is deleted afterwards.
+    /// The readers share a file that is deleted afterwards, unless upstream has had to supply a part of it.
     TemporaryFile,
     /// Nothing is written, and each reader streams the content from a source.
     Stream,
@@ -26,17 +30,23 @@ pub(crate) struct PeerCopyFacts {
     pub(crate) is_worth_a_copy: bool,
     /// Whether this node cannot rely on the peer's copy, because it distrusts the peer or fetches for its whole zone.
     pub(crate) needs_own_copy: bool,
-    /// The file's share of the cache size in whole percent, if only an untrusted peer states the file's size, and
-    /// otherwise zero. The peer could choose that size to evict the whole cache.
-    pub(crate) claimed_percent_of_cache: u64,
+    /// Whether this node has already served the file without keeping a copy.
+    pub(crate) is_requested_again: bool,
+    /// The file's share of the cache size in whole percent, or zero if its size is unknown.
+    pub(crate) percent_of_cache: u64,
+    /// Whether anybody but an untrusted peer states the size. Such a peer could choose it to evict the whole cache.
+    pub(crate) has_reliable_size: bool,
 }
 
 impl Destination {
     /// Returns the destination of a requested file that comes from a peer.
     pub(crate) fn for_peer_copy(facts: PeerCopyFacts) -> Self {
         // Metadata is always cached, because it is small and every client requests it.
-        let is_needed = facts.class != ContentClass::Package || facts.needs_own_copy;
-        if is_needed && facts.claimed_percent_of_cache == 0 {
+        let is_needed = facts.class != ContentClass::Package
+            || facts.needs_own_copy
+            || facts.is_requested_again
+            || facts.is_worth_a_copy && facts.percent_of_cache < LARGE_COPY_PERCENT_OF_CACHE;
+        if is_needed && (facts.has_reliable_size || facts.percent_of_cache == 0) {
             Self::Cache(WritePurpose::Needed)
         } else if is_needed || facts.is_worth_a_copy {
             Self::Cache(WritePurpose::Duplicate)
@@ -51,7 +61,12 @@ impl Destination {
     }
 
     pub(super) fn is_replica(self) -> bool {
-        self == Self::Cache(WritePurpose::Replica)
+        matches!(self, Self::Cache(WritePurpose::Replica | WritePurpose::Handover))
+    }
+
+    /// Returns where the bytes go now, if `file` was created for this destination.
+    pub(super) fn current(self, file: &PartialObject) -> Self {
+        if self == Self::TemporaryFile && !file.is_temporary() { Self::Cache(WritePurpose::Needed) } else { self }
     }
 
     /// Frees disk space and creates the download's file. A duplicate that does not fit in the cache becomes a temporary
@@ -68,8 +83,7 @@ impl Destination {
                 self.create_file(store, metadata)
             }),
             Self::Cache(purpose) => begin(purpose),
-            // The readers use the open file descriptor, so the file can be unlinked now.
-            Self::TemporaryFile => begin(WritePurpose::Temporary).inspect(|partial| partial.discard()),
+            Self::TemporaryFile => begin(WritePurpose::Temporary),
             Self::Stream => Ok(store.begin_uncached_download(metadata.clone())),
         }
     }
@@ -87,20 +101,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duplicate_of_a_peers_package_never_displaces_a_sole_copy() {
+    fn large_or_rare_package_of_a_peer_displaces_other_files_from_its_second_request() {
         let popular = PeerCopyFacts {
             class: ContentClass::Package,
             is_worth_a_copy: true,
             needs_own_copy: false,
-            claimed_percent_of_cache: 0,
+            is_requested_again: false,
+            percent_of_cache: 9,
+            has_reliable_size: true,
         };
         let rare = PeerCopyFacts { is_worth_a_copy: false, ..popular };
+        let large = PeerCopyFacts { percent_of_cache: 10, ..popular };
+        let claimed = PeerCopyFacts { needs_own_copy: true, has_reliable_size: false, ..rare };
         for (facts, destination) in [
-            (popular, Cache(Duplicate)),
+            (popular, Cache(Needed)),
+            (large, Cache(Duplicate)),
+            (PeerCopyFacts { is_requested_again: true, ..large }, Cache(Needed)),
+            (PeerCopyFacts { is_requested_again: true, ..rare }, Cache(Needed)),
             (rare, TemporaryFile),
             (PeerCopyFacts { needs_own_copy: true, ..rare }, Cache(Needed)),
             (PeerCopyFacts { class: ContentClass::MutableMetadata, ..rare }, Cache(Needed)),
-            (PeerCopyFacts { needs_own_copy: true, claimed_percent_of_cache: 1, ..rare }, Cache(Duplicate)),
+            (PeerCopyFacts { percent_of_cache: 0, ..claimed }, Cache(Needed)),
+            (PeerCopyFacts { percent_of_cache: 1, is_requested_again: true, ..claimed }, Cache(Duplicate)),
         ] {
             assert_eq!(Destination::for_peer_copy(facts), destination, "{facts:?}");
         }

@@ -94,6 +94,7 @@ impl Download {
             length += chunk.len() as u64;
             run_blocking("write a faster mirror's bytes", move || rest.write_at(offset, &chunk)).await?;
         }
+        self.partial.keep();
         let download = self.clone();
         run_blocking("copy a faster mirror's bytes", move || {
             // Copy the end first. If the slow transfer reached copied bytes while later ones were still missing, it would

@@ -155,7 +155,7 @@ struct Suppliers {
 impl Download {
     /// Returns where the bytes go.
     pub fn destination(&self) -> Destination {
-        self.destination
+        self.destination.current(&self.partial)
     }
 
     /// Returns whether the download has ended without a complete file because the store could not cache it. Its readers
@@ -208,6 +208,10 @@ impl Download {
 
     /// Records that `supplier` is about to write to the file.
     fn add_supplier(&self, supplier: &Supplier) {
+        if supplier.peer.is_none() {
+            // The peers could not serve this client, so the next client would need the uplink too.
+            self.partial.keep();
+        }
         let Suppliers { current, are_several, untrusted_peers, provenance } = &mut *self.suppliers.lock();
         provenance.add_source(&supplier.provenance);
         if let Some(peer) = supplier.peer.filter(|_| supplier.provenance.is_untrusted_peer()) {
@@ -449,11 +453,11 @@ impl Download {
             })
             .await;
         }
-        if let Some(on_complete) = self.options.on_complete.as_ref().filter(|_| self.destination.is_cache()) {
+        if let Some(on_complete) = self.options.on_complete.as_ref().filter(|_| self.destination().is_cache()) {
             on_complete(outcome.as_ref());
         }
         self.engine.active.unregister(self);
-        let is_stored = outcome.is_ok() && self.destination.is_cache();
+        let is_stored = outcome.is_ok() && self.destination().is_cache();
         if let Some(lease) = self.sources.take_lease().filter(|_| is_stored) {
             lease.release_as_cached();
         }

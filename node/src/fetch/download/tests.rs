@@ -11,7 +11,7 @@ use crate::content::Url;
 use crate::fetch::Fetcher;
 use crate::fetch::tests::components_caching_in;
 use crate::os::clock::Clock;
-use crate::store::{CachedResponseHead, ReplicationStatus, StoreObserver, WritePurpose};
+use crate::store::{CachedResponseHead, StoreObserver, WritePurpose};
 use crate::upstream::{Request, Timeouts, UpstreamClient, UpstreamResponse};
 
 /// A timeout that no passing test reaches.
@@ -187,11 +187,8 @@ impl StoreObserver for BusyDisk {
         let _ = self.0.lock().recv();
     }
     fn on_removed(&self, _: &KeyHash) {}
-    fn is_alone(&self) -> bool {
-        true
-    }
-    fn copies(&self, _: &KeyHash) -> ReplicationStatus {
-        ReplicationStatus::Sole
+    fn is_kept_by_peer(&self, _: &KeyHash) -> bool {
+        false
     }
     fn is_superseded(&self, _: &CacheEntry) -> bool {
         false

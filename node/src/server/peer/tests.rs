@@ -697,15 +697,15 @@ proptest! {
 /// has arrived: a client that joins at that point waits for the download to complete before reading, so the two would
 /// wait for each other.
 #[tokio::test]
-async fn fully_received_uncacheable_download_completes_although_no_client_reads_it() {
+async fn temporary_file_from_upstream_is_completed_and_kept_although_no_client_reads_it() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin) = (TestNode::new(&dir), MockUpstream::start().await);
     let bytes = example_content(1_000);
     let (download, mut server) = node.start_upstream_download(&origin, Some(bytes.len()), None, false).await;
     server.write_all(&bytes).await.unwrap();
-    // A download that will not be cached can pause to wait for a client that reads it. This timeout is shorter than
+    // A download to a temporary file can pause to wait for a client that reads it. This timeout is shorter than
     // that pause, so the test fails if the download pauses.
     timeout(Duration::from_secs(20), download.wait_for_completion()).await.expect("the download completes");
     assert!(download.committed_cache_entry().is_some(), "the download succeeded");
-    assert!(node.store.lookup(download.cache_key()).await.unwrap().is_none(), "the content was not cached");
+    assert!(node.store.lookup(download.cache_key()).await.unwrap().is_some(), "content from upstream is kept");
 }

@@ -85,9 +85,10 @@ impl PartialObject {
     /// delays no client. The entry is written to the index only after that sync. After a crash in between, the object
     /// is either lost, or found by the scan of the cache directory and verified like any other.
     ///
-    /// If the download was discarded or replaced by a newer one, its content is still valid, but the returned entry is
-    /// not visible to lookups.
+    /// If the download is temporary, or was discarded or replaced by a newer one, its content is still valid, but the
+    /// returned entry is not visible to lookups.
     pub fn commit_to_cache(&self) -> Result<Arc<CacheEntry>, Fault> {
+        self.discard_if_temporary();
         self.move_into_cache().inspect_err(|fault| self.store.record_write_result(Some(fault)))
     }
 

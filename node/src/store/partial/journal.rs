@@ -118,6 +118,7 @@ impl PartialObject {
     pub fn is_journal_update_due(&self) -> bool {
         let last = Timestamp(self.journalled_at.load(Ordering::Relaxed));
         !self.is_journal_frozen.load(Ordering::Relaxed)
+            && !self.is_temporary()
             && self.received_byte_count() >= self.journalled.load(Ordering::Relaxed) + BYTES_BETWEEN_JOURNAL_UPDATES_MIN
             && self.store.clock().now().since(last) >= JOURNAL_UPDATE_INTERVAL_MIN
     }
@@ -144,7 +145,7 @@ impl PartialObject {
             true => self.journalled.load(Ordering::Relaxed),
             false => self.received_byte_count(),
         };
-        if resumable_bytes == 0 || self.ended.load(Ordering::Relaxed) {
+        if resumable_bytes == 0 || self.is_temporary() || self.ended.load(Ordering::Relaxed) {
             self.discard();
             return Ok(());
         }
