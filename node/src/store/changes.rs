@@ -140,10 +140,14 @@ impl StoreInner {
 
     /// Like [`Self::commit_index_changes`], for removals that bypass the index writer's queue. A key that has been
     /// cached again meanwhile is kept, because the writer may already have written its new entry.
+    ///
+    /// A download is waiting, so the removals reach the disk only with the writer's next batch. A crash before that
+    /// leaves index entries without files, which are misses.
     pub(super) fn commit_evictions(&self, removals: &[IndexChange]) -> Result<(), Fault> {
         let is_current = |removal: &IndexChange| self.index.is_being_removed(&removal.key());
-        self.delete_unreferenced_files(&self.index.commit_selected(removals, is_current)?);
+        self.delete_unreferenced_files(&self.index.commit_selected(removals, redb::Durability::None, is_current)?);
         self.index.clear_pending_changes(removals);
+        self.has_unsynced_evictions.store(true, Ordering::Relaxed);
         Ok(())
     }
 

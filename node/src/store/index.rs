@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
-use redb::{AccessGuard, Database, ReadTransaction, ReadableDatabase, ReadableTable};
+use redb::{AccessGuard, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable};
 use rustix::fs::Access;
 use rustix::io::Errno;
 
@@ -301,7 +301,7 @@ impl Index {
 
     /// Writes a batch of changes durably to the index, and returns the files that are no longer needed.
     pub(super) fn commit(&self, batch: &[IndexChange]) -> Result<UnreferencedFiles, Fault> {
-        self.commit_selected(batch, |_| true)
+        self.commit_selected(batch, Durability::Immediate, |_| true)
     }
 
     /// Like [`Self::commit`], but writes only the changes that `is_selected` accepts. No other batch is written between
@@ -309,6 +309,7 @@ impl Index {
     pub(super) fn commit_selected(
         &self,
         batch: &[IndexChange],
+        durability: Durability,
         is_selected: impl Fn(&IndexChange) -> bool,
     ) -> Result<UnreferencedFiles, Fault> {
         // Do not attempt a write on a read-only file system. After a failed write, redb must be reopened. Reopening is
@@ -319,7 +320,7 @@ impl Index {
         let mut unreferenced = {
             let _guard = self.lock_commits();
             let selected: Vec<_> = batch.iter().filter(|change| is_selected(change)).cloned().collect();
-            let committed = self.with_db(|db| self.write_batch_to_database(db, &selected), || ());
+            let committed = self.with_db(|db| self.write_batch_to_database(db, &selected, durability), || ());
             committed.inspect_err(|_| self.reopen_after_failure())?
         };
         // One change in the batch can remove an object that a later change adds again. Do not delete the files of such
@@ -337,10 +338,16 @@ impl Index {
         self.commit_lock.lock()
     }
 
-    fn write_batch_to_database(&self, db: &Database, batch: &[IndexChange]) -> Result<UnreferencedFiles, redb::Error> {
+    fn write_batch_to_database(
+        &self,
+        db: &Database,
+        batch: &[IndexChange],
+        durability: Durability,
+    ) -> Result<UnreferencedFiles, redb::Error> {
         let mut unreferenced = UnreferencedFiles::default();
         let mut write = db.begin_write()?;
-        write.set_quick_repair(true);
+        write.set_quick_repair(matches!(durability, Durability::Immediate));
+        write.set_durability(durability)?;
         let (mut count, mut bytes) = (self.object_count(), self.bytes.load(Ordering::Relaxed));
         let mut entry_bytes = self.entry_bytes();
         let mut deltas = shares::UsageDeltasByCategory::default();

@@ -160,6 +160,8 @@ struct StoreInner {
     disk_problem: Mutex<Option<String>>,
     evictions: AtomicU64,
     evicted_bytes: AtomicU64,
+    /// Whether the index writer thread must write a batch, even an empty one, to make evictions durable.
+    has_unsynced_evictions: AtomicBool,
     large: LargeObjects,
     needs_scan: AtomicBool,
     /// Held while the cache directory is being scanned.
@@ -263,6 +265,7 @@ impl Store {
             disk_problem: Mutex::default(),
             evictions: AtomicU64::new(0),
             evicted_bytes: AtomicU64::new(0),
+            has_unsynced_evictions: AtomicBool::new(false),
             large: LargeObjects::default(),
             needs_scan: AtomicBool::new(!clean || !had_index),
             scan_lock: Mutex::default(),

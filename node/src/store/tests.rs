@@ -648,6 +648,23 @@ async fn requested_spare_copy_outlasts_an_unused_sole_copy_except_in_a_drain() {
 }
 
 #[tokio::test]
+async fn eviction_reaches_the_disk_with_the_next_batch_instead_of_delaying_its_download() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, clock) = open_store_in(&dir);
+    cache_content(&store, URL_A, b"a").await;
+    wait_until_indexed(&store);
+    let objects_after_crash = || {
+        let copy = dir.path().join("copy");
+        std::fs::copy(store.files().path("index.redb"), &copy).unwrap();
+        Index::open(&copy, clock.clone()).unwrap().object_count()
+    };
+    store.begin_download(example_metadata(URL_B, Some(store.size_limit_bytes())), WritePurpose::Needed).unwrap();
+    assert_eq!((store.usage().objects, objects_after_crash()), (0, 1));
+    store.close();
+    assert_eq!(objects_after_crash(), 0);
+}
+
+#[tokio::test]
 async fn cache_above_size_limit_is_shrunk_in_background() {
     const CHUNK_BYTES: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();

@@ -2,6 +2,7 @@
 //! statistics once a minute.
 
 use std::sync::Weak;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexC
         };
         let Some(store) = store.upgrade().map(Store) else { return false };
         let started_at = clock.now();
-        let written = batch.is_empty() || store.write_index_batch(&batch);
+        let has_evicted = store.0.has_unsynced_evictions.swap(false, Ordering::Relaxed);
+        let written = batch.is_empty() && !has_evicted || store.write_index_batch(&batch);
         written_at = clock.now();
         // A full batch leaves a backlog, which a pause would only increase.
         write_time =
