@@ -159,11 +159,6 @@ impl Lan {
         self.shell("tc qdisc del dev \"p$1\" root; tc -n \"h$1\" qdisc del dev eth0 root", &[&host_number(index)]);
     }
 
-    /// Limits the rate of all traffic from the uplink.
-    pub fn limit_uplink(&self, rate: &str) {
-        self.shell("tc qdisc replace dev br0 root tbf rate \"$1\" burst 64kb latency 50ms", &[rate]);
-    }
-
     /// Silently drops all packets to and from host `index`.
     pub fn disconnect_host(&self, index: usize) {
         self.shell("nft add element bridge lan cut \"{ p$1 }\"", &[&host_number(index)]);
