@@ -77,7 +77,10 @@ impl Fetcher {
             };
             let mut responses = HedgedAttempts::new(MIRROR_HEDGE_DELAY, sources.mirrors().iter().map(request_from));
             let mut results = MirrorResults::default();
-            while let Some((received, source)) = renewing_lease_while_queued(fetch, sources, responses.next()).await {
+            let timer = |delay| fetch.requester.wait_until_late(delay);
+            while let Some((received, source)) =
+                renewing_lease_while_queued(fetch, sources, responses.next_with_timer(timer)).await
+            {
                 match received {
                     Ok(received) => {
                         if let Some(outcome) =

@@ -23,11 +23,16 @@ impl<'a, T> HedgedAttempts<'a, T> {
     /// Returns the result of whichever attempt finishes next, or `None` when all have finished. A further call means
     /// that the caller could not use the previous result, so that call starts the next waiting attempt immediately.
     pub async fn next(&mut self) -> Option<T> {
+        self.next_with_timer(tokio::time::sleep).await
+    }
+
+    /// Like [`Self::next`], but `timer` decides when a head start has passed.
+    pub async fn next_with_timer<F: Future<Output = ()>>(&mut self, timer: impl Fn(Duration) -> F) -> Option<T> {
         loop {
             self.started.extend(self.waiting.pop_front());
             tokio::select! {
                 result = self.started.next() => return result,
-                () = tokio::time::sleep(self.head_start), if !self.waiting.is_empty() => {}
+                () = timer(self.head_start), if !self.waiting.is_empty() => {}
             }
         }
     }

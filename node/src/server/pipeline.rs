@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::Either;
+use futures_util::future::{Either, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use http::{HeaderName, HeaderValue, Method, Request};
 use httparse::Status;
@@ -21,7 +21,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::client::{
     ClientConnectionState, REQUEST_HEADERS_MAX, ResponseFuture, into_http_response, response_needs_keep_alive_header,
@@ -43,6 +43,10 @@ const EARLY_STARTED_REQUESTS_MAX: usize = 32;
 /// close the stalled connection after about a minute, which would truncate the response.
 const UNREAD_EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a request waits for its predecessor to reach the queue of an upstream server, so that upstream gets the
+/// requests in the client's order. A predecessor that takes longer is probably waiting for a peer.
+const ORDERING_WAIT_MAX: Duration = Duration::from_millis(5);
+
 /// The pipelined requests that a client has sent on one connection and that hyper has not read yet. Dropping the
 /// pipeline cancels the requests that have not started a download.
 pub(super) struct RequestPipeline {
@@ -59,6 +63,15 @@ struct PipelinedRequestQueue {
     /// Each task returns the time that its download took, if it has downloaded anything.
     running: FuturesUnordered<JoinHandle<Option<Duration>>>,
     window: ReadAheadWindow,
+    /// Closes when the request after the last started one may begin.
+    last_started: Option<oneshot::Receiver<()>>,
+}
+
+/// Makes the requests of a pipeline begin in order, and none while its predecessor waits for a connection. A request that
+/// has begun holds the download lease for its file, so other nodes would wait for this client's whole queue.
+struct StartOrder {
+    predecessor: Option<oneshot::Receiver<()>>,
+    successor: oneshot::Sender<()>,
 }
 
 struct QueuedRequest {
@@ -146,7 +159,10 @@ impl RequestPipeline {
                 request.extensions_mut().insert(requester);
                 let ((due_sender, due_receiver), (response_sender, response)) =
                     (oneshot::channel(), oneshot::channel());
-                let work = handle_request_early(self.client.clone(), request.clone(), due_receiver, response_sender);
+                let (successor, started) = oneshot::channel();
+                let order = StartOrder { predecessor: queue.last_started.replace(started), successor };
+                let work =
+                    handle_request_early(self.client.clone(), request.clone(), order, due_receiver, response_sender);
                 queue.running.push(tasks::spawn("read ahead", work));
                 queued.started = Some(Box::new(EarlyStartedRequest { request, due_sender, response }));
             }
@@ -219,15 +235,20 @@ async fn build_unrecorded_response(
 async fn handle_request_early(
     client: Arc<ClientConnectionState>,
     request: Request<()>,
+    StartOrder { predecessor, successor }: StartOrder,
     mut due_receiver: oneshot::Receiver<()>,
     mut response_sender: oneshot::Sender<(ProxyResponse, ResponseRecorder)>,
 ) -> Option<Duration> {
+    let acquire_slot = async {
+        OptionFuture::from(predecessor).await;
+        client.service.read_ahead.acquire(request.uri().to_string()).await
+    };
     // The node limits how many pipelined requests it handles early. Stop waiting for that limit once all earlier
     // responses have been sent, because the request is then no longer early.
     let slot = tokio::select! {
         biased;
         _ = &mut due_receiver => None,
-        slot = client.service.read_ahead.acquire(request.uri().to_string()) => slot,
+        slot = acquire_slot => slot,
     };
     let requester = client.requester_for(&request);
     let release_slot = async {
@@ -235,9 +256,16 @@ async fn handle_request_early(
         slot.iter().for_each(|slot| slot.release());
         std::future::pending().await
     };
+    let start_successor = async {
+        let _ = timeout(ORDERING_WAIT_MAX, requester.wait_until_begun()).await;
+        requester.wait_until_sent().await;
+        drop(successor);
+        std::future::pending().await
+    };
     let (proxy_response, recorder) = tokio::select! {
         biased;
         never = release_slot => never,
+        never = start_successor => never,
         () = response_sender.closed() => return None,
         prepared = build_unrecorded_response(&client, request) => prepared,
     };
@@ -251,7 +279,7 @@ async fn handle_request_early(
         tokio::select! {
             biased;
             _ = due_receiver => {}
-            () = requester.wait_until_displaced() => return None,
+            () = requester.wait_until_blocking_demand() => return None,
             () = sleep(UNREAD_EARLY_RESPONSE_TIMEOUT) => return Some(UNREAD_EARLY_RESPONSE_TIMEOUT),
         }
     }

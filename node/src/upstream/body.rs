@@ -16,6 +16,7 @@ use tokio::time::{Instant, Sleep};
 use super::Timeouts;
 use super::exchange::{Http1Body, fault_from_hyper_error};
 use super::http2::Http2Body;
+use super::pipelining::PipelinedBody;
 use super::queue::Ticket;
 use crate::fault::{Cause, Fault};
 use crate::os::rate::RateLimiter;
@@ -24,7 +25,8 @@ use crate::os::rate::RateLimiter;
 pub(super) enum BodySource {
     Http1(Box<Http1Body>),
     Http2(Http2Body),
-    /// The complete body of a pipelined response.
+    Pipelined(Box<PipelinedBody>),
+    /// The complete body of a small pipelined response.
     Buffered(Bytes),
     /// A file that the node assembles from cached bytes and from the responses to range requests.
     Assembled(mpsc::Receiver<Bytes>),
@@ -35,7 +37,7 @@ pub(super) enum BodySource {
 impl BodySource {
     /// Returns whether the body still occupies a connection or a stream.
     pub(super) fn needs_connection(&self) -> bool {
-        matches!(self, Self::Http1(_) | Self::Http2(_))
+        matches!(self, Self::Http1(_) | Self::Http2(_) | Self::Pipelined(_))
     }
 
     /// Returns the number of remaining bytes, if the transport enforces it.
@@ -43,6 +45,7 @@ impl BodySource {
         match self {
             Self::Http1(body) => body.incoming.size_hint().exact(),
             Self::Http2(_) | Self::Assembled(_) => None,
+            Self::Pipelined(body) => Some(body.remaining),
             Self::Buffered(bytes) => Some(bytes.len() as u64),
             Self::Ended => Some(0),
         }
@@ -55,6 +58,11 @@ impl BodySource {
                 .poll_data(cx)
                 .map_ok(Frame::data)
                 .map_err(|error| Cause::Truncated { host: host.clone(), detail: format!("HTTP/2: {error}").into() }),
+            Self::Pipelined(body) => body
+                .poll_chunk(cx)
+                .map(Some)
+                .map_ok(Frame::data)
+                .map_err(|error| Cause::Truncated { host: host.clone(), detail: error.to_string().into() }),
             Self::Buffered(bytes) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(bytes))))),
             Self::Assembled(chunks) => chunks.poll_recv(cx).map(|chunk| chunk.map(Frame::data).map(Ok)),
             Self::Ended => Poll::Ready(None),
@@ -118,6 +126,7 @@ impl UpstreamBody {
             fault: None,
             pause: None,
         };
+        body.report_bytes(0);
         body.finish_if_complete();
         body
     }
@@ -205,18 +214,6 @@ impl UpstreamBody {
         }
     }
 
-    /// Returns a future that resolves if this body is extra work and demand needs its connection. A caller that can
-    /// request the rest later should then drop the body.
-    pub fn wait_until_displaced(&self) -> impl Future<Output = ()> + use<> {
-        let displaced = self.tickets.last().map(Ticket::wait_until_displaced);
-        async move {
-            match displaced {
-                Some(displaced) => displaced.await,
-                None => std::future::pending().await,
-            }
-        }
-    }
-
     /// Sets how long upstream may send no body data before reading fails, and restarts that timer.
     pub fn set_stall_timeout(&mut self, stall_timeout: Duration) {
         self.stall_timeout = stall_timeout;
@@ -266,7 +263,7 @@ impl UpstreamBody {
                 }
                 let received = frame.data_ref().map_or(0, |data| data.len() as u64);
                 self.is_waiting = false;
-                self.tickets.iter().for_each(Ticket::record_progress);
+                self.report_bytes(received);
                 let wait = self.limiter.reserve_bytes(received, Instant::now());
                 self.pause = (!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait)));
                 self.finish_if_complete();
@@ -309,6 +306,10 @@ impl UpstreamBody {
         self.remaining.or(self.source.enforced_length()).filter(|_| self.fault.is_none())
     }
 
+    fn report_bytes(&self, received: u64) {
+        self.tickets.iter().for_each(|ticket| ticket.record_bytes(received, self.bytes_to_come().unwrap_or(0)));
+    }
+
     /// Frees the connection as soon as the last byte of the body has arrived. A reader that knows the body's length
     /// stops polling at that point, so there is no later opportunity.
     fn finish_if_complete(&mut self) {
@@ -319,8 +320,10 @@ impl UpstreamBody {
 
     /// Returns the connection to the pool, and only then frees the lanes, so that the next request can reuse it.
     fn finish(&mut self) {
-        if let BodySource::Http1(body) = std::mem::replace(&mut self.source, BodySource::Ended) {
-            body.pool_connection();
+        match std::mem::replace(&mut self.source, BodySource::Ended) {
+            BodySource::Http1(body) => body.pool_connection(),
+            BodySource::Pipelined(body) => body.pass_connection_on(),
+            _ => {}
         }
         self.tickets.clear();
     }

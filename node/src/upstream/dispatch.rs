@@ -33,16 +33,21 @@ const RETRY_AFTER_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A longer `Retry-After` for metadata indicates a quota, such as a registry's limit on pulls, which a retry would use up.
 const METADATA_RETRY_AFTER_MAX: Duration = Duration::from_secs(5);
 
+/// A refusal that takes this long comes from a failing host. It allows for the handshakes on a slow link.
+const SLOW_REFUSAL_TIME: Duration = Duration::from_secs(3);
+
 /// The result of one turn.
 enum TurnResult {
     Finished(Result<Box<Exchange>, Fault>),
     /// The request must be sent again, because of a routine failure of HTTP/2.
     Http2Closed,
+    /// The request must be sent again, because its pipeline has ended before its turn.
+    NotReached,
     /// The request must be sent again on an HTTP/1.1 connection of its own.
     NeedsOwnConnection(Option<Refusal>),
 }
 
-use TurnResult::{Finished, Http2Closed, NeedsOwnConnection};
+use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached};
 
 impl UpstreamClient {
     /// Sends a request without a body under the limits of its host.
@@ -50,36 +55,37 @@ impl UpstreamClient {
         let (mut profile, _unanswered) = (profile_of(request), request.requester.count_unanswered());
         profile.can_multiplex &= self.0.allows_http2;
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
-        let (mut http2_failures, mut http2_status, mut response_time) = (0, None, Duration::ZERO);
+        let (mut http2_failures, mut http2_status) = (0, None);
         loop {
-            let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
-            let sent_at = Instant::now();
-            let result = tokio::select! {
-                           biased;
-                           result = self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed() => Some(result),
-                           () = ticket.wait_until_displaced() => None,
-            never = ticket.report_host_activity(request.requester) => match never {},
-                       };
-            http2_failures += u32::from(matches!(result, Some(Http2Closed)));
+            let attempt = async {
+                let turn = ticket.wait_for_turn(request.requester, request.timeouts.connect).await?;
+                Ok((Instant::now(), self.send_in_turn(request, &ticket, turn, profile.can_multiplex).boxed().await))
+            };
+            let attempt: Result<_, Fault> = tokio::select! {
+                biased;
+                attempt = attempt => attempt,
+                never = ticket.report_host_activity(request.requester) => match never {},
+            };
+            let (sent_at, result) = attempt?;
+            http2_failures += u32::from(matches!(result, Http2Closed));
             let refusal = match result {
-                Some(Http2Closed) if http2_failures >= ROUTINE_HTTP2_FAILURES_MAX => {
+                Http2Closed if http2_failures >= ROUTINE_HTTP2_FAILURES_MAX => {
                     ticket.queue().avoid_http2(&"the server keeps closing streams");
                     None
                 }
-                None | Some(Http2Closed) => {
+                NotReached | Http2Closed => {
                     ticket.requeue(true);
                     continue;
                 }
-                Some(NeedsOwnConnection(refusal)) => refusal,
-                Some(Finished(Ok(exchange))) if may_refuse_http2(&exchange.response) => {
+                NeedsOwnConnection(refusal) => refusal,
+                Finished(Ok(exchange)) if may_refuse_http2(&exchange.response) => {
                     http2_status = Some(exchange.response.status()).filter(|status| !is_overload_status(*status));
                     self.refusal_in_response(&exchange.response, profile.priority)
                 }
-                Some(Finished(result)) => {
+                Finished(result) => {
                     let refusal = match &result {
                         Ok(exchange) => {
-                            response_time += sent_at.elapsed();
-                            let is_slow = response_time >= SLOW_HOST_RESPONSE_TIME;
+                            let is_slow = sent_at.elapsed() >= SLOW_REFUSAL_TIME;
                             self.refusal_in_response(&exchange.response, profile.priority)
                                 .map(|refusal| Refusal { is_slow, ..refusal })
                         }
@@ -179,12 +185,13 @@ impl UpstreamClient {
         };
         let dialled = Mutex::default();
         let connect = self.connect(request, Some(ticket), false, &dialled).boxed();
-        match pipeline.exchange(&request.head, identity, &request.route, connect).await {
+        match pipeline.exchange(request, ticket, identity, self.0.read_max, connect).await {
             Ok(exchange) => Finished(Ok(Box::new(exchange))),
             Err(PipelineFailure::NoConnection(fault)) => Finished(Err(fault)),
             Err(PipelineFailure::ErrorStatus(response)) => {
                 NeedsOwnConnection(self.refusal_in_response(&response, Priority::File))
             }
+            Err(PipelineFailure::NotReached) => NotReached,
             Err(PipelineFailure::Interrupted) => NeedsOwnConnection(None),
             Err(PipelineFailure::Mishandled(reason)) => {
                 tracing::debug!(host = request.origin, reason, "pipelining failed, so the node sends single requests");
@@ -201,8 +208,11 @@ impl UpstreamClient {
             return None;
         }
         let retry_after = parse_retry_after(headers, self.0.clock.now(), Duration::MAX).unwrap_or_default();
-        (priority != Priority::Metadata || retry_after <= METADATA_RETRY_AFTER_MAX)
-            .then(|| Refusal { retry_after: retry_after.min(RETRY_AFTER_PAUSE_MAX), ..Refusal::default() })
+        (priority != Priority::Metadata || retry_after <= METADATA_RETRY_AFTER_MAX).then(|| Refusal {
+            retry_after: retry_after.min(RETRY_AFTER_PAUSE_MAX),
+            may_concern_file: !is_overload_status(response.status()),
+            ..Refusal::default()
+        })
     }
 }
 

@@ -52,7 +52,7 @@ pub use exchange::RequestBody;
 pub use headers::{original_parallelism, package_manager_user_agent};
 pub use health::host_and_port;
 pub use imirror_common::headers::strip_hop_by_hop;
-pub use limiter::{ClientId, Parallelism};
+pub use limiter::{ClientId, Parallelism, SMALL_FILE_BYTES_MAX};
 pub use redirect::resolve_reference;
 pub use registries::registry_key;
 pub use requester::{ClientPresence, Requester};
@@ -111,7 +111,7 @@ pub struct Request {
     pub body: Option<RequestBody>,
     pub timeouts: Timeouts,
     pub requester: Requester,
-    /// The digest and size of the requested file, if they are known. They allow a small file to be pipelined.
+    /// The digest and size of the requested file, if they are known. They allow the file to be pipelined.
     pub checksum: Option<ExpectedChecksum>,
 }
 
@@ -208,6 +208,11 @@ impl UpstreamClient {
     pub fn divide_rate_limit_among_nodes(&self, nodes: usize) -> bool {
         self.0.rate_limiter.divide_rate_among(nodes);
         self.0.rate_limiter.was_used_recently(tokio::time::Instant::now())
+    }
+
+    /// Returns whether anybody waits for repository content from any upstream server.
+    pub fn has_demand(&self) -> bool {
+        self.0.queues.all().iter().any(|queue| queue.has_demand())
     }
 
     /// Periodically closes connections that have been idle for too long. Never returns.

@@ -2,12 +2,16 @@
 //! the responses.
 //!
 //! Only its position says which request a response belongs to, and some servers and proxies get the order wrong. A
-//! response is therefore used only after its whole body has been identified as the requested file. After any other
-//! response, the request is sent again on a connection of its own.
+//! small response is therefore used only after its whole body has been identified as the requested file. A large one is
+//! identified by its length and is streamed, and its reader verifies the digest. After any other response, the request
+//! is sent again on a connection of its own.
 
+use std::io;
+use std::pin::pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{HeaderName, HeaderValue, Response, StatusCode, Version};
 use imirror_common::hashing::digest_of;
@@ -15,12 +19,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
 
+use super::attempt::OutgoingRequest;
 use super::body::BodySource;
 use super::connect::NextHop;
 use super::exchange::Exchange;
 use super::limiter::SMALL_FILE_BYTES_MAX;
 use super::pool::{Connection, PoolRoute};
-use super::stream::UpstreamStream;
+use super::queue::Ticket;
+use super::stream::{ReceivedBytesCounter, UpstreamStream};
 use crate::content::{Digest, Url};
 use crate::family::ExpectedChecksum;
 use crate::fault::Fault;
@@ -36,24 +42,27 @@ const HEADER_COUNT_MAX: usize = 100;
 #[derive(Clone, Copy)]
 pub(super) enum FileIdentity<'a> {
     Digest(&'a Digest),
+    /// The file is large, and no other file in the pipeline has this length.
+    Length(u64),
     /// The file is an OpenPGP signature, and no other request in the pipeline is for a signature. pacman requests one
     /// with each package, and the repository lists no digest for it.
     OnlySignature,
 }
 
 impl<'a> FileIdentity<'a> {
-    /// Returns the identity of a file, or `None` if the file may be large or cannot be identified.
+    /// Returns the identity of a file, or `None` if the file cannot be identified.
     pub(super) fn of(url: &Url, checksum: Option<&'a ExpectedChecksum>) -> Option<Self> {
         let Some(ExpectedChecksum { digest, size }) = checksum else {
             return is_package_signature(url).then_some(Self::OnlySignature);
         };
-        let is_small = size.is_some_and(|size| size <= SMALL_FILE_BYTES_MAX);
-        (is_small && digest.identifies_exact_bytes()).then_some(Self::Digest(digest))
+        let size = size.filter(|_| digest.identifies_exact_bytes())?;
+        Some(if size <= SMALL_FILE_BYTES_MAX { Self::Digest(digest) } else { Self::Length(size) })
     }
 
     fn matches(self, body: &[u8]) -> bool {
         match self {
             Self::Digest(digest) => digest_of(digest.algorithm(), body).as_ref() == Some(digest),
+            Self::Length(length) => body.len() as u64 == length,
             // These are the headers of a signature packet, in the old and new formats (RFC 9580 section 4.2).
             Self::OnlySignature => matches!(body.first(), Some(0x88..=0x8a | 0xc2)),
         }
@@ -70,13 +79,15 @@ pub(super) enum PipelineFailure {
     NoConnection(Fault),
     /// The server sent this error status, which may belong to another request.
     ErrorStatus(Box<Response<()>>),
+    /// An earlier response has ended the connection or has stalled, so the request can join another pipeline.
+    NotReached,
     /// The connection ended before this request's response. The node keeps pipelining requests to this server.
     Interrupted,
     /// The server cannot be trusted with pipelines, or pipelining is useless for its responses.
     Mishandled(String),
 }
 
-use PipelineFailure::{Interrupted, Mishandled};
+use PipelineFailure::{Interrupted, Mishandled, NotReached};
 
 /// A connection that carries pipelined requests. Each request writes itself, and reads its own response when the
 /// previous request passes on the reading half. A request that fails or is cancelled passes on nothing, which fails all
@@ -96,32 +107,35 @@ struct OpenPipeline {
     writer: WriteHalf<UpstreamStream>,
     /// Receives the reading half when the responses to all requests so far have been read.
     reader: oneshot::Receiver<ResponseReader>,
+    received: ReceivedBytesCounter,
     hop: NextHop,
     route: PoolRoute,
 }
 
 impl OpenPipeline {
     fn new(Connection { stream, hop }: Connection, route: PoolRoute, is_new: bool) -> Self {
+        let received = stream.received_bytes_counter();
         let ((stream, writer), (sender, reader)) = (tokio::io::split(stream), oneshot::channel());
         let _ = sender.send(ResponseReader { stream, buffer: BytesMut::new(), is_unproven: is_new });
-        Self { writer, reader, hop, route }
+        Self { writer, reader, received, hop, route }
     }
 }
 
 impl Pipeline {
-    /// Sends a GET request and returns the complete response, whose body matches `identity`. The first request takes a
-    /// connection from `route`, or else awaits `connect`.
+    /// Sends a GET request and returns the response that matches `identity`. The first request takes an idle connection,
+    /// or else awaits `connect`. A large body is read in pieces of about `read_max` bytes at most.
     pub(super) async fn exchange(
         &self,
-        request: &http::Request<()>,
+        OutgoingRequest { head: request, route, requester, .. }: &OutgoingRequest<'_>,
+        ticket: &Ticket,
         identity: FileIdentity<'_>,
-        route: &PoolRoute,
+        read_max: usize,
         connect: impl Future<Output = Result<Connection, Fault>>,
     ) -> Result<Exchange, PipelineFailure> {
         let mut state = self.0.lock().await;
         let mut open = match std::mem::replace(&mut *state, PipelineState::Broken) {
             PipelineState::Open(open) => open,
-            PipelineState::Broken => return Err(Interrupted),
+            PipelineState::Broken => return Err(NotReached),
             PipelineState::Unconnected => match route.take() {
                 Some(idle) => OpenPipeline::new(idle, route.clone(), false),
                 None => OpenPipeline::new(connect.await.map_err(PipelineFailure::NoConnection)?, route.clone(), true),
@@ -134,17 +148,29 @@ impl Pipeline {
         timeout(SILENCE_MAX, write).await.map_err(|_| Interrupted)?.map_err(|_| Interrupted)?;
         let (to_next_request, receiver) = oneshot::channel();
         let (from_previous_request, hop) = (std::mem::replace(&mut open.reader, receiver), open.hop.clone());
+        let received = open.received.clone();
         *state = PipelineState::Open(open);
         drop(state);
 
-        let mut reader = from_previous_request.await.map_err(|_| Interrupted)?;
-        let response = reader.read_response().await?;
+        let waiting = requester.count_pipelined();
+        let mut reader = wait_for_reader(from_previous_request, &received).await.ok_or(NotReached)?;
+        drop(waiting);
+        let head = reader.read_head().await?;
+        let to_next_request = super::exchange::keeps_connection_open(&head).then_some(to_next_request);
+        if let FileIdentity::Length(remaining) = identity
+            && head.status() == StatusCode::OK
+            && body_length(&head) == Some(remaining)
+        {
+            let body = Box::new(PipelinedBody { reader, remaining, read_max, to_next_request });
+            return Ok(Exchange { response: head.map(|()| BodySource::Pipelined(body)), hop, tickets: Vec::new() });
+        }
+        let response = reader.read_small_body(head, ticket).await?;
         let is_error = response.status().as_u16() >= 400;
         let is_expected_file = response.status() == StatusCode::OK && identity.matches(response.body());
         if !is_error && !is_expected_file {
             return Err(Mishandled("a response is not the expected file".into()));
         }
-        if super::exchange::keeps_connection_open(&response) {
+        if let Some(to_next_request) = to_next_request {
             let _ = to_next_request.send(reader);
         }
         match is_error {
@@ -153,6 +179,53 @@ impl Pipeline {
                 let response = response.map(|body| BodySource::Buffered(body.freeze()));
                 Ok(Exchange { response, hop, tickets: Vec::new() })
             }
+        }
+    }
+}
+
+/// Waits until the earlier responses have been read. Returns `None` if one of them fails, or is not being read. That takes
+/// longer than [`SILENCE_MAX`], so that the request whose turn it is reports a silent server first.
+async fn wait_for_reader(
+    mut from_previous_request: oneshot::Receiver<ResponseReader>,
+    received: &ReceivedBytesCounter,
+) -> Option<ResponseReader> {
+    loop {
+        let before = received.total();
+        match timeout(SILENCE_MAX + Duration::from_secs(1), &mut from_previous_request).await {
+            Err(_) if received.total() > before => {}
+            result => return result.ok()?.ok(),
+        }
+    }
+}
+
+/// The body of a large pipelined response. Dropping it before its end fails the later requests of the pipeline.
+pub(super) struct PipelinedBody {
+    reader: ResponseReader,
+    pub(super) remaining: u64,
+    read_max: usize,
+    to_next_request: Option<oneshot::Sender<ResponseReader>>,
+}
+
+impl PipelinedBody {
+    /// Returns the next bytes. Must be called only while some remain.
+    pub(super) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Bytes>> {
+        let ResponseReader { stream, buffer, .. } = &mut self.reader;
+        let remaining = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+        if buffer.capacity() == 0 {
+            buffer.reserve(remaining.min(self.read_max));
+        }
+        if buffer.is_empty() && ready!(pin!(stream.read_buf(buffer)).poll(cx))? == 0 {
+            return Poll::Ready(Err(io::Error::other("the server closed the connection early")));
+        }
+        let chunk = buffer.split_to(remaining.min(buffer.len()));
+        self.remaining -= chunk.len() as u64;
+        Poll::Ready(Ok(chunk.freeze()))
+    }
+
+    /// Lets the next request read its response, after the end of this body.
+    pub(super) fn pass_connection_on(self) {
+        if let Some(to_next_request) = self.to_next_request {
+            let _ = to_next_request.send(self.reader);
         }
     }
 }
@@ -190,24 +263,34 @@ struct ResponseReader {
 }
 
 impl ResponseReader {
-    async fn read_response(&mut self) -> Result<Response<BytesMut>, PipelineFailure> {
-        let head = loop {
+    async fn read_head(&mut self) -> Result<Response<()>, PipelineFailure> {
+        loop {
             match parse_head(&self.buffer).map_err(Mishandled)? {
                 Some((head, length)) => {
                     self.buffer.advance(length);
-                    break head;
+                    return Ok(head);
                 }
                 None => self.fill_buffer(HEADER_BYTES_MAX).await?,
             }
-        };
-        let length = match body_length(&head) {
+        }
+    }
+
+    async fn read_small_body(
+        &mut self,
+        head: Response<()>,
+        ticket: &Ticket,
+    ) -> Result<Response<BytesMut>, PipelineFailure> {
+        let length = body_length(&head).filter(|length| *length <= SMALL_FILE_BYTES_MAX);
+        let length = match length.and_then(|length| usize::try_from(length).ok()) {
             Some(length) => length,
             None if head.status().as_u16() >= 400 => return Err(PipelineFailure::ErrorStatus(Box::new(head))),
-            None => return Err(Mishandled("a response does not have the length of a small file".into())),
+            None => return Err(Mishandled("a response does not have the expected length".into())),
         };
         while self.buffer.len() < length {
             self.fill_buffer(length - self.buffer.len()).await?;
+            ticket.record_progress();
         }
+        ticket.record_bytes(length as u64, 0);
         Ok(head.map(|()| self.buffer.split_to(length)))
     }
 
@@ -221,6 +304,8 @@ impl ResponseReader {
             }
             Ok(_) if self.is_unproven => Err(Interrupted),
             Ok(_) => Err(Mishandled("the server closed the connection without notice".into())),
+            // A pause within a response has nothing to do with pipelining.
+            Err(_) if !self.buffer.is_empty() => Err(Interrupted),
             Err(_) => Err(Mishandled("the server stopped responding".into())),
         }
     }
@@ -250,12 +335,12 @@ fn parse_head(bytes: &[u8]) -> Result<Option<(Response<()>, usize)>, String> {
     Ok(Some((head, length)))
 }
 
-/// Returns the length of the body, if a single `Content-Length` gives it and the body is small.
-fn body_length(head: &Response<()>) -> Option<usize> {
+/// Returns the length of the body, if a single `Content-Length` gives it.
+fn body_length(head: &Response<()>) -> Option<u64> {
     let mut values = head.headers().get_all(CONTENT_LENGTH).iter();
-    let length: usize = values.next()?.to_str().ok()?.parse().ok()?;
+    let length = values.next()?.to_str().ok()?.parse().ok()?;
     let is_unambiguous = values.next().is_none() && !head.headers().contains_key(TRANSFER_ENCODING);
-    (is_unambiguous && length as u64 <= SMALL_FILE_BYTES_MAX).then_some(length)
+    is_unambiguous.then_some(length)
 }
 
 #[cfg(test)]

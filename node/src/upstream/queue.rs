@@ -89,7 +89,7 @@ pub(super) struct HostQueue {
 #[derive(Default)]
 struct QueueState {
     limiter: HostLimiter,
-    tickets: HashMap<RequestId, (watch::Sender<TicketState>, Arc<UpstreamWork>)>,
+    tickets: HashMap<RequestId, watch::Sender<TicketState>>,
     waiting: HashSet<RequestId>,
     is_ticking: bool,
     last_used_at: Option<Instant>,
@@ -105,24 +105,18 @@ struct QueueState {
 enum TicketState {
     Waiting,
     Running(LaneId, Transport),
-    Displaced,
 }
 
 impl QueueState {
     fn set_ticket_state(&mut self, id: RequestId, new: TicketState) {
-        let Some((state, work)) = self.tickets.get(&id) else { return };
+        let Some(state) = self.tickets.get(&id) else { return };
         _ = if new == TicketState::Waiting { self.waiting.insert(id) } else { self.waiting.remove(&id) };
-        work.set_displaced(new == TicketState::Displaced);
         state.send_replace(new);
     }
 
     fn carry_out(&mut self, action: Action, now: Instant) {
         match action {
             Action::Start(id, lane, transport) => self.set_ticket_state(id, TicketState::Running(lane, transport)),
-            Action::Displace(id, lane) => {
-                self.http2.remove(&lane);
-                self.set_ticket_state(id, TicketState::Displaced);
-            }
             Action::Release(lane) => {
                 // Dropping a pipeline returns its connection to the pool, where the next request must find it.
                 self.pipelines.remove(&lane);
@@ -144,7 +138,7 @@ impl HostQueue {
         let mut links = work.links.lock();
         let id = self.update(|state, _| {
             let id = state.limiter.enqueue(profile, links.waiters.keys().copied().collect());
-            state.tickets.insert(id, (sender, work.clone()));
+            state.tickets.insert(id, sender);
             state.waiting.insert(id);
             id
         });
@@ -166,6 +160,14 @@ impl HostQueue {
 
     pub(super) fn is_restricted(&self) -> bool {
         self.state.lock().limiter.has_limit(Instant::now())
+    }
+
+    pub(super) fn has_demand(&self) -> bool {
+        self.state.lock().limiter.has_demand()
+    }
+
+    pub(super) fn is_demand_blocked(&self) -> bool {
+        self.state.lock().limiter.is_demand_blocked()
     }
 
     pub(super) fn has_waiting_requests(&self) -> bool {
@@ -282,16 +284,6 @@ impl Ticket {
         }
     }
 
-    /// Returns a future that resolves if demand needs the lane of this request.
-    pub(super) fn wait_until_displaced(&self) -> impl Future<Output = ()> + use<> {
-        let mut states = self.state.clone();
-        async move {
-            if states.wait_for(|state| *state == TicketState::Displaced).await.is_err() {
-                std::future::pending().await
-            }
-        }
-    }
-
     fn stalled_queue_fault(&self, timeout: Duration) -> Fault {
         let (host, seconds) = (&self.queue.name, timeout.as_secs());
         let detail = format!(
@@ -305,13 +297,19 @@ impl Ticket {
         self.queue.progress.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Records that `received` more bytes of the response have arrived, and how many are known to follow.
+    pub(super) fn record_bytes(&self, received: u64, bytes_to_come: u64) {
+        self.record_progress();
+        self.queue.update(|state, now| state.limiter.record_bytes(self.id, received, bytes_to_come, now));
+    }
+
     /// Reports the progress of the host's other responses to `requester`. They can fill the uplink and delay this
-    /// request, but show that the host is working.
+    /// request, but show that the host is working, unless it has refused this request.
     pub(super) async fn report_host_activity(&self, requester: &Requester) -> Infallible {
         loop {
-            let before = self.queue.progress.load(Ordering::Relaxed);
+            let before = self.queue.progress();
             sleep(SILENCE_CHECK_INTERVAL).await;
-            if self.queue.progress.load(Ordering::Relaxed) != before {
+            if self.queue.progress() != before && !self.queue.state.lock().limiter.is_retry(self.id) {
                 requester.record_activity();
             }
         }

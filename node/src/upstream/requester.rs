@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::limiter::{ClientId, Parallelism, RequestId, Waiter, count};
+use super::limiter::{ClientId, Parallelism, RequestId, TICK, Waiter, count};
 use super::queue::HostQueue;
 
 /// The precision with which silence is measured.
@@ -57,14 +57,15 @@ struct WorkProgress {
     unanswered: usize,
     /// The unanswered requests that are waiting for a connection.
     queued: usize,
+    /// The unanswered requests that are waiting for earlier responses on their connection.
+    pipelined: usize,
     /// The running tasks in which the node processes a response.
     local_tasks: usize,
-    is_displaced: bool,
 }
 
 impl WorkProgress {
     fn are_all_queued(&self) -> bool {
-        self.queued > 0 && self.queued >= self.unanswered
+        self.queued + self.pipelined >= self.unanswered.max(1)
     }
 
     /// Returns whether the work waits for the node itself, and not for upstream.
@@ -81,11 +82,6 @@ impl UpstreamWork {
         for (queue, id) in requests {
             queue.replace_waiter(*id, old.filter(|waiter| !waiters.contains_key(waiter)), new);
         }
-    }
-
-    pub(super) fn set_displaced(&self, is_displaced: bool) {
-        self.progress
-            .send_if_modified(|progress| std::mem::replace(&mut progress.is_displaced, is_displaced) != is_displaced);
     }
 }
 
@@ -134,7 +130,7 @@ impl Requester {
         works.iter().for_each(|work| work.replace_waiter(old, *waiter));
     }
 
-    /// Returns whether the requester's own work, or work that it has joined, is only waiting for a connection.
+    /// Returns whether the requester's own work, or work that it has joined, is only waiting for its turn.
     pub fn is_queued(&self) -> bool {
         self.interest.lock().works.iter().any(|work| work.progress.borrow().are_all_queued())
     }
@@ -178,9 +174,37 @@ impl Requester {
         self.wait_until(WorkProgress::are_all_queued).await;
     }
 
-    /// Waits until demand needs the connection of the latest response. The caller should then drop that response.
-    pub async fn wait_until_displaced(&self) {
-        self.wait_until(|progress| progress.is_displaced && progress.unanswered == 0).await;
+    /// Waits until no request is waiting for a connection.
+    pub async fn wait_until_sent(&self) {
+        self.wait_until(|progress| progress.queued == 0).await;
+    }
+
+    /// Waits for `delay`, which starts again while the requests are queued behind responses that are arriving.
+    pub async fn wait_until_late(&self, delay: Duration) {
+        let mut deadline = Instant::now() + delay;
+        while Instant::now() < deadline {
+            let (was_queued, activity) = (self.is_queued(), self.work.activity.load(Ordering::Relaxed));
+            sleep(SILENCE_CHECK_INTERVAL).await;
+            if was_queued && self.work.activity.load(Ordering::Relaxed) != activity {
+                deadline = Instant::now() + delay;
+            }
+        }
+    }
+
+    /// Waits until a response occupies a connection to a host whose limit keeps a client waiting. The caller should then
+    /// drop that response if nobody reads it.
+    pub async fn wait_until_blocking_demand(&self) {
+        loop {
+            sleep(TICK).await;
+            if self.work.links.lock().requests.iter().any(|(queue, _)| queue.is_demand_blocked()) {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether a client, a peer or the node itself waits for this requester's requests.
+    pub fn is_awaited(&self) -> bool {
+        !self.work.links.lock().waiters.is_empty()
     }
 
     async fn wait_until(&self, condition: impl FnMut(&WorkProgress) -> bool) {
@@ -191,6 +215,11 @@ impl Requester {
     /// Counts a request as unanswered until the result is dropped.
     pub(super) fn count_unanswered(&self) -> CountedRequest<'_> {
         CountedRequest::new(&self.work, |progress| &mut progress.unanswered)
+    }
+
+    /// Counts an unanswered request as waiting in a pipeline until the result is dropped.
+    pub(super) fn count_pipelined(&self) -> CountedRequest<'_> {
+        CountedRequest::new(&self.work, |progress| &mut progress.pipelined)
     }
 
     /// Counts an unanswered request as queued until the result is dropped.

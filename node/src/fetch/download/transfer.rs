@@ -112,18 +112,16 @@ impl ResponseBodyReceiver {
     /// Returns the next chunk. If the server stalls, a parallel range request fetches the remainder. The
     /// stalled connection stays open, because the server may stall for everyone and may not support ranges.
     ///
-    /// The body ends early if demand needs its connection, or if other streams take all of that connection.
+    /// The body ends early if other streams take all of its connection.
     async fn next_chunk(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
         let DownloadSource::Upstream(response) = &self.response.body else {
             return self.response.body.next_chunk(Some(&download.engine.telemetry)).await;
         };
         let stalled = response.body.wait_until_stalled(STALL_BEFORE_SECOND_CONNECTION);
-        let (displaced, can_resume) = (response.body.wait_until_displaced(), download.partial.total_length().is_some());
+        let can_resume = download.partial.total_length().is_some();
         let mut chunk = pin!(self.response.body.next_chunk(Some(&download.engine.telemetry)));
         tokio::select! {
             biased;
-            // A response without any new bytes would count as a failure of the server.
-            () = displaced, if can_resume && at > self.compare_until => return Ok(None),
             chunk = &mut chunk => return chunk,
             is_starved = stalled => if is_starved && can_resume {
                 return Ok(None);

@@ -64,6 +64,8 @@ pub(super) struct Client {
     pub(super) queue: BTreeMap<QueueEntry, usize>,
     /// The lanes that carry the client's requests, each after the request's [`Waiter::is_early`].
     pub(super) lanes: BTreeMap<(bool, LaneId), usize>,
+    /// Those of `lanes` that were opened for this client, and not for another one that needs the same file.
+    pub(super) own_lanes: BTreeMap<LaneId, usize>,
     due_requests: isize,
     paused_requests: isize,
     running_metadata: isize,
@@ -79,7 +81,22 @@ impl Client {
         original.min(self.ceiling.unwrap_or(usize::MAX))
     }
 
-    fn due_lanes(&self) -> impl Iterator<Item = LaneId> {
+    /// Returns whether a request that the client has pipelined is queued.
+    pub(super) fn is_pipelining(&self) -> bool {
+        self.parallelism.is_some() && self.queue.keys().next_back().is_some_and(|last| last.is_early)
+    }
+
+    /// Returns whether a hook makes the client send more requests than it gets lanes.
+    pub(super) fn is_raised(&self) -> bool {
+        matches!(self.parallelism, Some(Parallelism::Stated(_)))
+    }
+
+    /// Returns the number of the client's connections to the node that wait for this host.
+    pub(super) fn connection_count(&self) -> usize {
+        self.due_requests.unsigned_abs().max(1)
+    }
+
+    pub(super) fn due_lanes(&self) -> impl Iterator<Item = LaneId> {
         self.lanes.keys().take_while(|(is_early, _)| !is_early).map(|(_, lane)| *lane)
     }
 
@@ -91,7 +108,7 @@ impl Client {
 
     fn is_demand(&self, next: &QueueEntry, allowance: usize) -> bool {
         if next.is_early {
-            return allowance > 0 && self.lanes.is_empty() && self.paused_requests == 0;
+            return allowance > 0 && self.own_lanes.is_empty() && self.paused_requests == 0;
         }
         // No package manager requests metadata while it downloads packages, so such a request comes from another
         // machine behind the same address. A paused request keeps its share, so that later ones do not overtake it.
@@ -142,13 +159,15 @@ impl Clients {
     pub(super) fn count_for(&mut self, id: RequestId, request: &RequestState, waiter: Option<Waiter>, change: isize) {
         let (is_early, priority) = (waiter.is_none_or(|waiter| waiter.is_early), request.profile.priority);
         let may_be_extra = waiter.is_none() || request.refusals.total < 2;
-        self.update(waiter.map(|waiter| waiter.client), |client| {
+        let key = waiter.map(|waiter| waiter.client);
+        self.update(key, |client| {
             client.parallelism = client.parallelism.max(waiter.map(|waiter| waiter.parallelism));
             client.due_requests += change * isize::from(!is_early);
             match request.place {
                 Place::Queue => count(&mut client.queue, QueueEntry { is_early, priority, id, may_be_extra }, change),
                 Place::PausedUntil(_) => client.paused_requests += change,
-                Place::Lane(lane) => {
+                Place::Lane(lane, owner) => {
+                    count(&mut client.own_lanes, lane, change * isize::from(owner == key));
                     count(&mut client.lanes, (is_early, lane), change);
                     client.running_metadata += change * isize::from(priority == Priority::Metadata && !is_early);
                 }

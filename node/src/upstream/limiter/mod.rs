@@ -2,12 +2,16 @@
 //! `queue.rs` drives it. A *lane* is a connection in use.
 //!
 //! 1. *Demand* is what a client would have in flight without a node (`clients.rs`). It always gets a lane.
-//! 2. Everything else is *extra work*. It gets the lanes that demand leaves of `connections_per_host`, and is
-//!    *displaced* when demand needs them.
-//! 3. A short request that gets no lane shares a lane of its own client, in a pipeline or as an HTTP/2 stream.
+//! 2. A client's further requests share its lanes, in a pipeline or as HTTP/2 streams. That saves round trips, and takes
+//!    no more of the uplink.
+//! 3. A request that cannot share a lane gets an *extra* lane while its client's lanes have little left to receive, and
+//!    the host has fewer than `connections_per_host` lanes. So does work for which nobody waits.
 //! 4. Refusals lower the number of lanes for a few seconds (`refusals.rs`).
+//!
+//! A request keeps its lane until it ends.
 
 mod clients;
+mod lane;
 mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,29 +19,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use clients::{Client, ClientKey, Clients, QueueEntry};
 pub use clients::{ClientId, Parallelism};
-use clients::{ClientKey, Clients};
 pub(super) use clients::{Waiter, count};
+use lane::Lane;
+pub(super) use lane::{LANE_REQUESTS_MAX, Transport};
 use refusals::{HostEvidence, RefusalHistory};
 pub(super) use refusals::{RETRY_PAUSE, Refusal};
 
-/// The size of the largest file that is pipelined, in bytes.
-pub(super) const SMALL_FILE_BYTES_MAX: u64 = 256 * 1024;
-
-/// Maximum number of requests in one lane. It equals apt's pipeline depth, which mirrors are used to.
-pub(super) const LANE_REQUESTS_MAX: usize = 10;
-
-/// Maximum total size of the files in a shared lane, for a client that would have pipelined them itself.
-const EARLY_SHARING_BYTES_MAX: u64 = LANE_REQUESTS_MAX as u64 * SMALL_FILE_BYTES_MAX;
-
-/// The same limit for other clients, which would have sent each request on their next free connection.
-const SHARING_BYTES_MAX: u64 = 320 * 1024;
-
-/// The time that extra work gets to end before it is displaced, which wastes its connection and the bytes in transit.
-const DISPLACEMENT_NOTICE: Duration = Duration::from_millis(200);
-
-/// How long extra work leaves a lane free after demand has used it. The client's next request usually follows.
-const RESERVATION_TIME: Duration = Duration::from_secs(1);
+/// Up to this many bytes, the time for a file depends more on round trips than on bandwidth.
+pub const SMALL_FILE_BYTES_MAX: u64 = 256 * 1024;
 
 /// How often [`HostLimiter::schedule`] must be called while requests are waiting.
 pub(super) const TICK: Duration = Duration::from_millis(50);
@@ -69,21 +60,16 @@ pub(super) struct RequestProfile {
     pub(super) can_multiplex: bool,
 }
 
-/// The way in which a lane carries requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transport {
-    /// No further request can join the lane.
-    Exclusive,
-    Pipeline,
-    Http2,
+impl RequestProfile {
+    fn is_large(&self) -> bool {
+        self.size > Some(SMALL_FILE_BYTES_MAX)
+    }
 }
 
 /// A decision that the limiter's driver must carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Start(RequestId, LaneId, Transport),
-    /// The request should leave its lane, if it can be repeated or resumed later.
-    Displace(RequestId, LaneId),
     /// The lane's last request has left it.
     Release(LaneId),
 }
@@ -95,14 +81,9 @@ pub(super) struct HostLimiter {
     pub(super) supports_pipelining: bool,
     requests: BTreeMap<RequestId, RequestState>,
     lanes: BTreeMap<LaneId, Lane>,
-    /// The lanes that have been displaced and are still in use.
-    displaced: BTreeSet<LaneId>,
     paused: BTreeSet<(Instant, RequestId)>,
     clients: Clients,
     evidence: HostEvidence,
-    /// The highest recent number of lanes for demand, and the time until which that many are reserved.
-    reservation: Option<(usize, Instant)>,
-    demand_blocked_since: Option<Instant>,
     last_request: RequestId,
     last_lane: LaneId,
     actions: Vec<Action>,
@@ -119,29 +100,8 @@ struct RequestState {
 enum Place {
     Queue,
     PausedUntil(Instant),
-    Lane(LaneId),
-}
-
-struct Lane {
-    transport: Transport,
-    requests: Vec<(RequestId, RequestProfile)>,
-    opened_at: Instant,
-    opened_by: RequestId,
-    was_opened_alone: bool,
-}
-
-impl Lane {
-    /// Returns the known bytes and the requests with which a further request would share the lane, if it can join.
-    fn load_with(&self, new: &RequestProfile) -> Option<(u64, usize)> {
-        let profiles = || self.requests.iter().map(|(_, profile)| profile);
-        let is_suitable = match self.transport {
-            Transport::Exclusive => false,
-            Transport::Pipeline => new.can_pipeline && !(new.is_signature && profiles().any(|old| old.is_signature)),
-            Transport::Http2 => new.can_multiplex,
-        };
-        let bytes = profiles().chain([new]).filter_map(|profile| profile.size).fold(0, u64::saturating_add);
-        (is_suitable && self.requests.len() < LANE_REQUESTS_MAX).then_some((bytes, self.requests.len()))
-    }
+    /// The lane, and the client for which it was opened.
+    Lane(LaneId, ClientKey),
 }
 
 impl HostLimiter {
@@ -178,7 +138,7 @@ impl HostLimiter {
         self.take(id, now);
     }
 
-    /// Returns a request to its place in the queue, because its lane has failed or has been displaced.
+    /// Returns a request to its place in the queue, because its lane has failed.
     pub(super) fn requeue(&mut self, id: RequestId, may_share: bool, now: Instant) {
         self.set_transport(id, Transport::Exclusive);
         self.change_request(id, now, |RequestState { place, profile, .. }| {
@@ -197,10 +157,38 @@ impl HostLimiter {
     }
 
     pub(super) fn lane_of(&self, id: RequestId) -> Option<LaneId> {
-        if let Place::Lane(lane) = self.requests.get(&id)?.place { Some(lane) } else { None }
+        if let Place::Lane(lane, _) = self.requests.get(&id)?.place { Some(lane) } else { None }
     }
 
-    /// Starts and displaces requests, and returns what has to be done since the previous call.
+    /// Records that a running request has `received` more bytes, and how many it still expects.
+    pub(super) fn record_bytes(&mut self, id: RequestId, received: u64, bytes_to_come: u64, now: Instant) {
+        if let Some(&RequestState { place: Place::Lane(lane, owner), .. }) = self.requests.get(&id)
+            && let Some(lane) = self.lanes.get_mut(&lane)
+        {
+            lane.record_bytes(id, received, bytes_to_come, now);
+            self.clients.changed.insert(owner);
+        }
+    }
+
+    /// Returns whether any client waits for a request to this host.
+    pub(super) fn has_demand(&self) -> bool {
+        self.clients.by_key.keys().any(Option::is_some)
+    }
+
+    /// Returns whether the host's limit keeps a client waiting.
+    pub(super) fn is_demand_blocked(&self) -> bool {
+        self.fewest_lanes_of_blocked_client().is_some()
+    }
+
+    fn fewest_lanes_of_blocked_client(&self) -> Option<usize> {
+        let paused = self.paused.iter().filter_map(|(_, id)| self.requests.get(id));
+        let waiters = paused.flat_map(|request| &request.waiters).filter(|waiter| !waiter.is_early);
+        let refused =
+            waiters.filter_map(|waiter| Some(self.clients.by_key.get(&Some(waiter.client))?.due_lanes().count()));
+        refused.chain(self.clients.demand.first().map(|(lanes, ..)| *lanes)).min()
+    }
+
+    /// Starts requests, and returns what has to be done since the previous call.
     pub(super) fn schedule(&mut self, now: Instant) -> Vec<Action> {
         if self.evidence.limit.is_some() && !self.has_limit(now) {
             self.lift_limit();
@@ -208,37 +196,33 @@ impl HostLimiter {
         while let Some(&(_, id)) = self.paused.first().filter(|(until, _)| *until <= now) {
             self.change_request(id, now, |request| request.place = Place::Queue);
         }
-        let budget = self.clients.connections_max.min(self.evidence.lanes_allowed(now));
-        self.start_demand(budget, now);
-        while self.lanes.len() - self.displaced.len() > budget && self.displace_extra_lane(now) {}
-        let demand = self.clients.demand_lanes.len();
-        self.reservation.take_if(|(lanes, until)| demand >= *lanes || now >= *until);
-        let reserved = self.reservation.get_or_insert((demand, now + RESERVATION_TIME)).0 - demand;
-        while let Some(&(_, id, _)) = self.clients.extra.first().filter(|_| self.lanes.len() + reserved < budget) {
-            self.open_lane(id, budget, now);
-        }
-        while let Some(client) = self.clients.changed.pop_first() {
-            if let Some((id, lane)) = self.lane_to_share(client, now) {
-                self.change_request(id, now, |request| request.place = Place::Lane(lane));
-            }
+        while let Some((id, lane, client)) = self.next_to_start(now) {
+            let lane = lane.unwrap_or_else(|| self.open_lane(id, client, now));
+            self.change_request(id, now, |request| request.place = Place::Lane(lane, client));
         }
         std::mem::take(&mut self.actions)
     }
 
-    fn start_demand(&mut self, budget: usize, now: Instant) {
-        while let Some(&(_, id, _)) = self.clients.demand.first() {
-            if self.lanes.len() - self.displaced.len() >= budget && self.has_extra_lanes() {
-                if now < *self.demand_blocked_since.get_or_insert(now) + DISPLACEMENT_NOTICE {
-                    return;
-                }
-                self.displace_extra_lane(now);
-            }
-            if self.limits_demand(now) && self.lanes.len() >= self.evidence.lanes_allowed(now) {
-                return;
-            }
-            self.open_lane(id, budget, now);
+    /// Returns a request that can start, the lane that it joins or `None` for a new lane, and the client of that lane.
+    fn next_to_start(&mut self, now: Instant) -> Option<(RequestId, Option<LaneId>, ClientKey)> {
+        let is_full = self.limits_demand(now) && self.lanes.len() >= self.evidence.lanes_allowed(now);
+        if let Some(&(_, id, client)) = self.clients.demand.first().filter(|_| !is_full) {
+            return Some((id, None, client));
         }
-        self.demand_blocked_since = None;
+        while let Some(client) = self.clients.changed.pop_first() {
+            if let Some((id, lane)) = self.lane_to_share(client, now) {
+                return Some((id, Some(lane), client));
+            }
+        }
+        if self.lanes.len() >= self.lane_budget(now) || self.is_demand_blocked() {
+            return None;
+        }
+        let &(_, id, client) = self.clients.extra.iter().find(|(.., client)| self.needs_extra_lane(*client))?;
+        Some((id, None, client))
+    }
+
+    fn lane_budget(&self, now: Instant) -> usize {
+        self.clients.connections_max.min(self.evidence.lanes_allowed(now))
     }
 
     fn is_demand(&self, lane: &LaneId) -> bool {
@@ -246,51 +230,66 @@ impl HostLimiter {
     }
 
     fn has_extra_lanes(&self) -> bool {
-        let leaving = self.displaced.iter().filter(|lane| !self.is_demand(lane)).count();
-        self.lanes.len() > self.clients.demand_lanes.len() + leaving
+        self.lanes.len() > self.clients.demand_lanes.len()
     }
 
-    /// Displaces the lane that clients miss least, and among equals the newest. Returns false if all lanes are demand.
-    fn displace_extra_lane(&mut self, now: Instant) -> bool {
-        if !self.has_extra_lanes() {
-            return false;
-        }
-        let urgency = |lane: &Lane| {
-            let requests = lane.requests.iter().filter_map(|(id, _)| self.requests.get(id));
-            requests.flat_map(|request| &request.waiters).map(|waiter| !waiter.is_early).max()
-        };
-        let extra = self.lanes.iter().rev().filter(|(id, _)| !self.is_demand(id) && !self.displaced.contains(id));
-        let Some((&id, lane)) = extra.min_by_key(|(_, lane)| urgency(lane)) else { return false };
-        self.actions.extend(lane.requests.iter().map(|(request, _)| Action::Displace(*request, id)));
-        self.evidence.extra_work_at = Some(now);
-        self.displaced.insert(id)
+    fn next_request(&self, key: ClientKey) -> Option<(&Client, &QueueEntry, &RequestProfile)> {
+        let client = self.clients.by_key.get(&key)?;
+        let next = client.queue.keys().next()?;
+        Some((client, next, &self.requests.get(&next.id)?.profile))
     }
 
-    fn open_lane(&mut self, id: RequestId, budget: usize, now: Instant) {
-        // A pipelined file reaches the client only when it is complete, so the first lanes stream as usual.
-        let is_pipeline = self.supports_pipelining
-            && self.lanes.len() >= budget / 2
-            && self.requests.get(&id).is_some_and(|request| request.profile.can_pipeline);
+    /// Returns the lanes that were opened for `client`, oldest first.
+    fn own_lanes<'l>(&'l self, client: &'l Client) -> impl Iterator<Item = (&'l LaneId, &'l Lane)> {
+        client.own_lanes.keys().filter_map(|lane| self.lanes.get_key_value(lane))
+    }
+
+    /// Returns whether a further connection would save a client's next request a round trip, instead of only taking
+    /// bandwidth from others.
+    fn needs_extra_lane(&self, key: ClientKey) -> bool {
+        let Some((client, next, profile)) = self.next_request(key) else { return false };
+        let lanes = || self.own_lanes(client).map(|(_, lane)| lane);
+        // A lane whose requests could share it is about to be shared, or to be replaced by a lane that is.
+        let could_share =
+            |it: &RequestProfile| if self.supports_pipelining { it.can_pipeline } else { it.can_multiplex };
+        let will_carry =
+            |lane: &Lane| lane.can_carry(profile) || could_share(profile) && lane.profiles().any(could_share);
+        key.is_none()
+            || self.evidence.limit.is_none()
+                && (next.is_early || !profile.is_large())
+                && (profile.is_signature || !lanes().any(will_carry))
+                && lanes().all(|lane| lane.bytes_to_come() <= SMALL_FILE_BYTES_MAX)
+    }
+
+    fn open_lane(&mut self, id: RequestId, key: ClientKey, now: Instant) -> LaneId {
+        // A small pipelined file reaches the client only when it is complete, so a pipeline must be likely to be shared.
+        let is_busy = self.lanes.len() >= self.lane_budget(now) / 2;
+        let is_pipeline = self.next_request(key).is_some_and(|(client, _, profile)| {
+            let expects_more = client.is_pipelining() || !profile.is_large() && (is_busy || client.is_raised());
+            self.supports_pipelining && profile.can_pipeline && expects_more
+        });
         let transport = if is_pipeline { Transport::Pipeline } else { Transport::Exclusive };
         self.last_lane += 1;
-        let (lane, was_opened_alone) = (self.last_lane, self.lanes.is_empty());
-        self.lanes.insert(lane, Lane { transport, requests: vec![], opened_at: now, opened_by: id, was_opened_alone });
-        self.change_request(id, now, |request| request.place = Place::Lane(lane));
+        self.lanes.insert(
+            self.last_lane,
+            Lane::new(transport, id, self.lanes.is_empty(), self.clients.demand.is_empty(), now),
+        );
+        self.last_lane
     }
 
     /// Returns a client's next request, and the least loaded lane of that client that the request can join.
     fn lane_to_share(&self, key: ClientKey, now: Instant) -> Option<(RequestId, LaneId)> {
-        let client = self.clients.by_key.get(&key)?;
-        let next = client.queue.keys().next().filter(|next| next.may_be_extra)?;
-        let gets_own_lane =
-            self.clients.demand.contains(&(client.lanes.len(), next.id, key)) && !self.limits_demand(now);
-        let profile = &self.requests.get(&next.id).filter(|_| !gets_own_lane)?.profile;
-        // A lane becomes free for another client only if no further requests join it.
-        let must_drain = self.clients.demand.first().is_some_and(|(lanes, ..)| *lanes < client.lanes.len());
-        let lanes = client.lanes.keys().filter_map(|(_, lane)| self.lanes.get_key_value(lane));
-        let open = lanes.filter(|(id, lane)| !self.displaced.contains(id) && (!must_drain || lane.opened_at == now));
-        let ((bytes, _), lane) = open.filter_map(|(id, lane)| Some((lane.load_with(profile)?, *id))).min()?;
-        (bytes <= if next.is_early { EARLY_SHARING_BYTES_MAX } else { SHARING_BYTES_MAX }).then_some((next.id, lane))
+        // Work for which nobody waits can pause, and would then hold up a client that joins a later request.
+        let (client, next, profile) =
+            self.next_request(key).filter(|(_, next, _)| key.is_some() && next.may_be_extra)?;
+        // A lane becomes free for a blocked client only if no further requests join it.
+        let must_drain = self.fewest_lanes_of_blocked_client().is_some_and(|lanes| lanes < client.lanes.len());
+        let suitable =
+            self.own_lanes(client).filter(|(_, lane)| lane.can_carry(profile)).take(client.connection_count());
+        let open = suitable.filter(|(_, lane)| {
+            (!must_drain || now < lane.opened_at + TICK) && lane.has_room_for(profile, next.is_early)
+        });
+        open.min_by_key(|(_, lane)| (lane.bytes_to_come(), lane.request_count())).map(|(lane, _)| (next.id, *lane))
     }
 
     fn clients_of(&self, id: RequestId) -> Vec<ClientKey> {
@@ -303,10 +302,10 @@ impl HostLimiter {
         change(&mut request);
         if let Place::PausedUntil(until) = request.place {
             self.paused.insert((until, id));
-        } else if let Place::Lane(lane_id) = request.place
+        } else if let Place::Lane(lane_id, _) = request.place
             && let Some(lane) = self.lanes.get_mut(&lane_id)
         {
-            lane.requests.push((id, request.profile));
+            lane.add(id, request.profile);
             self.actions.push(Action::Start(id, lane_id, lane.transport));
         }
         self.clients.count_request(id, &request, 1);
@@ -318,13 +317,13 @@ impl HostLimiter {
         self.clients.count_request(id, &request, -1);
         if let Place::PausedUntil(until) = request.place {
             self.paused.remove(&(until, id));
-        } else if let Place::Lane(lane_id) = request.place
+        } else if let Place::Lane(lane_id, owner) = request.place
             && let Some(lane) = self.lanes.get_mut(&lane_id)
         {
-            lane.requests.retain(|(other, _)| *other != id);
-            if lane.requests.is_empty() {
+            lane.remove(id);
+            self.clients.changed.insert(owner);
+            if lane.request_count() == 0 {
                 self.lanes.remove(&lane_id);
-                self.displaced.remove(&lane_id);
                 self.actions.push(Action::Release(lane_id));
                 self.record_end_of_lane(lane_id, now);
             }

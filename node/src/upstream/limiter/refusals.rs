@@ -4,8 +4,9 @@
 //! or until it expires. The refusal may concern only one file, so at first the limit applies only to extra work. It
 //! applies to demand too if a retry has confirmed it, and demand alone then exceeds it with a file that exists.
 //!
-//! Refused extra work is sent again, at the latest when it has become demand. Refused demand takes the place of extra
-//! work and is retried once, or a few times if the host evidently has a limit or extra work can still be the cause.
+//! Refused extra work is sent again, at the latest when it has become demand. Refused demand waits for as long as
+//! the node's other lanes explain the refusal. Otherwise it is retried once, or a few times if the host evidently has a
+//! limit.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,6 +17,9 @@ use super::{HostLimiter, LaneId, Place, Priority, RequestId, Transport};
 
 /// The shortest pause before a refused request is retried. It lets the host notice that other lanes have ended.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The longest pause of a request that waits for another lane to end. The host may accept it without that.
+const WAITING_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// A limit rises by one lane this long after a refusal. The increase then doubles every second.
 const LIMIT_HOLD_TIME: Duration = Duration::from_secs(3);
@@ -39,9 +43,11 @@ pub(crate) struct Refusal {
     pub(crate) retry_after: Duration,
     /// Whether the refusal must not reach the client, for example because it may be meant for another request.
     pub(crate) needs_retry: bool,
+    /// Whether the file itself can be the cause. Object stores respond with 403 if a file does not exist.
+    pub(crate) may_concern_file: bool,
     /// Whether the host has ignored the connection.
     pub(crate) is_silent: bool,
-    /// Whether the host has taken seconds to send the request's refusals. A limit is enforced at once, so the host is
+    /// Whether the host has taken seconds to send the refusal. A limit is enforced at once, so the host is
     /// probably failing, and retries would only keep the client from its next mirror.
     pub(crate) is_slow: bool,
 }
@@ -53,8 +59,10 @@ pub(super) struct RefusalHistory {
     as_demand: u32,
     /// Whether demand alone exceeded a confirmed limit. This counts only if a retry shows that the file exists.
     suggests_overload: bool,
-    /// The number of lanes that the host was serving at the last refusal.
+    /// The most lanes that the host was serving at any of the refusals.
     served_lanes: usize,
+    /// Whether the node's other lanes explain the last refusal.
+    is_waiting: bool,
     pause_ends_at: Option<Instant>,
     expires_at: Option<Instant>,
 }
@@ -68,7 +76,7 @@ pub(super) struct HostEvidence {
     confirmed_at: Option<Instant>,
     /// When demand alone last exceeded a confirmed limit.
     overloaded_at: Option<Instant>,
-    pub(super) extra_work_at: Option<Instant>,
+    extra_work_at: Option<Instant>,
     /// The requests that are being retried.
     pub(super) refused: BTreeSet<RequestId>,
     served_lanes: BTreeSet<LaneId>,
@@ -99,7 +107,7 @@ impl HostLimiter {
     }
 
     pub(super) fn limits_demand(&self, now: Instant) -> bool {
-        is_recent(self.evidence.overloaded_at, now) && self.confirmed_limit(now).is_some()
+        self.evidence.overloaded_at.is_some_and(|at| now < at + LIMIT_LIFETIME) && self.confirmed_limit(now).is_some()
     }
 
     /// Returns whether the host is sending a response, or has recently done so.
@@ -128,8 +136,10 @@ impl HostLimiter {
     pub(super) fn record_end_of_lane(&mut self, lane: LaneId, now: Instant) {
         if self.evidence.served_lanes.remove(&lane) {
             self.evidence.served_at = Some(now);
-            let is_test = |id| self.requests.get(id).is_some_and(|request| request.refusals.as_demand > 1);
-            if let Some(&(_, id)) = self.paused.last().filter(|(_, id)| is_test(id)) {
+            let paused = || self.paused.iter().filter_map(|(_, id)| Some((*id, self.requests.get(id)?.refusals)));
+            let oldest_waiting = paused().filter(|(_, history)| history.is_waiting).min_by_key(|(id, _)| *id);
+            if let Some((id, _)) = oldest_waiting.or(paused().next_back().filter(|(_, history)| history.as_demand > 1))
+            {
                 self.requeue(id, true, now);
             }
         }
@@ -138,7 +148,7 @@ impl HostLimiter {
     /// Records that the host has responded to a running request without refusing it.
     pub(crate) fn accept(&mut self, id: RequestId, now: Instant) {
         let Some((lane_id, lane)) = self.lane_of(id).and_then(|lane| self.lanes.get_key_value(&lane)) else { return };
-        if self.has_extra_lanes() || lane.requests.len() > 1 {
+        if self.has_extra_lanes() || lane.request_count() > 1 {
             self.evidence.extra_work_at = Some(now);
         }
         let evidence = &mut self.evidence;
@@ -170,6 +180,15 @@ impl HostLimiter {
             is_excess |= is_file && is_first && self.clients.update(key, |it| it.lower_ceiling(are_others_refused));
             is_excess |= !self.is_demand(&lane);
         }
+        // Behind a node, all clients share one address. The host's limit for that address explains a refusal unless the
+        // host has served more lanes than it has now.
+        let served_lanes = self.evidence.served_lanes.iter().filter(|served| **served != lane).count();
+        history.served_lanes = history.served_lanes.max(served_lanes);
+        history.is_waiting = other_lanes >= history.served_lanes.max(1)
+            && !refusal.is_slow
+            && (self.lanes.iter().any(|(id, other)| *id != lane && other.was_opened_as_extra && !self.is_demand(id))
+                || served_lanes > 0 && !refusal.may_concern_file);
+        is_excess |= history.is_waiting && self.is_serving(now);
         // Only time relieves a limit on the request rate, so a retry before the end of its pause is not an attempt.
         history.pause_ends_at.take_if(|end| now >= *end || !refusal.retry_after.is_zero());
         let may_be_final = !is_excess && !refusal.needs_retry && history.pause_ends_at.is_none();
@@ -180,9 +199,6 @@ impl HostLimiter {
             }
             return false;
         }
-        if !is_excess && self.is_demand(&lane) {
-            self.displace_extra_lane(now);
-        }
         let is_silent_limit = refusal.is_silent && is_recent(self.evidence.served_at, now);
         let remaining_lanes = other_lanes + usize::from(self.evidence.served_lanes.contains(&lane));
         // The remaining lanes include attempts that are about to be refused too, so they never raise a confirmed limit.
@@ -191,8 +207,8 @@ impl HostLimiter {
         self.evidence.limit = Some((lanes, now + SILENT_LIMIT_EXTENSION * u32::from(is_silent_limit)));
         self.evidence.refused.insert(id);
         self.set_transport(id, Transport::Exclusive);
-        history.served_lanes = self.evidence.served_lanes.len();
-        let pause_end = *history.pause_ends_at.get_or_insert(now + RETRY_PAUSE * history.as_demand.max(1));
+        let pause = RETRY_PAUSE * if history.is_waiting { history.total } else { history.as_demand.max(1) };
+        let pause_end = *history.pause_ends_at.get_or_insert(now + pause.min(WAITING_PAUSE_MAX));
         self.change_request(id, now, |request| {
             request.place = Place::PausedUntil(pause_end.max(now + refusal.retry_after));
             request.profile.can_pipeline &= is_first && request.waiters.iter().all(|waiter| waiter.is_early);
@@ -204,10 +220,7 @@ impl HostLimiter {
     fn deserves_retry(&self, id: RequestId, history: RefusalHistory, are_many_refused: bool, now: Instant) -> bool {
         let is_limit_likely = are_many_refused && (self.lanes.len() > 1 || self.is_serving(now));
         let has_extra_work = self.has_extra_lanes() || is_recent(self.evidence.extra_work_at, now);
-        let may_be_caused_by_extra_work = self.has_extra_lanes()
-            && (self.evidence.served_lanes.len() >= history.served_lanes || !self.evidence.refused.is_empty());
-        (self.confirmed_limit(now).is_some() || may_be_caused_by_extra_work)
-            && history.as_demand < ATTEMPTS_UNDER_LIMIT_MAX
+        self.confirmed_limit(now).is_some() && history.as_demand < ATTEMPTS_UNDER_LIMIT_MAX
             || is_limit_likely && history.total < ATTEMPTS_UNDER_LIMIT_MAX
             || history.as_demand == 1 && (has_extra_work || !self.is_alone(id))
     }

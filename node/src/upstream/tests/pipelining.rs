@@ -141,3 +141,26 @@ async fn package_is_never_taken_for_the_signature_in_its_pipeline() {
         assert_eq!(join_all(requests).await, [signature, package]);
     }
 }
+
+#[tokio::test]
+async fn large_file_streams_in_a_pipeline_only_if_its_length_matches() {
+    let large = "x".repeat(300_000);
+    let files = ["one", &large];
+    let script = |bodies| vec![Respond(OK_RESPONSE), Respond(""), responses(bodies)];
+    let reused = [script(&files), vec![Respond(OK_RESPONSE)]].concat();
+    let wrong = ["one", &large[1..]];
+    for connections in [vec![reused], vec![script(&wrong), single_responses(&[&large, "ok"])]] {
+        let origin = ScriptedServer::start(connections).await;
+        let client = prepared_client(None, origin.url("/")).await;
+        let fetch = async |body: &str| {
+            let (digest, requester) = (digest_of(Algorithm::Sha256, body.as_bytes()).unwrap(), Requester::default());
+            requester.set_early(true);
+            let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
+            read_body(client.fetch(Request { checksum, requester, ..get_request(origin.url("/")) }).await.unwrap())
+                .await
+                .unwrap()
+        };
+        assert!(join_all(files.map(fetch)).await == files);
+        assert_eq!(read_body(client.fetch(get_request(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    }
+}

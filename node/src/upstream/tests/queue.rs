@@ -52,16 +52,27 @@ async fn time_in_the_queue_does_not_count_towards_a_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_is_displaced_only_after_all_its_clients_have_gone() {
+async fn request_is_demand_until_all_its_clients_have_gone() {
     let client = |host| Requester::for_client(ClientId::Address([10, 0, 0, host].into()), Parallelism::Unchanged);
-    let (queue, [owner, joiner, other]) = (HostQueue::new("example.org", 1), [1, 2, 3].map(client));
-    let _tickets = [&owner, &other].map(|requester| queue.enqueue(Default::default(), requester));
+    let (queue, [owner, joiner]) = (HostQueue::new("example.org", 1), [1, 2].map(client));
+    let _ticket = queue.enqueue(Default::default(), &owner);
     joiner.join(&owner);
     for leaving in [&owner, &joiner] {
-        assert!(owner.wait_until_displaced().now_or_never().is_none());
+        assert!(owner.is_awaited() && queue.has_demand());
         drop(leaving.presence());
     }
-    assert!(owner.wait_until_displaced().now_or_never().is_some());
+    assert!(!owner.is_awaited() && !queue.has_demand());
+}
+
+#[tokio::test(start_paused = true)]
+async fn pipelined_request_is_late_only_if_the_responses_before_it_stall() {
+    let (requester, delay) = (Requester::default(), Duration::from_secs(3));
+    let (_waiting, mut late) = (requester.count_pipelined(), requester.wait_until_late(delay).boxed());
+    for _ in 0..10 {
+        assert!(tokio::time::timeout(delay / 2, &mut late).await.is_err());
+        requester.record_activity();
+    }
+    assert!(tokio::time::timeout(2 * delay, late).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]

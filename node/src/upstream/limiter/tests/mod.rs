@@ -10,7 +10,9 @@ use super::*;
 const MIRROR: Mirror = Mirror {
     round_trip: 150,
     bytes_per_milli: 1000,
+    uplink_bytes_per_milli: 1_000_000,
     connections_max: usize::MAX,
+    limits_each_address: false,
     request_interval: 0,
     has_http2: false,
     outage: 0..0,
@@ -38,18 +40,22 @@ fn send(limiter: &mut HostLimiter, profile: RequestProfile, waiters: &[Waiter]) 
 }
 
 #[test]
-fn single_client_keeps_its_raised_concurrency_within_eight_connections() {
+fn single_client_keeps_its_raised_concurrency_without_further_connections() {
     for (tool, window) in [(Tool::Apt, 29), (DNF, 15), (EARLIER_DNF_HOOK, 15), (PACMAN, 32)] {
         for has_http2 in [false, true] {
             let outcome = run_with_node(&Mirror { has_http2, ..MIRROR }, &[plan(tool, 0, &[TINY; 300])]);
-            assert!(outcome.clients[0].ended_at <= MIRROR.round_trip * (300 / window + 3), "{tool:?}: {outcome:?}");
-            assert_eq!(outcome.peak_connections, CONNECTIONS_MAX);
+            assert!(
+                outcome.clients[0].ended_at <= MIRROR.round_trip * (300_u64.div_ceil(window) + 3),
+                "{tool:?}: {outcome:?}"
+            );
+            let expected = if tool == EARLIER_DNF_HOOK { CONNECTIONS_MAX } else { tool.direct_connections() };
+            assert_eq!(outcome.peak_connections, expected, "{tool:?}");
         }
     }
 }
 
 #[test]
-fn queued_request_starts_when_an_idle_client_joins_and_is_displaced_when_it_leaves() {
+fn queued_request_starts_when_an_idle_client_joins_and_keeps_its_lane_when_it_leaves() {
     let limiter = &mut HostLimiter::new(1);
     send(limiter, RequestProfile::default(), &[waiter(1)]);
     for owners in [&[][..], &[waiter(1)]] {
@@ -57,7 +63,7 @@ fn queued_request_starts_when_an_idle_client_joins_and_is_displaced_when_it_leav
         limiter.set_waiting(id, waiter(2), true);
         assert!(!has_started && matches!(limiter.schedule(Instant::now())[..], [Action::Start(it, ..)] if it == id));
         limiter.set_waiting(id, waiter(2), false);
-        assert!(matches!(limiter.schedule(Instant::now())[..], [Action::Displace(it, _)] if it == id));
+        assert_eq!(limiter.schedule(Instant::now()), []);
     }
 }
 
@@ -94,6 +100,27 @@ fn clients_that_together_exceed_the_limit_of_a_mirror_take_turns() {
     let plans = vec![plan(Tool::without_hook(1), 0, &[MEDIUM; 20]); 12];
     let outcome = run_with_node(&Mirror { connections_max: 4, ..MIRROR }, &plans);
     assert!(outcome.clients.iter().all(|client| client.failures.is_empty()) && outcome.refusals < 60, "{outcome:?}");
+}
+
+#[test]
+fn requests_above_the_limit_for_one_address_wait_for_long_downloads() {
+    let plans = vec![plan(Tool::without_hook(1), 0, &[File { bytes: 20_000_000, ..TINY }]); 8];
+    let outcome = run_with_node(&Mirror { connections_max: 4, limits_each_address: true, ..MIRROR }, &plans);
+    assert!(outcome.clients.iter().all(|it| it.failures.is_empty() && it.timeouts == 0), "{outcome:?}");
+}
+
+#[test]
+fn pipelined_request_is_sent_shortly_before_its_turn_and_never_behind_a_file_of_equal_length() {
+    for (size, joins) in [(5_000_001, true), (5_000_000, false)] {
+        let limiter = &mut HostLimiter { supports_pipelining: true, ..HostLimiter::new(8) };
+        let profile = |size| RequestProfile { size: Some(size), can_pipeline: true, ..Default::default() };
+        let [(first, _), (next, has_started)] =
+            [5_000_000, size].map(|size| send(limiter, profile(size), &[Waiter { is_early: true, ..waiter(1) }]));
+        assert!(!has_started);
+        limiter.record_bytes(first, 3_000_000, 2_000_000, Instant::now());
+        limiter.schedule(Instant::now());
+        assert_eq!(limiter.lane_of(next), limiter.lane_of(first).filter(|_| joins));
+    }
 }
 
 #[test]

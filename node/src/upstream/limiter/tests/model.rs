@@ -1,4 +1,5 @@
-//! A model of clients and one mirror in virtual time. The clients use either the real limiter or direct connections.
+//! A model of clients, an uplink and one mirror in virtual time. The clients use either the real limiter or direct
+//! connections.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -28,6 +29,14 @@ impl Tool {
         Self::Parallel { original, raised: original.into(), parallelism: Parallelism::Unchanged }
     }
 
+    /// Returns how long the tool waits for a response. A node extends that time if a hook has raised the parallelism.
+    fn timeout(self, has_node: bool) -> Millis {
+        match self {
+            Self::Parallel { original, raised, .. } if has_node && raised > original.into() => 140_000,
+            _ => 30_000,
+        }
+    }
+
     pub(super) fn direct_connections(self) -> usize {
         if let Self::Parallel { original, .. } = self { original.into() } else { 1 }
     }
@@ -55,7 +64,11 @@ pub(super) struct Mirror {
     pub(super) round_trip: Millis,
     /// The rate limit of each connection.
     pub(super) bytes_per_milli: u64,
+    /// The rate of the site's uplink, which the sending connections share equally.
+    pub(super) uplink_bytes_per_milli: u64,
     pub(super) connections_max: usize,
+    /// Whether each client has its own address, to which `connections_max` applies. The refusal is then a 503.
+    pub(super) limits_each_address: bool,
     /// The mirror accepts one request in this time, after a burst of [`REQUEST_BURST`] requests.
     pub(super) request_interval: Millis,
     /// With HTTP/2, the mirror sends the streams of a connection one after another.
@@ -68,6 +81,8 @@ pub(super) struct ClientResult {
     pub(super) ended_at: Millis,
     /// The times at which files that exist were refused.
     pub(super) failures: Vec<Millis>,
+    /// The number of responses that began later than the tool waits.
+    pub(super) timeouts: usize,
 }
 
 #[derive(Debug, Default)]
@@ -82,9 +97,7 @@ pub(super) struct Outcome {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
-    Headers(RequestId, LaneId),
     Refused(RequestId, LaneId),
-    Complete(RequestId, LaneId),
     WakeClient(usize),
     Tick,
 }
@@ -95,7 +108,10 @@ struct Transfer {
     waiter: Waiter,
     lane: Option<LaneId>,
     is_shared: bool,
+    /// When the response can begin, if the connection is free by then.
     first_byte_at: Millis,
+    is_sending: bool,
+    due_at: Millis,
 }
 
 #[derive(Default)]
@@ -109,8 +125,8 @@ struct ClientState {
 /// A connection that the mirror is serving.
 struct Connection {
     established_at: Millis,
-    busy_until: Millis,
-    requests: usize,
+    client: usize,
+    requests: VecDeque<RequestId>,
 }
 
 struct Simulation<'a> {
@@ -135,7 +151,11 @@ pub(super) fn run_directly(mirror: &Mirror, plans: &[ClientPlan]) -> Outcome {
 }
 
 pub(super) fn run_with_node(mirror: &Mirror, plans: &[ClientPlan]) -> Outcome {
-    run(mirror, plans, Some(HostLimiter::new(CONNECTIONS_MAX)))
+    run(
+        mirror,
+        plans,
+        Some(HostLimiter { supports_pipelining: !mirror.has_http2, ..HostLimiter::new(CONNECTIONS_MAX) }),
+    )
 }
 
 fn run(mirror: &Mirror, plans: &[ClientPlan], limiter: Option<HostLimiter>) -> Outcome {
@@ -158,9 +178,9 @@ fn run(mirror: &Mirror, plans: &[ClientPlan], limiter: Option<HostLimiter>) -> O
         last_direct_id: plans.len() as u64,
         outcome: Outcome { clients: vec![ClientResult::default(); plans.len()], ..Outcome::default() },
     };
-    while let Some((at, event)) = simulation.events.pop_first() {
+    while let Some((at, event)) = simulation.next_event() {
         assert!(at < 36_000_000, "the clients do not finish");
-        simulation.now = at;
+        simulation.transmit_until(at);
         simulation.handle(event);
     }
     if let Some(HostLimiter { lanes, clients, .. }) = &simulation.limiter {
@@ -174,16 +194,58 @@ impl Simulation<'_> {
         self.epoch + Duration::from_millis(self.now)
     }
 
+    /// Returns the first request of each connection, and the rate of those whose responses are being sent.
+    fn first_requests(&self) -> (Vec<RequestId>, u64) {
+        let first: Vec<_> = self.connections.values().map(|connection| connection.requests[0]).collect();
+        let sending = first.iter().filter(|id| self.transfers[id].is_sending).count() as u64;
+        (first, (self.mirror.uplink_bytes_per_milli / sending.max(1)).clamp(1, self.mirror.bytes_per_milli))
+    }
+
+    /// Returns the next event, or a tick if a response begins or ends before that.
+    fn next_event(&mut self) -> Option<(Millis, Event)> {
+        let (first, rate) = self.first_requests();
+        let changes = first.iter().map(|id| match &self.transfers[id] {
+            Transfer { is_sending: true, file, .. } => self.now + file.bytes.div_ceil(rate),
+            transfer => self.now.max(transfer.first_byte_at),
+        });
+        match changes.min().filter(|at| self.events.first().is_none_or(|(next, _)| at < next)) {
+            Some(at) => Some((at, Event::Tick)),
+            None => self.events.pop_first(),
+        }
+    }
+
+    fn transmit_until(&mut self, at: Millis) {
+        let ((first, rate), elapsed) = (self.first_requests(), at - std::mem::replace(&mut self.now, at));
+        let now = self.instant();
+        for id in first {
+            let Transfer { client, file, waiter, first_byte_at, is_sending, due_at, .. } =
+                self.transfers.get_mut(&id).unwrap();
+            if *is_sending {
+                let received = file.bytes.min(rate * elapsed);
+                file.bytes -= received;
+                self.limiter.iter_mut().for_each(|limiter| limiter.record_bytes(id, received, file.bytes, now));
+                if file.bytes == 0 {
+                    self.finish(id);
+                }
+            } else if *first_byte_at <= at {
+                *is_sending = true;
+                let is_late =
+                    !waiter.is_early && at - *due_at > self.plans[*client].tool.timeout(self.limiter.is_some());
+                self.outcome.clients[*client].timeouts += usize::from(is_late);
+                self.limiter.iter_mut().for_each(|limiter| limiter.accept(id, now));
+            }
+        }
+    }
+
     fn handle(&mut self, event: Event) {
         let now = self.instant();
         match event {
-            Event::Headers(id, lane) | Event::Refused(id, lane) | Event::Complete(id, lane)
-                if self.transfers.get(&id).is_none_or(|transfer| transfer.lane != Some(lane)) => {}
-            Event::Headers(id, _) => self.limiter.iter_mut().for_each(|limiter| limiter.accept(id, now)),
+            Event::Refused(id, lane) if self.transfers.get(&id).is_none_or(|transfer| transfer.lane != Some(lane)) => {}
             Event::Refused(id, _) => {
                 self.outcome.refusals += 1;
                 let Transfer { client, file, is_shared, .. } = self.transfers[&id];
-                let refusal = Refusal { needs_retry: is_shared, ..Refusal::default() };
+                let may_concern_file = file.is_missing || !self.mirror.limits_each_address;
+                let refusal = Refusal { needs_retry: is_shared, may_concern_file, ..Refusal::default() };
                 self.leave_connection(id, true);
                 if !self.limiter.as_mut().is_some_and(|limiter| limiter.refuse(id, refusal, now)) {
                     let is_failure = !file.is_missing && self.plans[client].active.contains(&self.now);
@@ -191,7 +253,6 @@ impl Simulation<'_> {
                     self.finish(id);
                 }
             }
-            Event::Complete(id, _) => self.finish(id),
             Event::WakeClient(client) => self.advance_client(client),
             Event::Tick => {}
         }
@@ -228,10 +289,10 @@ impl Simulation<'_> {
             is_blocked
         });
         if let (Some(limiter), Some(due)) = (&mut self.limiter, outstanding.front())
-            && let Some(Transfer { waiter, .. }) = self.transfers.get_mut(due).filter(|due| due.waiter.is_early)
+            && let Some(Transfer { waiter, due_at, .. }) = self.transfers.get_mut(due).filter(|due| due.waiter.is_early)
         {
             limiter.set_waiting(*due, *waiter, false);
-            waiter.is_early = false;
+            (waiter.is_early, *due_at) = (false, self.now);
             limiter.set_waiting(*due, *waiter, true);
         }
         let window = match (plan.tool, &self.limiter) {
@@ -274,7 +335,7 @@ impl Simulation<'_> {
         };
         let profile = RequestProfile {
             size: Some(file.bytes),
-            can_pipeline: file.bytes <= SMALL_FILE_BYTES_MAX,
+            can_pipeline: true,
             can_multiplex: self.mirror.has_http2,
             ..RequestProfile::default()
         };
@@ -282,19 +343,29 @@ impl Simulation<'_> {
         let id = self.limiter.as_mut().map_or(self.last_direct_id, |limiter| limiter.enqueue(profile, [waiter].into()));
         state.requested += 1;
         state.outstanding.push_back(id);
-        self.transfers.insert(id, Transfer { client, file, waiter, lane: None, is_shared: false, first_byte_at: 0 });
+        self.transfers.insert(
+            id,
+            Transfer {
+                client,
+                file,
+                waiter,
+                lane: None,
+                is_shared: false,
+                first_byte_at: 0,
+                is_sending: false,
+                due_at: self.now,
+            },
+        );
         match self.limiter {
             Some(_) => self.schedule(),
             None => self.send(id, if tool == Tool::Apt { client as u64 } else { id }),
         }
     }
 
-    /// A node continues the downloads that have started.
     fn cancel(&mut self, id: RequestId) {
-        match (&mut self.limiter, self.transfers.get(&id)) {
-            (Some(limiter), Some(Transfer { lane: Some(_), waiter, .. })) => limiter.set_waiting(id, *waiter, false),
-            (_, Some(_)) => self.finish(id),
-            (_, None) => {}
+        if self.transfers.contains_key(&id) {
+            self.leave_connection(id, false);
+            self.finish(id);
         }
     }
 
@@ -321,14 +392,6 @@ impl Simulation<'_> {
                 self.transfers.get_mut(&id).unwrap().is_shared = is_stream || transport == Transport::Pipeline;
                 self.send(id, lane);
             }
-            Action::Displace(id, _) => {
-                limiter.requeue(id, true, now);
-                let Transfer { file, first_byte_at, .. } = self.transfers.get_mut(&id).unwrap();
-                if file.bytes > SMALL_FILE_BYTES_MAX {
-                    file.bytes -= file.bytes.min(self.now.saturating_sub(*first_byte_at) * self.mirror.bytes_per_milli);
-                }
-                self.leave_connection(id, false);
-            }
             Action::Release(_) => {}
         }
     }
@@ -339,11 +402,15 @@ impl Simulation<'_> {
 
     fn send(&mut self, id: RequestId, lane: LaneId) {
         let (mirror, now, client) = (self.mirror, self.now, self.transfers[&id].client);
-        if !self.connections.contains_key(&lane) && self.connections.len() < mirror.connections_max {
+        let shares_address =
+            |other: &&Connection| other.client == client || self.limiter.is_some() || !mirror.limits_each_address;
+        if !self.connections.contains_key(&lane)
+            && self.connections.values().filter(shares_address).count() < mirror.connections_max
+        {
             let idle = self.idle_connections(client);
             let established_at = if *idle > 0 { now } else { now + mirror.round_trip };
             *idle = idle.saturating_sub(1);
-            self.connections.insert(lane, Connection { established_at, busy_until: 0, requests: 0 });
+            self.connections.insert(lane, Connection { established_at, client, requests: VecDeque::new() });
         }
         let transfer = self.transfers.get_mut(&id).unwrap();
         (transfer.lane, transfer.first_byte_at) = (Some(lane), Millis::MAX);
@@ -351,25 +418,23 @@ impl Simulation<'_> {
             self.events.insert((now + 2 * mirror.round_trip, Event::Refused(id, lane)));
             return;
         };
-        connection.requests += 1;
-        transfer.first_byte_at = connection.busy_until.max(connection.established_at.max(now) + mirror.round_trip);
+        connection.requests.push_back(id);
+        let responds_at = connection.established_at.max(now) + mirror.round_trip;
         let is_too_frequent = self.burst_restored_at > now + REQUEST_BURST * mirror.request_interval;
-        if transfer.file.is_missing || is_too_frequent || mirror.outage.contains(&transfer.first_byte_at) {
-            self.events.insert((transfer.first_byte_at, Event::Refused(id, lane)));
+        if transfer.file.is_missing || is_too_frequent || mirror.outage.contains(&responds_at) {
+            self.events.insert((responds_at, Event::Refused(id, lane)));
         } else {
             self.burst_restored_at = self.burst_restored_at.max(now) + mirror.request_interval;
-            connection.busy_until = transfer.first_byte_at + transfer.file.bytes / mirror.bytes_per_milli;
-            self.events.insert((transfer.first_byte_at, Event::Headers(id, lane)));
-            self.events.insert((connection.busy_until, Event::Complete(id, lane)));
+            transfer.first_byte_at = responds_at;
         }
     }
 
     fn leave_connection(&mut self, id: RequestId, is_reusable: bool) {
         let transfer = self.transfers.get_mut(&id).unwrap();
-        let Some(lane) = transfer.lane.take().filter(|_| transfer.first_byte_at < Millis::MAX) else { return };
-        let (client, connection) = (transfer.client, self.connections.get_mut(&lane).unwrap());
-        connection.requests -= 1;
-        if connection.requests == 0 {
+        let (client, Some(lane)) = (transfer.client, transfer.lane.take()) else { return };
+        let Some(connection) = self.connections.get_mut(&lane) else { return };
+        connection.requests.retain(|other| *other != id);
+        if connection.requests.is_empty() {
             self.connections.remove(&lane);
             *self.idle_connections(client) += usize::from(is_reusable);
         }

@@ -1,13 +1,10 @@
 //! Runs generated workloads with the limiter and with direct connections, and compares the results. Set
 //! `IMIRROR_LIMITER_SEEDS` to run more seeds than usual.
 //!
-//! Each client has its own files, which is the worst case for a cache. The uplink is never the bottleneck.
+//! Each client has its own files, which is the worst case for a cache.
 //!
-//! Of the first 100,000 seeds, four are known to fail. In 39725, 70600 and 90432, the mirror limits the rate of
-//! requests, which the limiter can follow only by lowering the number of lanes. In 50948, a request uses up its
-//! attempts while another client occupies the only connection that the mirror accepts.
+//! Of the first 3,000 seeds, only 1679 is known to fail. One of its clients takes twice as long as it does directly.
 
-use super::super::*;
 use super::model::*;
 
 const USUAL_SEED_COUNT: u64 = 300;
@@ -67,6 +64,8 @@ fn generate(seed: u64) -> (Mirror, Vec<ClientPlan>) {
         request_interval: if random.one_in(5) { random.pick(&[10, 100]) } else { 0 },
         has_http2: random.one_in(3),
         outage: random.rare_period(4),
+        uplink_bytes_per_milli: plans.len() as u64 * random.pick(&[500, 2000, 100_000]),
+        limits_each_address: random.one_in(2),
     };
     (mirror, plans)
 }
@@ -78,23 +77,23 @@ fn total_connections(plans: &[ClientPlan]) -> usize {
 /// Returns the time that a client may need beyond 1.2 times its direct time plus a second.
 fn accepted_delay(mirror: &Mirror, plan: &ClientPlan, has_hit_limit: bool) -> Millis {
     let count = |is_counted: fn(&File) -> bool| plan.files.iter().filter(|file| is_counted(file)).count() as u64;
-    // apt pipelines files of any size. The node pipelines only those that it can verify in memory.
-    let unpipelined = if plan.tool == Tool::Apt { count(|file| file.bytes > SMALL_FILE_BYTES_MAX) } else { 0 };
     // Only retries tell a missing file's 403 from a limit, and only refusals reveal a limit.
     let retried = count(|file| file.is_missing) + u64::from(has_hit_limit);
-    unpipelined * 2 * mirror.round_trip + retried * (1400 + 8 * mirror.round_trip)
+    retried * (1400 + 8 * mirror.round_trip)
 }
 
 fn violations(seed: u64) -> Vec<String> {
     let (mirror, plans) = generate(seed);
-    let (direct, node, mut found) = (run_directly(&mirror, &plans), run_with_node(&mirror, &plans), Vec::new());
+    // Direct clients lose files during an outage, which would leave more of the uplink to the others.
+    let direct = run_directly(&Mirror { outage: 0..0, ..mirror.clone() }, &plans);
+    let (node, mut found) = (run_with_node(&mirror, &plans), Vec::new());
     let mut check =
         |holds: bool, what: &str| found.extend((!holds).then(|| format!("seed {seed}: {what}; {mirror:?}")));
-    check(node.excess_connections == 0, "too many connections");
+    // A request that is refused in a shared lane is repeated beside that lane.
+    check(node.excess_connections <= node.refusals.min(plans.len()), "too many connections");
     // If the clients exceed a limit even without a node, chance decides which of them the mirror refuses.
-    let steady = Mirror { outage: 0..0, ..mirror.clone() };
     let has_limits = mirror.connections_max < usize::MAX || mirror.request_interval > 0;
-    if has_limits && run_directly(&steady, &plans).clients.iter().any(|client| !client.failures.is_empty()) {
+    if has_limits && direct.clients.iter().any(|client| !client.failures.is_empty()) {
         return found;
     }
     let recovered_at = if mirror.outage.is_empty() { 0 } else { mirror.outage.end + RECOVERY_TIME };
@@ -102,6 +101,11 @@ fn violations(seed: u64) -> Vec<String> {
     check(has_limits || has_missing_files || node.last_limited_at <= recovered_at, "a limit outlasts the outage");
     for (plan, (direct, result)) in plans.iter().zip(direct.clients.iter().zip(&node.clients)) {
         check(result.failures.iter().all(|at| *at < recovered_at), "a client fails");
+        // Clients with their own addresses have to take turns behind a node.
+        if mirror.limits_each_address && total_connections(&plans) > mirror.connections_max {
+            continue;
+        }
+        check(result.timeouts <= direct.timeouts, "a client times out");
         if plan.active.start >= recovered_at && plan.active.end == Millis::MAX {
             let [direct, time] = [direct, result].map(|result| result.ended_at - plan.active.start);
             let bound = direct * 12 / 10 + 1000 + accepted_delay(&mirror, plan, has_limits && node.refusals > 0);
