@@ -297,19 +297,18 @@ fn disconnect_drops_the_queued_requests_that_have_not_started() {
 }
 
 #[test]
-fn download_without_a_client_gives_up_its_connection_and_resumes_later() {
-    let origin = Origin::start();
-    let node = Node::start(&[origin.address()], "connections_per_host = 1\n");
+fn download_without_a_client_stops_and_keeps_its_bytes() {
+    let (origin, other) = (Origin::start(), Origin::start());
+    let node = Node::start(&[origin.address(), other.address()], "");
     let large = Page::new(package_body(0).repeat(300)).with_header("Cache-Control: max-age=3600");
-    origin.put(&package_path(0), large.with_misbehaviour(Misbehaviour::StallAt(500_000)));
-    publish_packages(&origin, 1..2, &Misbehaviour::None);
+    origin.put(&package_path(0), large.with_misbehaviour(Misbehaviour::TrickleFrom(400_000)));
+    publish_packages(&other, 1..2, &Misbehaviour::NoResponse);
     let cancelled = send(&node.address(), &pipelined_get_requests(&origin, 0..1));
-    node.wait_for(|| node.status()["flights"][0]["bytes"] == 500_000);
+    node.wait_for(|| node.status()["flights"][0]["bytes"].as_u64() >= Some(400_000));
     drop(cancelled);
-    assert_package_responses(&mut send(&node.address(), &pipelined_get_requests(&origin, 1..2)), 1..2);
-    node.wait_for(|| origin_request_count(&origin, 0..1) > 1);
+    let _waiting = send(&node.address(), &pipelined_get_requests(&other, 1..2));
+    node.wait_for(|| origin.connection_count() == 0);
     origin.release_stalled_responses();
-    node.wait_for_objects(2);
-    assert!(origin.requests(&package_path(0))[1].headers.contains_key("range"));
     assert!(node.get(&origin.url(&package_path(0))).body == package_body(0).repeat(300));
+    assert!(origin.requests(&package_path(0))[1].headers.contains_key("range"));
 }

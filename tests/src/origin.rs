@@ -279,6 +279,11 @@ impl Origin {
         self.0.connections_max.store(max, Ordering::SeqCst);
     }
 
+    /// Returns the number of open connections.
+    pub fn connection_count(&self) -> usize {
+        self.0.connections.load(Ordering::SeqCst)
+    }
+
     /// Returns the number of connections that got 503 because they exceeded the connection limit.
     pub fn refused_connection_count(&self) -> usize {
         self.0.refused.load(Ordering::SeqCst)

@@ -110,9 +110,14 @@ impl Proxy {
         let headers = response_headers_from_cached(&head, &self.components().hops.via, age, cache_status);
         let selected = apply_conditions_and_ranges(request, &head, total, headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
-        if selected.segments.is_none() && download.object_metadata().class != ContentClass::Package {
-            // This client gets no body, for example after a 304, and some downloads pause while no client reads them.
-            // A later client could resume the paused download, and get a version that is outdated by then.
+        let reads_all = selected.segments.is_some() && selected.status != StatusCode::PARTIAL_CONTENT;
+        let class = download.object_metadata().class;
+        if !reads_all
+            && class != ContentClass::Package
+            && (class.is_repository_content() || selected.segments.is_none())
+        {
+            // A download stops while no client reads it. A later client could then resume it, and get a version that is
+            // outdated by then. The node also needs the whole of an index of which clients read only the changed chunks.
             download.keep_running();
         }
         download.add_waiter(&request.requester);

@@ -15,8 +15,8 @@ use crate::fault::Fault;
 use crate::os::tasks;
 use crate::rules::resume;
 
-/// How long a download that has paused because no client reads it waits for a client before it is abandoned. Downloads
-/// that are worth caching without a client, such as packages, do not pause.
+/// How long a download that has paused because no client reads it waits for a client before it ends. A later
+/// fetch can resume the file.
 const UNREAD_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a download of unknown length waits for a new reader after the last one has left.
@@ -99,7 +99,7 @@ impl Download {
     /// Pauses a download that no client reads and that is not worth caching otherwise. Returns when the download is
     /// needed again, usually because a client has started to read it. Fails after a timeout.
     pub(super) async fn wait_for_reader(&self) -> Result<(), Fault> {
-        let needed_again = self.wait_until(|| self.should_continue().then_some(()));
+        let needed_again = self.wait_until(|| (self.should_continue() && !self.is_abandoned()).then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
         let may_be_endless = self.partial.total_length().is_none() && self.has_had_readers();

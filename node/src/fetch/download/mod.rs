@@ -31,6 +31,7 @@ mod tests;
 mod throttle;
 mod timeouts;
 mod transfer;
+mod unread;
 mod verifier;
 mod write_buffer;
 
@@ -189,6 +190,7 @@ impl Download {
     /// Makes the download count as demand of the client of `requester`.
     pub(crate) fn add_waiter(&self, requester: &Requester) {
         requester.join(&self.options.requester);
+        self.updates.notify_waiters();
     }
 
     /// Describes the upstream server or peer that currently supplies the download's bytes.
@@ -347,8 +349,8 @@ impl Download {
         self.peer_readers.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns whether the download should continue. A package is normally finished even without readers, because it is
-    /// likely to be requested again.
+    /// Returns whether the download should continue. A package does not pause without readers, because it is likely to
+    /// be requested again, but `unread.rs` can stop it.
     fn should_continue(&self) -> bool {
         let received = self.partial.received_byte_count();
         match self.partial.total_length() {

@@ -104,6 +104,8 @@ enum TransferEnd {
     Finished(Option<u64>),
     /// The tracker has assigned another source.
     Reassigned,
+    /// The response has been closed, because nobody waits for it.
+    Stopped,
     /// A better source has responded.
     Replaced(OpenResponse),
 }
@@ -129,6 +131,7 @@ async fn run_transfer(
     let end = tokio::select! {
         biased;
         received = receiving => received.map(TransferEnd::Finished),
+        () = download.wait_until_in_the_way() => Ok(TransferEnd::Stopped),
         better = download.sources.unless_reassigned(download.wait_for_better_source(&supplier)) => {
             better.map_or(Ok(TransferEnd::Reassigned), |better| better.map(TransferEnd::Replaced))
         }
@@ -159,6 +162,7 @@ async fn receive_with_retries(
                 continue;
             }
             Ok(TransferEnd::Reassigned) => {}
+            Ok(TransferEnd::Stopped) => download.wait_for_reader().await?,
             Ok(TransferEnd::Finished(Some(total))) => return Ok(total),
             Ok(TransferEnd::Finished(None)) if has_progressed || download.has_all_bytes() => {}
             Ok(TransferEnd::Finished(None)) => {
