@@ -89,3 +89,23 @@ fn repository_without_a_mirror_list_is_reported() {
     assert!(text.contains("[repos.lab]") && text.contains("more than 1048576 bytes"), "{text}");
     assert!(lists.body_bytes_sent(METALINK_PATH) < 16 << 20, "the oversized list must not be read to its end");
 }
+
+#[test]
+fn metadata_is_stale_while_its_metalink_cannot_be_refreshed() {
+    let (origin, repomd) = (Origin::start(), b"<repomd></repomd>");
+    let digest = format!(
+        "<verification><hash type=\"sha256\">{}</hash></verification><resources>",
+        imirror_tests::sha256_hex(repomd)
+    );
+    let metalink = String::from_utf8_lossy(&metalink_page(&[origin.url("/r")]).body).replace("<resources>", &digest);
+    origin.put(METALINK_PATH, Page::new(metalink.into()));
+    origin.put("/r/repodata/repomd.xml", Page::new(repomd.into()));
+    let node =
+        Node::start(&[origin.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", origin.url(METALINK_PATH)));
+    for (misbehaviour, status) in [(Misbehaviour::Status(500), 502), (Misbehaviour::None, 200)] {
+        assert_eq!(get(&node, "/lab/repodata/repomd.xml").body, repomd);
+        origin.put(METALINK_PATH, origin.page(METALINK_PATH).with_misbehaviour(misbehaviour));
+        node.signal("-HUP");
+        node.wait_for(|| get(&node, "/-/freshness/lab/repodata/repomd.xml").status == status);
+    }
+}

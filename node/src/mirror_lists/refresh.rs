@@ -24,7 +24,7 @@ use crate::os::files::{Durability, FileMode, TEMPORARY_FILE_SUFFIX, replace_file
 use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
 use crate::repository::{KnownRepositories, KnownRepository, MirrorListFetchAttempts};
-use crate::upstream::{Request, Timeouts, UpstreamClient};
+use crate::upstream::{Request, Requester, UpstreamClient};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
 const MIRROR_LIST_BYTES_MAX: usize = 1024 * 1024;
@@ -62,12 +62,21 @@ pub struct MirrorListRefresher {
     dir: PathBuf,
     /// Signals the background task to refresh all mirror lists immediately.
     refresh_trigger: watch::Sender<()>,
+    /// The requester of all mirror lists, which shows whether their servers are silent.
+    requester: Requester,
     clock: Clock,
 }
 
 impl MirrorListRefresher {
     pub fn new(repos: Arc<KnownRepositories>, upstreams: UpstreamClient, dir: PathBuf, clock: Clock) -> Arc<Self> {
-        Arc::new(Self { repos, upstreams, dir, refresh_trigger: watch::Sender::default(), clock })
+        Arc::new(Self {
+            repos,
+            upstreams,
+            dir,
+            refresh_trigger: watch::Sender::default(),
+            requester: Requester::default(),
+            clock,
+        })
     }
 
     /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `STARTUP_FETCH_TIMEOUT`
@@ -138,15 +147,21 @@ impl MirrorListRefresher {
         Ok(repo)
     }
 
-    /// Refreshes a mirror list unless it was downloaded within `REPOMD_DIGESTS_AGE_MAX`. If the refresh takes longer
-    /// than `REPOMD_DIGESTS_REFRESH_TIMEOUT`, the caller continues with the previous list.
+    /// Refreshes a mirror list unless it was downloaded within `REPOMD_DIGESTS_AGE_MAX`. If its server is silent
+    /// for `REPOMD_DIGESTS_REFRESH_TIMEOUT`, the caller continues with the previous list.
     pub async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<KnownRepository>) {
         if repo.mirror_list_url().is_some_and(|list| self.upstreams.known_outage_error(list).is_none()) {
             // After an outage, the previous metalink would hide the updates that were published in the meantime.
             let has_failed = repo.attempts.try_lock().is_ok_and(|attempts| attempts.failures > 0);
             let min_interval = if has_failed { FIRST_LIST_FETCH_RETRY_DELAY } else { REPOMD_DIGESTS_AGE_MAX };
-            self.refresh_with_timeout(repo, min_interval, REPOMD_DIGESTS_REFRESH_TIMEOUT).await;
+            let refresh = self.refresh_with_timeout(repo, min_interval, FIRST_LIST_FETCH_TIMEOUT);
+            self.requester.unless_silent_for(REPOMD_DIGESTS_REFRESH_TIMEOUT, refresh).await;
         }
+    }
+
+    /// Returns why the repository's mirror list may be outdated: its last refresh has failed, or its server is down.
+    pub fn refresh_failure(&self, repo: &KnownRepository) -> Option<Fault> {
+        repo.mirror_list_error().or_else(|| self.upstreams.known_outage_error(repo.mirror_list_url()?))
     }
 
     /// Refreshes a mirror list regardless of its age, for a caller that no client is waiting for.
@@ -198,14 +213,14 @@ impl MirrorListRefresher {
             .insert(ACCEPT, HeaderValue::from_static("application/metalink4+xml, application/metalink+xml, */*;q=0.5"));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("max-age=0"));
-        let timeouts = Timeouts::PACKAGE_MANAGER_DEFAULTS;
-        let request = Request { timeouts, ..Request::new(Method::GET, url.clone(), headers) };
+        let request = Request { requester: self.requester.clone(), ..Request::new(Method::GET, url.clone(), headers) };
         let mut response = self.upstreams.fetch(request).await?;
         let host: Arc<str> = response.url.authority().into();
         if response.status != StatusCode::OK {
             return Err(Fault::from_http_status(&host, response.status, &response.headers));
         }
-        let (document, read_result) = response.body.read_up_to(MIRROR_LIST_BYTES_MAX).await;
+        let (document, read_result) =
+            self.requester.run_local_task(response.body.read_up_to(MIRROR_LIST_BYTES_MAX)).await;
         read_result?;
         metalink::parse_mirror_list(&document).map_err(|e| {
             let detail = format!("invalid mirror list: {e}").into();

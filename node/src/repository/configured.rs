@@ -135,6 +135,11 @@ impl KnownRepository {
         self.update_mirror_state(|mirrors| mirrors.error = Some(fault));
     }
 
+    /// Returns the error of the last attempt to fetch the mirror list, if that attempt has failed.
+    pub fn mirror_list_error(&self) -> Option<Fault> {
+        self.read_mirror_state(|mirrors| mirrors.error.clone())
+    }
+
     /// Returns when a client last used this repository.
     pub fn last_used_at(&self) -> Timestamp {
         Timestamp(self.used_at.load(Ordering::Relaxed))

@@ -46,7 +46,10 @@ impl RepositorySnapshots {
             let listed = fetch.clone().with_checksum(&ExpectedChecksum { digest, size });
             if let Some(entry) = self.components().find_cached_entry(&fetch.url, &listed.expected).await {
                 if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
-                    return FetchOutcome::Revalidated;
+                    // An outdated metalink confirms nothing.
+                    let failure =
+                        self.mirror_list_of(&fetch.url).and_then(|(lists, repo)| lists.refresh_failure(&repo));
+                    return failure.map_or(FetchOutcome::Revalidated, FetchOutcome::Stale);
                 }
                 // This version of `repomd.xml` is already cached, possibly under another URL, so register it under the
                 // requested URL.
