@@ -123,12 +123,6 @@ impl Cluster {
         self.reliable_peers_with_object(key).count()
     }
 
-    /// Returns how many other live nodes of this zone probably have `key`, not counting draining nodes. Eviction uses
-    /// this to remove duplicates first.
-    pub fn peer_copy_count_in_zone(&self, key: Key) -> usize {
-        self.reliable_peers_with_object(key).filter(|peer| !self.is_in_other_zone(*peer)).count()
-    }
-
     /// Returns whether a peer probably has the object `key` and would be used as the source. Draining peers do not
     /// count, nor do peers behind a link that is much slower than upstream.
     pub fn is_available_from_peers(&self, key: Key) -> bool {
