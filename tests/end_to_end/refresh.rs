@@ -173,3 +173,21 @@ fn damaged_metadata_with_valid_validators_is_replaced_when_its_client_tries_agai
         );
     }
 }
+
+#[test]
+fn clients_of_two_mirrors_share_the_download_of_an_index_by_hash() {
+    let origins = [Origin::start(), Origin::start()];
+    let node = Node::start(&[origins[0].address(), origins[1].address()], "");
+    let responses = origins.each_ref().map(|origin| {
+        publish(origin, 1);
+        let index = origin.page(PACKAGES_PATH).with_misbehaviour(Misbehaviour::TrickleFrom(90_000));
+        let path = PACKAGES_PATH.replace("Packages", &format!("by-hash/SHA256/{}", sha256_hex(&index.body)));
+        origin.put(&path, index);
+        assert!(serves_current(&node, origin, RELEASE_PATH));
+        let mut client = Connection::open(&node.address());
+        client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
+        (client.read_response(true).unwrap(), client)
+    });
+    let status = responses[1].0.header("cache-status").unwrap();
+    assert!(status.contains("collapsed") || status.contains("hit"), "{status}");
+}

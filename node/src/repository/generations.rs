@@ -31,7 +31,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::watch;
 
 use super::ExpectedChecksum;
-use crate::content::Url;
+use crate::content::{Digest, Url};
 use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::family::{MetadataListing, by_hash_path};
 use crate::telemetry::status;
@@ -182,6 +182,16 @@ impl MetadataGenerations {
     /// Returns the expected checksum for `url` according to the current version of the repository metadata.
     pub fn current_checksum(&self, url: &Url) -> Option<ExpectedChecksum> {
         self.checksum_if_metadata_agrees(url, |_, top_level| top_level.generations.first())
+    }
+
+    /// Returns the checksum that the current metadata lists for the file whose `by-hash` URL is `url`.
+    pub async fn checksum_for_by_hash_url(&self, url: &Url, digest: &Digest) -> Option<ExpectedChecksum> {
+        self.wait_for_parsing(url).await;
+        self.find_in_repositories(url, |_, top_level, path| {
+            let path = path.strip_prefix(&*top_level.relative_path)?;
+            let mut files = top_level.generations.first()?.listing.files.iter();
+            Some(files.find(|(name, listed)| listed.digest == *digest && by_hash_path(name, digest) == path)?.1.clone())
+        })
     }
 
     /// Returns the URL of the top-level metadata whose current version provides a checksum for `url`.

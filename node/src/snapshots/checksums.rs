@@ -85,6 +85,13 @@ impl RepositorySnapshots {
                 return expected.with_checksum(&checksum);
             }
         }
+        // A digest in a URL is only the client's claim. Mirrors share a download once their metadata lists that digest.
+        if expected.class == ContentClass::ImmutableMetadata
+            && let Some(digest) = &classification.digest
+            && let Some(checksum) = generations.checksum_for_by_hash_url(url, digest).await
+        {
+            return expected.with_checksum(&checksum);
+        }
         let needs_current_version = is_package
             && classification.digest.is_none()
             && (generations.has_conflicting_checksums(url)

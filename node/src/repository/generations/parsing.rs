@@ -192,9 +192,7 @@ impl MetadataGenerations {
                 current.any(is_being_parsed).then_some(INDEX_PARSE_WAIT_MAX)
             })
             // A package index lists no other metadata.
-            .filter(|limit| {
-                *limit == TOP_LEVEL_PARSE_WAIT_MAX || classify_url(url).class != ContentClass::MutableMetadata
-            })
+            .filter(|limit| *limit == TOP_LEVEL_PARSE_WAIT_MAX || classify_url(url).class == ContentClass::Package)
     }
 
     /// Adds a version of top-level metadata and opens those of its package indexes that are already on disk in parsed
