@@ -2,10 +2,11 @@
 //! the responses.
 //!
 //! Only its position says which request a response belongs to, and some servers and proxies get the order wrong. A
-//! small response is therefore used only after its whole body has been identified as the requested file. A large one is
-//! identified by its length and is streamed, and its reader verifies the digest. After any other response, the request
-//! is sent again on a connection of its own.
+//! response is therefore streamed only if no other requested file has its length, and its reader verifies the digest.
+//! Otherwise it is used only after its whole body has been identified as the requested file. After any other response,
+//! the request is sent again on a connection of its own.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
 use std::task::{Context, Poll, ready};
@@ -23,7 +24,7 @@ use super::attempt::OutgoingRequest;
 use super::body::BodySource;
 use super::connect::NextHop;
 use super::exchange::Exchange;
-use super::limiter::SMALL_FILE_BYTES_MAX;
+use super::limiter::{SMALL_FILE_BYTES_MAX, count};
 use super::pool::{Connection, PoolRoute};
 use super::queue::Ticket;
 use super::stream::{ReceivedBytesCounter, UpstreamStream};
@@ -34,6 +35,9 @@ use crate::fault::Fault;
 /// A pipeline is abandoned if the server is silent for this long, because some servers drop pipelined requests.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
+/// A shorter response is not streamed, because clients get none of its bytes before its digest has been verified.
+const STREAMED_BYTES_MIN: u64 = 64 * 1024;
+
 /// Limits for the headers of a pipelined response. A request whose response exceeds them is sent again on its own.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
 const HEADER_COUNT_MAX: usize = 100;
@@ -41,9 +45,8 @@ const HEADER_COUNT_MAX: usize = 100;
 /// The way in which the response to a pipelined request is told from the responses to the other requests.
 #[derive(Clone, Copy)]
 pub(super) enum FileIdentity<'a> {
-    Digest(&'a Digest),
-    /// The file is large, and no other file in the pipeline has this length.
-    Length(u64),
+    /// The file has this digest and length.
+    Checksum(&'a Digest, u64),
     /// The file is an OpenPGP signature, and no other request in the pipeline is for a signature. pacman requests one
     /// with each package, and the repository lists no digest for it.
     OnlySignature,
@@ -55,14 +58,12 @@ impl<'a> FileIdentity<'a> {
         let Some(ExpectedChecksum { digest, size }) = checksum else {
             return is_package_signature(url).then_some(Self::OnlySignature);
         };
-        let size = size.filter(|_| digest.identifies_exact_bytes())?;
-        Some(if size <= SMALL_FILE_BYTES_MAX { Self::Digest(digest) } else { Self::Length(size) })
+        digest.identifies_exact_bytes().then_some(Self::Checksum(digest, (*size)?))
     }
 
     fn matches(self, body: &[u8]) -> bool {
         match self {
-            Self::Digest(digest) => digest_of(digest.algorithm(), body).as_ref() == Some(digest),
-            Self::Length(length) => body.len() as u64 == length,
+            Self::Checksum(digest, _) => digest_of(digest.algorithm(), body).as_ref() == Some(digest),
             // These are the headers of a signature packet, in the old and new formats (RFC 9580 section 4.2).
             Self::OnlySignature => matches!(body.first(), Some(0x88..=0x8a | 0xc2)),
         }
@@ -93,7 +94,11 @@ use PipelineFailure::{Interrupted, Mishandled, NotReached};
 /// previous request passes on the reading half. A request that fails or is cancelled passes on nothing, which fails all
 /// later requests. Dropping a pipeline whose responses have all been read returns the connection to the pool.
 #[derive(Default)]
-pub(super) struct Pipeline(Mutex<PipelineState>);
+pub(super) struct Pipeline {
+    state: Mutex<PipelineState>,
+    /// The lengths of the files whose responses have not begun, each with its number of requests.
+    awaited_lengths: parking_lot::Mutex<BTreeMap<u64, usize>>,
+}
 
 #[derive(Default)]
 enum PipelineState {
@@ -132,7 +137,7 @@ impl Pipeline {
         read_max: usize,
         connect: impl Future<Output = Result<Connection, Fault>>,
     ) -> Result<Exchange, PipelineFailure> {
-        let mut state = self.0.lock().await;
+        let mut state = self.state.lock().await;
         let mut open = match std::mem::replace(&mut *state, PipelineState::Broken) {
             PipelineState::Open(open) => open,
             PipelineState::Broken => return Err(NotReached),
@@ -141,6 +146,11 @@ impl Pipeline {
                 None => OpenPipeline::new(connect.await.map_err(PipelineFailure::NoConnection)?, route.clone(), true),
             },
         };
+        let streamed_length = match identity {
+            FileIdentity::Checksum(_, length @ STREAMED_BYTES_MIN..) => Some(length),
+            _ => None,
+        };
+        streamed_length.inspect(|length| count(&mut self.awaited_lengths.lock(), *length, 1));
         let write = async {
             open.writer.write_all(&encode_request(request)).await?;
             open.writer.flush().await
@@ -157,7 +167,8 @@ impl Pipeline {
         drop(waiting);
         let head = reader.read_head().await?;
         let to_next_request = super::exchange::keeps_connection_open(&head).then_some(to_next_request);
-        if let FileIdentity::Length(remaining) = identity
+        streamed_length.inspect(|length| count(&mut self.awaited_lengths.lock(), *length, -1));
+        if let Some(remaining) = streamed_length.filter(|length| !self.awaited_lengths.lock().contains_key(length))
             && head.status() == StatusCode::OK
             && body_length(&head) == Some(remaining)
         {
@@ -198,7 +209,7 @@ async fn wait_for_reader(
     }
 }
 
-/// The body of a large pipelined response. Dropping it before its end fails the later requests of the pipeline.
+/// The body of a streamed response. Dropping it before its end fails the later requests of the pipeline.
 pub(super) struct PipelinedBody {
     reader: ResponseReader,
     pub(super) remaining: u64,
@@ -232,7 +243,7 @@ impl PipelinedBody {
 
 impl Drop for Pipeline {
     fn drop(&mut self) {
-        if let PipelineState::Open(mut open) = std::mem::take(self.0.get_mut())
+        if let PipelineState::Open(mut open) = std::mem::take(self.state.get_mut())
             && let Ok(reader) = open.reader.try_recv()
             && reader.buffer.is_empty()
         {

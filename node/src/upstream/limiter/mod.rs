@@ -262,7 +262,7 @@ impl HostLimiter {
     }
 
     fn open_lane(&mut self, id: RequestId, key: ClientKey, now: Instant) -> LaneId {
-        // A small pipelined file reaches the client only when it is complete, so a pipeline must be likely to be shared.
+        // A pipeline accepts fewer kinds of response, so it must be likely to be shared.
         let is_busy = self.lanes.len() >= self.lane_budget(now) / 2;
         let is_pipeline = self.next_request(key).is_some_and(|(client, _, profile)| {
             let expects_more = client.is_pipelining() || !profile.is_large() && (is_busy || client.is_raised());

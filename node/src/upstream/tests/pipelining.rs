@@ -143,6 +143,21 @@ async fn package_is_never_taken_for_the_signature_in_its_pipeline() {
 }
 
 #[tokio::test]
+async fn swapped_responses_of_equal_length_are_not_streamed() {
+    let [one, two] = ["1", "2"].map(|text| text.repeat(100_000));
+    let swapped = vec![Respond(OK_RESPONSE), Respond(""), responses(&[&two, &one])];
+    let origin = ScriptedServer::start(vec![swapped, single_responses(&[&one, &two])]).await;
+    let client = prepared_client(None, origin.url("/")).await;
+    let fetch = async |body: &str| {
+        let digest = digest_of(Algorithm::Sha256, body.as_bytes()).unwrap();
+        let checksum = Some(ExpectedChecksum { digest, size: Some(body.len() as u64) });
+        read_body(client.fetch(Request { checksum, ..get_request(origin.url("/")) }).await.unwrap()).await.unwrap()
+            == body
+    };
+    assert_eq!(join_all([fetch(&one), fetch(&two)]).await, [true, true]);
+}
+
+#[tokio::test]
 async fn large_file_streams_in_a_pipeline_only_if_its_length_matches() {
     let large = "x".repeat(300_000);
     let files = ["one", &large];
