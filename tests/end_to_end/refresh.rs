@@ -52,10 +52,8 @@ fn concurrent_clients_get_new_metadata_before_its_index_and_share_that_download(
     assert_eq!(origin.body_bytes_sent(PACKAGES_PATH) - sent_before, origin.page(PACKAGES_PATH).body.len());
 }
 
-#[test]
-fn slow_top_level_metadata_is_streamed() {
-    let (origin, node) = start_on_first_day();
-    publish(&origin, 2);
+/// Makes the second day's top-level metadata trickle, and returns it once a client has begun to receive it.
+fn begin_slow_refresh(node: &Node, origin: &Origin) -> Vec<u8> {
     let release = [format!("Label: {}\n", "x".repeat(100_000)).as_bytes(), &origin.page(RELEASE_PATH).body].concat();
     let page = Page::new(release.clone()).with_last_modified(&format!("{} GMT", http_date(2)));
     origin.put(RELEASE_PATH, page.with_misbehaviour(Misbehaviour::TrickleFrom(100)));
@@ -63,6 +61,26 @@ fn slow_top_level_metadata_is_streamed() {
     client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(RELEASE_PATH), origin.address()));
     let head = client.read_response(true).unwrap();
     assert_eq!(head.header("content-length"), Some(&*release.len().to_string()));
+    release
+}
+
+#[test]
+fn streamed_metadata_of_an_inconsistent_mirror_is_held_back_from_later_clients() {
+    let (origin, node) = start_on_first_day();
+    let old_release = origin.page(RELEASE_PATH).body;
+    publish(&origin, 2);
+    origin.remove(PACKAGES_PATH);
+    begin_slow_refresh(&node, &origin);
+    origin.release_stalled_responses();
+    node.wait_for_log("serving the previous metadata");
+    assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, *old_release);
+}
+
+#[test]
+fn slow_top_level_metadata_is_streamed() {
+    let (origin, node) = start_on_first_day();
+    publish(&origin, 2);
+    let release = begin_slow_refresh(&node, &origin);
     assert!(serves_current(&node, &origin, PACKAGES_PATH), "the old metadata's checksum no longer applies");
     origin.release_stalled_responses();
     assert_eq!(sha256_hex(&node.get(&origin.url(RELEASE_PATH)).body), sha256_hex(&release));

@@ -56,6 +56,9 @@ impl RepositorySnapshots {
         client: Option<ClientConnection>,
     ) -> ExpectedContent {
         let expected = classification.expected_content();
+        if expected.class == ContentClass::MutableMetadata {
+            self.wait_for_switch(url).await;
+        }
         // For installer files such as kernels, ignore which metadata was served to this client's IP address. A machine
         // that is being installed may never have read the checksum file that was once served to that address.
         let client = client.filter(|_| !classification.is_installer);

@@ -10,13 +10,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use http::StatusCode;
+use tokio::time::{Instant, timeout_at};
 
 use super::RepositorySnapshots;
 use crate::content::{KeyHash, Url};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
     Download, DownloadParameters, FetchOutcome, FetchRequest, MetadataSource, NewTopLevelMetadata, SharedFetchKey,
-    SourceOutcome, is_caching_failure, merge_etags_and_mark_revalidated,
+    SourceOutcome, UpdateDelayReason, is_caching_failure, merge_etags_and_mark_revalidated,
 };
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -177,10 +178,25 @@ impl RepositorySnapshots {
         download.advances_without_ending().await.then_some(download)
     }
 
-    /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first.
+    /// If `url` is listed by top-level metadata whose next version has been streamed, waits briefly for the switch. A
+    /// package index could otherwise be neither verified nor recognised.
+    pub(super) async fn wait_for_switch(&self, url: &Url) {
+        let generations = &self.components().options.generations;
+        let Some(top_level) = generations.top_level_url_for_file(url) else { return };
+        let (mut parsed, deadline) =
+            (generations.subscribe_to_parsed_metadata(), Instant::now() + WAIT_BEFORE_STREAMING);
+        while generations.is_being_replaced(&top_level) && timeout_at(deadline, parsed.changed()).await.is_ok() {}
+    }
+
+    /// Returns the running download of the next version, unless a keyring or a metalink must vouch for it first, or
+    /// the mirror has just been inconsistent.
     fn streamable_next_version(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let download = self.components().downloads.find_joinable(&next_version_key(&fetch.url))?;
-        (fetch.plan.may_pass_through && fetch.expected.digest().is_none()).then_some(download)
+        let recently = self.components().clock.now().earlier_by(UpdateDelayReason::Unfinished.longest_delay());
+        (fetch.plan.may_pass_through
+            && fetch.expected.digest().is_none()
+            && !self.has_held_update(&fetch.url, recently))
+        .then_some(download)
     }
 
     /// Switches to new top-level metadata. If the store cannot cache the metadata, it is passed through, because
@@ -254,8 +270,7 @@ impl RepositorySnapshots {
                 tracing::info!(%url, "a mirror has older repository metadata than the cache; serving the cached version");
                 return Ok(FetchOutcome::UpstreamOlder);
             }
-            let is_already_streamed = generations.is_being_replaced(url);
-            if !is_already_streamed && self.should_wait_for_mirror(fetch, from, cached, &listing).await {
+            if self.should_wait_for_mirror(fetch, from, cached, &listing).await {
                 return Ok(self.hold_update(url));
             }
             if root::has_separate_package_indexes(url) {
