@@ -210,6 +210,30 @@ fn limit_of_a_mirror_is_learned_and_shown() {
 
 #[test]
 #[ignore = "needs nginx"]
+fn listed_packages_wait_for_their_turn_however_often_they_are_refused() {
+    for status in [403, 503] {
+        let mirror = Mirror::start(
+            None,
+            &format!("proxy_buffering off; limit_conn visitors 1; limit_conn_status {status};"),
+            "[freshness]\nmetadata = \"1h\"\n",
+        );
+        mirror.fetch_metadata();
+        let first = package_path(0);
+        mirror.origin.put(&first, mirror.origin.page(&first).with_misbehaviour(Misbehaviour::TrickleFrom(100)));
+        let download =
+            |number| assert!(mirror.node.get(&mirror.url(&package_path(number))).body == package_body(number));
+        std::thread::scope(|scope| {
+            scope.spawn(|| download(0));
+            mirror.node.wait_for(|| mirror.node.status()["flights"][0]["total"] == package_body(0).len());
+            scope.spawn(|| download(1));
+            mirror.node.wait_for(|| mirror.refusal_count() >= 5);
+            mirror.origin.release_stalled_responses();
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs nginx"]
 fn forbidden_package_stays_forbidden_and_teaches_no_limit() {
     let mirror = Mirror::start(None, "", "");
     let forbidden = pool_path("forbidden");

@@ -80,13 +80,13 @@ impl UpstreamClient {
                 NeedsOwnConnection(refusal) => refusal,
                 Finished(Ok(exchange)) if may_refuse_http2(&exchange.response) => {
                     http2_status = Some(exchange.response.status()).filter(|status| !is_overload_status(*status));
-                    self.refusal_in_response(&exchange.response, profile.priority)
+                    self.refusal_in_response(&exchange.response, &profile)
                 }
                 Finished(result) => {
                     let refusal = match &result {
                         Ok(exchange) => {
                             let is_slow = sent_at.elapsed() >= SLOW_REFUSAL_TIME;
-                            self.refusal_in_response(&exchange.response, profile.priority)
+                            self.refusal_in_response(&exchange.response, &profile)
                                 .map(|refusal| Refusal { is_slow, ..refusal })
                         }
                         Err(fault) => refusal_in_fault(request, fault),
@@ -189,7 +189,7 @@ impl UpstreamClient {
             Ok(exchange) => Finished(Ok(Box::new(exchange))),
             Err(PipelineFailure::NoConnection(fault)) => Finished(Err(fault)),
             Err(PipelineFailure::ErrorStatus(response)) => {
-                NeedsOwnConnection(self.refusal_in_response(&response, Priority::File))
+                NeedsOwnConnection(self.refusal_in_response(&response, &RequestProfile::default()))
             }
             Err(PipelineFailure::NotReached) => NotReached,
             Err(PipelineFailure::Interrupted) => NeedsOwnConnection(None),
@@ -202,15 +202,17 @@ impl UpstreamClient {
     }
 
     /// Returns the refusal that a response may be.
-    fn refusal_in_response<B>(&self, response: &Response<B>, priority: Priority) -> Option<Refusal> {
+    fn refusal_in_response<B>(&self, response: &Response<B>, profile: &RequestProfile) -> Option<Refusal> {
         let headers = response.headers();
         if !is_refusal_status(response.status()) || blocked::is_squid_error(headers) {
             return None;
         }
         let retry_after = parse_retry_after(headers, self.0.clock.now(), Duration::MAX).unwrap_or_default();
-        (priority != Priority::Metadata || retry_after <= METADATA_RETRY_AFTER_MAX).then(|| Refusal {
+        // A package with a known size is in the repository's index, and so probably exists.
+        let is_listed = profile.size.is_some() && profile.priority != Priority::Metadata;
+        (profile.priority != Priority::Metadata || retry_after <= METADATA_RETRY_AFTER_MAX).then(|| Refusal {
             retry_after: retry_after.min(RETRY_AFTER_PAUSE_MAX),
-            may_concern_file: !is_overload_status(response.status()),
+            may_concern_file: !is_listed && !is_overload_status(response.status()),
             ..Refusal::default()
         })
     }
