@@ -65,6 +65,8 @@ impl Fetcher {
     /// Requests the content from upstream once the peer that is downloading it has been silent for too long. The future
     /// resolves only if upstream delivers the content, so that the caller otherwise keeps waiting for the peer.
     async fn fetch_upstream_if_peer_is_silent(&self, fetch: FetchRequest) -> FetchOutcome {
+        // The peer downloads a pipeline in order, so an early request is not late yet.
+        fetch.requester.wait_until_due().await;
         tokio::time::sleep(silent_peer_timeout(&fetch.url)).await;
         if fetch.cached.is_none() && !self.components().downloads.is_downloading(&fetch.key) {
             match self.fetch_from_mirrors(&fetch, &self.sources_for(&fetch)).await.refuse_new_top_level() {

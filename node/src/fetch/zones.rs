@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::StatusCode;
+use http::header::USER_AGENT;
 use imirror_protocol::transfer::DelegatedDownload;
 use imirror_protocol::wire::BoundedBytes;
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId};
@@ -18,7 +19,7 @@ use super::download::{PeerCandidate, PeerScope};
 use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::cluster::description::{ObjectMetadata, decode_object_metadata, encode_object_metadata};
 use crate::content::{KeyHash, Url};
-use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url};
+use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url, package_manager_for_user_agent};
 use crate::fault::Fault;
 use crate::repository::{ExpectedChecksum, ResolvedUrl};
 use crate::rules::FetchPurpose;
@@ -70,10 +71,14 @@ impl Fetcher {
         key: &KeyHash,
         delegation: &DelegatedDownload,
         requester: &Requester,
+        is_from_workstation: bool,
     ) -> Result<ContentForPeer, Fault> {
         let Some(fetch) = self.parse_delegated_fetch(key, delegation) else { return Ok(ContentForPeer::Nothing) };
         let fetch = FetchRequest { requester: requester.clone(), ..fetch };
         let components = self.components();
+        // apt would pipeline its requests on one connection. The order in which they arrive here is close enough.
+        let agent = fetch.headers.get(USER_AGENT).and_then(|agent| package_manager_for_user_agent(agent.as_bytes()));
+        requester.set_early(is_from_workstation && agent.is_some_and(|agent| agent.name == "apt"));
         let mut entry = components.find_cached_entry(&fetch.url, &fetch.expected).await;
         if entry.is_none() {
             let (outcome, _) = match self.find_download_to_join(&fetch) {

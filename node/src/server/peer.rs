@@ -188,9 +188,12 @@ impl PeerTransferService {
         let key = KeyHash(request.key.0);
         let requester = Requester::for_client(ClientId::Peer(peer), Parallelism::Unchanged);
         let _presence = requester.presence();
+        let is_workstation = self.0.fetcher.components().site.is_workstation(peer);
         let mut content = pin!(async {
             match &request.delegation.0 {
-                Some(delegation) => self.0.fetcher.fetch_for_other_zone(&key, delegation, &requester).await,
+                Some(delegation) => {
+                    self.0.fetcher.fetch_for_other_zone(&key, delegation, &requester, is_workstation).await
+                }
                 None => {
                     self.0.fetcher.find_content_for_peer(&key, request.known_object.map(ObjectId), &requester).await
                 }
@@ -202,8 +205,7 @@ impl PeerTransferService {
                 Ok(content) => break content,
                 Err(_) => waited += KEEP_ALIVE_INTERVAL,
             }
-            let site = &self.0.fetcher.components().site;
-            if self.0.limits.server_wait.is_some_and(|limit| waited >= limit) && !site.is_workstation(peer) {
+            if self.0.limits.server_wait.is_some_and(|limit| waited >= limit) && !is_workstation {
                 break Ok(ContentForPeer::Nothing);
             }
             stream.send(&data_frame_header(0)).await?;

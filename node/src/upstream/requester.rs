@@ -110,6 +110,13 @@ impl Requester {
         self.change_waiter(|waiter| Some(Waiter { is_early, ..waiter? }));
     }
 
+    /// Waits until the client has received the responses that come before this one in its pipeline.
+    pub async fn wait_until_due(&self) {
+        while self.interest.lock().waiter.is_some_and(|waiter| waiter.is_early) {
+            sleep(SILENCE_CHECK_INTERVAL).await;
+        }
+    }
+
     /// Returns a guard whose drop means that the client has gone.
     pub fn presence(&self) -> ClientPresence {
         ClientPresence(self.clone())
