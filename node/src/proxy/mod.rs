@@ -30,6 +30,7 @@ pub mod target;
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use http::header::{IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, RANGE, USER_AGENT};
 use http::{HeaderMap, Method, StatusCode};
 use quick_cache::sync::Cache;
@@ -135,13 +136,14 @@ impl Proxy {
     }
 
     /// Handles a request. Errors are converted into error responses.
-    pub async fn handle(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {
+    pub fn handle(&self, request: ClientRequest, body: Option<RequestBody>) -> BoxFuture<'_, ProxyResponse> {
+        // The future takes tens of kilobytes, which every caller would otherwise copy on its stack.
         let Some(location) = queue_redirect::location_for_dnf(&request) else {
-            return self.respond(request, body).await;
+            return Box::pin(self.respond(request, body));
         };
         let (proxy, requester) = (self.clone(), request.requester.clone());
         let handling = Box::pin(async move { proxy.respond(request, body).await });
-        queue_redirect::redirect_while_queued(location, || requester.is_queued(), handling).await
+        Box::pin(queue_redirect::redirect_while_queued(location, move || requester.is_queued(), handling))
     }
 
     async fn respond(&self, request: ClientRequest, body: Option<RequestBody>) -> ProxyResponse {
