@@ -39,8 +39,12 @@ const RESPONSE_WAIT_DIVISOR: u32 = 8;
 /// A new HTTPS connection takes about this many round trips until the response headers arrive.
 const ROUND_TRIPS_UNTIL_HEADERS: u32 = 4;
 
-/// How long a source is not tried after it has failed to respond to a trial.
-const FAILED_TRIAL_PAUSE: Duration = Duration::from_secs(15);
+/// The pause after a trial in which a source was silent starts at the first value, and doubles up to the second.
+const FAILED_TRIAL_PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(15));
+
+/// A download leaves a peer for a mirror only after this many samples, and judges the peer by the best of them. One pause
+/// of two seconds can spoil no more than two.
+const SAMPLES_BEFORE_LEAVING_SITE: usize = 3;
 
 /// The time of transfer from which one sample of a rate is taken.
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
@@ -85,6 +89,8 @@ pub enum SourceId {
 pub struct Situation<'a> {
     /// The source that the download is reading from.
     pub current: SourceId,
+    /// Whether that source is a holder which reports a high load.
+    pub is_busy: bool,
     /// Who is in charge of that source.
     pub owner: SourceOwner,
     /// The other sources, in order of preference.
@@ -156,6 +162,8 @@ pub struct SourceComparison {
     reserve_returns_at: Instant,
     /// The source with which the running trial competes. That source is not measured meanwhile.
     challenged: Option<SourceId>,
+    /// When the running trial counts as over. A stream whose client has stopped reading cannot end its trial.
+    trial_expires_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -173,6 +181,8 @@ struct Meter {
     /// rate is no reason to leave the source once a download uses it.
     has_lost_trial: bool,
     expires_at: Instant,
+    /// The pause after the last trial in which the source was silent, and the end of that pause.
+    retry: (Duration, Instant),
 }
 
 impl Meter {
@@ -198,6 +208,16 @@ impl Meter {
         self.expires_at = now + RATE_TTL;
     }
 
+    fn was_left_in_silence(&self) -> bool {
+        self.transfers == 0 && self.samples.front() == Some(&0)
+    }
+
+    /// Returns the best of the last [`SAMPLES_BEFORE_LEAVING_SITE`] samples, once there are that many.
+    fn best_rate(&self) -> Option<u64> {
+        let samples = self.samples.iter().copied().take(SAMPLES_BEFORE_LEAVING_SITE);
+        samples.max().filter(|_| self.samples.len() >= SAMPLES_BEFORE_LEAVING_SITE)
+    }
+
     /// Returns the mean of the last `count` samples, or the last sample if the source has recovered.
     fn rate_over(&self, count: usize) -> Option<u64> {
         let (latest, count) = (*self.samples.front()?, count.min(self.samples.len()));
@@ -214,6 +234,7 @@ impl SourceComparison {
             credit: 0,
             reserve_returns_at: Instant::default(),
             challenged: None,
+            trial_expires_at: Instant::default(),
         }
     }
 
@@ -229,7 +250,8 @@ impl SourceComparison {
     /// Records that a response body of `bytes` has begun, and is being read as fast as it arrives.
     pub fn begin_transfer(&mut self, now: Instant, source: SourceId, bytes: u64) {
         self.update_meter(now, source, |meter| {
-            if core::mem::take(&mut meter.has_lost_trial) {
+            // A source that responds has ended its silence.
+            if core::mem::take(&mut meter.has_lost_trial) || meter.was_left_in_silence() {
                 meter.samples.clear();
             }
             meter.transfers += 1;
@@ -279,23 +301,30 @@ impl SourceComparison {
     /// clearly faster.
     pub fn choose(&self, now: Instant, sources: &[SourceId]) -> usize {
         let faster = sources.first().and_then(|&current| {
-            let situation =
-                Situation { current, owner: SourceOwner::ThisDownload, alternatives: sources, remaining_bytes: 0 };
-            self.fastest_alternative(now, situation, self.rate(now, current)?)
+            let owner = SourceOwner::ThisDownload;
+            let situation = Situation { current, is_busy: false, owner, alternatives: sources, remaining_bytes: 0 };
+            self.fastest_alternative(now, situation, |_| self.rate(now, current))
         });
         faster.unwrap_or(0)
     }
 
-    fn fastest_alternative(&self, now: Instant, situation: Situation<'_>, current_rate: u64) -> Option<usize> {
+    /// `current_rate` returns the rate with which the current source competes against a source, if it has to.
+    fn fastest_alternative(
+        &self,
+        now: Instant,
+        situation: Situation<'_>,
+        current_rate: impl Fn(SourceId) -> Option<u64>,
+    ) -> Option<usize> {
         let rates = situation.alternatives.iter().enumerate().filter_map(|(index, source)| {
             let rate = self.rate(now, *source).filter(|_| *source != situation.current)?;
-            (rate > situation.rate_to_beat(*source, current_rate)).then_some((rate, index))
+            (rate > situation.rate_to_beat(*source, current_rate(*source)?)).then_some((rate, index))
         });
         rates.max().map(|(_, index)| index)
     }
 
     /// Decides whether a running download should try or change to another source.
     pub fn decide(&mut self, now: Instant, situation: Situation<'_>) -> Decision {
+        self.challenged.take_if(|_| now >= self.trial_expires_at);
         let Some(meter) = self.meters.get_mut(&situation.current) else { return Decision::Stay };
         meter.advance(now, self.challenged == Some(situation.current));
         let rate = match situation.owner {
@@ -308,18 +337,31 @@ impl SourceComparison {
         };
         // A client that downloads one file after the other will probably need as much again as it has so far.
         let (remaining, expected) = (meter.remaining, meter.remaining.max(meter.received));
-        let rate = rate.saturating_add(self.rate_of_other_peers(now, situation.current));
-        if let Some(index) = self.fastest_alternative(now, situation, rate) {
+        let best_rate = meter.best_rate().filter(|best| !situation.is_busy || is_trickle(*best));
+        let other_peers = self.rate_of_other_peers(now, situation.current);
+        let rate_against = |alternative: SourceId| {
+            let leaves_site = alternative.is_mirror() && !situation.current.is_mirror();
+            Some(if leaves_site { best_rate?.max(rate) } else { rate }.saturating_add(other_peers))
+        };
+        if let Some(index) = self.fastest_alternative(now, situation, rate_against) {
             return Decision::Change(index);
         }
-        let is_unknown = |source: &SourceId| *source != situation.current && self.rate(now, *source).is_none();
-        let Some(index) = situation.alternatives.iter().position(is_unknown) else { return Decision::Stay };
-        if self.challenged.is_some() || expected < bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, rate) {
-            return Decision::Stay;
-        }
-        let trial = self.plan_trial(now, situation, situation.alternatives[index], (rate, remaining));
-        self.challenged = trial.map(|_| situation.current);
-        trial.map_or(Decision::Stay, |trial| Decision::Try(index, trial))
+        let planned = situation.alternatives.iter().enumerate().find_map(|(index, &source)| {
+            let is_unknown = source != situation.current
+                && (self.rate(now, source).is_none() || self.may_have_recovered(now, source));
+            let rate = rate_against(source)
+                .filter(|rate| is_unknown && expected >= bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, *rate))?;
+            Some((index, self.plan_trial(now, situation, source, (rate, remaining))?))
+        });
+        let Some((index, trial)) = planned.filter(|_| self.challenged.is_none()) else { return Decision::Stay };
+        self.challenged = Some(situation.current);
+        self.trial_expires_at = now + trial.response_timeout + trial.time_limit;
+        Decision::Try(index, trial)
+    }
+
+    /// Returns whether `source` was last silent, and is due for another trial. Silence says nothing about its rate.
+    fn may_have_recovered(&self, now: Instant, source: SourceId) -> bool {
+        self.meters.get(&source).is_some_and(|meter| meter.was_left_in_silence() && now >= meter.retry.1)
     }
 
     /// Returns a trial of `source` that is long enough to be conclusive, if the budget allows one. `rate` and
@@ -333,8 +375,8 @@ impl SourceComparison {
     ) -> Option<Trial> {
         // A server that limits each connection can send a second's worth at once, so only more than that is certain.
         let certain = rate.saturating_mul(EXTRA_COPY_SPEEDUP).max(1);
-        let has_reserve = now >= self.reserve_returns_at && (self.credit >= 0 || certain <= RESERVE_BYTES);
-        let reserve = if has_reserve { RESERVE_BYTES } else { 0 };
+        let has_reserve = now >= self.reserve_returns_at && (self.credit >= 0 || is_trickle(rate));
+        let reserve = if has_reserve || self.may_have_recovered(now, source) { RESERVE_BYTES } else { 0 };
         let least = if situation.owner == SourceOwner::OtherNode {
             certain
         } else {
@@ -378,17 +420,28 @@ impl SourceComparison {
         });
         self.challenged = None;
         if has_lost {
-            self.write_off_trial(now, trial);
+            // A trial that has run out of time costs what has arrived, and about as much again that was in flight.
+            let bytes = trial.bytes.min(bytes.saturating_mul(2).max(TRIAL_BYTES_MIN.1));
+            self.write_off_trial(now, Trial { bytes, ..trial });
         }
     }
 
-    /// Records that the request of `trial` got no usable response, which costs nothing. The request may only have waited
+    /// Records that `trial` has delivered no bytes, which costs nothing. The request may only have waited
     /// for a connection, so the source is tried again soon.
     pub fn fail_trial(&mut self, now: Instant, trial: Trial) {
         self.challenged = None;
-        self.update_meter(now, trial.source, |meter| {
+        self.record_silence(now, trial.source);
+    }
+
+    /// Records that `source` has not responded, so that no download changes to it before it has won a new trial.
+    pub fn record_silence(&mut self, now: Instant, source: SourceId) {
+        self.update_meter(now, source, |meter| {
+            if meter.transfers == 0 {
+                meter.samples.clear();
+            }
             meter.add_sample(now, 0);
-            (meter.has_lost_trial, meter.expires_at) = (true, now + FAILED_TRIAL_PAUSE);
+            let pause = (2 * meter.retry.0).clamp(FAILED_TRIAL_PAUSES.0, FAILED_TRIAL_PAUSES.1);
+            (meter.has_lost_trial, meter.retry) = (true, (pause, now + pause));
         });
     }
 
@@ -421,6 +474,11 @@ impl Situation<'_> {
     }
 }
 
+/// Returns whether `rate` is so low that a trial from the reserve is certain to reveal a much faster source.
+const fn is_trickle(rate: u64) -> bool {
+    rate <= RESERVE_BYTES / EXTRA_COPY_SPEEDUP
+}
+
 /// Returns the rate that is just not clearly faster than `rate`. The factor is well below two, because a relay with
 /// half the speed halves the rate of all nodes behind it.
 const fn with_margin(rate: u64) -> u64 {
@@ -438,7 +496,7 @@ pub(crate) fn bytes_in(time: Duration, rate: u64) -> u64 {
 }
 
 /// Returns the time that `bytes` take at `rate`.
-fn time_for(bytes: u64, rate: u64) -> Duration {
+pub(crate) fn time_for(bytes: u64, rate: u64) -> Duration {
     Duration::from_micros(bytes.saturating_mul(1_000_000) / rate.max(1))
 }
 

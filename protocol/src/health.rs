@@ -65,6 +65,8 @@ pub struct SourcePeer {
     pub peer: NodeId,
     /// If the peer sends nothing for this long, send the same request to the next peer as well (a hedged request).
     pub hedge_after: Duration,
+    /// Whether the peer reports so high a load that its present rate says little about its usual one.
+    pub is_busy: bool,
 }
 
 /// Each failed request adds to a peer's penalty score, which halves every minute. A peer whose score exceeds this value
@@ -79,6 +81,8 @@ const CORRUPT_PEER_BAN_DURATION: Duration = Duration::from_secs(600);
 const LATENCY_PENALTY_THRESHOLD: Duration = Duration::from_millis(10);
 /// Latency measurements expire after this time, so that a slow peer is tried again.
 const LATENCY_MEASUREMENT_TTL: Duration = Duration::from_secs(30);
+/// A peer is busy if it reports at least this load, on a scale up to 255.
+const BUSY_LOAD_MIN: u8 = 224;
 /// The maximum number of peers that are ranked as sources for one download.
 const SOURCES_PER_DOWNLOAD_MAX: usize = 8;
 
@@ -201,14 +205,15 @@ impl PeerHealth {
     ) -> Vec<SourcePeer> {
         let mut ranked: Vec<_> = holders
             .filter(|(peer, _)| !self.is_banned(now, *peer))
-            .map(|(peer, load)| (self.source_sort_key(now, peer, load, key), peer))
+            .map(|(peer, load)| (self.source_sort_key(now, peer, load, key), peer, load))
             .collect();
         ranked.sort_unstable();
         ranked.truncate(SOURCES_PER_DOWNLOAD_MAX);
         ranked
             .into_iter()
-            .map(|((is_unreliable, ..), peer)| SourcePeer {
+            .map(|((is_unreliable, ..), peer, load)| SourcePeer {
                 peer,
+                is_busy: load >= BUSY_LOAD_MIN,
                 hedge_after: self.hedge_delay(now, peer, is_unreliable),
             })
             .collect()

@@ -5,11 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use imirror_protocol::download::timeouts;
 use imirror_protocol::transfer::{
-    CompleteObjectInfo, DelegatedDownload, PartialObjectInfo, RequestedByteRange, RequestedPart,
+    CompleteObjectInfo, DelegatedDownload, GetRequest, PartialObjectInfo, RequestedByteRange, RequestedPart,
 };
+use imirror_protocol::wire::{BoundedVec, OptionalTrailingField};
 use imirror_protocol::{Key, NodeId, PeerRequestOutcome};
-use tokio::time::{Instant, timeout};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::description::{ObjectMetadata, decode_object_metadata};
 use super::links::PeerStream;
@@ -21,15 +24,6 @@ use super::transfer::{
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::store::{BlockHashes, ObjectId};
-
-/// The longest time to wait for data from a peer that is still downloading the object and keeps signalling that it is
-/// itself waiting for data.
-const DOWNLOADING_PEER_WAIT_MAX: Duration = Duration::from_secs(30);
-
-/// A transfer is abandoned if the peer sends nothing for this long. The timeout is short because clients notice even
-/// pauses of less than a second. It cannot be much shorter: on a congested link, QUIC needs a few hundred milliseconds
-/// to recover each time that the last packets of a burst are lost.
-const PEER_STALL_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The details that a peer sends about a requested object before the content: its metadata, size, hash and time since
 /// revalidation.
@@ -85,6 +79,44 @@ impl TrackedPeerRequest {
     fn begin(site: &Site, peer: NodeId) -> Self {
         site.record_peer_request_started(peer);
         Self { site: site.clone(), peer, requested_at: Instant::now(), received: 0, outcome: None }
+    }
+
+    /// Returns the next block of a cached object. Such a transfer has no keep-alive messages, so a probe tells a peer
+    /// that waits for its disk from one that is gone. Each response to a probe restarts the timeout for silence.
+    async fn next_block_while_peer_is_alive(
+        &self,
+        transfer: &mut CompleteObjectTransfer<PeerStream>,
+    ) -> Result<Option<(u64, Bytes)>, TransferError> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < timeouts::BUSY_PEER - timeouts::PEER_SILENCE {
+            let probe = async {
+                sleep(timeouts::PEER_SILENCE - timeouts::PEER_RESPONSE).await;
+                Box::pin(self.probe_peer()).await
+            };
+            tokio::select! {
+                biased;
+                block = transfer.next_chunk() => return block,
+                Some(()) = probe => {}
+            }
+        }
+        // On a very slow link the block may still be arriving, so only silence ends the transfer.
+        transfer.next_chunk().await
+    }
+
+    /// Requests the headers of an object that does not exist, and returns once the peer has sent anything.
+    async fn probe_peer(&self) -> Option<()> {
+        let request = GetRequest {
+            key: Key([0; 16]),
+            known_object: None,
+            want: RequestedPart::Head,
+            needs_block_hashes: false,
+            spans: BoundedVec::default(),
+            delegation: OptionalTrailingField(None),
+        };
+        let mut stream = self.site.open_object_request_stream(self.peer).await.ok()?;
+        stream.write_all(&request.encode()).await.ok()?;
+        stream.shutdown().await.ok()?;
+        stream.read_u8().await.ok().map(drop)
     }
 
     fn record_success(&mut self) {
@@ -225,13 +257,13 @@ impl Site {
             let stream = self.open_object_request_stream(peer).await.map_err(broken)?;
             let timeouts = TransferTimeouts {
                 first_byte: first_byte_timeout.max(2 * response_time),
-                stall: PEER_STALL_TIMEOUT.max(2 * response_time),
+                stall: timeouts::PEER_SILENCE.max(2 * response_time),
                 traffic: stream.link_traffic(),
             };
             transfer::send_object_request(peer, stream, &request, timeouts).await
         };
-        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX) });
-        match timeout(DOWNLOADING_PEER_WAIT_MAX, exchange).await.unwrap_or_else(stalled) {
+        let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(timeouts::STALLED_RELAY) });
+        match timeout(timeouts::STALLED_RELAY, exchange).await.unwrap_or_else(stalled) {
             Ok(PeerResponse::Busy) => {
                 tracked_request.outcome = Some(PeerRequestOutcome::Busy);
                 None
@@ -254,12 +286,6 @@ impl PeerDownload {
     /// Returns the peer's display name.
     pub fn name(&self) -> &str {
         &self.name
-    }
-
-    /// Returns whether the peer will send the byte range `bytes` next: the range starts at the current offset and lies
-    /// within the requested range.
-    pub fn will_send_range_next(&self, bytes: &Range<u64>) -> bool {
-        self.offset == bytes.start && bytes.end <= self.end
     }
 
     /// Returns the hashes that verify each 64 KiB block of the object, if the peer has the complete object. The hashes
@@ -285,17 +311,19 @@ impl PeerDownload {
             }
             let next = async {
                 match &mut self.transfer {
-                    PeerTransfer::Finished(complete) => complete.next_chunk().await,
+                    PeerTransfer::Finished(complete) => {
+                        self.tracked_request.next_block_while_peer_is_alive(complete).await
+                    }
                     PeerTransfer::Partial(partial) => partial.next_chunk().await,
                 }
             };
             let stalled = |_| {
                 Err(TransferError {
                     peer: self.tracked_request.peer,
-                    kind: TransferErrorKind::Stalled(DOWNLOADING_PEER_WAIT_MAX),
+                    kind: TransferErrorKind::Stalled(timeouts::STALLED_RELAY),
                 })
             };
-            let next = timeout(DOWNLOADING_PEER_WAIT_MAX, next).await.unwrap_or_else(stalled);
+            let next = timeout(timeouts::STALLED_RELAY, next).await.unwrap_or_else(stalled);
             match next {
                 Ok(Some((offset, mut bytes))) => {
                     self.tracked_request.record_success();

@@ -9,15 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use imirror_protocol::download::timeouts;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 /// A peer that sends this many bytes within a timeout is busy. Its keep-alive messages add up to much less.
 const BUSY_PEER_BYTES_MIN: u64 = 16 * 1024;
-
-/// How long a request waits for a busy peer. This leaves time for another source, because pacman gives up after ten
-/// seconds without a byte.
-const BUSY_PEER_WAIT_MAX: Duration = Duration::from_secs(6);
 
 /// The number of times that this node must get to run in the second half of a timeout. A request and its response pass
 /// through several tasks, each of which waits for its turn on an overloaded node.
@@ -33,7 +30,7 @@ impl LinkTraffic {
     }
 
     /// Awaits `work` with the timeout `limit`. The timeout starts again if the peer has sent data for other requests
-    /// meanwhile, until `BUSY_PEER_WAIT_MAX` has passed.
+    /// meanwhile, until `timeouts::BUSY_PEER` has passed.
     pub(super) async fn timeout_unless_busy<T>(
         &self,
         limit: Duration,
@@ -44,7 +41,7 @@ impl LinkTraffic {
             let before = self.0.load(Ordering::Relaxed);
             let is_busy = || self.0.load(Ordering::Relaxed) - before >= BUSY_PEER_BYTES_MIN;
             match timeout_without_own_delays(limit, &mut work).await {
-                Err(_) if is_busy() && started_at.elapsed() < BUSY_PEER_WAIT_MAX => {}
+                Err(_) if is_busy() && started_at.elapsed() < timeouts::BUSY_PEER => {}
                 result => return result,
             }
         }
@@ -93,7 +90,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn timeout_is_extended_only_while_the_peer_sends_content() {
         for (bytes, writes, expected) in
-            [(0, 0, LIMIT), (100, 100, LIMIT), (50_000, 5, 3 * LIMIT), (50_000, 100, BUSY_PEER_WAIT_MAX)]
+            [(0, 0, LIMIT), (100, 100, LIMIT), (50_000, 5, 3 * LIMIT), (50_000, 100, timeouts::BUSY_PEER)]
         {
             let (traffic, started_at) = (LinkTraffic::default(), Instant::now());
             let other_requests = async {

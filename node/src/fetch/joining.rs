@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use imirror_protocol::download::timeouts;
 use tokio::time::timeout;
 
-use super::download::OTHER_CLIENTS_MIRROR_TIMEOUT;
 use super::pending::SharedFetch;
 use super::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedFetchKey};
 use crate::content::{Url, is_same_origin};
@@ -135,7 +135,7 @@ impl Fetcher {
     ) -> BoxFuture<'a, (FetchOutcome, bool)> {
         async move {
             let mut joined = pin!(joined.fuse());
-            if let Ok(outcome) = timeout(OTHER_CLIENTS_MIRROR_TIMEOUT, &mut joined).await
+            if let Ok(outcome) = timeout(timeouts::OTHER_CLIENTS_MIRROR, &mut joined).await
                 && is_valid_for_all_servers(&outcome)
             {
                 return (outcome, true);

@@ -8,6 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, ETAG, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_protocol::download::timeouts;
 
 use super::response::{MirrorResults, unverifiable_status_error};
 use super::{
@@ -33,9 +34,6 @@ const MIRRORS_TRIED_MAX: usize = 6;
 /// How long upstream may send no body data if the response may turn out to be uncacheable. The value equals the timeout
 /// for requests that bypass the cache.
 const PASS_THROUGH_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How long to wait for a mirror's response before also trying the next mirror.
-const MIRROR_HEDGE_DELAY: Duration = Duration::from_secs(3);
 
 /// How often the download lease is renewed while a request waits for a connection to its mirror.
 const QUEUED_LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
@@ -75,7 +73,8 @@ impl Fetcher {
                 let partial = partial.clone();
                 async move { (self.fetch_from_mirror(fetch, source, partial).await, source) }.boxed()
             };
-            let mut responses = HedgedAttempts::new(MIRROR_HEDGE_DELAY, sources.mirrors().iter().map(request_from));
+            let mut responses =
+                HedgedAttempts::new(timeouts::MIRROR_RESPONSE, sources.mirrors().iter().map(request_from));
             let mut results = MirrorResults::default();
             let timer = |delay| fetch.requester.wait_until_late(delay);
             while let Some((received, source)) =
@@ -223,7 +222,7 @@ impl Fetcher {
             async move { (self.components().upstreams.fetch(request).await, url) }.boxed()
         };
         let mut responses = HedgedAttempts::new(
-            MIRROR_HEDGE_DELAY,
+            timeouts::MIRROR_RESPONSE,
             self.components().order_by_health(fetch.sources.clone(), fetch).into_iter().map(request_from),
         );
         while let Some((response, url)) = responses.next().await {

@@ -59,7 +59,9 @@ impl Fetcher {
         };
         let comparable = mirrors.iter().take_while(is_comparable).count();
         self.0.engine.rates.put_fastest_first(&mut mirrors[..comparable]);
-        Sources::new(mirrors, fetch.plan.may_use_peers).comparing_first_mirrors(comparable)
+        Sources::new(mirrors, fetch.plan.may_use_peers)
+            .comparing_first_mirrors(comparable)
+            .with_lease_details(fetch.download_lease_details())
     }
 
     /// Requests the content from upstream once the peer that is downloading it has been silent for too long. The future

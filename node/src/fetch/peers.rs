@@ -10,11 +10,12 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName};
+use imirror_protocol::download::timeouts;
 use imirror_protocol::{self as protocol, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::download::{PEER_FIRST_BYTE_TIMEOUT, PeerCandidate, PeerScope};
+use super::download::{PeerCandidate, PeerScope};
 use super::offer::{AcceptedOffer, check_offer};
 use super::peer_copy::PeerCopyRevalidation;
 use super::silence::SILENCE_LIMIT_MIN;
@@ -146,20 +147,18 @@ impl Fetcher {
         let announce = || self.components().downloads.announce_upcoming_download(fetch.key);
         // Other nodes can be told to read from this one as soon as it has joined.
         let mut announcement = fetch.plan.joins_chain.then(announce);
-        let is_chained = fetch.plan.joins_chain && sources.join_chain(site, &fetch.key, fetch.expected.size());
-        // Without a chain, the file's coordinator keeps a crowd from overrunning the only node that has the file.
-        let has_single_source = !is_chained && site.peers_to_fetch_from(&fetch.key).has_single_source();
-        let search = sources.search(site, PeerScope::Near, fetch.possible_cache_keys().filter(|_| !has_single_source));
-        let mut search = search.asking_coordinator(fetch.key, fetch.download_lease_details(), None);
-        loop {
-            if !search.has_known_holders() {
-                announcement.get_or_insert_with(announce);
-            }
-            let Some(mut candidate) = search.next_peer().await else { break };
+        if fetch.plan.joins_chain {
+            sources.join_chain(site, &fetch.key, fetch.expected.size());
+        }
+        let mut search =
+            sources.search(site, PeerScope::Near, fetch.possible_cache_keys()).asking_coordinator(fetch.key);
+        while let Some(mut candidate) =
+            search.next_peer_announcing(|| _ = announcement.get_or_insert_with(announce)).await
+        {
             if matches!(search.route(), Some(protocol::DownloadRoute::Parent(_))) {
                 candidate.delegation = fetch.to_delegation_message(false);
             }
-            let response = sources.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
+            let response = search.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
             let Some((body, mut offer)) = response.flatten() else { continue };
             if self.peer_copy_needs_revalidation(fetch, &offer) {
                 let copy = FileVersion { headers: &offer.head.headers, total: offer.total, digest: None };
@@ -292,7 +291,7 @@ impl Fetcher {
         let opened = self
             .components()
             .site
-            .request_object_from_peer(from, &key, KnownContentHashes::Nothing, 0..0, PEER_FIRST_BYTE_TIMEOUT)
+            .request_object_from_peer(from, &key, KnownContentHashes::Nothing, 0..0, timeouts::PEER_RESPONSE)
             .await;
         let Some((source, offer)) = opened.filter(|(_, offer)| offer.object.is_some()) else { return false };
         // No request describes a replica, so the peer names the file. The plan therefore requires a trusted peer.

@@ -52,6 +52,12 @@ pub fn build_resume_request(version: FileVersion<'_>, start: u64, end: Option<u6
     RangeRequest { from, headers }
 }
 
+/// Returns whether a mirror can continue `version` at `offset` although the earlier bytes are no longer there to compare.
+/// Without a digest, only the server that has issued a strong validator can.
+pub fn can_resume_without_comparing(version: FileVersion<'_>, offset: u64, same_source: bool) -> bool {
+    offset == 0 || version.digest.is_some() || same_source && strong_validator(version.headers).is_some()
+}
+
 /// The position of a response body within the whole file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BodyPositionInFile {
@@ -309,5 +315,19 @@ mod tests {
         assert_eq!(locate(false, true, 200, &[("etag", "\"b\"")]), Err("changed"));
         assert_eq!(locate(false, true, 416, &[]), Err("changed"));
         assert_eq!(locate(false, true, 503, &[]), Err("status"));
+    }
+
+    #[test]
+    fn resuming_without_comparing_needs_a_digest_or_the_same_servers_validator() {
+        let digest = Digest::from_hex_by_length(&"0".repeat(64)).unwrap();
+        let (bare, tagged) = (HeaderMap::new(), HeaderMap::from_iter([(ETAG, "\"a\"".parse().unwrap())]));
+        let at_same_and_other = |headers, digest, offset| {
+            [true, false]
+                .map(|same| can_resume_without_comparing(FileVersion { headers, total: Some(9), digest }, offset, same))
+        };
+        assert_eq!(at_same_and_other(&bare, None, 0), [true, true]);
+        assert_eq!(at_same_and_other(&bare, None, 1), [false, false]);
+        assert_eq!(at_same_and_other(&tagged, None, 1), [true, false]);
+        assert_eq!(at_same_and_other(&bare, Some(&digest), 1), [true, true]);
     }
 }

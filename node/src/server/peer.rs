@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imirror_protocol::NodeId;
+use imirror_protocol::download::timeouts;
 use imirror_protocol::transfer::{
     CompleteObjectInfo, GetRequest, OBJECT_BYTES_MAX, PartialObjectInfo, RequestedByteRange, RequestedPart,
     ResponseFrame, VERIFICATION_BLOCK_BYTES, blocks_covering_ranges, data_frame_header,
@@ -33,10 +34,6 @@ use crate::upstream::{ClientId, Parallelism, Requester};
 
 /// Maximum number of bytes that are written to a peer in one call.
 const PEER_WRITE_BYTES_MAX: u64 = 256 * 1024;
-
-/// Interval of the keep-alive messages that show a waiting peer that this node is still responsive. Each node of a
-/// chain sends them for each file, and a peer waits for at least 500 ms.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Concurrency limits and timeouts for peer transfers.
 #[derive(Debug, Clone, Copy)]
@@ -201,9 +198,9 @@ impl PeerTransferService {
         });
         let mut waited = Duration::ZERO;
         let content = loop {
-            match timeout(KEEP_ALIVE_INTERVAL, content.as_mut()).await {
+            match timeout(timeouts::PEER_KEEP_ALIVE, content.as_mut()).await {
                 Ok(content) => break content,
-                Err(_) => waited += KEEP_ALIVE_INTERVAL,
+                Err(_) => waited += timeouts::PEER_KEEP_ALIVE,
             }
             if self.0.limits.server_wait.is_some_and(|limit| waited >= limit) && !is_workstation {
                 break Ok(ContentForPeer::Nothing);
@@ -296,7 +293,7 @@ impl PeerTransferService {
             let range = offset..end.min(offset.saturating_add(PEER_WRITE_BYTES_MAX));
             let mut next = pin!(reader.next_chunk(range));
             let arrived = loop {
-                match timeout(KEEP_ALIVE_INTERVAL, next.as_mut()).await {
+                match timeout(timeouts::PEER_KEEP_ALIVE, next.as_mut()).await {
                     Ok(arrived) => break arrived,
                     // Sending the keep-alive also detects a peer that has disconnected.
                     Err(_) => stream.send(&data_frame_header(0)).await?,

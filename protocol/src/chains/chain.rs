@@ -10,15 +10,12 @@ use super::messages::{Assignment, ChainEvent, DownloadProgress};
 use super::relays::Relays;
 use super::{REPORT_INTERVAL, SILENCE_TIMEOUT};
 use crate::comparison::{TRIAL_SHARE_DIVISOR, bytes_in};
+use crate::download::timeouts;
 use crate::identity::NodeId;
 use crate::time::Instant;
 
 /// The longest time for which a node is made to wait while a newcomer before it catches up.
 const WAIT_FOR_NEWCOMER_MAX: Duration = Duration::from_secs(1);
-
-/// The longest time for which a node is made to wait for its new source when the chain is repaired. It is shorter than
-/// every timeout for a silent source.
-pub(super) const WAIT_AFTER_REPAIR_MAX: Duration = Duration::from_secs(3);
 
 /// A lead of this many bytes is negligible for any file, because as much can be in flight between two nodes.
 pub(super) const IN_FLIGHT_BYTES: u64 = 128 * 1024;
@@ -296,7 +293,7 @@ impl Chain {
         }
         let is_usable = |source: &&Member| {
             member.assignment == Some(Assignment::Follow(source.node))
-                || member.accepts_source(source.node) && !member.is_ahead_by(WAIT_AFTER_REPAIR_MAX, source, relays)
+                || member.accepts_source(source.node) && !member.is_ahead_by(timeouts::CHAIN_REPAIR, source, relays)
         };
         let finished = || {
             let position = relays.get(member.node).position;

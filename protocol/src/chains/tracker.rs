@@ -16,12 +16,13 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::chain::{Chain, IN_FLIGHT_BYTES, WAIT_AFTER_REPAIR_MAX};
+use super::chain::{Chain, IN_FLIGHT_BYTES};
 use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, LeaderSource};
 use super::relays::Relays;
 use super::rooms::{Survey, SurveyResult};
 use super::{REPORT_INTERVAL, SURVEY_PING_TIMEOUT};
 use crate::comparison::{RATE_TTL, REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster};
+use crate::download::timeouts;
 use crate::identity::{Key, NodeId};
 use crate::time::Instant;
 use crate::wire::BoundedVec;
@@ -207,7 +208,7 @@ impl Tracker {
                 SurveyResult::Unconfirmed(next) => self.start_survey(now, next),
                 SurveyResult::Better(order) => {
                     self.relays.adopt_order(&order);
-                    return self.rearrange_chains(now, WAIT_AFTER_REPAIR_MAX);
+                    return self.rearrange_chains(now, timeouts::CHAIN_REPAIR);
                 }
             }
         }

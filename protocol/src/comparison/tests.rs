@@ -47,7 +47,10 @@ impl Node {
             }
             let owner = if current == SourceId::Relays { SourceOwner::OtherNode } else { SourceOwner::ThisDownload };
             let alternatives = &sources[usize::from(sources[0] == SourceId::Relays)..];
-            match self.comparison.decide(self.now, Situation { current, owner, alternatives, remaining_bytes }) {
+            match self
+                .comparison
+                .decide(self.now, Situation { current, is_busy: false, owner, alternatives, remaining_bytes })
+            {
                 Decision::Stay => {}
                 Decision::Try(_, trial) => running = Some((trial, self.now, (0, 0))),
                 Decision::Change(index) => {
@@ -86,8 +89,13 @@ fn changes_to_mirror_with_late_headers(remaining_bytes: u64, header_time: Durati
         now = now + STEP;
         comparison.record_bytes(now, FIRST, bytes_in(STEP, 50_000));
     }
-    let situation =
-        Situation { current: FIRST, owner: SourceOwner::OtherClient, alternatives: &[SECOND], remaining_bytes };
+    let situation = Situation {
+        current: FIRST,
+        is_busy: false,
+        owner: SourceOwner::OtherClient,
+        alternatives: &[SECOND],
+        remaining_bytes,
+    };
     let Decision::Try(_, trial) = comparison.decide(now, situation) else { panic!("no trial was planned") };
     if header_time > trial.response_timeout {
         return false;
@@ -162,6 +170,7 @@ fn pause_of_this_node_does_not_count_against_the_source() {
     comparison.begin_transfer(start, HOLDER, 100 * MB);
     let situation = Situation {
         current: HOLDER,
+        is_busy: false,
         owner: SourceOwner::ThisDownload,
         alternatives: &[FIRST],
         remaining_bytes: 100 * MB,
@@ -178,8 +187,13 @@ fn holder_that_shares_the_link_with_relays_is_not_left_for_upstream() {
         now = now + STEP;
         rates.iter().for_each(|(source, rate)| comparison.record_bytes(now, *source, bytes_in(STEP, *rate)));
     }
-    let situation =
-        Situation { current: HOLDER, owner: SourceOwner::ThisDownload, alternatives: &[FIRST], remaining_bytes: MB };
+    let situation = Situation {
+        current: HOLDER,
+        is_busy: false,
+        owner: SourceOwner::ThisDownload,
+        alternatives: &[FIRST],
+        remaining_bytes: MB,
+    };
     assert_eq!(comparison.decide(now, situation), Decision::Stay);
     comparison.end_transfer(now, SourceId::Relays, 0);
     assert_eq!(comparison.decide(now, situation), Decision::Change(0));
@@ -193,6 +207,7 @@ fn holder_that_was_busy_during_a_trial_is_measured_before_it_is_left() {
     node.comparison.begin_transfer(node.now, HOLDER, 8 * MB);
     let situation = Situation {
         current: HOLDER,
+        is_busy: false,
         owner: SourceOwner::ThisDownload,
         alternatives: &[FIRST],
         remaining_bytes: 8 * MB,

@@ -5,22 +5,43 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use http::Method;
-use imirror_protocol::{LeaseRequestDetails, NodeId};
+use imirror_protocol::NodeId;
+use imirror_protocol::download::{Body, Purpose, timeouts};
+use imirror_protocol::transfer::VERIFICATION_BLOCK_BYTES;
+use tokio::time::Instant;
 
 use super::Download;
-use super::continuation::check_continuation;
-use super::sources::{Mirror, PeerCandidate, PeerScope, Source};
+use super::continuation::{check_continuation, is_copy_of};
+use super::sources::Mirror;
 use crate::cluster::source::PeerDownload;
 use crate::cluster::transfer::{KnownContentHashes, TransferError, TransferErrorKind};
-use crate::content::Url;
+use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
-use crate::rules::resume::{self, BodyPositionInFile, RangeRequest};
+use crate::rules::resume::{self, BodyPositionInFile};
 use crate::rules::{FileVersion, Provenance};
 use crate::store::{BlockHashes, ObjectId};
-use crate::telemetry::{SquidHierarchy, Telemetry};
+use crate::telemetry::SquidHierarchy;
 use crate::upstream::{Request, Requester, UpstreamResponse};
+
+/// Maximum number of bytes that a rate-limited replication requests from a peer at once.
+const REPLICATION_REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// The recipient of a request for a range.
+pub(super) enum RangeSource {
+    /// A peer, and the cache key under which it has the content.
+    Peer(NodeId, KeyHash),
+    Mirror(Mirror),
+}
+
+/// What must show that a mirror's response has the right version of the file.
+#[derive(Clone, Copy)]
+pub(super) struct VersionCheck {
+    /// The length that the file must have, if it is known.
+    pub(super) total: Option<u64>,
+    /// Whether the digest, if there is one, will be checked. Otherwise the validators must identify the version.
+    pub(super) relies_on_digest: bool,
+}
 
 /// A response body from an upstream server or a peer.
 pub enum DownloadSource {
@@ -28,35 +49,8 @@ pub enum DownloadSource {
     Peer(Box<PeerDownload>),
 }
 
-impl DownloadSource {
-    /// Returns the next bytes, or `None` at the end of a complete body. The bytes are counted in `telemetry`, if given.
-    pub(super) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
-        let telemetry = telemetry.filter(|_| !self.is_assembled());
-        let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
-            Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::count_bytes_from_upstream),
-            Self::Peer(peer) => (peer.next_chunk().await?, Telemetry::count_bytes_from_peers),
-        };
-        if let (Some(chunk), Some(telemetry)) = (&chunk, telemetry) {
-            count(telemetry, chunk.len() as u64);
-        }
-        Ok(chunk)
-    }
-
-    fn is_assembled(&self) -> bool {
-        matches!(self, Self::Upstream(response) if response.body.is_assembled())
-    }
-
-    /// Returns whether the end of the body is marked by something other than the connection closing.
-    pub(super) fn has_body_framing(&self) -> bool {
-        match self {
-            Self::Upstream(response) => response.body.has_body_framing(),
-            Self::Peer(_) => true,
-        }
-    }
-}
-
 /// The peer or upstream server that has sent a response.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub(super) struct Supplier {
     pub(super) provenance: Provenance,
     pub(super) peer: Option<NodeId>,
@@ -66,28 +60,14 @@ pub(super) struct Supplier {
     pub(super) host: Arc<str>,
     /// The description for `imirror status` and the access log.
     pub(super) log_name: Arc<str>,
-    /// Whether most bytes come from an earlier version in the cache. Their rate says nothing about the server, and a
-    /// parallel range request would only waste the uplink.
-    pub(super) is_assembled: bool,
-}
-
-impl Supplier {
-    pub(super) fn peer(peer: NodeId, name: &str, provenance: Provenance) -> Self {
-        Self {
-            provenance,
-            peer: Some(peer),
-            mirror: None,
-            host: name.into(),
-            log_name: SquidHierarchy::Sibling(name).to_string().into(),
-            is_assembled: false,
-        }
-    }
+    /// The hashes of the cached copy, if the supplier is a peer that has the whole file.
+    pub(super) block_hashes: Option<Arc<BlockHashes>>,
 }
 
 /// A response whose body has not been read yet.
 pub(super) struct OpenResponse {
     pub(super) body: DownloadSource,
-    pub(super) supplier: Supplier,
+    pub(super) supplier: Arc<Supplier>,
     /// The part of the file that the body covers. If the server has ignored `Range`, the body starts at 0.
     pub(super) position: BodyPositionInFile,
 }
@@ -101,17 +81,24 @@ impl OpenResponse {
         position: BodyPositionInFile,
     ) -> Self {
         let supplier = match &body {
-            DownloadSource::Peer(peer) => Supplier::peer(peer.peer(), peer.name(), provenance),
+            DownloadSource::Peer(peer) => Supplier {
+                provenance,
+                peer: Some(peer.peer()),
+                mirror: None,
+                block_hashes: peer.block_hashes().cloned(),
+                host: peer.name().into(),
+                log_name: SquidHierarchy::Sibling(peer.name()).to_string().into(),
+            },
             DownloadSource::Upstream(response) => Supplier {
                 provenance,
                 peer: None,
-                is_assembled: body.is_assembled(),
+                block_hashes: None,
                 mirror: mirror.cloned(),
                 host: response.url.host().into(),
                 log_name: response.via.to_string().into(),
             },
         };
-        Self { body, supplier, position }
+        Self { body, supplier: Arc::new(supplier), position }
     }
 }
 
@@ -123,94 +110,82 @@ pub(super) struct ReportedHashes {
 }
 
 impl Download {
-    /// Requests `gap` from a peer in this zone, or else from the current mirror, for which the download lease is
-    /// requested first. If that mirror is unreachable, peers in other zones are tried, however slow the link is.
-    pub(super) async fn open_gap(&self, gap: &Range<u64>) -> Result<OpenResponse, Fault> {
-        if self.destination.is_replica() && !self.has_readers() {
-            return Err(Fault::internal("copying a file from another node failed, because that node stopped sending"));
-        }
-        let (site, key, version) = (&self.engine.site, self.cache_key(), self.content_version());
-        // An open end tells a peer which is behind this node that it need not fetch the range early.
-        let gap = &(gap.start..if Some(gap.end) == version.total { u64::MAX } else { gap.end });
-        let search = self.sources.search(site, PeerScope::Near, [key]);
-        let mut search = search.asking_coordinator(key, LeaseRequestDetails::default(), self.source_peer());
-        let fault = loop {
-            let no_source = || Fault::internal("the download has no upstream URL to resume from");
-            let source = search.next_source().await.ok_or_else(no_source)?;
-            let Some(opened) = self.sources.unless_reassigned(Box::pin(self.open_range(&source, gap, version))).await
-            else {
-                continue;
-            };
-            match (opened, source) {
-                (Err(_), Source::Peer(_)) => {}
-                (Err(fault), Source::Upstream(_)) if fault.is_upstream_unreachable() => break fault,
-                (opened, _) => return opened,
-            }
-        };
-        let mut search = self.sources.search(site, PeerScope::Far, [key]);
-        while let Some(candidate) = search.next_peer().await {
-            if let Ok(opened) = self.open_range(&Source::Peer(candidate), gap, version).await {
-                self.sources.relay_with_lease(self.sources.take_lease());
-                return Ok(opened);
-            }
-        }
-        Err(fault)
-    }
-
-    /// Requests `range` from `source`. An upstream response is checked against `version`. A range that ends at
-    /// `u64::MAX` or at the file's length requests the rest of the file.
+    /// Requests `range` from `source`. A range that ends at `u64::MAX` or at the file's length requests the rest.
     pub(super) async fn open_range(
         &self,
-        source: &Source,
-        range: &Range<u64>,
-        version: FileVersion<'_>,
+        source: &RangeSource,
+        range: Range<u64>,
+        purpose: Purpose,
+        check: VersionCheck,
     ) -> Result<OpenResponse, Fault> {
-        if let Source::Upstream(mirror) = source {
-            self.record_request_to(Some(&mirror.url));
+        match source {
+            RangeSource::Peer(peer, key) => self.open_range_at_peer(*peer, key, range, purpose).await,
+            RangeSource::Mirror(mirror) => self.open_range_at_mirror(mirror, range, purpose, check).await,
         }
-        self.open_range_for(&self.options.requester, source, range, version).await.inspect(|it| self.record_hashes(it))
+    }
+
+    /// Describes a response to the scheduler.
+    pub(super) fn kind_of_body(&self, body: &DownloadSource) -> Body {
+        match body {
+            DownloadSource::Upstream(response) if response.body.is_assembled() => Body::Assembled,
+            DownloadSource::Upstream(_) => Body::Upstream,
+            DownloadSource::Peer(peer) => Body::Peer {
+                is_holder: peer.block_hashes().is_some(),
+                is_far: self.engine.site.is_in_other_zone(peer.peer()),
+            },
+        }
     }
 
     /// Records the hashes of a peer's cached copy, which the responses of other peers must then match.
-    pub(super) fn record_hashes(&self, response: &OpenResponse) {
-        if let DownloadSource::Peer(peer) = &response.body
-            && let Some(blocks) = peer.block_hashes()
-        {
+    pub(super) fn record_hashes(&self, supplier: &Supplier) {
+        if let Some(blocks) = &supplier.block_hashes {
             *self.reported_hashes.lock() =
                 ReportedHashes { object: Some(blocks.object_hash()), blocks: Some(blocks.clone()) };
         }
     }
 
-    /// Records that bytes for the file are requested from `mirror`, if that is set.
-    pub(super) fn record_request_to(&self, mirror: Option<&Url>) {
-        self.has_changed_mirror
-            .fetch_or(mirror.is_some() && mirror != self.sources.mirrors().first(), Ordering::Relaxed);
+    /// Waits until the replication rate limit permits the start of `range`, and returns where that part ends. The limit
+    /// must apply to the requests, because a peer fills the stream's whole flow control window at full speed however
+    /// slowly this node reads.
+    async fn wait_for_replication_limit(&self, range: &Range<u64>) -> u64 {
+        let limiter = &self.engine.replication_limiter;
+        let Some(burst) = limiter.burst_bytes() else { return range.end };
+        let whole_blocks = burst / VERIFICATION_BLOCK_BYTES * VERIFICATION_BLOCK_BYTES;
+        let length =
+            whole_blocks.clamp(VERIFICATION_BLOCK_BYTES, REPLICATION_REQUEST_BYTES_MAX).min(range.end - range.start);
+        tokio::time::sleep(limiter.reserve_bytes(length, Instant::now())).await;
+        range.start + length
     }
 
-    /// Like [`Self::open_range`], on behalf of `requester` and for bytes that may never be written to the file.
-    pub(super) async fn open_range_for(
+    async fn open_range_at_peer(
         &self,
-        requester: &Requester,
-        source: &Source,
-        range: &Range<u64>,
-        version: FileVersion<'_>,
+        peer: NodeId,
+        key: &KeyHash,
+        mut range: Range<u64>,
+        purpose: Purpose,
     ) -> Result<OpenResponse, Fault> {
-        match source {
-            Source::Peer(candidate) => self.open_range_at_peer(candidate, range).await,
-            Source::Upstream(mirror) => self.open_range_at_mirror(requester, mirror, range, version).await,
+        if self.destination.is_replica() && !self.has_readers() {
+            range.end = self.wait_for_replication_limit(&range).await;
         }
-    }
-
-    async fn open_range_at_peer(&self, candidate: &PeerCandidate, range: &Range<u64>) -> Result<OpenResponse, Fault> {
-        let PeerCandidate { peer, key, timeout, .. } = candidate;
+        // An open end tells a peer which is behind this node that it need not fetch the range early.
+        if purpose != Purpose::Reader && Some(range.end) == self.partial.total_length() {
+            range.end = u64::MAX;
+        }
         // A peer in a chain has the same digest, but may not know the hash of a file that it is still downloading.
-        let known = if self.sources.chain().is_some() { KnownContentHashes::Nothing } else { self.known_hashes() };
-        let response = self.engine.site.request_object_from_peer(*peer, key, known, range.clone(), *timeout).await;
-        let (body, offer) = response.ok_or_else(|| peer_unavailable_error(*peer))?;
+        let may_be_relay = purpose != Purpose::Share;
+        let known = if may_be_relay && self.sources.chain().is_some() {
+            KnownContentHashes::Nothing
+        } else {
+            self.known_hashes()
+        };
+        let response =
+            self.engine.site.request_object_from_peer(peer, key, known, range.clone(), timeouts::PEER_RESPONSE).await;
+        let response = response.filter(|(_, offer)| may_be_relay || is_copy_of(self.expected_object_id(), offer));
+        let (body, offer) = response.ok_or_else(|| peer_unavailable_error(peer))?;
         let (url, version) = (&self.object_metadata().url, self.content_version());
         let provenance = check_continuation(url, version, self.expected_object_id(), self.engine.trusts_peers, &offer)
             .filter(|provenance| self.may_add_bytes_from(provenance))
-            .ok_or_else(|| peer_unavailable_error(*peer))?;
+            .ok_or_else(|| peer_unavailable_error(peer))?;
         Ok(OpenResponse::new(
             DownloadSource::Peer(Box::new(body)),
             provenance,
@@ -233,16 +208,25 @@ impl Download {
 
     async fn open_range_at_mirror(
         &self,
-        requester: &Requester,
         mirror: &Mirror,
-        range: &Range<u64>,
-        version: FileVersion<'_>,
+        range: Range<u64>,
+        purpose: Purpose,
+        check: VersionCheck,
     ) -> Result<OpenResponse, Fault> {
-        let Mirror { url, sent_original_response } = mirror;
-        let range_request = self.build_range_request(mirror, range);
+        let (Mirror { url, sent_original_response, .. }, version) = (mirror, self.content_version());
+        let end = version.total.filter(|total| range.end < *total).map(|_| range.end);
+        let range_request = resume::build_resume_request(version, range.start, end, *sent_original_response);
+        let version =
+            FileVersion { total: check.total, digest: version.digest.filter(|_| check.relies_on_digest), ..version };
+        let requester = if purpose == Purpose::Trial {
+            Requester::extra_work()
+        } else {
+            self.has_changed_mirror.fetch_or(Some(url) != self.sources.mirrors().first(), Ordering::Relaxed);
+            self.options.requester.clone()
+        };
         let mut headers = self.options.headers.clone();
         headers.extend(range_request.headers.clone());
-        let request = Request { requester: requester.clone(), ..Request::new(Method::GET, url.clone(), headers) };
+        let request = Request { requester, ..Request::new(Method::GET, url.clone(), headers) };
         let response = self.engine.upstreams.fetch_with_redirect_policy(request, version.digest.is_some()).await?;
         let (status, headers) = (response.status, &response.headers);
         let position = resume::locate_response_body_in_file(
@@ -256,20 +240,9 @@ impl Download {
         Ok(OpenResponse::new(DownloadSource::Upstream(Box::new(response)), Provenance::OwnServer, Some(url), position))
     }
 
-    /// Builds the request for `range` to `mirror`, which may start earlier so that the overlap can be compared.
-    pub(super) fn build_range_request(&self, mirror: &Mirror, range: &Range<u64>) -> RangeRequest {
-        let end = self.partial.total_length().filter(|total| range.end < *total).map(|_| range.end);
-        resume::build_resume_request(self.content_version(), range.start, end, mirror.sent_original_response)
-    }
-
-    /// Returns the peer that supplies this download as a source for further ranges.
-    pub(super) fn current_peer_candidate(&self) -> Option<PeerCandidate> {
-        self.source_peer().map(|peer| PeerCandidate::new(peer, self.sources.key_at_peer(peer, self.cache_key())))
-    }
-
     /// Returns the hashes that a peer's response must match: those of the file's 64 KiB blocks if they are known, or
     /// else the hash of the whole file.
-    pub(super) fn known_hashes(&self) -> KnownContentHashes {
+    fn known_hashes(&self) -> KnownContentHashes {
         match &*self.reported_hashes.lock() {
             ReportedHashes { blocks: Some(blocks), .. } => KnownContentHashes::BlockHashes(blocks.clone()),
             ReportedHashes { object: Some(object), .. } => KnownContentHashes::Object(*object),
@@ -279,6 +252,6 @@ impl Download {
 }
 
 /// Returns the error for a peer that does not have the object or does not respond.
-pub(super) fn peer_unavailable_error(peer: NodeId) -> Fault {
+fn peer_unavailable_error(peer: NodeId) -> Fault {
     TransferError { peer, kind: TransferErrorKind::Broken }.into()
 }

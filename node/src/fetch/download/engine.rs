@@ -11,8 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::connect::{OpenResponse, ReportedHashes};
-use super::faster_mirrors::FasterMirrors;
-use super::gaps::run_parallel_range_requests;
+use super::demands::Demands;
 use super::pump::run_download;
 use super::rates::SourceRates;
 use super::{
@@ -68,8 +67,8 @@ pub(crate) struct DownloadEngine {
     pub(super) active: ActiveDownloads,
     /// Threads that write small files to disk once they are complete in memory.
     commit_pool: WorkerPool,
-    pub(super) replication_limiter: Arc<RateLimiter>,
-    pub(crate) rates: Arc<SourceRates>,
+    pub(super) replication_limiter: RateLimiter,
+    pub(crate) rates: SourceRates,
     pub(super) trusts_peers: bool,
     has_digest_failed: Box<dyn Fn(&Digest) -> bool + Send + Sync>,
 }
@@ -86,7 +85,7 @@ impl DownloadEngine {
     ) -> Arc<Self> {
         let EngineOptions { replication_rate, trusts_peers, has_digest_failed } = options;
         let (commit_pool, replication_limiter) =
-            (WorkerPool::new(CACHE_COMMIT_THREADS_MAX), Arc::new(RateLimiter::new(replication_rate)));
+            (WorkerPool::new(CACHE_COMMIT_THREADS_MAX), RateLimiter::new(replication_rate));
         Arc::new(Self {
             store,
             upstreams,
@@ -192,7 +191,7 @@ impl DownloadEngine {
         let download = Download {
             engine: self.clone(),
             partial,
-            sources,
+            sources: Arc::new(sources),
             destination,
             has_reliable_length: provenance.has_reliable_length(options.listed_size),
             options,
@@ -211,12 +210,12 @@ impl DownloadEngine {
             readers: AtomicUsize::new(0),
             peer_readers: AtomicUsize::new(0),
             attempt: Mutex::default(),
-            meter: Mutex::new(None),
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
             has_changed_mirror: AtomicBool::new(false),
-            range_requests: Mutex::default(),
-            faster_mirrors: FasterMirrors::default(),
+            demands: Demands::default(),
+            unshareable_mirrors: Mutex::default(),
+            upstream_supplier: OnceLock::new(),
         };
         Ok((Arc::new(download), response))
     }
@@ -249,12 +248,10 @@ async fn run_in_background(download: &Arc<Download>, running: BoxFuture<'static,
     if download.end_without_tail(0, WITHHELD_TAIL_BYTES) > 0 {
         tokio::time::sleep(PAUSE_AFTER_FIRST_CHUNK).await;
     }
-    let range_request_task = tasks::spawn("extra range requests", run_parallel_range_requests(download.clone()));
     let outcome = match download.has_all_bytes() {
         // Only the disk write remains, so use the bounded pool of commit threads.
         true => download.engine.commit_pool.run("commit a download", running).await,
         false => tasks::run_on_own_thread("download", running).await.ok(),
     };
-    range_request_task.abort();
     outcome.unwrap_or_else(|| Err(Fault::internal("the download was interrupted because its thread stopped")))
 }

@@ -2,45 +2,52 @@
 //! [`Destination`] for the bytes, and knows nothing about repositories.
 //!
 //! A [`Download`] writes to a file at the speed of its source, while any number of readers (responses to clients or
-//! peers) read that file at their own speed. `engine.rs` starts a download, `pump.rs` drives it, `open.rs` admits its
-//! readers, and `reader.rs` reads it. A reader that the file cannot serve continues in `stream.rs`. `relay.rs` reads
-//! a download for a peer, `steering.rs` looks for a faster source, and `faster_mirrors.rs` uses a mirror that
-//! only one of the clients has named.
+//! peers) read that file at their own speed. [`imirror_protocol::download`] decides which source sends which range, and
+//! what happens if a source pauses or fails. This module does the I/O:
+//!
+//! | job | files |
+//! |---|---|
+//! | start | `first_peer.rs` and `sources.rs` serve the first request, and `engine.rs` creates the download |
+//! | receive | `receiver.rs` drives the scheduler, `connect.rs` opens each range, and `transfer.rs` reads each body |
+//! | write | `pump.rs` fills and commits the file; `faster_mirrors.rs` completes it from a later client's mirror |
+//! | read | `open.rs` admits the readers, `reader.rs` serves a client, and `relay.rs` serves a peer |
+//! | bypass the file | `stream.rs` gives one client a receiver of its own |
 
 mod active;
 mod connect;
 mod continuation;
+mod demands;
 mod destination;
 mod engine;
 mod faster_mirrors;
-mod gaps;
+mod first_peer;
 mod hasher;
-mod multi_peer;
 mod open;
 mod parameters;
 mod pump;
 mod rates;
 mod reader;
+mod receiver;
 mod relay;
-mod retries;
 mod sources;
-mod steering;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod throttle;
-mod timeouts;
 mod transfer;
 mod unread;
 mod verifier;
 mod write_buffer;
+mod writer;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use imirror_protocol::NodeId;
+use imirror_protocol::download::HeldLease;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -50,15 +57,15 @@ pub(crate) use continuation::provenance_of;
 pub use destination::Destination;
 pub(crate) use destination::{PeerCopyFacts, is_caching_failure};
 pub(crate) use engine::{DownloadEngine, EngineOptions, StartFailure};
+pub(crate) use first_peer::{PeerCandidate, PeerScope};
 pub use open::OpenedDownload;
 pub(crate) use parameters::{CompletionCallback, WrongContentCallback};
 pub use parameters::{DownloadOptions, DownloadParameters};
 pub use reader::DownloadReader;
 pub use relay::{PeerReader, RELAY_PIECE_BYTES, RelayFailure};
 pub use sources::Sources;
-pub(crate) use sources::{PeerCandidate, PeerScope};
+pub(crate) use sources::silent_peer_timeout;
 pub use throttle::PrefetchThrottle;
-pub(crate) use timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, PEER_FIRST_BYTE_TIMEOUT, silent_peer_timeout};
 
 use crate::cluster::site::DownloadLease;
 use crate::content::{KeyHash, Url};
@@ -71,9 +78,7 @@ use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::status;
 use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
-use faster_mirrors::FasterMirrors;
-use gaps::ParallelRangeRequests;
-use rates::TransferMeter;
+use demands::{Demand, Demands};
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content.
@@ -92,7 +97,7 @@ const UNREAD_UNKNOWN_LENGTH_BYTES_MAX: u64 = 32 * 1024 * 1024;
 pub struct Download {
     engine: Arc<DownloadEngine>,
     partial: Arc<PartialObject>,
-    sources: Sources,
+    sources: Arc<Sources>,
     destination: Destination,
     /// Whether anybody but an untrusted peer vouches for the length with which the download has started.
     has_reliable_length: bool,
@@ -109,15 +114,16 @@ pub struct Download {
     /// How many of the readers are other nodes.
     peer_readers: AtomicUsize,
     attempt: Mutex<Attempt>,
-    /// Set while the rate of the main transfer is being measured.
-    meter: Mutex<Option<TransferMeter>>,
     had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     is_too_slow: AtomicBool,
     /// Whether any bytes have been requested from an upstream URL other than the first.
     has_changed_mirror: AtomicBool,
-    range_requests: Mutex<ParallelRangeRequests>,
-    faster_mirrors: FasterMirrors,
+    demands: Demands,
+    /// The mirrors of later clients that are much faster than the download, but could not complete its file.
+    unshareable_mirrors: Mutex<Vec<Url>>,
+    /// See [`Self::upstream_supplier`].
+    upstream_supplier: OnceLock<Arc<str>>,
 }
 
 /// One attempt to fill a download's file. The download starts over if the content turns out to be wrong.
@@ -143,8 +149,8 @@ enum Ending {
 
 /// The peers and servers that have supplied the bytes in a download's file.
 struct Suppliers {
-    /// The supplier of the main transfer.
-    current: Supplier,
+    /// The supplier of the first missing byte.
+    current: Arc<Supplier>,
     /// Whether there has been more than one, so that wrong content cannot be attributed.
     are_several: bool,
     /// The untrusted peers among the suppliers, with their names.
@@ -208,8 +214,17 @@ impl Download {
         self.suppliers.lock().current.host.clone()
     }
 
-    /// Records that `supplier` is about to write to the file.
-    fn add_supplier(&self, supplier: &Supplier) {
+    /// Describes the first upstream server that has sent bytes for the file or for one of its readers, if any has.
+    pub fn upstream_supplier(&self) -> Option<&str> {
+        self.upstream_supplier.get().map(|name| &**name)
+    }
+
+    fn is_current_supplier(&self, supplier: &Arc<Supplier>) -> bool {
+        Arc::ptr_eq(&self.suppliers.lock().current, supplier)
+    }
+
+    /// Records that `supplier` is about to write to the file, at the first missing byte if `is_current` is set.
+    fn add_supplier(&self, supplier: &Arc<Supplier>, is_current: bool) {
         if supplier.peer.is_none() {
             // The peers could not serve this client, so the next client would need the uplink too.
             self.partial.keep();
@@ -222,19 +237,14 @@ impl Download {
             self.partial.freeze_journal();
         }
         *are_several |= (current.peer, &current.mirror) != (supplier.peer, &supplier.mirror);
-    }
-
-    /// Records that `supplier` takes over the main transfer.
-    fn change_supplier(&self, supplier: Supplier) {
-        self.add_supplier(&supplier);
-        self.sources.chain().inspect(|chain| chain.set_source(supplier.peer));
-        let mut suppliers = self.suppliers.lock();
-        suppliers.current = supplier;
-        suppliers.are_several &= self.partial.received_byte_count() > 0;
+        if is_current {
+            *current = supplier.clone();
+            *are_several &= self.partial.received_byte_count() > 0;
+        }
     }
 
     /// Returns the supplier of the file's bytes, if there has been only one.
-    fn sole_supplier(&self) -> Option<Supplier> {
+    fn sole_supplier(&self) -> Option<Arc<Supplier>> {
         let suppliers = self.suppliers.lock();
         (!suppliers.are_several).then(|| suppliers.current.clone())
     }
@@ -288,7 +298,7 @@ impl Download {
 
     /// Gives this download from a peer the download lease that was granted for it, unless the download has ended.
     pub(super) fn adopt_lease(&self, lease: Option<DownloadLease>) {
-        self.sources.relay_with_lease(lease.filter(|_| self.ending.get().is_none()));
+        self.sources.hold_lease(lease.filter(|_| self.ending.get().is_none()), HeldLease::Relay);
     }
 
     /// Returns whether any client or peer has started to read the download.
@@ -308,14 +318,15 @@ impl Download {
         }
     }
 
-    /// Records that the main transfer has delivered `bytes`. Reports progress to the nodes that wait for this download,
-    /// and records whether the download is too slow to finish.
-    fn report_progress(&self, bytes: usize) {
-        if let Some(meter) = &mut *self.meter.lock() {
-            meter.record(bytes as u64);
+    /// Tells the scheduler that a reader waits for `range`, unless that range is next anyway.
+    fn request_early(&self, range: Range<u64>) {
+        if range.start > self.partial.end_of_received_data_at(0) {
+            self.demands.add(Demand::Range(range));
         }
-        self.sources.renew_lease();
-        self.options.requester.record_activity();
+    }
+
+    /// Records whether the download is too slow to finish.
+    fn check_minimum_rate(&self) {
         let elapsed = self.engine.clock.now().since(self.started);
         let is_too_slow = elapsed >= SLOW_DOWNLOAD_GRACE_PERIOD
             && self.partial.received_byte_count() < DOWNLOAD_BYTES_PER_SECOND_MIN * elapsed.as_secs();
@@ -373,9 +384,8 @@ impl Download {
     /// Discards the bytes received so far, unless a client may have seen any of them. Returns whether they were
     /// discarded. Peers that have read them are told so.
     fn start_over(&self, fault: &Fault) -> bool {
-        let has_other_writers = !self.range_requests.lock().in_progress.is_empty();
         let mut attempt = self.attempt.lock();
-        if attempt.has_served_client || has_other_writers || !self.has_reliable_length || !self.partial.reset() {
+        if attempt.has_served_client || !self.has_reliable_length || !self.partial.reset() {
             return false;
         }
         attempt.restarts += 1;

@@ -6,17 +6,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
-use tokio::task::{JoinHandle, unconstrained};
+use imirror_protocol::download::timeouts;
 use tokio::time::Instant;
 
+use super::demands::Demand;
 use super::stream::UncachedStream;
-use super::timeouts::{OTHER_CLIENTS_MIRROR_TIMEOUT, UNTRUSTED_COPY_HOLD_BACK_MAX, silent_peer_timeout};
-use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure};
+use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure, silent_peer_timeout};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
-use crate::os::tasks;
 use crate::rules::reading::{FallbackTrigger, ReaderProtections};
 use crate::store::run_blocking;
 
@@ -43,27 +41,23 @@ struct ClientFallbackSources {
     timeout: Duration,
     /// The number of received bytes and the time when the download was last seen to advance.
     checkpoint: (u64, Instant),
-    /// The task that compares `urls` with the download's source, if the download does not do that itself.
-    comparison: Option<JoinHandle<bool>>,
-}
-
-impl Drop for ClientFallbackSources {
-    fn drop(&mut self) {
-        self.comparison.iter().for_each(JoinHandle::abort);
-    }
+    /// Whether the download compares `urls` with its source on behalf of this client.
+    is_compared: bool,
 }
 
 impl ClientFallbackSources {
     /// Returns true once if the client's own server is much faster than the download, and cannot complete it.
-    fn take_faster_verdict(&mut self) -> bool {
-        let finished = self.comparison.take_if(|task| task.is_finished());
-        finished.and_then(|task| unconstrained(task).now_or_never()).is_some_and(|verdict| verdict.unwrap_or(false))
+    fn take_faster_verdict(&mut self, download: &Download) -> bool {
+        let is_faster =
+            self.is_compared && download.unshareable_mirrors.lock().iter().any(|url| self.urls.contains(url));
+        self.is_compared &= !is_faster;
+        is_faster
     }
 
     /// Waits until the download has stalled or the client's own server has proved faster, and returns true in the latter
     /// case.
     async fn wait_until_stalled_or_outrun(&mut self, download: &Download) -> bool {
-        while !self.take_faster_verdict() {
+        while !self.take_faster_verdict(download) {
             if tokio::time::timeout_at(self.checkpoint.1 + self.timeout, self.wait_for_progress(download))
                 .await
                 .is_err()
@@ -104,19 +98,19 @@ impl DownloadReader {
         let direct_stream = response.map(|response| Box::new(UncachedStream::from_response(&download, response)));
         let fallback_sources = protections.fallback.zip(urls.first()).map(|(trigger, url)| {
             let timeout = match trigger {
-                FallbackTrigger::SlowServer | FallbackTrigger::SilentServer => OTHER_CLIENTS_MIRROR_TIMEOUT,
+                FallbackTrigger::SlowServer | FallbackTrigger::SilentServer => timeouts::OTHER_CLIENTS_MIRROR,
                 FallbackTrigger::SilentPeer => silent_peer_timeout(url),
             };
-            let compares =
-                trigger == FallbackTrigger::SlowServer && !download.sources.comparable_mirrors().contains(url);
-            let comparison =
-                compares.then(|| tasks::spawn("compare servers", download.clone().try_clients_mirrors(urls.to_vec())));
+            let is_compared = trigger == FallbackTrigger::SlowServer && !download.sources.is_comparable(url);
+            if is_compared {
+                urls.iter().for_each(|url| download.demands.add(Demand::Mirror(url.clone())));
+            }
             let checkpoint = (download.partial.received_byte_count(), Instant::now());
-            ClientFallbackSources { urls: urls.to_vec(), timeout, checkpoint, comparison }
+            ClientFallbackSources { urls: urls.to_vec(), timeout, checkpoint, is_compared }
         });
         let held_back_until = protections.holds_back.then(|| {
             let age = download.engine.clock.now().since(download.started);
-            Instant::now() + UNTRUSTED_COPY_HOLD_BACK_MAX.saturating_sub(age)
+            Instant::now() + timeouts::UNTRUSTED_COPY.saturating_sub(age)
         });
         let urls_for_partial_read = protections.needs_verified_peer_bytes.then(|| urls.to_vec());
         Self {
@@ -288,7 +282,7 @@ async fn wait_for_bytes_and_read(
             }
             Some(Ending::StoreFailed(fault) | Ending::Failed(fault)) => Some(Err(fault.clone())),
             None => {
-                download.queue_range_if_far_ahead(range.clone());
+                download.request_early(range.clone());
                 None
             }
         }

@@ -48,7 +48,7 @@ impl PeerReader {
 
     /// Has `range` fetched at once if the download is still far from it.
     pub fn request_early(&self, range: Range<u64>) {
-        self.download().queue_range_if_far_ahead(range);
+        self.download().request_early(range);
     }
 
     /// Waits for the next bytes of `range`, and returns them in memory. Returns `None` at the end of the content.

@@ -8,17 +8,15 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 
-use super::connect::OpenResponse;
-use super::sources::{PeerScope, Source};
-use super::timeouts::silent_peer_timeout;
+use super::connect::{OpenResponse, Supplier};
+use super::receiver::{Delivery, Receiver};
 use super::verifier::StreamVerifier;
-use super::{Download, DownloadSource, Sources};
+use super::{Download, Sources};
 use crate::content::Url;
 use crate::family::classify_url;
-use crate::fault::{Cause, Fault};
-use crate::rules::{FileVersion, resume};
+use crate::fault::Fault;
 use crate::store::{PartialObject, run_blocking};
 
 /// Size in bytes of each read when the part of a file that is already on disk is hashed, before the rest is streamed
@@ -29,11 +27,10 @@ const HASH_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 /// delivers the same version of the file as its [`Download`].
 pub(super) struct UncachedStream {
     download: Arc<Download>,
-    sources: Sources,
-    /// The current response. Its `position.at` is the offset of its next byte, which is lower than the offset that the
-    /// client has reached if the server has ignored `Range`.
-    connection: Option<OpenResponse>,
-    /// Whether all bytes so far have come from the current response, so that wrong content can be attributed.
+    receiver: Receiver,
+    /// The supplier of the latest bytes.
+    supplier: Option<Arc<Supplier>>,
+    /// Whether the whole file so far has come from one response, so that wrong content can be attributed.
     has_one_supplier: bool,
     /// Bytes that have been received but not yet read.
     buffer: Bytes,
@@ -47,21 +44,14 @@ pub(super) struct UncachedStream {
     verifier: Option<StreamVerifier>,
     /// Whether the client has unverified bytes from an untrusted peer that could not be read again for the digest.
     has_unverifiable_start: bool,
-    /// Whether this stream adds received bytes to the traffic statistics. False if the stream began as a pass-through
-    /// response, because the `server` module counts those bytes.
-    counts_bytes: bool,
 }
 
 impl UncachedStream {
     /// Creates a stream from the original response of `download`.
     pub(super) fn from_response(download: &Arc<Download>, response: OpenResponse) -> Self {
-        Self {
-            counts_bytes: response.supplier.peer.is_some(),
-            connection: Some(response),
-            has_one_supplier: true,
-            verifier: StreamVerifier::new(download.object_metadata()),
-            ..Self::new(download, sources_for_stream(download), 0)
-        }
+        let mut stream = Self::new(download, sources_for_stream(download), 0, Some(response));
+        stream.set_verifier(StreamVerifier::new(download.object_metadata()));
+        stream
     }
 
     /// Creates an uncached stream that continues at offset `from` with the download's sources, after the content could
@@ -74,7 +64,7 @@ impl UncachedStream {
         from: u64,
         fault: Fault,
     ) -> Result<Self, Fault> {
-        Self::new(download, sources_for_stream(download), from).start(fault).await
+        Self::new(download, sources_for_stream(download), from, None).start(fault).await
     }
 
     /// Creates an uncached stream that continues at offset `from` with the upstream URLs from the client's own request.
@@ -88,32 +78,40 @@ impl UncachedStream {
         from: u64,
         fault: Fault,
     ) -> Result<Self, Fault> {
-        Self::new(download, Sources::for_stream_from_mirrors(urls.to_vec(), has_digest(download)), from)
+        Self::new(download, Sources::for_stream_from_mirrors(urls.to_vec(), has_digest(download)), from, None)
             .start(fault)
             .await
     }
 
-    fn new(download: &Arc<Download>, sources: Sources, position: u64) -> Self {
+    fn new(download: &Arc<Download>, sources: Sources, position: u64, response: Option<OpenResponse>) -> Self {
         Self {
             total: download.trusted_total_len(),
             download: download.clone(),
-            sources,
-            connection: None,
-            has_one_supplier: false,
+            receiver: Receiver::for_stream(download, sources, position, response),
+            supplier: None,
+            has_one_supplier: position == 0,
             buffer: Bytes::new(),
             withheld: Bytes::new(),
             position,
             verifier: None,
             has_unverifiable_start: false,
-            counts_bytes: true,
         }
     }
 
     async fn start(mut self, fault: Fault) -> Result<Self, Fault> {
-        self.verifier = hash_download_prefix(self.download.partial.clone(), self.position).await;
+        let verifier = hash_download_prefix(self.download.partial.clone(), self.position).await;
+        self.set_verifier(verifier);
         self.has_unverifiable_start = self.verifier.is_none() && self.download.has_unverified_peer_bytes();
-        self.connect(fault).await?;
+        self.receiver.last_fault = Some(fault);
+        // No bytes are lost here, because the first delivery reports only that a source has responded.
+        self.receiver.next().await?;
         Ok(self)
+    }
+
+    fn set_verifier(&mut self, verifier: Option<StreamVerifier>) {
+        let is_digest_in_url = || classify_url(&self.download.object_metadata().url).digest.is_some();
+        self.receiver.relies_on_digest = verifier.is_some() || is_digest_in_url();
+        self.verifier = verifier;
     }
 
     /// Returns whether the stream will fail before its last bytes if the whole file does not match its digest.
@@ -122,7 +120,8 @@ impl UncachedStream {
     }
 
     pub(super) fn skip_digest_check(&mut self) {
-        (self.verifier, self.has_unverifiable_start) = (None, false);
+        self.set_verifier(None);
+        self.has_unverifiable_start = false;
     }
 
     /// Returns whether the next read may start at `offset`. The stream cannot seek backwards. If nothing has been read
@@ -155,9 +154,6 @@ impl UncachedStream {
                 continue;
             };
             let end = self.received_end() + chunk.len() as u64;
-            if self.total.is_some_and(|total| end > total) {
-                return Err(Fault::malformed_response(self.host_or_peer_name(), "received more bytes than announced"));
-            }
             if let Some(verifier) = &mut self.verifier {
                 verifier.update(&chunk);
             }
@@ -183,88 +179,33 @@ impl UncachedStream {
         taken
     }
 
-    /// Receives the bytes after those received so far, and changes to another source whenever one fails.
+    /// Returns the bytes after those received so far, or `None` at the end of the content.
     async fn receive(&mut self) -> Result<Option<Bytes>, Fault> {
-        while self.total.is_none_or(|total| self.received_end() < total) {
-            match self.receive_from_connection().await {
-                Ok(chunk) => {
-                    self.sources.record_progress();
-                    return Ok(chunk);
-                }
-                Err(fault) => self.connect(fault).await?,
-            }
-        }
-        Ok(None)
-    }
-
-    async fn receive_from_connection(&mut self) -> Result<Option<Bytes>, Fault> {
-        let host = self.host_or_peer_name().into();
-        let ended_early = Fault::new(Cause::Truncated { host, detail: "the rest of the file did not arrive".into() });
-        let received_end = self.received_end();
-        let Some(connection) = &mut self.connection else { return Err(ended_early) };
-        let (source, offset) = (&mut connection.body, &mut connection.position.at);
-        let telemetry = self.counts_bytes.then_some(&*self.download.engine.telemetry);
         loop {
-            let chunk = match source {
-                // Limit the wait for a peer. A peer whose own download has stalled keeps reporting that it is waiting,
-                // so the connection would not time out for a long time.
-                DownloadSource::Peer(_) => {
-                    let timeout = silent_peer_timeout(&self.download.object_metadata().url);
-                    tokio::time::timeout(timeout, source.next_chunk(telemetry))
-                        .await
-                        .map_err(|_| ended_early.clone())??
+            match self.receiver.next().await? {
+                Delivery::Chunk(chunk) => {
+                    self.has_one_supplier &=
+                        self.supplier.as_ref().is_none_or(|last| Arc::ptr_eq(last, &chunk.supplier));
+                    self.supplier = Some(chunk.supplier);
+                    return Ok(Some(chunk.bytes));
                 }
-                DownloadSource::Upstream(_) => source.next_chunk(telemetry).await?,
-            };
-            let Some(mut chunk) = chunk else {
-                return if self.total.is_none() && *offset >= received_end { Ok(None) } else { Err(ended_early) };
-            };
-            let overlap = clamp_to_buffer_length(received_end.saturating_sub(*offset), chunk.len());
-            *offset += chunk.len() as u64;
-            chunk.advance(overlap);
-            if !chunk.is_empty() {
-                return Ok(Some(chunk));
+                Delivery::Opened => {}
+                Delivery::Retracted(transfer, fault) => self.receiver.record_failure(transfer, fault),
+                Delivery::Complete(total) if total < self.received_end() => return Err(self.receiver.ended_early()),
+                Delivery::Complete(_) => return Ok(None),
             }
         }
-    }
-
-    /// Requests the bytes after those received so far from the next source. `fault` is the error that ended the
-    /// previous source.
-    async fn connect(&mut self, mut fault: Fault) -> Result<(), Fault> {
-        self.connection = None;
-        let (download, rest) = (&self.download, self.received_end()..self.total.unwrap_or(u64::MAX));
-        let (version, url) = (download.content_version(), &download.object_metadata().url);
-        let usable_mirrors = resumable_upstream_count(version, rest.start, self.sources.mirrors().len());
-        // If the digest will not be checked and is not part of the URL, the validators must identify the version.
-        let is_identified = self.verifier.is_some() || classify_url(url).digest.is_some();
-        let total = version.total.filter(|_| download.has_reliable_length);
-        let version = FileVersion { digest: version.digest.filter(|_| is_identified), total, ..version };
-        // Try the peer that supplies the download first, because gossip may not have reported its copy yet.
-        let search =
-            self.sources.search(&download.engine.site, PeerScope::Anywhere, [download.cache_key(), url.key_hash()]);
-        let mut search = search.starting_with(download.current_peer_candidate()).with_usable_mirrors(usable_mirrors);
-        while let Some(source) = search.next_source().await {
-            match (download.open_range(&source, &rest, version).await, source) {
-                (Ok(response), _) => {
-                    self.total = self.total.or(response.position.total);
-                    (self.connection, self.has_one_supplier) = (Some(response), rest.start == 0);
-                    return Ok(());
-                }
-                (Err(next), Source::Upstream(_)) => fault = next,
-                (Err(_), Source::Peer(_)) => {}
-            }
-        }
-        Err(fault)
     }
 
     /// Compares the digest of the whole content with the expected digest. A mismatch in upstream's content is reported
     /// as for a download.
     fn verify_digest(&mut self) -> Result<(), Fault> {
         let Some(verifier) = self.verifier.take() else { return Ok(()) };
-        let Err(fault) = verifier.finish(&self.host_or_peer_name()) else { return Ok(()) };
-        if let Some(connection) = self.connection.take().filter(|connection| connection.supplier.peer.is_none()) {
+        let supplier = self.supplier.clone().unwrap_or_else(|| self.download.suppliers.lock().current.clone());
+        let Err(fault) = verifier.finish(&supplier.host) else { return Ok(()) };
+        if supplier.peer.is_none() {
             if self.has_one_supplier {
-                self.download.report_wrong_content(&connection.supplier, &fault);
+                self.download.report_wrong_content(&supplier, &fault);
             }
             if let Some(on_complete) = &self.download.options.on_complete {
                 on_complete(Err(&fault));
@@ -272,37 +213,14 @@ impl UncachedStream {
         }
         Err(fault)
     }
-
-    /// Returns the name of the current source, for error messages.
-    fn host_or_peer_name(&self) -> String {
-        match &self.connection {
-            Some(connection) => connection.supplier.host.to_string(),
-            None => self.download.source_host().to_string(),
-        }
-    }
 }
 
-/// Returns the download's sources without untrusted peers, whose bytes a stream cannot hold back until they are verified.
 fn sources_for_stream(download: &Download) -> Sources {
-    match download.engine.trusts_peers {
-        false => Sources::for_stream_from_mirrors(download.sources.mirrors().to_vec(), has_digest(download)),
-        true => download.sources.for_stream(has_digest(download)),
-    }
+    download.sources.for_stream(has_digest(download), download.engine.trusts_peers)
 }
 
 fn has_digest(download: &Download) -> bool {
     download.content_version().digest.is_some()
-}
-
-/// Returns how many of the `count` upstream URLs can be used to resume an uncached stream at `position`. With a digest,
-/// or at the start of the file, all can. Otherwise only the first URL can, and only if a strong validator shows that
-/// the file has not changed.
-fn resumable_upstream_count(version: FileVersion<'_>, position: u64, count: usize) -> usize {
-    if position == 0 || version.digest.is_some() {
-        count
-    } else {
-        count.min(usize::from(resume::strong_validator(version.headers).is_some()))
-    }
 }
 
 /// Hashes the first `length` bytes of a download. Returns `None` if the download has no expected digest or the bytes
@@ -323,26 +241,4 @@ async fn hash_download_prefix(partial: Arc<PartialObject>, length: u64) -> Optio
 
 fn clamp_to_buffer_length(requested: u64, available: usize) -> usize {
     usize::try_from(requested).map_or(available, |requested| requested.min(available))
-}
-
-#[cfg(test)]
-mod tests {
-    use http::HeaderMap;
-    use http::header::ETAG;
-
-    use super::*;
-    use crate::content::Digest;
-
-    #[test]
-    fn resuming_needs_a_digest_or_a_strong_validator() {
-        let digest = Digest::from_hex_by_length(&"0".repeat(64)).unwrap();
-        let (bare, tagged) = (HeaderMap::new(), HeaderMap::from_iter([(ETAG, "\"a\"".parse().unwrap())]));
-        let usable = |headers, digest, position| {
-            resumable_upstream_count(FileVersion { headers, total: Some(9), digest }, position, 3)
-        };
-        assert_eq!(usable(&bare, None, 0), 3);
-        assert_eq!(usable(&bare, None, 1), 0);
-        assert_eq!(usable(&tagged, None, 1), 1);
-        assert_eq!(usable(&bare, Some(&digest), 1), 3);
-    }
 }

@@ -154,11 +154,10 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
         TOTAL_BYTES - SECOND_READER_OFFSET
     );
     let head = format!("HTTP/1.1 206 Partial Content\r\nETag: \"1\"\r\n{range}\r\n\r\n");
-    parallel.write_all(head.as_bytes()).await.unwrap();
     // The node may close the connection as soon as it sees that it already has these bytes.
+    let _ = parallel.write_all(head.as_bytes()).await;
     let _ = parallel.write_all(&vec![2; NEAR_END_OFFSET - SECOND_READER_OFFSET]).await;
-    drop(parallel);
-    wait_until(&download, || download.range_requests.lock().in_progress.is_empty()).await;
+    assert!(parallel.read_u8().await.is_err());
     main.write_all(&[1; TOTAL_BYTES - NEAR_END_OFFSET]).await.unwrap();
     download.wait_for_completion().await;
     assert!(download.committed_cache_entry().is_some());
@@ -174,9 +173,7 @@ async fn late_parallel_range_response_does_not_overwrite_received_bytes() {
 }
 
 async fn wait_until(download: &Download, condition: impl Fn() -> bool) {
-    while !condition() {
-        download.wait_for_state_change().await;
-    }
+    download.wait_until(|| condition().then_some(())).await;
 }
 
 /// Simulates a disk that blocks every commit until the test releases it.

@@ -50,6 +50,11 @@ impl PrefetchThrottle {
 }
 
 impl Download {
+    /// Returns whether the node slows the download down on purpose.
+    pub(super) fn is_throttled(&self) -> bool {
+        (self.options.throttle.is_some() || self.destination.is_replica()) && !self.has_readers()
+    }
+
     /// Waits as long as the prefetch throttle requires, until a client starts to read the download, or until the whole
     /// file has arrived. Requests and a shutdown wait for the commit of a complete file without reading it.
     pub(super) async fn wait_for_prefetch_throttle(&self, bytes: u64) {

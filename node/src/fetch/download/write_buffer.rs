@@ -37,15 +37,6 @@ impl WriteBuffer {
         }
     }
 
-    /// Skips `len` bytes that are already in the file. The buffer must be empty.
-    pub(super) fn skip(&mut self, len: u64) {
-        debug_assert!(self.parts.is_empty() || len == 0, "the buffer must be empty before bytes are skipped");
-        if self.parts.is_empty() {
-            self.start += len;
-            self.end += len;
-        }
-    }
-
     /// Returns the offset up to which the buffer should be written now, if any.
     pub(super) fn next_write_end_offset(&self) -> Option<u64> {
         let block = (self.start / WRITE_BLOCK_BYTES + 1) * WRITE_BLOCK_BYTES;
@@ -95,8 +86,7 @@ mod tests {
             sizes in prop::collection::vec(prop_oneof![0..200_usize, 0..200_usize, 1000..700_000_usize], 1..100),
         ) {
             let mut content = CONTENT.clone();
-            let mut buffer = WriteBuffer::starting_at(start / 2);
-            buffer.skip(start - start / 2);
+            let mut buffer = WriteBuffer::starting_at(start);
             let mut written = Vec::new();
             let mut write = |buffer: &mut WriteBuffer, end| {
                 let at = buffer.start;

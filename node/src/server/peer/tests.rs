@@ -492,10 +492,10 @@ async fn peer_request_waits_for_a_download_that_is_about_to_start() {
         node.fetcher.components().downloads.announce_upcoming_download(Url::parse(PACKAGE_URL).unwrap().key_hash());
     let (requester_end, server_end) = duplex(1024);
     // Keep-alive frames stop the peer's first-byte timeout from expiring.
-    let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, ..long_timeouts() };
+    let timeout = TransferTimeouts { first_byte: timeouts::PEER_KEEP_ALIVE * 3, ..long_timeouts() };
     let request = object_request(PACKAGE_URL);
     let cancel_announcement = async {
-        tokio::time::sleep(KEEP_ALIVE_INTERVAL * 100).await;
+        tokio::time::sleep(timeouts::PEER_KEEP_ALIVE * 100).await;
         drop(announcement);
     };
     let (reply, outcome, ()) = tokio::join!(

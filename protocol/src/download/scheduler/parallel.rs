@@ -1,0 +1,213 @@
+//! The transfers that run beside the one at the front: a second request if that one is silent, the ranges of readers
+//! that are far ahead, and the shares of further holders.
+
+use core::ops::Range;
+use core::time::Duration;
+
+use super::{Scheduler, Transfer};
+use crate::comparison::{DECISION_INTERVAL, rate_of, time_for};
+use crate::download::{Body, Circumstances, DownloadKind, Identity, Purpose, Source, timeouts};
+use crate::time::Instant;
+use crate::transfer::VERIFICATION_BLOCK_BYTES;
+
+/// The maximum number of transfers for readers, and also of the other transfers that supply bytes.
+const PARALLEL_TRANSFERS_MAX: usize = 4;
+
+/// A reader's range gets its own request if it starts at least this many bytes beyond the front.
+const READER_DISTANCE_BYTES_MIN: u64 = 1 << 20;
+
+/// The maximum number of readers' ranges that wait for a request. Further readers wait for the front.
+const WANTED_RANGES_MAX: usize = 256;
+
+/// Another holder takes over half of a holder's range if that range would take longer than this.
+const REMAINING_TIME_FOR_SPLIT_MIN: Duration = Duration::from_secs(1);
+
+/// Measures the rate of one transfer over a [`DECISION_INTERVAL`].
+#[derive(Debug)]
+pub(super) struct RateWindow {
+    started_at: Instant,
+    bytes: u64,
+    /// The rate of the last complete window, in bytes per second.
+    last_rate: Option<u64>,
+}
+
+impl RateWindow {
+    pub(super) const fn starting_at(now: Instant) -> Self {
+        Self { started_at: now, bytes: 0, last_rate: None }
+    }
+
+    pub(super) const fn record(&mut self, bytes: u64) {
+        self.bytes += bytes;
+    }
+
+    /// Closes the window if it is complete, and returns when the current one ends.
+    fn advance(&mut self, now: Instant) -> Instant {
+        let elapsed = now.since(self.started_at);
+        if elapsed >= DECISION_INTERVAL {
+            *self = Self { last_rate: Some(rate_of(self.bytes, elapsed)), ..Self::starting_at(now) };
+        }
+        self.started_at + DECISION_INTERVAL
+    }
+}
+
+impl Scheduler {
+    pub(super) fn open_parallel_transfers(&mut self, now: Instant, circumstances: &Circumstances) {
+        for transfer in &mut self.transfers {
+            if transfer.is_from_holder() {
+                self.deadline = self.deadline.min(transfer.rate.advance(now));
+            }
+            if circumstances.is_queued && transfer.body.is_none() && transfer.source.peer().is_none() {
+                transfer.heard_at = now;
+            }
+        }
+        if self.missing_bytes().is_none() || self.at_front().any(|transfer| transfer.body == Some(Body::Assembled)) {
+            return;
+        }
+        self.request_wanted_ranges(now);
+        // The tracker chooses among the peers for a follower.
+        if self.search.predecessor().is_some() {
+            return;
+        }
+        let others = self.transfers.iter().filter(|it| matches!(it.purpose, Purpose::Front | Purpose::Share)).count();
+        if let Some((source, range)) = self.second_request_if_silent(now, circumstances) {
+            self.open(now, source, range, if source.peer().is_some() { Purpose::Share } else { Purpose::Front });
+        } else if others < PARALLEL_TRANSFERS_MAX {
+            self.split_slow_holders_range(now, circumstances);
+        }
+    }
+
+    /// Returns the request to send if all transfers at the front are silent. A silent holder is backed up only by
+    /// another holder, because a mirror would cost a copy on the uplink.
+    fn second_request_if_silent(
+        &mut self,
+        now: Instant,
+        circumstances: &Circumstances,
+    ) -> Option<(Source, Range<u64>)> {
+        let latest = |latest: Instant, transfer| Some(latest.max(silent_from(transfer, circumstances)?));
+        let silent_from = self.at_front().try_fold(Instant::default(), latest)?;
+        if now < silent_from {
+            self.poll_again_at(silent_from);
+            return None;
+        }
+        let oldest = self.at_front().next().filter(|_| self.at_front().count() < PARALLEL_TRANSFERS_MAX)?;
+        let source = match oldest.source {
+            Source::Peer(_) => Source::Peer(self.idle_holders(circumstances).next()?),
+            Source::Mirror(index) => {
+                // Without a digest, another mirror must repeat bytes to prove its version. That is worthwhile only if
+                // no response is open.
+                let may_change = self.terms.identity == Identity::Digest || oldest.body.is_none();
+                let count = self.usable_mirror_count();
+                let others = (1..count).map(|step| Source::Mirror((index + step) % count)).filter(|_| may_change);
+                let requests_to = |source| self.at_front().filter(|transfer| transfer.source == source).count();
+                let may_reconnect = self.terms.identity != Identity::Unknown
+                    && oldest.body.is_some()
+                    && requests_to(oldest.source) == 1;
+                let others = others.filter(|other| requests_to(*other) == 0);
+                others.chain(may_reconnect.then_some(oldest.source)).find(|source| self.is_candidate(*source))?
+            }
+        };
+        Some((source, oldest.range.clone()))
+    }
+
+    /// Returns whether a response that starts at `at` is worth the bytes that it repeats.
+    pub(super) fn is_start_acceptable(&self, transfer: &Transfer, at: u64) -> bool {
+        let repeated = transfer.range.start.saturating_sub(at);
+        match transfer.purpose {
+            Purpose::Trial | Purpose::VerifiedRest => true,
+            Purpose::Reader | Purpose::Share => repeated == 0,
+            Purpose::Front => repeated <= VERIFICATION_BLOCK_BYTES || self.at_front().all(|other| other.body.is_none()),
+            Purpose::Replacement => repeated <= self.repeated_bytes_worth_a_change(),
+        }
+    }
+
+    pub(super) fn queue_wanted_range(&mut self, now: Instant, range: Range<u64>) {
+        let is_worthwhile = self.is_worth_own_request(range.start);
+        if let Some(wanted) = self.wanted.as_mut().filter(|wanted| is_worthwhile && wanted.len() < WANTED_RANGES_MAX)
+            && !wanted.iter().any(|known| known.contains(&range.start))
+        {
+            wanted.push_back(range);
+            self.deadline = now;
+        }
+    }
+
+    fn is_worth_own_request(&self, offset: u64) -> bool {
+        let is_near = |start: u64| (start..start.saturating_add(READER_DISTANCE_BYTES_MIN)).contains(&offset);
+        let will_deliver =
+            |it: &Transfer| it.range.contains(&offset) && (it.purpose == Purpose::Reader || is_near(it.range.start));
+        self.missing.iter().any(|gap| gap.contains(&offset))
+            && !self.front().is_some_and(is_near)
+            && !self.transfers.iter().any(|transfer| transfer.supplies() && will_deliver(transfer))
+    }
+
+    fn request_wanted_ranges(&mut self, now: Instant) {
+        // Nothing watches the speed of a reader's range, so an untrusted peer could hold it up for ever.
+        let source = match self.source {
+            Some(Source::Peer(_)) if self.terms.trusts_peers => self.source,
+            Some(_) if self.terms.identity != Identity::Unknown => self.current_mirror(),
+            _ => None,
+        };
+        while let Some(source) = source
+            && self.transfers.iter().filter(|it| it.purpose == Purpose::Reader).count() < PARALLEL_TRANSFERS_MAX
+            && let Some(range) = self.wanted.as_mut().and_then(|wanted| wanted.pop_front())
+        {
+            let gap = self.missing.iter().find(|gap| gap.contains(&range.start));
+            if let Some(gap) = gap.filter(|_| !range.is_empty() && self.is_worth_own_request(range.start)) {
+                self.open(now, source, self.up_to_next_transfer(range.start..range.end.min(gap.end)), Purpose::Reader);
+            }
+        }
+    }
+
+    /// The client of a stream and the next node of a chain need the bytes in order.
+    pub(super) fn may_split(&self, circumstances: &Circumstances) -> bool {
+        self.terms.kind == DownloadKind::Shared && !circumstances.has_peer_readers
+    }
+
+    /// Gives an idle holder a range that nobody is sending, or else half of the range that would take longest.
+    fn split_slow_holders_range(&mut self, now: Instant, circumstances: &Circumstances) {
+        let may_split = self.may_split(circumstances);
+        let remaining_times = self.transfers.iter().enumerate().filter_map(|(index, transfer)| {
+            let bytes = transfer.range.end - transfer.range.start;
+            let can_split = transfer.supplies() && transfer.is_from_holder() && bytes > 2 * VERIFICATION_BLOCK_BYTES;
+            Some((time_for(bytes, transfer.rate.last_rate.filter(|_| can_split)?), index))
+        });
+        let slowest = remaining_times.max().filter(|(time, _)| may_split && *time > REMAINING_TIME_FOR_SPLIT_MIN);
+        let Some(((_, index), peer)) = slowest.zip(self.idle_holders(circumstances).next()) else { return };
+        let range = self.first_unrequested_range().unwrap_or_else(|| {
+            let slow = &mut self.transfers[index];
+            let middle = slow.range.start.midpoint(slow.range.end).next_multiple_of(VERIFICATION_BLOCK_BYTES);
+            slow.rate = RateWindow::starting_at(now);
+            middle..core::mem::replace(&mut slow.range.end, middle)
+        });
+        // A reader's range may already have delivered the start of the second half.
+        if let Some(gap) = self.missing.iter().find(|gap| gap.end > range.start && gap.start < range.end) {
+            self.open(now, Source::Peer(peer), gap.start.max(range.start)..gap.end.min(range.end), Purpose::Share);
+            self.deadline = now;
+        }
+    }
+
+    fn first_unrequested_range(&self) -> Option<Range<u64>> {
+        self.missing.iter().find_map(|gap| {
+            let mut start = gap.start;
+            while let Some(transfer) = self.transfers.iter().find(|it| it.supplies() && it.range.contains(&start)) {
+                start = transfer.range.end;
+            }
+            (start < gap.end).then(|| self.up_to_next_transfer(start..gap.end))
+        })
+    }
+}
+
+/// Returns when `transfer` counts as silent unless it delivers first, or `None` if no timer of the scheduler applies.
+fn silent_from(transfer: &Transfer, circumstances: &Circumstances) -> Option<Instant> {
+    let timeout = match (transfer.source, transfer.body) {
+        (Source::Mirror(_), None) => timeouts::MIRROR_RESPONSE,
+        (Source::Mirror(_), Some(_)) => return transfer.is_reported_silent.then_some(Instant::default()),
+        (Source::Peer(peer), _) if transfer.is_from_holder() => {
+            // In a crowd the links are full, so short pauses are normal, and repeated bytes delay every node.
+            let holder = circumstances.holders.sources.iter().find(|holder| holder.peer == peer);
+            holder.filter(|_| !circumstances.has_peer_readers).map_or(timeouts::PEER_SILENCE, |it| it.hedge_after)
+        }
+        // A relay pauses whenever its own source does. Its connection fails if the relay itself is gone.
+        (Source::Peer(_), _) => return None,
+    };
+    Some(transfer.heard_at + timeout)
+}

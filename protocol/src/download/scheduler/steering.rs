@@ -1,0 +1,264 @@
+//! Measures the source at the front, and runs the trials and changes on which [`SourceComparison`] decides. A new source
+//! is opened before the current one is dropped, so a failed attempt costs no time.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::Scheduler;
+use crate::chains::{Assignment, LeaderSource};
+use crate::comparison::{
+    DECISION_INTERVAL, Decision, RESPONSE_TIMEOUT_MAX, RESPONSE_TIMEOUT_MIN, Situation, SourceComparison, SourceId,
+    SourceOwner, Trial,
+};
+use crate::download::{Body, Circumstances, Failure, Identity, MirrorRole, Purpose, SiteRequest, Source};
+use crate::time::Instant;
+
+/// The number of holders that a download compares with its source.
+const COMPARED_HOLDERS_MAX: usize = 2;
+
+/// The maximum number of other clients' mirrors that send the rest of one file at the same time.
+const VERIFIED_RESTS_MAX: usize = 8;
+
+/// A replacement sends again what arrives while its request is under way. It is therefore given up once that exceeds one
+/// part in this many of the remaining bytes, and also [`LATE_REPLACEMENT_BYTES_MIN`].
+const LATE_REPLACEMENT_DIVISOR: u64 = 8;
+const LATE_REPLACEMENT_BYTES_MIN: u64 = 1 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Steering {
+    /// The source that is being measured, and the bytes that the comparison still expects from it.
+    measured: Option<(SourceId, u64)>,
+    interval_started_at: Instant,
+    /// The time since `interval_started_at` in which this node was not reading.
+    pub(super) own_delay: Duration,
+    /// Whether this node limited the rate in the last interval, so that a measurement would wrong the source.
+    is_self_limited: bool,
+    trial: Option<RunningTrial>,
+    /// When the running trial or the request to a replacement is given up.
+    gives_up_at: Instant,
+    /// Whether the pending replacement follows the tracker's invitation, and has not proved faster.
+    is_invited: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RunningTrial {
+    plan: Trial,
+    rival: SourceId,
+    requested_at: Instant,
+    /// When the response began, and the rival's byte counter at that time.
+    response: Option<(Instant, u64)>,
+    bytes: u64,
+}
+
+impl Steering {
+    pub(super) const fn begin_interval(&mut self, now: Instant, is_self_limited: bool) {
+        (self.interval_started_at, self.own_delay, self.is_self_limited) = (now, Duration::ZERO, is_self_limited);
+    }
+}
+
+impl Scheduler {
+    pub(super) fn steer(&mut self, now: Instant, circumstances: &Circumstances, comparison: &mut SourceComparison) {
+        let elapsed = now.since(self.steering.interval_started_at);
+        if elapsed >= DECISION_INTERVAL {
+            self.steering.begin_interval(now, circumstances.is_throttled || self.steering.own_delay > elapsed / 2);
+        }
+        self.update_measurement(now, comparison);
+        if let Some(pending) =
+            self.transfers.iter().find(|it| matches!(it.purpose, Purpose::Trial | Purpose::Replacement))
+        {
+            let repeated = self.front().unwrap_or(0).saturating_sub(pending.range.start);
+            let limit =
+                (self.remaining_bytes().unwrap_or(0) / LATE_REPLACEMENT_DIVISOR).max(LATE_REPLACEMENT_BYTES_MIN);
+            if now < self.steering.gives_up_at && (pending.purpose == Purpose::Trial || repeated <= limit) {
+                return self.poll_again_at(self.steering.gives_up_at);
+            }
+            self.handle_failure(now, pending.id, Failure::INTERRUPTED, comparison);
+        }
+        if let Some(invitation) = circumstances.invitation.filter(|_| self.search.predecessor().is_some()) {
+            let source = match invitation {
+                LeaderSource::Peer(peer) => Some(Source::Peer(peer)),
+                LeaderSource::Upstream => self.mirrors_with_role(MirrorRole::Own).next(),
+            };
+            return source.into_iter().for_each(|source| self.request_replacement(now, source, true));
+        }
+        let own = self.own_alternatives(circumstances);
+        if let Some(faster) = self.compare(now, &own, SourceOwner::ThisDownload, circumstances, comparison) {
+            return self.request_replacement(now, faster, false);
+        }
+        let others: Vec<_> = self.mirrors_with_role(MirrorRole::OtherClients).filter(|it| self.is_idle(*it)).collect();
+        if self.transfers.iter().filter(|it| it.purpose == Purpose::VerifiedRest).count() < VERIFIED_RESTS_MAX
+            && let Some(faster) = self.compare(now, &others, SourceOwner::OtherClient, circumstances, comparison)
+        {
+            self.open(now, faster, self.front().unwrap_or(0)..u64::MAX, Purpose::VerifiedRest);
+        }
+    }
+
+    fn own_alternatives(&self, circumstances: &Circumstances) -> Vec<Source> {
+        let compares_holders = match self.source {
+            // The tracker chooses among the peers for a follower, and a lone reader already reads from several holders.
+            Some(Source::Peer(_)) => self.search.predecessor().is_none() && !self.may_split(circumstances),
+            // An untrusted peer could spoil a response that is under way.
+            _ => self.terms.trusts_peers,
+        };
+        let holders = self.idle_holders(circumstances).filter(|_| compares_holders).take(COMPARED_HOLDERS_MAX);
+        holders.map(Source::Peer).chain(self.mirrors_with_role(MirrorRole::Own)).collect()
+    }
+
+    fn mirrors_with_role(&self, role: MirrorRole) -> impl Iterator<Item = Source> {
+        let indexes = (0..self.mirrors.len()).filter(move |index| self.mirrors[*index].1 == role);
+        indexes.map(Source::Mirror).filter(|mirror| self.is_candidate(*mirror))
+    }
+
+    /// Returns the one of `sources` to change to, or else starts a trial if one is due. `owner` tells who has chosen the
+    /// current source, unless that is a relay.
+    fn compare(
+        &mut self,
+        now: Instant,
+        sources: &[Source],
+        owner: SourceOwner,
+        circumstances: &Circumstances,
+        comparison: &mut SourceComparison,
+    ) -> Option<Source> {
+        let ((current, _), front) = (self.steering.measured?, self.front()?);
+        let is_shared = current == SourceId::Relays && !circumstances.has_turn_to_compare;
+        let situation = Situation {
+            current,
+            is_busy: circumstances.holders.sources.iter().any(|it| it.is_busy && current == SourceId::Holder(it.peer)),
+            owner: if is_shared { SourceOwner::OtherNode } else { owner },
+            alternatives: &sources.iter().map(|source| self.id_of(*source)).collect::<Option<Vec<_>>>()?,
+            remaining_bytes: self.remaining_bytes()?,
+        };
+        match comparison.decide(now, situation) {
+            Decision::Stay => {}
+            Decision::Change(index) => return Some(sources[index]),
+            Decision::Try(index, plan) => {
+                self.open(now, sources[index], front..front.saturating_add(plan.bytes), Purpose::Trial);
+                self.steering.trial =
+                    Some(RunningTrial { plan, rival: current, requested_at: now, response: None, bytes: 0 });
+                self.steering.gives_up_at = now + plan.response_timeout;
+            }
+        }
+        None
+    }
+
+    pub(super) fn record_trial_response(&mut self, now: Instant, comparison: &SourceComparison) {
+        if let Some(trial) = &mut self.steering.trial {
+            trial.response = Some((now, comparison.received_from(trial.rival)));
+            self.steering.gives_up_at = now + trial.plan.time_limit;
+        }
+    }
+
+    pub(super) fn record_trial_bytes(&mut self, now: Instant, count: u64, comparison: &mut SourceComparison) {
+        let Some(trial) = &mut self.steering.trial else { return };
+        trial.bytes += count;
+        if trial.bytes >= trial.plan.bytes {
+            self.end_trial(now, comparison);
+        }
+    }
+
+    pub(super) fn end_trial(&mut self, now: Instant, comparison: &mut SourceComparison) {
+        self.transfers.retain(|transfer| transfer.purpose != Purpose::Trial);
+        self.deadline = now;
+        let Some(RunningTrial { plan, rival, requested_at, response, bytes }) = self.steering.trial.take() else {
+            return;
+        };
+        let Some((responded_at, rival_before)) = response.filter(|_| bytes > 0) else {
+            return comparison.fail_trial(now, plan);
+        };
+        let time = plan.transfer_time(responded_at.since(requested_at), now.since(responded_at));
+        comparison.finish_trial(now, plan, (bytes, comparison.received_from(rival).saturating_sub(rival_before)), time);
+    }
+
+    fn request_replacement(&mut self, now: Instant, source: Source, is_invited: bool) {
+        let Some(gap) = self.missing.first().cloned() else { return };
+        self.open(now, source, gap, Purpose::Replacement);
+        // Only a source that has proved faster is worth a long wait.
+        self.steering.gives_up_at = now + if is_invited { RESPONSE_TIMEOUT_MIN } else { RESPONSE_TIMEOUT_MAX };
+        self.steering.is_invited = is_invited;
+    }
+
+    /// A server that ignores ranges repeats the start of the file. That is worthwhile only early on, or to get away from
+    /// a peer that may trickle on purpose.
+    pub(super) fn repeated_bytes_worth_a_change(&self) -> u64 {
+        match self.source {
+            _ if self.steering.is_invited => 0,
+            Some(Source::Peer(_)) if !self.terms.trusts_peers => u64::MAX,
+            _ => self.remaining_bytes().unwrap_or(0) / 4,
+        }
+    }
+
+    /// Moves the replacement at `index`, which has responded, to the front.
+    pub(super) fn change_to_replacement(&mut self, now: Instant, index: usize) {
+        let mut transfer = self.transfers.remove(index);
+        (transfer.purpose, transfer.range.start) = (Purpose::Front, self.front().unwrap_or(transfer.range.end));
+        self.use_source(transfer.source);
+        if let Some(former) = self.search.predecessor() {
+            self.search.record_assignment(Assignment::Lead { replaces: None });
+            self.ask_site(SiteRequest::ReportTookLead);
+            // Nodes outside the chain find the download by its lease, which the former leader gives up.
+            if !matches!(transfer.body, Some(Body::Peer { is_far: false, .. })) {
+                self.ask_site(SiteRequest::RequestLease { broken: Some(former) });
+            }
+        }
+        self.transfers.retain(|other| !matches!(other.purpose, Purpose::Front | Purpose::Share));
+        self.transfers.push(transfer);
+        self.end_overtaken_transfers(now);
+    }
+
+    /// Counts bytes that have just arrived towards the rate of the source at the front.
+    pub(super) fn measure(&mut self, now: Instant, count: u64, comparison: &mut SourceComparison) {
+        if self.steering.measured.is_none() {
+            self.update_measurement(now, comparison);
+        }
+        if let Some((source, expected)) = &mut self.steering.measured {
+            let count = count.min(*expected);
+            *expected -= count;
+            comparison.record_bytes(now, *source, count);
+        }
+    }
+
+    /// Tells the comparison which source supplies the front, and whether a trial has been cancelled.
+    pub(super) fn update_measurement(&mut self, now: Instant, comparison: &mut SourceComparison) {
+        if let Some(trial) =
+            self.steering.trial.take_if(|_| self.transfers.iter().all(|it| it.purpose != Purpose::Trial))
+        {
+            comparison.write_off_trial(now, trial.plan);
+        }
+        let source = self.source_to_measure();
+        // Repeated bytes can use up the expected ones, and the rest of the file must not then look like silence.
+        if let Some((former, expected)) = self.steering.measured.take_if(|(it, rest)| Some(*it) != source || *rest == 0)
+        {
+            comparison.end_transfer(now, former, expected);
+        }
+        if let (None, Some(source), Some(bytes)) = (self.steering.measured, source, self.remaining_bytes()) {
+            comparison.begin_transfer(now, source, bytes);
+            self.steering.measured = Some((source, bytes));
+        }
+    }
+
+    fn source_to_measure(&self) -> Option<SourceId> {
+        if self.terms.identity != Identity::Digest || self.steering.is_self_limited {
+            return None;
+        }
+        let (source, body) = self.at_front().find_map(|transfer| Some((transfer.source, transfer.body?)))?;
+        match body {
+            Body::Assembled => None,
+            Body::Upstream => self.id_of(source),
+            // The tracker has chosen a predecessor, and the route through another zone was chosen for the whole zone.
+            Body::Peer { is_holder: true, is_far: false } if self.search.predecessor().is_none() => self.id_of(source),
+            Body::Peer { .. } => Some(SourceId::Relays),
+        }
+    }
+
+    pub(super) fn id_of(&self, source: Source) -> Option<SourceId> {
+        match source {
+            Source::Peer(peer) => Some(SourceId::Holder(peer)),
+            Source::Mirror(index) => self.mirrors.get(index).map(|(origin, _)| SourceId::Mirror(*origin)),
+        }
+    }
+
+    /// Returns the number of missing bytes, or an estimate if the file's length is unknown.
+    fn remaining_bytes(&self) -> Option<u64> {
+        self.missing_bytes().or_else(|| Some(self.terms.listed_size?.saturating_sub(self.front()?)))
+    }
+}

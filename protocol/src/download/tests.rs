@@ -1,0 +1,223 @@
+//! Tests single downloads in virtual time. The simulations test downloads in chains.
+
+use std::vec::Vec;
+
+use super::*;
+use crate::chains::Assignment;
+use crate::identity::{Key, NodeId};
+
+mod bench;
+
+use bench::{Bench, MB, NEVER, Outcome, Server, holder, mirror};
+
+const STREAM: DownloadKind = DownloadKind::Stream { relay_timeout: timeouts::WAITING_RELAY };
+
+#[track_caller]
+fn assert_completes_within(bench: &Bench, millis: u64) -> Outcome {
+    let outcome = bench.run();
+    assert!(outcome.is_complete && outcome.time <= millis, "{outcome:?}");
+    outcome
+}
+
+fn with_kind(kind: DownloadKind, bench: Bench) -> Bench {
+    Bench { terms: Terms { kind, ..bench.terms }, ..bench }
+}
+
+fn without_digest(bench: Bench) -> Bench {
+    Bench { terms: Terms { identity: Identity::Validator, ..bench.terms }, ..bench }
+}
+
+#[test]
+fn healthy_source_gets_one_request() {
+    assert_eq!(assert_completes_within(&Bench::new(20 * MB, [mirror(MB)]), 20_010).requests.len(), 1);
+    assert_eq!(
+        assert_completes_within(&Bench::new(MB, [mirror(9 * MB), holder(2 * MB), holder(MB)]), 510).sent,
+        [0, MB, 0]
+    );
+}
+
+#[test]
+fn download_returns_from_a_slow_mirror_after_a_pause_of_its_own() {
+    for pause in [7000, 20_000, 100_000] {
+        let slow = Server { role: Some(MirrorRole::Fallback), ..mirror(50_000) };
+        let bench = Bench::new(20 * MB, [Server { pause: 100..pause, ..mirror(20 * MB) }, slow]);
+        assert!(assert_completes_within(&bench, pause + pause / 6 + 1500).sent[1] > 0);
+    }
+}
+
+/// The bench checks the renewals of the lease.
+#[test]
+fn prefetch_without_a_digest_keeps_its_mirror_and_its_lease_after_a_pause() {
+    let bench = without_digest(Bench::new(32 * MB, [Server { pause: 500..9500, ..mirror(9 * MB) }, mirror(90 * MB)]));
+    let outcome = assert_completes_within(&Bench { own_rate: MB, ..bench }, 41_500);
+    assert_eq!((outcome.sent, outcome.requests.len()), (std::vec![32 * MB, 0], 2));
+}
+
+#[test]
+fn resumed_request_is_also_sent_to_the_next_mirror() {
+    let bench = Bench::new(8 * MB, [Server { outage: 100..110, pause: 110..NEVER, ..mirror(8 * MB) }, mirror(8 * MB)]);
+    assert_completes_within(&bench, 4100);
+    assert_completes_within(&without_digest(bench), 4100);
+}
+
+#[test]
+fn stream_leaves_a_slow_mirror_but_does_not_blame_it_for_a_slow_client() {
+    assert_completes_within(&with_kind(STREAM, Bench::new(40 * MB, [mirror(200_000), mirror(40 * MB)])), 2500);
+    let bench = Bench { own_rate: 200_000, ..Bench::new(8 * MB, [mirror(40 * MB), holder(4 * MB)]) };
+    assert_eq!(assert_completes_within(&with_kind(STREAM, bench), 41_000).sent[0], 0);
+}
+
+#[test]
+fn holder_that_pauses_or_is_busy_is_not_left_for_upstream() {
+    let upstream_bytes =
+        |holder| assert_completes_within(&Bench::new(60 * MB, [mirror(10 * MB), holder]), 61_000).sent[0];
+    for start in (0..2000).step_by(100) {
+        assert!(upstream_bytes(Server { pause: start..start + 2000, ..holder(10 * MB) }) < 2 * MB, "{start}");
+    }
+    assert_eq!(upstream_bytes(Server { is_busy: true, ..holder(MB) }), 0);
+    assert!(upstream_bytes(holder(MB)) > 55 * MB);
+    assert!(upstream_bytes(Server { is_busy: true, ..holder(10_000) }) > 55 * MB);
+}
+
+#[test]
+fn download_returns_to_a_holder_that_has_recovered() {
+    let bench = Bench::new(60 * MB, [mirror(MB), Server { outage: 500..1500, ..holder(10 * MB) }]);
+    assert!(assert_completes_within(&bench, 12_000).sent[0] < 6 * MB);
+}
+
+#[test]
+fn slow_holders_together_approach_their_combined_rate() {
+    let outcome = assert_completes_within(&Bench::new(100 * MB, [const { holder(10 * MB) }; 4]), 3300);
+    assert!(outcome.sent.iter().sum::<u64>() < 101 * MB, "{outcome:?}");
+    assert_completes_within(&Bench::new(100 * MB, [holder(MB), holder(30 * MB)]), 5000);
+}
+
+#[test]
+fn silent_holder_costs_only_the_wait_for_a_second_request() {
+    let bench = Bench::new(20 * MB, [Server { pause: 50..NEVER, ..holder(100 * MB) }, holder(100 * MB)]);
+    assert_eq!(assert_completes_within(&bench, 450).sent.iter().sum::<u64>(), 20 * MB);
+}
+
+#[test]
+fn reader_far_ahead_gets_its_own_request_and_no_byte_is_sent_twice() {
+    for (start, ignores_ranges, requests) in [(MB, false, 1), (5 * MB, false, 3), (5 * MB, true, 2)] {
+        let bench = Bench::new(8 * MB, [Server { ignores_ranges, ..mirror(MB) }]);
+        let outcome = assert_completes_within(&Bench { wanted: Some(start..start + MB), ..bench }, 8100);
+        assert_eq!((outcome.requests.len(), outcome.sent[0]), (requests, 8 * MB));
+    }
+}
+
+#[test]
+fn later_clients_mirror_completes_a_slow_download_but_cannot_spoil_it() {
+    for (lies, millis) in [(false, 2500), (true, 80_010)] {
+        let other = Server { role: Some(MirrorRole::OtherClients), lies, ..mirror(8 * MB) };
+        let outcome = assert_completes_within(&Bench::new(8 * MB, [mirror(100_000), other]), millis);
+        assert!(outcome.discarded == 0 && outcome.sent[1] < 9 * MB, "{outcome:?}");
+    }
+}
+
+#[test]
+fn each_mirror_gets_one_attempt_if_all_send_wrong_content() {
+    let outcome = Bench::new(MB, [const { Server { lies: true, ..mirror(MB) } }; 3]).run();
+    assert!(!outcome.is_complete && outcome.sent == [MB; 3], "{outcome:?}");
+}
+
+#[test]
+fn download_waits_out_a_short_outage_but_a_stream_and_a_replica_do_not() {
+    let until = |end| Bench::new(MB, [Server { outage: 500..end, ..mirror(MB) }]);
+    assert_completes_within(&until(20_000), 24_000);
+    assert!((30_000..35_000).contains(&until(NEVER).run().time));
+    let stream = with_kind(STREAM, until(20_000)).run();
+    assert!(!stream.is_complete && stream.requests.len() == 3, "{stream:?}");
+    let bench = Bench::new(MB, [mirror(MB), Server { outage: 500..510, ..holder(MB) }, holder(MB)]);
+    let replica = with_kind(DownloadKind::Replica, bench).run();
+    assert!(!replica.is_complete && replica.requests.len() == 1, "{replica:?}");
+}
+
+#[test]
+fn search_tries_the_chain_the_holders_the_coordinators_choice_and_then_upstream() {
+    use {SearchStep::*, SiteRequest::*};
+    let (key, [predecessor, holder, named]) = (Key([1; 16]), [1, 2, 3].map(|number| NodeId([number; 16])));
+    let mut search = SourceSearch::new(key, ChainPlace::Following(predecessor));
+    let next = |search: &mut SourceSearch, lease| search.next_step([(holder, key)], lease);
+    assert_eq!(next(&mut search, HeldLease::Upstream), Site(ReleaseLease));
+    assert_eq!(next(&mut search, HeldLease::None), Peer(predecessor, key));
+    search.record_failure(predecessor, key);
+    assert_eq!(next(&mut search, HeldLease::None), Site(AwaitAssignment { failed: Some(predecessor) }));
+    search.record_assignment(Assignment::Lead { replaces: None });
+    assert_eq!(next(&mut search, HeldLease::None), Peer(holder, key));
+    search.record_failure(holder, key);
+    assert_eq!(next(&mut search, HeldLease::None), Site(RequestLease { broken: Some(holder) }));
+    search.record_lease_response(Some((named, key)));
+    assert_eq!(next(&mut search, HeldLease::Relay), Peer(named, key));
+    search.record_failure(named, key);
+    assert_eq!(next(&mut search, HeldLease::Relay), Site(ReleaseLease));
+    assert_eq!(next(&mut search, HeldLease::None), Site(RequestLease { broken: Some(named) }));
+    assert_eq!(next(&mut search, HeldLease::Upstream), Upstream);
+}
+
+/// Draws a download with up to three mirrors and three holders, most of which have a fault. Also returns the rate of
+/// one of the client's own mirrors that has none.
+fn draw_download(seed: u64) -> (Bench, u64) {
+    let mut state = seed;
+    let mut below = |bound: u64| {
+        state = (state ^ state >> 29).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (state >> 32) % bound
+    };
+    let (mirrors, holders) = (1 + below(3), below(4));
+    let (healthy, size) = (below(mirrors), (1 + below(40)) * MB);
+    let kind = match below(4) {
+        0 => STREAM,
+        1 if holders > 0 => DownloadKind::Replica,
+        _ => DownloadKind::Shared,
+    };
+    let draw_server = |number| {
+        let rate = 100_000 << below(8);
+        let mut server = if number < mirrors { Server { latency: below(600), ..mirror(rate) } } else { holder(rate) };
+        let start = below(8000);
+        let period = start..[start + 20, start + below(15_000), NEVER][below(3) as usize];
+        match below(6) {
+            _ if number == healthy => {}
+            0 => server.pause = period,
+            1 if kind != DownloadKind::Replica => server.fade = period,
+            2 => server.outage = period,
+            3 => server.lies = number >= mirrors || kind == DownloadKind::Shared,
+            4 => (server.role, server.pause) = (server.role.and(Some(MirrorRole::Fallback)), period),
+            _ => {}
+        }
+        server
+    };
+    let servers: Vec<_> = (0..mirrors + holders).map(draw_server).collect();
+    let (rate, own_rate) = (servers[healthy as usize].rate, if below(4) == 0 { MB } else { u64::MAX });
+    (Bench { own_rate, ..with_kind(kind, Bench::new(size, servers)) }, rate.min(own_rate))
+}
+
+/// Set `IMIRROR_DOWNLOAD_SEEDS` to run another number of seeds.
+#[test]
+fn download_with_generated_faults_stays_close_to_its_healthy_mirror() {
+    let seeds = std::env::var("IMIRROR_DOWNLOAD_SEEDS").map_or(500, |count| count.parse().unwrap());
+    let mut failures = Vec::new();
+    for seed in 0..seeds {
+        let (bench, rate) = draw_download(seed);
+        let outcome = bench.run();
+        let (needed, sent) = (bench.size + outcome.discarded, outcome.sent.iter().sum::<u64>());
+        // A peer is kept while it has a third of a mirror's rate, and a short trial sees a distant mirror at half of its
+        // rate. Each other source can cost the timeout of a trial and the samples before it.
+        let time_limit = 6 * needed * 1000 / rate + 15_000 * (bench.servers.len() as u64 - 1) + 1000;
+        // Beyond the budget for trials, each further request repeats at most what arrives while it is under way.
+        let fastest = bench.servers.iter().map(|server| server.rate).max().unwrap();
+        let under_way = |server: &Server| fastest * (server.latency + 10) / 1000 + MB / 5;
+        let repeated: u64 = outcome.requests[1..].iter().map(|(_, server, _)| under_way(&bench.servers[*server])).sum();
+        let byte_limit = needed + needed / 16 + repeated;
+        let is_good = match bench.terms.kind {
+            DownloadKind::Replica => outcome.requests.len() == 1,
+            // After wrong content, finding the liar takes precedence over speed.
+            _ if outcome.discarded > 0 => outcome.is_complete && sent <= byte_limit,
+            _ => outcome.is_complete && outcome.time <= time_limit && sent <= byte_limit,
+        };
+        if !is_good {
+            failures.push(std::format!("seed {seed}, limit {time_limit} ms: {outcome:?} for {bench:?}"));
+        }
+    }
+    assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures[..failures.len().min(10)].join("\n"));
+}

@@ -1,0 +1,75 @@
+//! How long each kind of source may be silent. The compiler checks the orders on which the rules rely.
+//!
+//! A *holder* is a peer with the whole file, and a *relay* is a peer that is still downloading it. The connection to a
+//! peer measures that peer's timeouts, and extends them if the peer is far away. Time in one of this node's own queues
+//! is never silence.
+
+use core::time::Duration;
+
+/// The interval at which a peer that has nothing to send yet signals that it is waiting.
+pub const PEER_KEEP_ALIVE: Duration = Duration::from_millis(150);
+
+/// A request fails if the peer sends no first message within this time.
+pub const PEER_RESPONSE: Duration = Duration::from_millis(500);
+
+/// A transfer fails if the peer gives no sign of life for this long. It cannot be much shorter: on a congested link,
+/// QUIC needs a few hundred milliseconds to recover each time that the last packets of a burst are lost.
+pub const PEER_SILENCE: Duration = Duration::from_millis(900);
+
+/// A transfer fails after this long without data although the peer is alive, because it waits for its disk or is
+/// sending other files.
+pub const BUSY_PEER: Duration = Duration::from_secs(6);
+
+/// The longest time for which the tracker makes a node wait for its new predecessor when it repairs a chain.
+pub const CHAIN_REPAIR: Duration = Duration::from_secs(3);
+
+/// A client's request goes upstream itself if a relay has no data for this long. The relay may merely be queueing for a
+/// slow uplink, so the timeout is generous.
+pub const WAITING_RELAY: Duration = Duration::from_secs(15);
+
+/// A transfer fails if a relay has no data for this long.
+pub const STALLED_RELAY: Duration = Duration::from_secs(30);
+
+/// A client gets an untrusted peer's bytes unverified if the file has not been verified within this time.
+pub const UNTRUSTED_COPY: Duration = Duration::from_secs(5);
+
+/// The next mirror gets the same request if a mirror sends no response headers within this time.
+pub const MIRROR_RESPONSE: Duration = Duration::from_secs(3);
+
+/// A client turns to its own mirror if a download from another client's mirror is silent for this long.
+pub const OTHER_CLIENTS_MIRROR: Duration = Duration::from_secs(4);
+
+/// The rest of a file is also requested on another connection if a mirror pauses for this long within a body.
+pub const MIRROR_SILENCE: Duration = Duration::from_secs(5);
+
+/// The sources that have failed are candidates again once bytes arrive this long after the last failure.
+pub const FAILED_SOURCE: Duration = Duration::from_secs(5);
+
+/// A download fails once it has waited this long between its retries, without receiving a byte.
+pub const OUTAGE: Duration = Duration::from_secs(30);
+
+/// pacman gives up after this long without a byte.
+const PACMAN: Duration = Duration::from_secs(10);
+
+/// apt and dnf give up after this long without a byte.
+const APT_AND_DNF: Duration = Duration::from_secs(30);
+
+const _: () = {
+    // A waiting peer survives two late signals, and a probe of a silent peer ends before its transfer fails.
+    assert!(is_ascending(&[PEER_KEEP_ALIVE.saturating_mul(3), PEER_RESPONSE, PEER_SILENCE, BUSY_PEER]));
+    // A repair does not look like silence.
+    assert!(is_ascending(&[CHAIN_REPAIR, OTHER_CLIENTS_MIRROR, WAITING_RELAY, STALLED_RELAY]));
+    // Another client's server cannot hold a client by sending a few bytes on each new connection.
+    assert!(is_ascending(&[OTHER_CLIENTS_MIRROR, MIRROR_SILENCE]));
+    // The next source has time to respond before the client gives up.
+    assert!(is_ascending(&[MIRROR_SILENCE, BUSY_PEER, PACMAN.saturating_sub(MIRROR_RESPONSE)]));
+    assert!(is_ascending(&[UNTRUSTED_COPY, PACMAN]));
+    assert!(is_ascending(&[WAITING_RELAY, APT_AND_DNF.saturating_sub(MIRROR_RESPONSE)]));
+};
+
+const fn is_ascending(times: &[Duration]) -> bool {
+    match times {
+        [first, second, ..] => first.as_micros() < second.as_micros() && is_ascending(times.split_at(1).1),
+        _ => true,
+    }
+}
