@@ -272,6 +272,25 @@ fn another_node_resumes_the_download_when_the_fetching_node_dies() {
 }
 
 #[test]
+fn peers_response_that_upstream_completes_is_logged_as_a_miss() {
+    let origin = Origin::start();
+    let mut site = start_site(2, &origin);
+    let body = pseudo_random_bytes(1, 500_000);
+    origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(200_000)));
+    let [_first, mut second] = [0, 1].map(|node| {
+        let mut client = send_get_without_reading(&site[node], &origin.url(RPM_PATH));
+        assert!(client.read_head().is_some() && client.read(200_000) == body[..200_000]);
+        client
+    });
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    site[0].kill();
+    assert!(second.read(300_000) == body[200_000..]);
+    let access_log = || std::fs::read_to_string(site[1].dir().join("state/access.log")).unwrap_or_default();
+    site[1].wait_for(|| access_log().contains(RPM_PATH));
+    assert!(access_log().contains("HIER_DIRECT") && !access_log().contains("SIBLING_HIT"), "{}", access_log());
+}
+
+#[test]
 fn transfer_continues_from_another_source_when_the_sending_peer_dies_or_freezes() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);

@@ -8,9 +8,10 @@ use http::{HeaderValue, Method, StatusCode};
 use super::client::ClientConnectionState;
 use crate::content::Url;
 use crate::fault::Fault;
+use crate::fetch::Download;
 use crate::os::clock::Timestamp;
 use crate::proxy::privacy::name_failed_private_request;
-use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
+use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse, ResponseContent};
 use crate::telemetry::{AccessRecord, ByteSource, Outcome, RequestedContentKind};
 use crate::upstream::ClientPresence;
 use crate::upstream::host_and_port;
@@ -25,6 +26,8 @@ pub(super) struct ResponseRecorder {
     content_kind: RequestedContentKind,
     status: StatusCode,
     outcome: Outcome,
+    /// The download that a response from a peer reads. It can still turn to upstream.
+    peer_download: Option<Arc<Download>>,
     bytes: u64,
     fault: Option<&'static str>,
     /// The `Fault::cause_label` of the error that was sent instead of the content.
@@ -79,6 +82,7 @@ impl ResponseRecorder {
             content_kind: RequestedContentKind::Other,
             status: StatusCode::OK,
             outcome: Outcome::Error,
+            peer_download: None,
             bytes: 0,
             fault: None,
             error_cause: None,
@@ -122,6 +126,9 @@ impl ResponseRecorder {
         // count as a cache miss.
         let is_absent = matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE);
         self.outcome = if is_absent && response.outcome == Outcome::Miss { Outcome::Pass } else { response.outcome };
+        if let (Outcome::PeerHit, ResponseContent::Partial(reader, _)) = (self.outcome, &response.content) {
+            self.peer_download = Some(reader.download.clone());
+        }
         if matches!(self.outcome, Outcome::Error | Outcome::Denied) {
             // `ProxyResponse::from_fault` ends this header with the cause. A redirect to upstream does not have it.
             let cause = header_text(response.headers.get("cache-status")).and_then(|text| text.rsplit_once("detail="));
@@ -202,6 +209,10 @@ impl Drop for ResponseRecorder {
     fn drop(&mut self) {
         if self.is_suspended {
             return;
+        }
+        if let Some(server) = self.peer_download.as_ref().and_then(|download| download.upstream_supplier()) {
+            self.outcome = Outcome::Miss;
+            self.log_details.iter_mut().for_each(|details| details.from = Some(server.into()));
         }
         let service = &self.client.service;
         service.telemetry.count_request(self.outcome, self.content_kind, !self.ended, self.fault);
