@@ -1,14 +1,14 @@
 //! A model of many machines that download the same files at once. Each machine runs a node and its only client, so the
 //! network between the nodes is all that limits them.
 //!
-//! Time advances in steps, and a byte moves on by one node in each step. A download reads from one source at a time,
-//! and runs no trials of other sources. Packets have no headers and are not lost.
+//! Time advances in steps, and a byte moves on by one node in each step. Packets have no headers and are not lost.
 
 use std::time::Duration;
 
-use imirror_protocol::chains::{Assignment, ChainInput, DownloadProgress, LeaderSource};
+use imirror_protocol::chains::{ChainInput, DownloadProgress};
 use imirror_protocol::{Input, Key, LeaseRequestDetails, NodeId, Output};
 
+use crate::download::{Download, DownloadRequest, Offer};
 use crate::world::{MILLISECOND, Micros, SECOND, World};
 
 mod lan;
@@ -18,9 +18,6 @@ pub use lan::Lan;
 
 /// The number of files that a client requests at once, as apt does.
 const PIPELINE_DEPTH: usize = 10;
-
-/// The time after which a download gives up on a peer that has lost power, as in the daemon.
-const SILENT_PEER_TIMEOUT: Micros = 900 * MILLISECOND;
 
 /// A run stops after this multiple of the time of one copy.
 const TIME_LIMIT_FACTOR: f64 = 15.0;
@@ -37,7 +34,7 @@ pub struct Crowd<'a> {
 }
 
 /// A node and its client.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct Machine {
     /// The time from the start of the run until the client starts.
     pub delay: Micros,
@@ -49,24 +46,9 @@ pub struct Machine {
     pub is_excused: bool,
     /// The bytes that the node has of each file that it has started.
     received: Vec<u64>,
-    downloads: Vec<Download>,
+    /// The running downloads, each with the number of its file.
+    downloads: Vec<(usize, Download)>,
     took: Option<Micros>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Download {
-    file: usize,
-    source: Source,
-    is_following: bool,
-    /// When the source's first byte can arrive, and later when the source was last known to be up.
-    heard_at: Micros,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Source {
-    Undecided,
-    Upstream,
-    Peer(usize),
 }
 
 /// The result of a run. Bytes are counted in copies of all files together.
@@ -140,7 +122,7 @@ impl<'a> Crowd<'a> {
             self.step();
         }
         for node in 0..self.machines.len() {
-            self.machines[node].downloads.clone().into_iter().for_each(|download| self.end(node, download, false));
+            std::mem::take(&mut self.machines[node].downloads).into_iter().for_each(|(_, it)| self.end(node, it));
         }
         // Let the nodes notice that they are idle.
         self.machines.iter_mut().for_each(|machine| machine.received.resize(self.files.len(), 0));
@@ -155,7 +137,7 @@ impl<'a> Crowd<'a> {
         self.world.run(Duration::from_micros(self.hop_delay));
         self.move_bytes();
         for node in self.world.running_nodes() {
-            self.check_downloads(node);
+            self.advance_downloads(node, None);
             self.request_files(node);
         }
         while let Some((node, output)) = self.world.crowd_outputs.pop_front() {
@@ -164,46 +146,60 @@ impl<'a> Crowd<'a> {
     }
 
     fn move_bytes(&mut self) {
-        let (mut flows, mut files) = (Vec::new(), Vec::new());
+        let (mut flows, mut receivers, mut relayed) = (Vec::new(), Vec::new(), Vec::new());
         for (to, machine) in self.machines.iter().enumerate().filter(|(node, _)| self.world.is_responsive(*node)) {
-            for &Download { file, source, .. } in machine.downloads.iter().filter(|it| it.heard_at <= self.world.now) {
-                let (from, available) = match source {
-                    Source::Upstream => (None, self.files[file].1),
-                    Source::Peer(peer) if self.world.is_responsive(peer) => {
-                        (Some(peer), self.machines[peer].received.get(file).copied().unwrap_or(0))
+            for (index, (file, download)) in machine.downloads.iter().enumerate() {
+                for connection in download.open_connections() {
+                    let available = match connection.peer {
+                        None => u64::MAX,
+                        Some(peer) if self.world.is_responsive(peer) => self.machines[peer].received[*file],
+                        Some(_) => 0,
+                    };
+                    relayed.extend(connection.peer.map(|peer| (peer, *file)));
+                    let wanted = available.min(connection.range.end).saturating_sub(connection.range.start);
+                    if wanted > 0 {
+                        flows.push(Flow { from: connection.peer, to, wanted, granted: 0 });
+                        receivers.push((index, connection.id));
                     }
-                    _ => continue,
-                };
-                if available > machine.received[file] {
-                    flows.push(Flow { from, to, wanted: available - machine.received[file], granted: 0 });
-                    files.push(file);
                 }
             }
         }
         let step = self.hop_delay;
         self.change_lan(|lan| lan.share(step, &mut flows));
-        flows.iter().zip(files).for_each(|(flow, file)| self.machines[flow.to].received[file] += flow.granted);
+        for (flow, (index, id)) in flows.iter().zip(receivers) {
+            let machine = &mut self.machines[flow.to];
+            let (file, download) = &mut machine.downloads[index];
+            download.receive(&mut self.world.nodes[flow.to], self.world.now, id, flow.granted);
+            machine.received[*file] = download.present();
+        }
+        self.machines
+            .iter_mut()
+            .flat_map(|it| &mut it.downloads)
+            .for_each(|(_, download)| download.has_peer_readers = false);
+        for (peer, file) in relayed {
+            self.machines[peer]
+                .downloads
+                .iter_mut()
+                .for_each(|(own, download)| download.has_peer_readers |= *own == file);
+        }
     }
 
-    fn check_downloads(&mut self, node: usize) {
-        for index in (0..self.machines[node].downloads.len()).rev() {
-            let (download, now) = (self.machines[node].downloads[index], self.world.now);
-            let (key, size) = self.files[download.file];
-            if self.machines[node].received[download.file] == size {
-                self.end(node, download, true);
-            } else if let Source::Peer(peer) = download.source {
-                if self.world.is_responsive(peer) && download.file < self.machines[peer].received.len() {
-                    self.machines[node].downloads[index].heard_at = now.max(download.heard_at);
-                } else if now >= download.heard_at + SILENT_PEER_TIMEOUT || self.world.is_responsive(peer) {
-                    let peer = self.world.nodes[peer].id;
-                    self.set_source(node, key, Source::Undecided, download.is_following);
-                    match download.is_following {
-                        true => self.report(node, ChainInput::SourceFailed(key, peer)),
-                        false => self.lead(node, key, Some(peer)),
-                    }
-                }
+    /// Advances the downloads of `node`, after the one that `output` concerns has handled it.
+    fn advance_downloads(&mut self, node: usize, output: Option<&Output>) {
+        let mut downloads = std::mem::take(&mut self.machines[node].downloads);
+        for (file, download) in &mut downloads {
+            if let Some(output) = output.filter(|output| Download::key_in(output) == Some(download.request.key)) {
+                download.handle_output(self.world, output);
             }
+            download.advance(self.world, |_, peer| match self.machines[peer].received.get(*file) {
+                None => Offer::Nothing,
+                Some(received) if *received == self.files[*file].1 => Offer::Cached,
+                Some(_) => Offer::RunningDownload,
+            });
+            download.inputs.drain(..).for_each(|input| self.world.handle_input(node, input));
         }
+        downloads.extract_if(.., |(_, download)| download.is_complete()).for_each(|(_, it)| self.end(node, it));
+        self.machines[node].downloads = downloads;
     }
 
     fn request_files(&mut self, node: usize) {
@@ -216,108 +212,31 @@ impl<'a> Crowd<'a> {
                 return;
             };
             machine.received.push(0);
-            machine.downloads.push(Download { file, source: Source::Undecided, is_following: false, heard_at: 0 });
-            match machine.ignores_chains {
-                true => self.lead(node, key, None),
-                false => self.report(node, ChainInput::Join { key, size: Some(size) }),
-            }
+            let (joins_chain, lease_details) = (!machine.ignores_chains, LeaseRequestDetails::default());
+            let request =
+                DownloadRequest { node, key, size, has_digest: true, joins_chain, replica_of: None, lease_details };
+            machine.downloads.push((file, Download::new(self.world, request)));
+            self.advance_downloads(node, None);
         }
     }
 
-    fn end(&mut self, node: usize, download: Download, is_stored: bool) {
-        let progress = self.progress_of(node, &download);
-        self.machines[node].downloads.retain(|running| running.file != download.file);
+    fn end(&mut self, node: usize, download: Download) {
+        let is_stored = download.is_complete();
         if is_stored {
-            self.world.handle_input(node, Input::Stored(progress.key));
+            self.world.handle_input(node, Input::Stored(download.request.key));
         }
-        self.world.handle_input(node, Input::Ended { key: progress.key, stored: is_stored });
-        self.report(node, ChainInput::Leave { progress, is_stored });
-    }
-
-    fn progress_of(&self, node: usize, download: &Download) -> DownloadProgress {
-        let (machine, (key, size)) = (&self.machines[node], self.files[download.file]);
-        let source = match download.source {
-            Source::Undecided => None,
-            Source::Upstream => Some(LeaderSource::Upstream),
-            Source::Peer(peer) => Some(LeaderSource::Peer(self.world.nodes[peer].id)),
-        };
-        let received = machine.received[download.file] * if machine.exaggerates { 100 } else { 1 };
-        DownloadProgress { key, size, received, source }
-    }
-
-    fn report(&mut self, node: usize, input: ChainInput) {
-        self.world.handle_input(node, Input::Chain(input));
-    }
-
-    fn download_mut(&mut self, node: usize, key: Key) -> Option<&mut Download> {
-        self.machines[node].downloads.iter_mut().find(|download| self.files[download.file].0 == key)
-    }
-
-    /// Returns whether the download of `key` reads from outside the chain, or has ended.
-    fn is_leading(&mut self, node: usize, key: Key) -> bool {
-        self.download_mut(node, key).is_none_or(|it| !it.is_following && it.source != Source::Undecided)
-    }
-
-    fn set_source(&mut self, node: usize, key: Key, source: Source, is_following: bool) {
-        let latency = if source == Source::Upstream { self.world.network.upstream_latency } else { self.hop_delay };
-        let heard_at = self.world.now + latency;
-        if let Some(download) = self.download_mut(node, key) {
-            *download = Download { source, is_following, heard_at, ..*download };
-        }
-    }
-
-    fn source_for(&self, peer: Option<NodeId>) -> Source {
-        peer.map_or(Source::Upstream, |peer| Source::Peer(self.world.index_of_node(peer)))
-    }
-
-    /// Gets a file from a peer that has it, or else requests the download lease.
-    fn lead(&mut self, node: usize, key: Key, broken: Option<NodeId>) {
-        let Some(plan) = self.world.nodes[node].cluster.as_ref().map(|it| it.plan_download_from_peers(key)) else {
-            return;
-        };
-        let asks_coordinator = self.machines[node].ignores_chains && plan.has_single_source();
-        match plan.sources.iter().find(|holder| Some(holder.peer) != broken && !asks_coordinator) {
-            Some(holder) => self.set_source(node, key, self.source_for(Some(holder.peer)), false),
-            None => {
-                self.set_source(node, key, Source::Undecided, false);
-                self.request_lease(node, key, broken);
-            }
-        }
-    }
-
-    fn request_lease(&mut self, node: usize, key: Key, broken: Option<NodeId>) {
-        self.world.handle_input(node, Input::RequestLease { key, broken, details: LeaseRequestDetails::default() });
-    }
-
-    fn handle_lease_response(&mut self, node: usize, key: Key, peer: Option<NodeId>) {
-        if self.download_mut(node, key).is_some_and(|it| it.source == Source::Undecided && !it.is_following) {
-            self.set_source(node, key, self.source_for(peer), false);
-        }
+        download.finish(self.world, is_stored).into_iter().for_each(|input| self.world.handle_input(node, input));
     }
 
     fn carry_out(&mut self, node: usize, output: Output) {
-        match output {
-            Output::Assigned { key, assignment: Assignment::Follow(peer) } => {
-                self.world.handle_input(node, Input::Ended { key, stored: false });
-                self.set_source(node, key, self.source_for(Some(peer)), true);
-            }
-            Output::Assigned { key, assignment: Assignment::Lead { replaces } } if !self.is_leading(node, key) => {
-                self.lead(node, key, replaces);
-            }
-            Output::InvitedToLead { key, source } => {
-                if let Some(&mut Download { source: Source::Peer(leader), .. }) = self.download_mut(node, key) {
-                    self.set_source(node, key, self.source_for(source.peer()), false);
-                    self.report(node, ChainInput::TookLead(key));
-                    self.request_lease(node, key, Some(self.world.nodes[leader].id));
-                }
-            }
-            Output::MeasureProgress => {
-                let downloads = self.machines[node].downloads.iter().map(|it| self.progress_of(node, it)).collect();
-                self.report(node, ChainInput::Progress(downloads));
-            }
-            Output::Granted { key, .. } => self.handle_lease_response(node, key, None),
-            Output::Follow { key, peer } => self.handle_lease_response(node, key, Some(peer)),
-            _ => {}
+        if let Output::MeasureProgress = output {
+            let factor = if self.machines[node].exaggerates { 100 } else { 1 };
+            let downloads = self.machines[node].downloads.iter().map(|(_, download)| download.progress());
+            let reported =
+                downloads.map(|progress| DownloadProgress { received: factor * progress.received, ..progress });
+            self.world.handle_input(node, Input::Chain(ChainInput::Progress(reported.collect())));
+        } else if Download::key_in(&output).is_some() {
+            self.advance_downloads(node, Some(&output));
         }
     }
 }

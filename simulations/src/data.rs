@@ -4,23 +4,28 @@
 //! node that relays a download never has more bytes than its source. A dishonest node (`is_dishonest`) advertises
 //! objects that it does not have, serves corrupt bytes, and accepts download leases without downloading. A node detects
 //! corrupt bytes immediately, because the daemon verifies every 64 KiB block, and detects a silent peer by a timeout.
+//!
+//! As in a real site, some files have no digest, and some nodes know only download leases and join no chains.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use imirror_protocol::chains::{Assignment, ChainInput, LeaderSource};
+use imirror_protocol::download::HeldLease;
 use imirror_protocol::message::{PurgeCause, PurgeTarget};
 use imirror_protocol::wire::BoundedVec;
 use imirror_protocol::{
     DownloadRoute, Input, Key, LeaseRequestDetails, NodeId, ObjectVersion, Output, PeerRequestOutcome,
 };
 
+use crate::download::{Download, DownloadRequest, Offer};
 use crate::world::{MILLISECOND, Micros, SECOND, World};
 use crate::zones::SharedLink;
 
-/// A download gives up on a peer that has the whole object if the peer sends nothing for this long.
-const PEER_STALL_TIMEOUT: Micros = 250 * MILLISECOND;
-/// A download gives up on a peer that is itself still downloading the object if the peer sends nothing for this long.
-const RELAYING_PEER_STALL_TIMEOUT: Micros = 2 * SECOND;
+/// One in this many files has no digest.
+const FILES_PER_FILE_WITHOUT_DIGEST: u8 = 4;
+/// One in this many nodes joins no chains, like a node of version 0.9.
+const NODES_PER_NODE_WITHOUT_CHAINS: usize = 6;
 /// A client switches to another node if its node is unresponsive for this long.
 const CLIENT_FAILOVER_TIMEOUT: Micros = SECOND;
 /// Every request for a download lease must get a response within this time, whatever faults occur.
@@ -39,7 +44,9 @@ pub struct DataPlane {
     /// The bytes that have crossed each zone's link in either direction, by key and zone.
     pub link_bytes: BTreeMap<(Key, usize), u64>,
     stored: BTreeMap<usize, BTreeSet<Key>>,
-    downloads: BTreeMap<(usize, Key), Download>,
+    downloads: BTreeMap<(usize, Key), Box<Download>>,
+    /// The running downloads whose files are only passed on to their readers.
+    temporary: BTreeSet<(usize, Key)>,
     client_requests: Vec<ClientRequest>,
     /// The bytes downloaded from upstream, by key.
     pub upstream_bytes: BTreeMap<Key, u64>,
@@ -78,40 +85,12 @@ pub struct DataPlane {
     next_load_report_at: Micros,
 }
 
-#[derive(Debug)]
-struct Download {
-    source: DownloadSource,
-    present: u64,
-    size: u64,
-    /// The peers to try next if the current source of the download fails.
-    sources: VecDeque<NodeId>,
-    leased: bool,
-    keep: bool,
-    copy: bool,
-    ready_at: Micros,
-    /// The time at which the download switched to its current source, and the number of bytes that it had by then.
-    source_since: (Micros, u64),
-    progress_at: Micros,
-    reported_at: Micros,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DownloadSource {
-    AwaitingLease,
-    Upstream,
-    /// The download has no source, because the node is simulated as dishonest: it has agreed to download the object for
-    /// all nodes, but does not do so.
-    Nothing,
-    Peer(usize),
-}
-
-impl DownloadSource {
-    const fn peer(self) -> Option<usize> {
-        match self {
-            Self::Peer(peer) => Some(peer),
-            _ => None,
-        }
-    }
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DownloadCause {
+    Client,
+    /// Another node has asked this one to download on its behalf.
+    Delegation,
+    ReplicaOf(NodeId),
 }
 
 #[derive(Debug)]
@@ -137,6 +116,12 @@ impl DataPlane {
     /// Returns the nodes that have `key` in their cache.
     pub fn nodes_with_object(&self, key: Key) -> Vec<usize> {
         self.stored.iter().filter(|(_, keys)| keys.contains(&key)).map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the nodes that are downloading `key` from upstream.
+    pub fn nodes_reading_upstream(&self, key: Key) -> impl Iterator<Item = usize> {
+        let downloads = self.downloads.values().filter(move |download| download.request.key == key);
+        downloads.filter(|it| it.progress().source == Some(LeaderSource::Upstream)).map(|it| it.request.node)
     }
 
     /// Returns the subset of `nodes` that have `key` in their cache.
@@ -177,7 +162,7 @@ impl DataPlane {
     fn readable_bytes(&self, node: usize, key: Key) -> Option<u64> {
         let bytes_for = |key: Key| match self.has_cached(node, key) {
             true => self.sizes.get(&key).copied(),
-            false => self.downloads.get(&(node, key)).map(|download| download.present),
+            false => self.downloads.get(&(node, key)).map(|download| download.present()),
         };
         let other_key =
             |(digest, url): (&Key, &Key)| [(*digest, *url), (*url, *digest)].into_iter().find(|(one, _)| *one == key);
@@ -245,89 +230,94 @@ impl World {
         }
         self.handle_input(node, Input::Requested(key));
         if !self.data.has_cached(node, key) && !self.data.downloads.contains_key(&(node, key)) {
-            self.begin_download(node, key, None);
+            self.begin_download(node, key, DownloadCause::Client);
         }
     }
 
-    fn begin_download(&mut self, node: usize, key: Key, copy_from: Option<NodeId>) {
+    fn begin_download(&mut self, node: usize, key: Key, cause: DownloadCause) {
         let Some(cluster) = &self.nodes[node].cluster else { return };
-        let plan = cluster.plan_download_from_peers(key);
-        let copy = copy_from.is_some();
-        let mut sources: VecDeque<NodeId> = copy_from.into_iter().collect();
-        if copy || !plan.has_single_source() {
-            sources.extend(plan.sources.iter().map(|source| source.peer).filter(|peer| Some(*peer) != copy_from));
-        }
-        let size = self.data.sizes.get(&key).copied().unwrap_or(1);
-        let download = Download {
-            source: DownloadSource::AwaitingLease,
-            present: 0,
-            size,
-            sources,
-            leased: false,
-            keep: plan.keep || copy,
-            copy,
-            ready_at: self.now,
-            source_since: (self.now, 0),
-            progress_at: self.now,
-            reported_at: self.now,
+        match cause == DownloadCause::Client && !cluster.plan_download_from_peers(key).keep {
+            true => self.data.temporary.insert((node, key)),
+            false => self.data.temporary.remove(&(node, key)),
         };
-        self.data.downloads.insert((node, key), download);
-        self.switch_to_next_source(node, key, None);
+        let (size, alias) = (self.data.sizes.get(&key).copied().unwrap_or(1), self.data.aliases.get(&key).copied());
+        let is_url =
+            key.0[0].is_multiple_of(FILES_PER_FILE_WITHOUT_DIGEST) || self.data.aliases.values().any(|it| *it == key);
+        let has_digest = alias.is_some() || !is_url;
+        let request = DownloadRequest {
+            node,
+            key,
+            size,
+            has_digest,
+            joins_chain: has_digest
+                && cause == DownloadCause::Client
+                && !(node + 1).is_multiple_of(NODES_PER_NODE_WITHOUT_CHAINS),
+            replica_of: if let DownloadCause::ReplicaOf(peer) = cause { Some(peer) } else { None },
+            lease_details: LeaseRequestDetails { alias, size: Some(size), can_delegate: true },
+        };
+        self.data.downloads.insert((node, key), Box::new(Download::new(self, request)));
+        self.advance_download(node, key, None);
         self.schedule_download_step(MILLISECOND);
     }
 
-    /// Switches a download to its next candidate peer, or requests a download lease if no candidate is left.
-    fn switch_to_next_source(&mut self, node: usize, key: Key, broken: Option<NodeId>) {
-        let own = self.nodes[node].id;
-        let now = self.now;
-        let Some(download) = self.data.downloads.get_mut(&(node, key)) else { return };
-        download.progress_at = now;
-        if let Some(peer) = download.sources.pop_front().filter(|peer| *peer != own) {
-            return self.download_from_peer(node, key, peer);
-        }
-        if download.copy {
-            self.data.downloads.remove(&(node, key));
-            return self.handle_input(node, Input::Copied { key, done: false });
-        }
-        download.source = DownloadSource::AwaitingLease;
-        download.keep = true;
-        let details = LeaseRequestDetails {
-            alias: self.data.aliases.get(&key).copied(),
-            size: Some(download.size),
-            can_delegate: true,
+    /// Advances a download, after it has handled `output`.
+    fn advance_download(&mut self, node: usize, key: Key, output: Option<&Output>) {
+        let Some(mut download) = self.data.downloads.remove(&(node, key)) else {
+            if let Some(Output::Granted { .. } | Output::Routed { .. }) = output {
+                self.handle_input(node, Input::Ended { key, stored: false });
+            }
+            return;
         };
-        if std::mem::take(&mut download.leased) {
-            self.handle_input(node, Input::Ended { key, stored: false });
+        output.into_iter().for_each(|output| download.handle_output(self, output));
+        download.advance(self, |world, peer| match world.data.has_cached(peer, key) {
+            true if world.nodes[peer].is_dishonest => Offer::Corrupt,
+            true => Offer::Cached,
+            false => world.data.readable_bytes(peer, key).map_or(Offer::Nothing, |_| Offer::RunningDownload),
+        });
+        if std::mem::take(&mut download.upstream_requests) > 0 && !self.nodes[node].is_dishonest {
+            self.count_upstream_fetch(node, key);
         }
-        self.handle_input(node, Input::RequestLease { key, broken, details });
-    }
-
-    fn download_from_peer(&mut self, node: usize, key: Key, peer: NodeId) {
-        let (now, source) = (self.now, self.index_of_node(peer));
-        let round_trip = 2 * (self.network.latency.1 + self.inter_zone_delay(node, source));
-        if let Some(download) = self.data.downloads.get_mut(&(node, key)) {
-            download.source = DownloadSource::Peer(source);
-            download.ready_at = now + round_trip;
-            download.source_since = (now, download.present);
-            download.progress_at = now + round_trip;
-            self.handle_input(node, Input::RequestStarted(peer));
+        if self.nodes[node].is_dishonest && download.lease != HeldLease::None {
+            download.inputs.push(Input::Progress(key));
+        }
+        self.check_lease_response_time(&mut download);
+        let inputs = std::mem::take(&mut download.inputs);
+        self.data.downloads.insert((node, key), download);
+        for input in inputs {
+            self.data.corrupt_transfers +=
+                u64::from(matches!(input, Input::RequestFinished { outcome: PeerRequestOutcome::Wrong, .. }));
+            self.handle_input(node, input);
         }
     }
 
     /// Carries out a state machine output that concerns caches or downloads.
     pub(crate) fn handle_data_plane_output(&mut self, node: usize, output: Output) {
-        match output {
-            Output::Granted { key, shared } => self.handle_lease_granted(node, key, shared),
-            Output::Follow { key, peer } if self.is_awaiting_download_lease(node, key) => {
-                self.download_from_peer(node, key, peer)
+        if let Some(key) = Download::key_in(&output) {
+            // Other nodes may depend on the copy of a node whose source the tracker or the coordinator has chosen.
+            if !matches!(output, Output::Assigned { assignment: Assignment::Lead { replaces: None }, .. }) {
+                self.data.temporary.remove(&(node, key));
             }
-            Output::Routed { key, route } => self.download_via_route(node, key, route),
+            self.advance_download(node, key, Some(&output));
+        }
+        match output {
+            Output::Granted { shared, .. } => self.data.unshared_fetches += u64::from(!shared),
+            Output::Routed { key, route: DownloadRoute::Parent(parent) } => {
+                let parent = self.index_of_node(parent);
+                if self.is_responsive(parent) && self.data.readable_bytes(parent, key).is_none() {
+                    self.begin_download(parent, key, DownloadCause::Delegation);
+                }
+            }
+            Output::MeasureProgress => {
+                let downloads = self.data.downloads.range((node, Key([0; 16]))..(node + 1, Key([0; 16])));
+                let progress = downloads.map(|(_, download)| download.progress()).collect();
+                self.handle_input(node, Input::Chain(ChainInput::Progress(progress)));
+            }
             Output::Copy { key, from } => {
                 if self.data.has_cached(node, key) || self.data.downloads.contains_key(&(node, key)) {
                     let done = self.data.has_cached(node, key);
                     self.handle_input(node, Input::Copied { key, done });
                 } else {
-                    self.begin_download(node, key, Some(from));
+                    self.begin_download(node, key, DownloadCause::ReplicaOf(from));
                 }
             }
             Output::HandedOver { key, to } => self.data.handovers.push((node, key, to)),
@@ -344,51 +334,12 @@ impl World {
         }
     }
 
-    fn download_via_route(&mut self, node: usize, key: Key, route: DownloadRoute) {
-        let Some((peer, _)) = route.source_peer_and_key(key).filter(|_| self.is_awaiting_download_lease(node, key))
-        else {
-            return self.handle_lease_granted(node, key, true);
-        };
-        self.data.downloads.entry((node, key)).and_modify(|download| download.leased = true);
-        let parent = self.index_of_node(peer);
-        if route == DownloadRoute::Parent(peer)
-            && self.is_responsive(parent)
-            && self.data.readable_bytes(parent, key).is_none()
-        {
-            self.begin_download(parent, key, None);
-            self.data.downloads.entry((parent, key)).and_modify(|download| download.keep = true);
-        }
-        self.download_from_peer(node, key, peer);
-    }
-
-    fn is_awaiting_download_lease(&self, node: usize, key: Key) -> bool {
-        self.data.downloads.get(&(node, key)).is_some_and(|download| download.source == DownloadSource::AwaitingLease)
-    }
-
-    fn handle_lease_granted(&mut self, node: usize, key: Key, shared: bool) {
-        let is_redundant = self.is_upstream_download_redundant(node, key);
-        let refetch_reason = self.refetch_reason(key);
-        let (ready_at, is_dishonest) = (self.now + self.network.upstream_latency, self.nodes[node].is_dishonest);
-        let Some(download) = self
-            .data
-            .downloads
-            .get_mut(&(node, key))
-            .filter(|download| download.source == DownloadSource::AwaitingLease)
-        else {
-            return self.handle_input(node, Input::Ended { key, stored: false });
-        };
-        download.leased = true;
-        download.ready_at = ready_at;
-        download.source_since = (ready_at, download.present);
-        download.progress_at = ready_at;
-        download.source = if is_dishonest { DownloadSource::Nothing } else { DownloadSource::Upstream };
-        if !is_dishonest {
-            *self.data.upstream_fetches.entry(key).or_default() += 1;
-            self.data.unshared_fetches += u64::from(!shared);
-            self.data.redundant += u64::from(is_redundant);
-            if self.data.upstream_fetches[&key] > 1 && !is_redundant {
-                *self.data.repeated.entry(refetch_reason).or_default() += 1;
-            }
+    fn count_upstream_fetch(&mut self, node: usize, key: Key) {
+        let (is_redundant, reason) = (self.is_upstream_download_redundant(node, key), self.refetch_reason(key));
+        *self.data.upstream_fetches.entry(key).or_default() += 1;
+        self.data.redundant += u64::from(is_redundant);
+        if self.data.upstream_fetches[&key] > 1 && !is_redundant {
+            *self.data.repeated.entry(reason).or_default() += 1;
         }
     }
 
@@ -405,13 +356,11 @@ impl World {
     }
 
     fn is_upstream_download_redundant(&self, node: usize, key: Key) -> bool {
-        let is_downloading = |other: usize| {
-            self.data.downloads.get(&(other, key)).is_some_and(|download| download.source == DownloadSource::Upstream)
-        };
+        let downloading: Vec<usize> = self.data.nodes_reading_upstream(key).collect();
         let is_usable =
             |other: usize| self.can_reach(node, other) && self.is_responsive(other) && !self.nodes[other].is_dishonest;
         (0..self.nodes.len()).any(|other| {
-            other != node && is_usable(other) && (self.data.has_cached(other, key) || is_downloading(other))
+            other != node && is_usable(other) && (self.data.has_cached(other, key) || downloading.contains(&other))
         })
     }
 
@@ -435,29 +384,22 @@ impl World {
 
     fn transfer_bytes_for_step(&mut self, step: Micros) {
         let now = self.now;
-        let can_receive = |world: &Self, node: usize, source: DownloadSource, key: Key, present: u64| match source {
-            DownloadSource::Upstream => true,
-            DownloadSource::Peer(peer) => {
-                world.can_reach(node, peer)
-                    && world.is_responsive(peer)
-                    && world.is_disk_responsive(peer)
-                    && !world.nodes[peer].is_dishonest
-                    && world.data.readable_bytes(peer, key).is_some_and(|available| available > present)
+        let can_work = |node: usize| self.is_responsive(node) && self.is_disk_responsive(node);
+        let (mut flows, mut relayed) = (Vec::new(), BTreeSet::new());
+        for (&(node, key), download) in self.data.downloads.iter().filter(|((node, _), _)| can_work(*node)) {
+            for connection in download.open_connections() {
+                relayed.extend(connection.peer.map(|peer| (peer, key)));
+                let available = match connection.peer {
+                    _ if self.nodes[connection.peer.unwrap_or(node)].is_dishonest => None,
+                    None => Some(u64::MAX),
+                    Some(peer) => {
+                        self.data.readable_bytes(peer, key).filter(|_| self.can_reach(node, peer) && can_work(peer))
+                    }
+                };
+                let wanted = available.unwrap_or(0).min(connection.range.end).saturating_sub(connection.range.start);
+                flows.extend((wanted > 0).then_some((node, connection.peer, key, connection.id, wanted)));
             }
-            DownloadSource::AwaitingLease | DownloadSource::Nothing => false,
-        };
-        let active_downloads: Vec<(usize, Key, DownloadSource)> = self
-            .data
-            .downloads
-            .iter()
-            .filter(|(_, download)| download.ready_at <= now && download.present < download.size)
-            .filter(|((node, key), download)| {
-                self.is_responsive(*node)
-                    && self.is_disk_responsive(*node)
-                    && can_receive(self, *node, download.source, *key, download.present)
-            })
-            .map(|((node, key), download)| (*node, *key, download.source))
-            .collect();
+        }
         let active_requests: Vec<usize> = (0..self.data.client_requests.len())
             .filter(|index| {
                 let request = &self.data.client_requests[*index];
@@ -470,41 +412,32 @@ impl World {
             })
             .collect();
         let mut users: BTreeMap<usize, u64> = BTreeMap::new();
-        for (_, _, source) in &active_downloads {
-            if let DownloadSource::Peer(peer) = source {
-                *users.entry(*peer).or_default() += 1;
-            }
-        }
+        flows.iter().filter_map(|(_, source, ..)| *source).for_each(|peer| *users.entry(peer).or_default() += 1);
         active_requests.iter().for_each(|index| *users.entry(self.data.client_requests[*index].node).or_default() += 1);
         let mut link_users: BTreeMap<SharedLink, u64> = BTreeMap::new();
-        for (node, _, source) in &active_downloads {
-            self.shared_links_crossed(source.peer(), *node)
+        for (node, source, ..) in &flows {
+            self.shared_links_crossed(*source, *node)
                 .into_iter()
                 .for_each(|it| *link_users.entry(it).or_default() += 1);
         }
         let link_bytes_per_step = self.network.link_rate * step / SECOND;
-        for (node, key, source) in active_downloads {
-            let (share, available) = match source {
-                DownloadSource::Peer(peer) => {
-                    (link_bytes_per_step / users[&peer].max(1), self.data.readable_bytes(peer, key).unwrap_or(0))
-                }
-                _ => (u64::MAX, u64::MAX),
-            };
-            let bottlenecks = self.shared_links_crossed(source.peer(), node);
+        self.data.downloads.iter_mut().for_each(|(id, download)| download.has_peer_readers = relayed.contains(id));
+        for (node, source, key, id, wanted) in flows {
+            let share = source.map_or(u64::MAX, |peer| link_bytes_per_step / users[&peer]);
+            let bottlenecks = self.shared_links_crossed(source, node);
             let share = bottlenecks
                 .iter()
                 .map(|it| self.bandwidth_of(*it) * step / SECOND / link_users[it])
                 .fold(share, u64::min);
             let Some(download) = self.data.downloads.get_mut(&(node, key)) else { continue };
-            let bytes = share.max(1).min(download.size.min(available).saturating_sub(download.present));
-            download.present += bytes;
-            download.progress_at = now;
+            let bytes = share.clamp(1, wanted);
+            download.receive(&mut self.nodes[node], now, id, bytes);
             match source {
-                DownloadSource::Peer(peer) => {
+                Some(peer) => {
                     *self.data.served.entry(peer).or_default() += bytes;
                     *self.data.sent_to_peers.entry(peer).or_default() += bytes;
                 }
-                _ => *self.data.upstream_bytes.entry(key).or_default() += bytes,
+                None => *self.data.upstream_bytes.entry(key).or_default() += bytes,
             }
             for bottleneck in bottlenecks {
                 if let SharedLink::LinkInto(zone) | SharedLink::LinkOutOf(zone) = bottleneck {
@@ -525,98 +458,42 @@ impl World {
     }
 
     fn check_all_downloads(&mut self) {
-        let keys: Vec<(usize, Key)> = self.data.downloads.keys().copied().collect();
-        for (node, key) in keys {
-            if self.is_responsive(node) {
-                self.check_download_progress(node, key);
-            }
+        let running = self.data.downloads.iter().filter(|((node, _), _)| self.is_responsive(*node));
+        let states: Vec<_> =
+            running.map(|(id, download)| (*id, download.is_complete() || download.has_failed)).collect();
+        for ((node, key), has_ended) in states {
+            if has_ended { self.end_download(node, key) } else { self.advance_download(node, key, None) }
         }
     }
 
-    fn check_download_progress(&mut self, node: usize, key: Key) {
-        let now = self.now;
-        let Some(download) = self.data.downloads.get_mut(&(node, key)) else { return };
-        if download.leased && now >= download.reported_at + SECOND && download.present < download.size {
-            download.reported_at = now;
-            self.handle_input(node, Input::Progress(key));
-        }
-        let Some(download) = self.data.downloads.get(&(node, key)) else { return };
-        if download.present >= download.size {
-            return self.complete_download(node, key);
-        }
-        // Extend the download's timeout if the peer is slow to reach, as the daemon does.
-        let allowance = self.nodes[node].cluster.as_ref().map_or(Duration::ZERO, |cluster| match download.source {
-            DownloadSource::Peer(peer) => 2 * cluster.response_timeout_for(self.nodes[peer].id),
-            _ => cluster.extra_lease_response_time(),
-        });
-        let (source, silent_for) =
-            (download.source, now.saturating_sub(download.progress_at + allowance.as_micros() as Micros));
-        match source {
-            DownloadSource::AwaitingLease
-                if silent_for > LEASE_RESPONSE_TIME_MAX
-                    && self.has_been_responsive_for(node, LEASE_RESPONSE_TIME_MAX + LEASE_STARTUP_GRACE_PERIOD) =>
-            {
-                self.violations.push(format!(
-                    "node {node} waited {silent_for} µs for a download lease (simulation time: {now} µs)"
-                ));
-                self.switch_to_next_source(node, key, None);
-            }
-            DownloadSource::Peer(peer) if download.ready_at <= now => {
-                self.switch_source_if_peer_failed(node, key, peer, silent_for)
-            }
-            _ => {}
+    fn check_lease_response_time(&mut self, download: &mut Download) {
+        let (node, now) = (download.request.node, self.now);
+        let Some((since, cluster)) = download.awaits_lease_since.zip(self.nodes[node].cluster.as_ref()) else { return };
+        let waited = now.saturating_sub(since + cluster.extra_lease_response_time().as_micros() as Micros);
+        if waited > LEASE_RESPONSE_TIME_MAX
+            && self.has_been_responsive_for(node, LEASE_RESPONSE_TIME_MAX + LEASE_STARTUP_GRACE_PERIOD)
+        {
+            self.violations
+                .push(format!("node {node} waited {waited} µs for a download lease (simulation time: {now} µs)"));
+            download.awaits_lease_since = None;
         }
     }
 
-    fn switch_source_if_peer_failed(&mut self, node: usize, key: Key, peer: usize, silent_for: Micros) {
-        let available = self.data.readable_bytes(peer, key);
-        let alive = self.can_reach(node, peer) && self.is_responsive(peer);
-        let outcome = match available {
-            _ if alive && self.nodes[peer].is_dishonest && self.data.has_cached(peer, key) => {
-                self.data.corrupt_transfers += 1;
-                Some(PeerRequestOutcome::Wrong)
-            }
-            None if alive => Some(PeerRequestOutcome::NotHere),
-            _ if !alive && silent_for > PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Broken),
-            _ if self.data.has_cached(peer, key) && silent_for > PEER_STALL_TIMEOUT => {
-                Some(PeerRequestOutcome::Stalled)
-            }
-            _ if silent_for > RELAYING_PEER_STALL_TIMEOUT => Some(PeerRequestOutcome::Stalled),
-            _ => None,
-        };
-        if let Some(outcome) = outcome {
-            let id = self.nodes[peer].id;
-            self.handle_input(node, Input::RequestFinished { peer: id, outcome });
-            self.switch_to_next_source(node, key, Some(id));
-        }
-    }
-
-    fn complete_download(&mut self, node: usize, key: Key) {
+    fn end_download(&mut self, node: usize, key: Key) {
+        // The peers that read a temporary file keep it open until they have all of it.
+        let is_temporary = self.data.temporary.contains(&(node, key));
         let Some(download) = self.data.downloads.remove(&(node, key)) else { return };
-        if let DownloadSource::Peer(peer) = download.source {
-            let outcome = PeerRequestOutcome::Served(Duration::from_millis(1));
-            self.handle_input(node, Input::RequestFinished { peer: self.nodes[peer].id, outcome });
-        }
-        let (since, present_before) = download.source_since;
-        let source = download.source.peer().map(|peer| self.nodes[peer].id);
-        let took = Duration::from_micros(self.now.saturating_sub(since));
-        self.handle_input(node, Input::Downloaded { source, bytes: download.size - present_before, took });
-        if download.keep {
+        let is_stored = download.is_complete() && !is_temporary;
+        if is_stored {
             self.put_in_cache(node, key);
-        } else {
-            // The object was streamed to the node's clients without being cached.
-            for request in
-                self.data.client_requests.iter_mut().filter(|request| request.node == node && request.key == key)
-            {
-                request.received = download.size;
-            }
+        } else if download.is_complete() && download.has_peer_readers {
+            self.data.downloads.insert((node, key), download);
+            return;
+        } else if download.is_complete() {
+            let requests = self.data.client_requests.iter_mut().filter(|it| it.node == node && it.key == key);
+            requests.for_each(|request| request.received = download.request.size);
         }
-        if download.leased {
-            self.handle_input(node, Input::Ended { key, stored: true });
-        }
-        if download.copy {
-            self.handle_input(node, Input::Copied { key, done: true });
-        }
+        download.finish(self, is_stored).into_iter().for_each(|input| self.handle_input(node, input));
     }
 
     fn update_client_requests(&mut self) {
@@ -660,7 +537,7 @@ impl World {
             .collect();
         for (node, key) in orphans {
             if !self.data.downloads.contains_key(&(node, key)) {
-                self.begin_download(node, key, None);
+                self.begin_download(node, key, DownloadCause::Client);
             }
         }
     }
@@ -671,11 +548,8 @@ impl World {
         }
         self.data.next_load_report_at = self.now + SECOND;
         let mut users: BTreeMap<usize, usize> = BTreeMap::new();
-        for download in self.data.downloads.values() {
-            if let DownloadSource::Peer(peer) = download.source {
-                *users.entry(peer).or_default() += 1;
-            }
-        }
+        let connections = self.data.downloads.values().flat_map(|download| download.open_connections());
+        connections.filter_map(|connection| connection.peer).for_each(|peer| *users.entry(peer).or_default() += 1);
         self.data.client_requests.iter().for_each(|request| *users.entry(request.node).or_default() += 1);
         let awake: Vec<usize> = self.running_nodes().into_iter().filter(|node| self.is_responsive(*node)).collect();
         for node in awake {

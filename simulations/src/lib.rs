@@ -5,6 +5,7 @@
 pub mod checks;
 pub mod crowd;
 pub mod data;
+mod download;
 pub mod report;
 pub mod rng;
 pub mod scenarios;

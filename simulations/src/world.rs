@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use imirror_protocol::comparison::SourceComparison;
 use imirror_protocol::{
     Cluster, Config, ConnectionId, Incarnation, Input, Instant, Key, MessageTransport, NodeId, Output, PeerFault,
 };
@@ -85,7 +86,9 @@ pub struct Node {
     wake: Option<Micros>,
     connections: BTreeMap<NodeId, Vec<u64>>,
     link_free_at: Micros,
-    config: Config,
+    pub(crate) config: Config,
+    /// The rates of the sources of all the node's downloads.
+    pub(crate) comparison: SourceComparison,
     /// The peers that this node has ever connected to. The set survives a restart, like the daemon's file of peer
     /// addresses.
     known_peers: BTreeSet<usize>,
@@ -187,6 +190,7 @@ impl World {
             connections: BTreeMap::new(),
             link_free_at: 0,
             config: Config { addresses: vec![node_address(number)], ..Config::default() },
+            comparison: SourceComparison::new(0),
             known_peers: BTreeSet::new(),
             sent: 0,
             packets_sent: 0,
@@ -257,6 +261,7 @@ impl World {
         let now = Instant::from_micros(self.now + node.clock);
         let cluster = Cluster::new(node.config.clone(), node.id, Incarnation(node.wall_clock), self.rng.next(), now);
         node.cluster = Some(cluster);
+        node.comparison = SourceComparison::new(node.id.0[0]);
         node.wake = None;
         let stored: Vec<Key> = self.data.keys_cached_at(number).collect();
         for key in stored {

@@ -10,6 +10,8 @@ use imirror_simulations::{NetworkModel, World};
 
 const RATE: u64 = 1_250_000;
 const UPDATE_BYTES: u64 = 8_000_000;
+/// The copies that the uplink may carry for a cached file, because the leader compares its holder with upstream.
+const TRIAL_SHARE: f64 = 1.0 / 32.0;
 const SEEDS: std::ops::Range<u64> = 0..4;
 
 #[derive(Clone, Copy)]
@@ -80,15 +82,15 @@ fn each_node_sends_one_copy_of_a_file_from_upstream() {
 fn readers_of_two_holders_relay_the_files_to_each_other() {
     let two_holders = |crowd: &mut Crowd<'_>| (0..2).for_each(|node| crowd.give_files_to(node));
     assert!(CLASS.without_chains(two_holders).busiest_node > 10.0);
-    CLASS.assert(two_holders, |it| it.time < 1.2 && it.uplink == 0.0 && it.busiest_node < 1.1);
-    Setting { files: 60, ..OFFICE }.assert(two_holders, |it| it.time < 1.5 && it.uplink == 0.0);
+    CLASS.assert(two_holders, |it| it.time < 1.2 && it.uplink < TRIAL_SHARE && it.busiest_node < 1.1);
+    Setting { files: 60, ..OFFICE }.assert(two_holders, |it| it.time < 1.5 && it.uplink < TRIAL_SHARE);
 }
 
 #[test]
 fn file_that_a_follower_imports_is_not_downloaded_by_the_next_crowd() {
     let mut world = CLASS.start(0);
     CLASS.run_in(&mut world, start_in_turn);
-    assert_eq!(CLASS.run_in(&mut world, |crowd| crowd.give_files_to(CLASS.nodes - 1)).uplink, 0.0);
+    assert!(CLASS.run_in(&mut world, |crowd| crowd.give_files_to(CLASS.nodes - 1)).uplink < TRIAL_SHARE);
 }
 
 #[test]

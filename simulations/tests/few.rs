@@ -86,8 +86,10 @@ fn peer_resumes_from_upstream_when_the_downloading_node_crashes() {
         world.run(seconds(1));
         world.start_client_request(2, key);
         world.start_client_request(0, key);
-        world.run(seconds(1));
-        world.crash_node(1);
+        // By then, the first two nodes of the chain have changed places.
+        world.run(seconds(2));
+        let leader = world.data.nodes_reading_upstream(key).next().unwrap();
+        world.crash_node(leader);
         world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
         assert_eq!(world.data.upstream_fetches[&key], 2, "the coordinator is {coordinator}");
         // The node that takes over the download requests only the bytes that it had not yet received from the crashed
