@@ -8,8 +8,8 @@ use core::time::Duration;
 
 use super::retries::Retries;
 use super::{
-    Action, Body, Circumstances, DownloadKind, Event, Failure, HeldLease, MirrorRole, Purpose, Restart, SearchStep,
-    SiteRequest, Source, SourceSearch, Terms, TransferId, timeouts,
+    Action, Body, Circumstances, DownloadKind, Event, Failure, HeldLease, Identity, MirrorRole, Purpose, Restart,
+    SearchStep, SiteRequest, Source, SourceSearch, Terms, TransferId, timeouts,
 };
 use crate::comparison::{DECISION_INTERVAL, SourceComparison};
 use crate::identity::{Key, NodeId};
@@ -145,6 +145,13 @@ impl Scheduler {
         self.steering.begin_interval(now, is_throttled);
         self.deadline = now + DECISION_INTERVAL;
         Some(id)
+    }
+
+    /// Records that nobody will check the digest, so that the source changes only if it fails.
+    pub fn disregard_digest(&mut self) {
+        if self.terms.identity == Identity::Digest {
+            self.terms.identity = Identity::Unknown;
+        }
     }
 
     /// Returns the offset of the first missing byte, or `None` if all bytes have arrived.

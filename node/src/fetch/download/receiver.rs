@@ -53,7 +53,7 @@ pub(super) struct Receiver {
     jobs: VecDeque<(Job, BoxStream<'static, Report>)>,
     options: TransferOptions,
     /// See [`VersionCheck::relies_on_digest`].
-    pub(super) relies_on_digest: bool,
+    relies_on_digest: bool,
     /// The file's length, once it is known.
     length: Option<u64>,
     timer: Pin<Box<Sleep>>,
@@ -181,6 +181,12 @@ impl Receiver {
                 return Ok(delivery);
             }
         }
+    }
+
+    /// Records that nobody will check the digest, so that the validators must identify the version.
+    pub(super) fn disregard_digest(&mut self) {
+        self.relies_on_digest = false;
+        self.scheduler.disregard_digest();
     }
 
     /// Closes all responses. A later call of [`Self::next`] requests the rest again.

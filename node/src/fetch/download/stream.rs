@@ -109,8 +109,9 @@ impl UncachedStream {
     }
 
     fn set_verifier(&mut self, verifier: Option<StreamVerifier>) {
-        let is_digest_in_url = || classify_url(&self.download.object_metadata().url).digest.is_some();
-        self.receiver.relies_on_digest = verifier.is_some() || is_digest_in_url();
+        if verifier.is_none() && classify_url(&self.download.object_metadata().url).digest.is_none() {
+            self.receiver.disregard_digest();
+        }
         self.verifier = verifier;
     }
 
