@@ -236,6 +236,7 @@ impl Scheduler {
     fn use_source(&mut self, source: Source) {
         self.source = Some(source);
         if let Source::Mirror(index) = source {
+            self.failed_mirrors.remove(&index);
             self.retries.position = index - self.liars.range(Source::Mirror(0)..source).count();
         }
     }

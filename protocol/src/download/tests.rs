@@ -54,6 +54,12 @@ fn prefetch_without_a_digest_keeps_its_mirror_and_its_lease_after_a_pause() {
 }
 
 #[test]
+fn mirror_that_pauses_soon_after_a_failure_gets_a_second_connection() {
+    let bench = Bench::new(4 * MB, [Server { outage: 100..110, pause: 2000..9000, ..mirror(MB) }]);
+    assert_eq!(bench.run().requests.last(), Some(&(6990, 0, Purpose::Front)));
+}
+
+#[test]
 fn resumed_request_is_also_sent_to_the_next_mirror() {
     let bench = Bench::new(8 * MB, [Server { outage: 100..110, pause: 110..NEVER, ..mirror(8 * MB) }, mirror(8 * MB)]);
     assert_completes_within(&bench, 4100);
