@@ -3,7 +3,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use http::Method;
 use imirror_protocol::NodeId;
@@ -218,12 +217,8 @@ impl Download {
         let range_request = resume::build_resume_request(version, range.start, end, *sent_original_response);
         let version =
             FileVersion { total: check.total, digest: version.digest.filter(|_| check.relies_on_digest), ..version };
-        let requester = if purpose == Purpose::Trial {
-            Requester::extra_work()
-        } else {
-            self.has_changed_mirror.fetch_or(Some(url) != self.sources.mirrors().first(), Ordering::Relaxed);
-            self.options.requester.clone()
-        };
+        let requester =
+            if purpose == Purpose::Trial { Requester::extra_work() } else { self.options.requester.clone() };
         let mut headers = self.options.headers.clone();
         headers.extend(range_request.headers.clone());
         let request = Request { requester, ..Request::new(Method::GET, url.clone(), headers) };

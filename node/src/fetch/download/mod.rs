@@ -117,7 +117,7 @@ pub struct Download {
     had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
     is_too_slow: AtomicBool,
-    /// Whether any bytes have been requested from an upstream URL other than the first.
+    /// Whether the first mirror's bytes have been discarded, or another mirror has written any.
     has_changed_mirror: AtomicBool,
     demands: Demands,
     /// The mirrors of later clients that are much faster than the download, but could not complete its file.
@@ -228,6 +228,8 @@ impl Download {
         if supplier.peer.is_none() {
             // The peers could not serve this client, so the next client would need the uplink too.
             self.partial.keep();
+            self.has_changed_mirror
+                .fetch_or(supplier.mirror.as_ref() != self.sources.mirrors().first(), Ordering::Relaxed);
         }
         let Suppliers { current, are_several, untrusted_peers, provenance } = &mut *self.suppliers.lock();
         provenance.add_source(&supplier.provenance);
@@ -390,6 +392,7 @@ impl Download {
         }
         attempt.restarts += 1;
         drop(attempt);
+        self.has_changed_mirror.store(true, Ordering::Relaxed);
         tracing::info!(url = %self.object_metadata().url, %fault, "a download starts over");
         self.suppliers.lock().untrusted_peers.clear();
         *self.reported_hashes.lock() = ReportedHashes::default();
