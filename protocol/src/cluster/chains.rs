@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use super::Cluster;
-use crate::chains::{ChainInput, ChainPlan, ChainReport};
+use crate::chains::{ChainInput, ChainPlan, ChainReport, LeaderSource};
 use crate::identity::{Key, NodeId, rendezvous_hash};
 use crate::message::Message;
 use crate::time::Instant;
@@ -39,6 +39,9 @@ impl Cluster {
         let is_usable = |peer| {
             self.peers.has_sent_hello(peer) && !self.health.is_banned(self.now, peer) && !self.avoids_source(peer)
         };
+        // The link to another zone limits every leader alike, and a swap would send bytes across it twice.
+        let is_near = |source: LeaderSource| source.peer().is_none_or(|peer| !self.is_in_other_zone(peer));
+        let plan = &ChainPlan { invitation: plan.invitation.filter(|(_, source)| is_near(*source)), ..plan.clone() };
         let starts_survey = reporter.handle_plan(self.now, (from, plan), is_usable, &mut out);
         (self.chain_reporter, self.out) = (reporter, out);
         if starts_survey {
