@@ -9,6 +9,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use crate::download::timeouts;
 use crate::identity::{Key, NodeId, rendezvous_hash};
 use crate::popularity::{COUNTER_UNITS_PER_REQUEST, DecayingCounter};
 use crate::time::Instant;
@@ -221,14 +222,17 @@ impl PeerHealth {
 
     fn hedge_delay(&self, now: Instant, peer: NodeId, is_unreliable: bool) -> Duration {
         if is_unreliable {
-            return Duration::from_millis(50);
+            return timeouts::HOLDER_PAUSE.0 / 2;
         }
         let typical_latency = self
             .peers
             .get(&peer)
             .and_then(|stats| stats.recent_time_to_first_byte(now))
             .unwrap_or(Duration::from_millis(25));
-        (typical_latency * 4).clamp(Duration::from_millis(100), Duration::from_millis(250))
+        // The open requests share one connection, so each gets its next block that much later.
+        let sharing = self.peers.get(&peer).map_or(1, |stats| stats.open_requests.max(1));
+        let (shortest, longest) = timeouts::HOLDER_PAUSE;
+        ((typical_latency * 4).clamp(shortest, longest) * sharing).min(timeouts::PEER_SILENCE)
     }
 }
 

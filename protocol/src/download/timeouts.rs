@@ -9,6 +9,10 @@ use core::time::Duration;
 /// The interval at which a peer that has nothing to send yet signals that it is waiting.
 pub const PEER_KEEP_ALIVE: Duration = Duration::from_millis(150);
 
+/// Another holder gets the same request if a holder pauses for this long. The holder's usual latency selects a time
+/// between the two values, which is multiplied by the number of open requests to it ([`crate::SourcePeer`]).
+pub const HOLDER_PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(250));
+
 /// A request fails if the peer sends no first message within this time.
 pub const PEER_RESPONSE: Duration = Duration::from_millis(500);
 
@@ -57,6 +61,7 @@ const APT_AND_DNF: Duration = Duration::from_secs(30);
 const _: () = {
     // A waiting peer survives two late signals, and a probe of a silent peer ends before its transfer fails.
     assert!(is_ascending(&[PEER_KEEP_ALIVE.saturating_mul(3), PEER_RESPONSE, PEER_SILENCE, BUSY_PEER]));
+    assert!(is_ascending(&[HOLDER_PAUSE.0, HOLDER_PAUSE.1, PEER_SILENCE]));
     // A repair does not look like silence.
     assert!(is_ascending(&[CHAIN_REPAIR, OTHER_CLIENTS_MIRROR, WAITING_RELAY, STALLED_RELAY]));
     // Another client's server cannot hold a client by sending a few bytes on each new connection.

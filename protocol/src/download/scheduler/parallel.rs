@@ -202,9 +202,8 @@ fn silent_from(transfer: &Transfer, circumstances: &Circumstances) -> Option<Ins
         (Source::Mirror(_), None) => timeouts::MIRROR_RESPONSE,
         (Source::Mirror(_), Some(_)) => return transfer.is_reported_silent.then_some(Instant::default()),
         (Source::Peer(peer), _) if transfer.is_from_holder() => {
-            // In a crowd the links are full, so short pauses are normal, and repeated bytes delay every node.
             let holder = circumstances.holders.sources.iter().find(|holder| holder.peer == peer);
-            holder.filter(|_| !circumstances.has_peer_readers).map_or(timeouts::PEER_SILENCE, |it| it.hedge_after)
+            holder.map_or(timeouts::PEER_SILENCE, |it| it.hedge_after)
         }
         // A relay pauses whenever its own source does. Its connection fails if the relay itself is gone.
         (Source::Peer(_), _) => return None,
