@@ -7,6 +7,7 @@
 //! 1. If no transfer is at the front, one is requested from the current source. If that source has failed, a
 //!    [`SourceSearch`] yields the next.
 //! 2. If all transfers at the front are silent, another source gets the same request. The silent ones stay open.
+//!    This needs a known length, and does not apply to a relay or a predecessor, which pauses whenever its source does.
 //! 3. A transfer ends as soon as another one has delivered its next byte. This decides every race.
 //! 4. The source at the front is measured, and is replaced by one that proves clearly faster ([`crate::comparison`]).
 //!    Silence is not a rate, so a source that was left for its silence is tried again.
@@ -32,8 +33,8 @@ mod tests;
 pub mod timeouts;
 
 pub use interface::{
-    Action, Body, Circumstances, DownloadKind, Event, Failure, Identity, MirrorRole, Purpose, Restart, Source, Terms,
-    TransferId,
+    Action, Body, Circumstances, DownloadKind, DownloadProperties, Event, Failure, Identity, MirrorRole, Purpose,
+    Restart, Source, TransferId,
 };
 pub use retries::MirrorFailure;
 pub use scheduler::Scheduler;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use imirror_protocol::chains::{ChainInput, DownloadProgress, LeaderSource};
 use imirror_protocol::download::{
-    Action, Body, Circumstances, DownloadKind, Event, Failure, HeldLease, Identity, MirrorRole, Purpose, Scheduler,
-    SiteRequest, Source, SourceSearch, Terms, TransferId, timeouts,
+    Action, Body, Circumstances, DownloadKind, DownloadProperties, Event, Failure, HeldLease, Identity, MirrorRole,
+    Purpose, Scheduler, SiteRequest, Source, SourceSearch, TransferId, timeouts,
 };
 use imirror_protocol::{Input, Instant, Key, LeaseRequestDetails, NodeId, Output, PeerRequestOutcome};
 
@@ -73,14 +73,14 @@ impl Download {
     pub(crate) fn new(world: &World, request: DownloadRequest) -> Self {
         let DownloadRequest { node, key, size, joins_chain, replica_of, .. } = request;
         let holders = world.nodes[node].cluster.as_ref().map(|it| it.plan_download_from_peers(key)).unwrap_or_default();
-        let terms = Terms {
+        let properties = DownloadProperties {
             kind: if replica_of.is_some() { DownloadKind::Replica } else { DownloadKind::Shared },
             identity: if request.has_digest { Identity::Digest } else { Identity::Validator },
             listed_size: None,
             trusts_peers: !world.nodes[node].config.is_workstation,
         };
         let search = SourceSearch::for_first_request(key, joins_chain, &holders);
-        let mut scheduler = Scheduler::new(terms, search, replica_of.map(Source::Peer), Some(0..size));
+        let mut scheduler = Scheduler::new(properties, search, replica_of.map(Source::Peer), Some(0..size));
         scheduler.add_mirror(Key([0; 16]), MirrorRole::Own);
         Self {
             request,

@@ -3,7 +3,7 @@
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
-use super::download::silent_peer_timeout;
+use super::download::waiting_relay_timeout;
 use super::peers::{PeerStageResult, UpstreamAccessLeases};
 use super::{FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::content::Url;
@@ -69,7 +69,7 @@ impl Fetcher {
     async fn fetch_upstream_if_peer_is_silent(&self, fetch: FetchRequest) -> FetchOutcome {
         // The peer downloads a pipeline in order, so an early request is not late yet.
         fetch.requester.wait_until_due().await;
-        tokio::time::sleep(silent_peer_timeout(&fetch.url)).await;
+        tokio::time::sleep(waiting_relay_timeout(&fetch.url)).await;
         if fetch.cached.is_none() && !self.components().downloads.is_downloading(&fetch.key) {
             match self.fetch_from_mirrors(&fetch, &self.sources_for(&fetch)).await.refuse_new_top_level() {
                 outcome @ FetchOutcome::Downloading(_) => return outcome,

@@ -44,7 +44,7 @@ pub enum MirrorRole {
 
 /// The facts about a download that never change.
 #[derive(Clone, Copy, Debug)]
-pub struct Terms {
+pub struct DownloadProperties {
     /// For whom the file is downloaded.
     pub kind: DownloadKind,
     /// What shows that two responses have the same content.

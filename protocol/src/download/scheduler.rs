@@ -8,8 +8,8 @@ use core::time::Duration;
 
 use super::retries::Retries;
 use super::{
-    Action, Body, Circumstances, DownloadKind, Event, Failure, HeldLease, Identity, MirrorRole, Purpose, Restart,
-    SearchStep, SiteRequest, Source, SourceSearch, Terms, TransferId, timeouts,
+    Action, Body, Circumstances, DownloadKind, DownloadProperties, Event, Failure, HeldLease, Identity, MirrorRole,
+    Purpose, Restart, SearchStep, SiteRequest, Source, SourceSearch, TransferId, timeouts,
 };
 use crate::comparison::{DECISION_INTERVAL, SourceComparison};
 use crate::identity::{Key, NodeId};
@@ -31,7 +31,7 @@ const ATTEMPTS_WITH_PEERS_MAX: usize = 3;
 /// [`Self::stop`]. All downloads of a node share one [`SourceComparison`].
 #[derive(Debug)]
 pub struct Scheduler {
-    terms: Terms,
+    properties: DownloadProperties,
     /// The hash of each mirror's origin, and its role.
     mirrors: Vec<(Key, MirrorRole)>,
     /// The ranges that have not arrived, ascending and disjoint. An unknown end is `u64::MAX`.
@@ -52,11 +52,11 @@ pub struct Scheduler {
     /// The mirrors that have failed recently. The search remembers the peers.
     failed_mirrors: BTreeSet<usize>,
     /// The sources that are never used beside another, for example because they ignore ranges.
-    unfit: BTreeSet<Source>,
+    not_for_parallel_use: BTreeSet<Source>,
     /// The sources of the bytes that have arrived since the last restart.
     suppliers: BTreeSet<Source>,
     /// The sources that have sent wrong content.
-    liars: BTreeSet<Source>,
+    wrong_content_sources: BTreeSet<Source>,
     /// The ranges that readers wait for, or `None` once such a request has failed.
     wanted: Option<VecDeque<Range<u64>>>,
     restarts: usize,
@@ -98,13 +98,13 @@ impl Scheduler {
     /// Creates the scheduler for the `missing` ranges of a file, which must be ascending and disjoint. The last range
     /// ends at `u64::MAX` if the file's length is unknown. The first request goes to `source`, if that is given.
     pub fn new(
-        terms: Terms,
+        properties: DownloadProperties,
         search: SourceSearch,
         source: Option<Source>,
         missing: impl IntoIterator<Item = Range<u64>>,
     ) -> Self {
         Self {
-            terms,
+            properties,
             mirrors: Vec::new(),
             missing: missing.into_iter().filter(|range| !range.is_empty()).collect(),
             transfers: Vec::new(),
@@ -118,9 +118,9 @@ impl Scheduler {
             is_outage: false,
             last_failure_at: None,
             failed_mirrors: BTreeSet::new(),
-            unfit: BTreeSet::new(),
+            not_for_parallel_use: BTreeSet::new(),
             suppliers: BTreeSet::new(),
-            liars: BTreeSet::new(),
+            wrong_content_sources: BTreeSet::new(),
             wanted: Some(VecDeque::new()),
             restarts: 0,
             has_progressed: false,
@@ -149,8 +149,8 @@ impl Scheduler {
 
     /// Records that nobody will check the digest, so that the source changes only if it fails.
     pub fn disregard_digest(&mut self) {
-        if self.terms.identity == Identity::Digest {
-            self.terms.identity = Identity::Unknown;
+        if self.properties.identity == Identity::Digest {
+            self.properties.identity = Identity::Unknown;
         }
     }
 
@@ -237,7 +237,7 @@ impl Scheduler {
         self.source = Some(source);
         if let Source::Mirror(index) = source {
             self.failed_mirrors.remove(&index);
-            self.retries.position = index - self.liars.range(Source::Mirror(0)..source).count();
+            self.retries.position = index - self.wrong_content_sources.range(Source::Mirror(0)..source).count();
         }
     }
 
@@ -287,7 +287,7 @@ impl Scheduler {
         if !self.is_start_acceptable(&self.transfers[index], at) {
             let refused = self.transfers.remove(index);
             self.wanted.take_if(|_| refused.purpose == Purpose::Reader);
-            self.unfit.insert(refused.source);
+            self.not_for_parallel_use.insert(refused.source);
             return;
         }
         let transfer = &mut self.transfers[index];
@@ -318,7 +318,7 @@ impl Scheduler {
         match (purpose, source) {
             (Purpose::Trial, _) => return self.end_trial(now, comparison),
             (Purpose::Reader, _) => return self.wanted = None,
-            (Purpose::VerifiedRest, _) => return self.unfit.extend([source]),
+            (Purpose::VerifiedRest, _) => return self.not_for_parallel_use.extend([source]),
             (_, Source::Peer(peer)) => self.search.record_failure(peer, self.search.key()),
             (_, Source::Mirror(index)) => self.failed_mirrors.extend([index]),
         }
@@ -333,7 +333,7 @@ impl Scheduler {
         self.transfers.retain(|transfer| transfer.purpose != Purpose::Replacement);
         if let Source::Mirror(_) = source {
             let mirrors = self.usable_mirror_count();
-            let delay = match self.terms.kind {
+            let delay = match self.properties.kind {
                 DownloadKind::Stream { .. } => self.retries.delay_for_stream(mirrors),
                 DownloadKind::Shared | DownloadKind::Replica => self.retries.delay_for_download(failure, mirrors),
             };
@@ -354,8 +354,8 @@ impl Scheduler {
         if is_working && circumstances.lease != HeldLease::None {
             self.ask_site(SiteRequest::RenewLease);
         }
-        let may_change_source = self.terms.kind != DownloadKind::Replica || circumstances.has_readers;
-        self.fail_stalled_relay(now, comparison);
+        let may_change_source = self.properties.kind != DownloadKind::Replica || circumstances.has_readers;
+        self.leave_waiting_relay_of_stream(now, comparison);
         if let Some(gap) = self.missing.first().cloned().filter(|_| self.at_front().next().is_none()) {
             let is_hopeless = !may_change_source || self.retry_at.is_none() && !self.is_outage;
             match self.source {
@@ -375,8 +375,8 @@ impl Scheduler {
     }
 
     /// A relay whose own download has stalled keeps its connection alive for longer than a stream's client waits.
-    fn fail_stalled_relay(&mut self, now: Instant, comparison: &mut SourceComparison) {
-        let DownloadKind::Stream { relay_timeout } = self.terms.kind else { return };
+    fn leave_waiting_relay_of_stream(&mut self, now: Instant, comparison: &mut SourceComparison) {
+        let DownloadKind::Stream { relay_timeout } = self.properties.kind else { return };
         let is_relay = |transfer: &Transfer| transfer.source.peer().is_some() && !transfer.is_from_holder();
         let stalled = self.at_front().find(|it| is_relay(it) && now.since(it.heard_at) >= relay_timeout);
         if let Some(id) = stalled.map(|transfer| transfer.id) {
@@ -390,11 +390,12 @@ impl Scheduler {
             return None;
         }
         // A stream has no lease, and therefore gets no route to another zone from the coordinator.
-        let uses_far_holders = self.is_outage || matches!(self.terms.kind, DownloadKind::Stream { .. });
+        let uses_far_holders = self.is_outage || matches!(self.properties.kind, DownloadKind::Stream { .. });
         let far = circumstances.holders.far_sources.iter().filter(|_| uses_far_holders);
         let holders = circumstances.holders.sources.iter().chain(far).map(|holder| holder.peer);
         let (key, may_use_peers) = (self.search.key(), self.restarts < ATTEMPTS_WITH_PEERS_MAX);
-        let holders = holders.filter(|peer| may_use_peers && !self.liars.contains(&Source::Peer(*peer)));
+        let holders =
+            holders.filter(|peer| may_use_peers && !self.wrong_content_sources.contains(&Source::Peer(*peer)));
         match self.search.next_step(holders.map(|peer| (peer, key)), circumstances.lease) {
             SearchStep::Peer(peer, _) => return Some(Source::Peer(peer)),
             SearchStep::Site(request) => {
@@ -439,11 +440,12 @@ impl Scheduler {
         let has_other_source = match reason {
             Restart::Retracted => true,
             Restart::WrongDigest { suspects_peer } => {
-                self.liars
+                self.wrong_content_sources
                     .extend(source.filter(|source| suppliers.len() == 1 || suspects_peer && source.peer().is_some()));
                 // Several suppliers are not mixed again, so that the next attempt shows which is to blame. The download
                 // must still be able to escape from an untrusted peer.
-                self.unfit.extend(suppliers.into_iter().filter(|source| !suspects_peer || source.peer().is_some()));
+                self.not_for_parallel_use
+                    .extend(suppliers.into_iter().filter(|source| !suspects_peer || source.peer().is_some()));
                 let has_other_mirror = mirrors > 1 && self.current_mirror().is_some();
                 // Other nodes may be reading from a member of a chain, and would each go upstream if it gave up.
                 (has_other_mirror || suspects_peer && self.search.is_in_chain())
@@ -512,7 +514,9 @@ impl Scheduler {
     }
 
     fn current_mirror(&self) -> Option<Source> {
-        let mirrors = || (0..self.usable_mirror_count()).map(Source::Mirror).filter(|it| !self.liars.contains(it));
+        let mirrors = || {
+            (0..self.usable_mirror_count()).map(Source::Mirror).filter(|it| !self.wrong_content_sources.contains(it))
+        };
         mirrors().nth(self.retries.position.checked_rem(mirrors().count())?)
     }
 
@@ -522,7 +526,7 @@ impl Scheduler {
             Source::Peer(peer) => self.search.has_failed(peer),
             Source::Mirror(index) => self.failed_mirrors.contains(&index),
         };
-        !has_failed && !self.unfit.contains(&source) && !self.liars.contains(&source)
+        !has_failed && !self.not_for_parallel_use.contains(&source) && !self.wrong_content_sources.contains(&source)
     }
 
     /// Returns the holders in this zone that are candidates and have no transfer, best first.

@@ -20,11 +20,11 @@ fn assert_completes_within(bench: &Bench, millis: u64) -> Outcome {
 }
 
 fn with_kind(kind: DownloadKind, bench: Bench) -> Bench {
-    Bench { terms: Terms { kind, ..bench.terms }, ..bench }
+    Bench { properties: DownloadProperties { kind, ..bench.properties }, ..bench }
 }
 
 fn without_digest(bench: Bench) -> Bench {
-    Bench { terms: Terms { identity: Identity::Validator, ..bench.terms }, ..bench }
+    Bench { properties: DownloadProperties { identity: Identity::Validator, ..bench.properties }, ..bench }
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn download_with_generated_faults_stays_close_to_its_healthy_mirror() {
         let under_way = |server: &Server| fastest * (server.latency + 10) / 1000 + MB / 5;
         let repeated: u64 = outcome.requests[1..].iter().map(|(_, server, _)| under_way(&bench.servers[*server])).sum();
         let byte_limit = needed + needed / 16 + repeated;
-        let is_good = match bench.terms.kind {
+        let is_good = match bench.properties.kind {
             DownloadKind::Replica => outcome.requests.len() == 1,
             // After wrong content, finding the liar takes precedence over speed.
             _ if outcome.discarded > 0 => outcome.is_complete && sent <= byte_limit,

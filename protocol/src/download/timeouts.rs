@@ -1,8 +1,12 @@
 //! How long each kind of source may be silent. The compiler checks the orders on which the rules rely.
 //!
-//! A *holder* is a peer with the whole file, and a *relay* is a peer that is still downloading it. The connection to a
-//! peer measures that peer's timeouts, and extends them if the peer is far away. Time in one of this node's own queues
-//! is never silence.
+//! A *holder* is a peer with the whole file, and a *relay* is a peer that is still downloading it. Time in one of this
+//! node's own queues is never silence.
+//!
+//! The scheduler applies the timeouts that start a second request. The timeouts that fail a transfer belong to its
+//! connection. For a peer, the node applies them in `cluster/source.rs` and `cluster/traffic.rs`, and extends them if the
+//! peer is far away; `server/peer.rs` sends the keep-alive messages. A mirror's connection fails when apt's or dnf's
+//! would. The node's `fetch/download/reader.rs` applies the timeouts after which one client leaves a shared download.
 
 use core::time::Duration;
 

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::connect::{OpenResponse, ReportedHashes};
-use super::demands::Demands;
 use super::pump::run_download;
 use super::rates::SourceRates;
+use super::reader_requests::ReaderRequests;
 use super::{
     ActiveDownloads, Destination, Download, DownloadParameters, DownloadSource, Ending, Suppliers, WITHHELD_TAIL_BYTES,
     is_caching_failure,
@@ -213,7 +213,7 @@ impl DownloadEngine {
             had_readers: AtomicBool::new(false),
             is_too_slow: AtomicBool::new(false),
             has_changed_mirror: AtomicBool::new(false),
-            demands: Demands::default(),
+            reader_requests: ReaderRequests::default(),
             unshareable_mirrors: Mutex::default(),
             upstream_supplier: OnceLock::new(),
         };

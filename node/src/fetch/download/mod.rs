@@ -16,7 +16,6 @@
 mod active;
 mod connect;
 mod continuation;
-mod demands;
 mod destination;
 mod engine;
 mod faster_mirrors;
@@ -27,6 +26,7 @@ mod parameters;
 mod pump;
 mod rates;
 mod reader;
+mod reader_requests;
 mod receiver;
 mod relay;
 mod sources;
@@ -64,7 +64,7 @@ pub use parameters::{DownloadOptions, DownloadParameters};
 pub use reader::DownloadReader;
 pub use relay::{PeerReader, RELAY_PIECE_BYTES, RelayFailure};
 pub use sources::Sources;
-pub(crate) use sources::silent_peer_timeout;
+pub(crate) use sources::waiting_relay_timeout;
 pub use throttle::PrefetchThrottle;
 
 use crate::cluster::site::DownloadLease;
@@ -78,7 +78,7 @@ use crate::store::{CacheEntry, NewObjectMetadata, ObjectId, PartialObject};
 use crate::telemetry::status;
 use crate::upstream::Requester;
 use connect::{OpenResponse, ReportedHashes, Supplier};
-use demands::{Demand, Demands};
+use reader_requests::{ReaderRequest, ReaderRequests};
 
 /// The number of bytes at the end of a download that clients do not get until its digest has been verified. A client
 /// therefore never receives a complete file with the wrong content.
@@ -119,7 +119,7 @@ pub struct Download {
     is_too_slow: AtomicBool,
     /// Whether the first mirror's bytes have been discarded, or another mirror has written any.
     has_changed_mirror: AtomicBool,
-    demands: Demands,
+    reader_requests: ReaderRequests,
     /// The mirrors of later clients that are much faster than the download, but could not complete its file.
     unshareable_mirrors: Mutex<Vec<Url>>,
     /// See [`Self::upstream_supplier`].
@@ -323,7 +323,7 @@ impl Download {
     /// Tells the scheduler that a reader waits for `range`, unless that range is next anyway.
     fn request_early(&self, range: Range<u64>) {
         if range.start > self.partial.end_of_received_data_at(0) {
-            self.demands.add(Demand::Range(range));
+            self.reader_requests.add(ReaderRequest::Range(range));
         }
     }
 

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use imirror_protocol::download::timeouts;
 use tokio::time::Instant;
 
-use super::demands::Demand;
+use super::reader_requests::ReaderRequest;
 use super::stream::UncachedStream;
-use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure, silent_peer_timeout};
+use super::{Download, Ending, WITHHELD_TAIL_BYTES, is_caching_failure, waiting_relay_timeout};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::mapping::FileMapping;
@@ -99,11 +99,11 @@ impl DownloadReader {
         let fallback_sources = protections.fallback.zip(urls.first()).map(|(trigger, url)| {
             let timeout = match trigger {
                 FallbackTrigger::SlowServer | FallbackTrigger::SilentServer => timeouts::OTHER_CLIENTS_MIRROR,
-                FallbackTrigger::SilentPeer => silent_peer_timeout(url),
+                FallbackTrigger::SilentPeer => waiting_relay_timeout(url),
             };
             let is_compared = trigger == FallbackTrigger::SlowServer && !download.sources.is_comparable(url);
             if is_compared {
-                urls.iter().for_each(|url| download.demands.add(Demand::Mirror(url.clone())));
+                urls.iter().for_each(|url| download.reader_requests.add(ReaderRequest::Mirror(url.clone())));
             }
             let checkpoint = (download.partial.received_byte_count(), Instant::now());
             ClientFallbackSources { urls: urls.to_vec(), timeout, checkpoint, is_compared }

@@ -1,5 +1,6 @@
 //! The one loop that receives a file. It carries out the actions of a [`Scheduler`], reports the results, and hands each
-//! new byte to its owner exactly once. It takes no decisions; [`imirror_protocol::download`] has the rules.
+//! new byte to its owner exactly once. It checks that all responses have the same version of the file, but chooses no
+//! source. [`imirror_protocol::download`] has those rules.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -12,17 +13,17 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, Stream, StreamExt};
 use imirror_protocol::Key;
 use imirror_protocol::download::{
-    Action, Circumstances, DownloadKind, Event, Failure, Identity, MirrorFailure, MirrorRole, Purpose, Restart,
-    Scheduler, SiteRequest, Source, SourceSearch, Terms, TransferId,
+    Action, Circumstances, DownloadKind, DownloadProperties, Event, Failure, Identity, MirrorFailure, MirrorRole,
+    Purpose, Restart, Scheduler, SiteRequest, Source, SourceSearch, TransferId,
 };
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::connect::{OpenResponse, RangeSource, VersionCheck};
-use super::demands::Demand;
 use super::rates::origin_key;
+use super::reader_requests::ReaderRequest;
 use super::sources::{Mirror, SiteResponse};
 use super::transfer::{BodyEvent, Chunk, Transfer, TransferOptions};
-use super::{Download, DownloadSource, Sources, silent_peer_timeout};
+use super::{Download, DownloadSource, Sources, waiting_relay_timeout};
 use crate::fault::{Cause, ErrorSource, Fault, RetryPolicy};
 use crate::rules::resume;
 
@@ -75,7 +76,7 @@ enum Report {
     Response(OpenResponse),
     Body(BodyEvent),
     Site(Option<SiteResponse>),
-    Demand(Demand),
+    ReaderRequest(ReaderRequest),
 }
 
 impl Receiver {
@@ -88,15 +89,16 @@ impl Receiver {
         let kind = if download.destination.is_replica() { DownloadKind::Replica } else { DownloadKind::Shared };
         let search = sources.continued_search(Key(download.cache_key().0));
         let source = response.supplier.peer.map_or(Source::Mirror(0), Source::Peer);
-        let scheduler = Scheduler::new(terms(download, kind), search, Some(source), missing);
+        let scheduler = Scheduler::new(properties(download, kind), search, Some(source), missing);
         let mut receiver = Self::new(download, sources.clone(), scheduler, partial.total_length(), false);
         // A replica begins with a response that has only the hashes.
         if kind != DownloadKind::Replica || matches!(response.body, DownloadSource::Upstream(_)) {
             receiver.adopt(response);
         }
-        let demands =
-            stream::unfold(download.clone(), |it| async { Some((Report::Demand(it.demands.next().await), it)) });
-        receiver.add_job(Job::Other, demands);
+        let reader_requests = stream::unfold(download.clone(), |it| async {
+            Some((Report::ReaderRequest(it.reader_requests.next().await), it))
+        });
+        receiver.add_job(Job::Other, reader_requests);
         receiver.listen_to_tracker();
         receiver
     }
@@ -108,14 +110,15 @@ impl Receiver {
         from: u64,
         response: Option<OpenResponse>,
     ) -> Self {
-        let kind = DownloadKind::Stream { relay_timeout: silent_peer_timeout(&download.object_metadata().url) };
+        let kind = DownloadKind::Stream { relay_timeout: waiting_relay_timeout(&download.object_metadata().url) };
         let (search, total) = (SourceSearch::among_holders(Key(download.cache_key().0)), download.trusted_total_len());
         let source = match &response {
             Some(response) => Some(response.supplier.peer.map_or(Source::Mirror(0), Source::Peer)),
             // Gossip may not have reported the copy of the download's own source yet.
             None => download.source_peer().filter(|_| sources.may_use_peers()).map(Source::Peer),
         };
-        let scheduler = Scheduler::new(terms(download, kind), search, source, Some(from..total.unwrap_or(u64::MAX)));
+        let scheduler =
+            Scheduler::new(properties(download, kind), search, source, Some(from..total.unwrap_or(u64::MAX)));
         let mut receiver = Self::new(download, Arc::new(sources), scheduler, total, true);
         if let Some(response) = response {
             receiver.options.counts_bytes = response.supplier.peer.is_some();
@@ -368,8 +371,8 @@ impl Receiver {
             }
             (Report::Body(_) | Report::Response(_), _) => {}
             (Report::Site(response), _) => self.handle_site_response(response),
-            (Report::Demand(Demand::Range(range)), _) => self.report(Event::Wanted(range)),
-            (Report::Demand(Demand::Mirror(url)), _) => {
+            (Report::ReaderRequest(ReaderRequest::Range(range)), _) => self.report(Event::Wanted(range)),
+            (Report::ReaderRequest(ReaderRequest::Mirror(url)), _) => {
                 let mirror = Mirror { url, role: MirrorRole::OtherClients, sent_original_response: false };
                 if self.mirrors.len() < MIRRORS_MAX && !self.mirrors.contains(&mirror) {
                     self.add_mirror(mirror);
@@ -464,7 +467,7 @@ impl Drop for Receiver {
     }
 }
 
-fn terms(download: &Download, kind: DownloadKind) -> Terms {
+fn properties(download: &Download, kind: DownloadKind) -> DownloadProperties {
     let version = download.content_version();
     let identity = if download.object_metadata().has_byte_exact_digest() {
         Identity::Digest
@@ -473,7 +476,12 @@ fn terms(download: &Download, kind: DownloadKind) -> Terms {
     } else {
         Identity::Unknown
     };
-    Terms { kind, identity, listed_size: download.options.listed_size, trusts_peers: download.engine.trusts_peers }
+    DownloadProperties {
+        kind,
+        identity,
+        listed_size: download.options.listed_size,
+        trusts_peers: download.engine.trusts_peers,
+    }
 }
 
 fn classify(fault: &Fault) -> Failure {

@@ -261,6 +261,6 @@ impl Sources {
 /// Returns how long a client waits for a silent peer that is fetching the content of `url`. A URL that contains its
 /// digest, such as that of an image layer, gets the shorter timeout, because the peer may be fetching the same content
 /// from an unrelated server.
-pub(crate) fn silent_peer_timeout(url: &Url) -> Duration {
+pub(crate) fn waiting_relay_timeout(url: &Url) -> Duration {
     if classify_url(url).digest.is_some() { timeouts::OTHER_CLIENTS_MIRROR } else { timeouts::WAITING_RELAY }
 }

@@ -27,7 +27,8 @@ pub(super) enum BodyEvent {
     Chunk(Chunk),
     /// A mirror has paused for [`timeouts::MIRROR_SILENCE`]. The body stays open.
     Silent,
-    /// The body has ended. The value is the file's length, if the end of the body shows it.
+    /// The body has ended, or other responses take all of its connection. The value is the file's length, if the end of
+    /// the body shows it.
     Ended(Option<u64>),
     Failed(Fault),
 }

@@ -95,11 +95,11 @@ impl Scheduler {
             Source::Mirror(index) => {
                 // Without a digest, another mirror must repeat bytes to prove its version. That is worthwhile only if
                 // no response is open.
-                let may_change = self.terms.identity == Identity::Digest || oldest.body.is_none();
+                let may_change = self.properties.identity == Identity::Digest || oldest.body.is_none();
                 let count = self.usable_mirror_count();
                 let others = (1..count).map(|step| Source::Mirror((index + step) % count)).filter(|_| may_change);
                 let requests_to = |source| self.at_front().filter(|transfer| transfer.source == source).count();
-                let may_reconnect = self.terms.identity != Identity::Unknown
+                let may_reconnect = self.properties.identity != Identity::Unknown
                     && oldest.body.is_some()
                     && requests_to(oldest.source) == 1;
                 let others = others.filter(|other| requests_to(*other) == 0);
@@ -142,8 +142,8 @@ impl Scheduler {
     fn request_wanted_ranges(&mut self, now: Instant) {
         // Nothing watches the speed of a reader's range, so an untrusted peer could hold it up for ever.
         let source = match self.source {
-            Some(Source::Peer(_)) if self.terms.trusts_peers => self.source,
-            Some(_) if self.terms.identity != Identity::Unknown => self.current_mirror(),
+            Some(Source::Peer(_)) if self.properties.trusts_peers => self.source,
+            Some(_) if self.properties.identity != Identity::Unknown => self.current_mirror(),
             _ => None,
         };
         while let Some(source) = source
@@ -159,7 +159,7 @@ impl Scheduler {
 
     /// The client of a stream and the next node of a chain need the bytes in order.
     pub(super) fn may_split(&self, circumstances: &Circumstances) -> bool {
-        self.terms.kind == DownloadKind::Shared && !circumstances.has_peer_readers
+        self.properties.kind == DownloadKind::Shared && !circumstances.has_peer_readers
     }
 
     /// Gives an idle holder a range that nobody is sending, or else half of the range that would take longest.

@@ -98,7 +98,7 @@ impl Scheduler {
             // The tracker chooses among the peers for a follower, and a lone reader already reads from several holders.
             Some(Source::Peer(_)) => self.search.predecessor().is_none() && !self.may_split(circumstances),
             // An untrusted peer could spoil a response that is under way.
-            _ => self.terms.trusts_peers,
+            _ => self.properties.trusts_peers,
         };
         let holders = self.idle_holders(circumstances).filter(|_| compares_holders).take(COMPARED_HOLDERS_MAX);
         holders.map(Source::Peer).chain(self.mirrors_with_role(MirrorRole::Own)).collect()
@@ -182,7 +182,7 @@ impl Scheduler {
     pub(super) fn repeated_bytes_worth_a_change(&self) -> u64 {
         match self.source {
             _ if self.steering.is_invited => 0,
-            Some(Source::Peer(_)) if !self.terms.trusts_peers => u64::MAX,
+            Some(Source::Peer(_)) if !self.properties.trusts_peers => u64::MAX,
             _ => self.remaining_bytes().unwrap_or(0) / 4,
         }
     }
@@ -237,7 +237,7 @@ impl Scheduler {
     }
 
     fn source_to_measure(&self) -> Option<SourceId> {
-        if self.terms.identity != Identity::Digest || self.steering.is_self_limited {
+        if self.properties.identity != Identity::Digest || self.steering.is_self_limited {
             return None;
         }
         let (source, body) = self.at_front().find_map(|transfer| Some((transfer.source, transfer.body?)))?;
@@ -259,6 +259,6 @@ impl Scheduler {
 
     /// Returns the number of missing bytes, or an estimate if the file's length is unknown.
     fn remaining_bytes(&self) -> Option<u64> {
-        self.missing_bytes().or_else(|| Some(self.terms.listed_size?.saturating_sub(self.front()?)))
+        self.missing_bytes().or_else(|| Some(self.properties.listed_size?.saturating_sub(self.front()?)))
     }
 }

@@ -49,7 +49,7 @@ pub(super) const fn mirror(rate: u64) -> Server {
 pub(super) struct Bench {
     pub(super) size: u64,
     pub(super) servers: Vec<Server>,
-    pub(super) terms: Terms,
+    pub(super) properties: DownloadProperties,
     /// The rate at which a prefetch or the client of a stream takes the bytes.
     pub(super) own_rate: u64,
     pub(super) wanted: Option<Range<u64>>,
@@ -91,21 +91,25 @@ struct Run<'a> {
 
 impl Bench {
     pub(super) fn new(size: u64, servers: impl Into<Vec<Server>>) -> Self {
-        let terms =
-            Terms { kind: DownloadKind::Shared, identity: Identity::Digest, listed_size: None, trusts_peers: true };
-        Self { size, servers: servers.into(), terms, own_rate: u64::MAX, wanted: None }
+        let properties = DownloadProperties {
+            kind: DownloadKind::Shared,
+            identity: Identity::Digest,
+            listed_size: None,
+            trusts_peers: true,
+        };
+        Self { size, servers: servers.into(), properties, own_rate: u64::MAX, wanted: None }
     }
 
     /// Runs the download. Panics if it breaks a rule that holds for every download.
     pub(super) fn run(&self) -> Outcome {
-        let (search, source) = match self.terms.kind {
+        let (search, source) = match self.properties.kind {
             DownloadKind::Stream { .. } => (SourceSearch::among_holders(KEY), None),
             DownloadKind::Shared => (SourceSearch::new(KEY, ChainPlace::Outside), None),
             DownloadKind::Replica => {
                 (SourceSearch::among_holders(KEY), self.holders().next().map(|it| Source::Peer(it.peer)))
             }
         };
-        let mut scheduler = Scheduler::new(self.terms, search, source, Some(0..self.size));
+        let mut scheduler = Scheduler::new(self.properties, search, source, Some(0..self.size));
         self.servers
             .iter()
             .filter_map(|it| it.role)
@@ -157,7 +161,7 @@ impl Run<'_> {
                 break;
             }
             let holders = PeerDownloadPlan { sources: self.bench.holders().collect(), ..Default::default() };
-            let has_readers = self.bench.terms.kind != DownloadKind::Replica;
+            let has_readers = self.bench.properties.kind != DownloadKind::Replica;
             let circumstances = Circumstances {
                 holders,
                 lease: self.lease,
@@ -264,7 +268,7 @@ impl Run<'_> {
         {
             assert!(connection.range.start - count <= new.start && new.end <= connection.range.start);
             assert!(
-                self.bench.terms.kind == DownloadKind::Shared || new.start == self.received,
+                self.bench.properties.kind == DownloadKind::Shared || new.start == self.received,
                 "bytes are out of order"
             );
             self.received += new.end - new.start;

@@ -8,12 +8,12 @@ use tokio::sync::Notify;
 
 use crate::content::Url;
 
-/// Maximum number of demands that wait for the scheduler. A reader whose demand is dropped is only served later.
-const QUEUED_DEMANDS_MAX: usize = 256;
+/// Maximum number of requests that wait for the scheduler. A reader whose request is dropped is only served later.
+const QUEUED_REQUESTS_MAX: usize = 256;
 
 /// Something that would serve a reader sooner.
 #[derive(PartialEq)]
-pub(super) enum Demand {
+pub(super) enum ReaderRequest {
     /// The reader waits for this range, which starts beyond the first missing byte.
     Range(Range<u64>),
     /// The reader's client has named this mirror, which may be faster than the download's source.
@@ -21,24 +21,24 @@ pub(super) enum Demand {
 }
 
 #[derive(Default)]
-pub(super) struct Demands {
-    queue: Mutex<VecDeque<Demand>>,
+pub(super) struct ReaderRequests {
+    queue: Mutex<VecDeque<ReaderRequest>>,
     added: Notify,
 }
 
-impl Demands {
-    pub(super) fn add(&self, demand: Demand) {
+impl ReaderRequests {
+    pub(super) fn add(&self, request: ReaderRequest) {
         let mut queue = self.queue.lock();
-        if queue.len() < QUEUED_DEMANDS_MAX && !queue.contains(&demand) {
-            queue.push_back(demand);
+        if queue.len() < QUEUED_REQUESTS_MAX && !queue.contains(&request) {
+            queue.push_back(request);
             self.added.notify_one();
         }
     }
 
-    pub(super) async fn next(&self) -> Demand {
+    pub(super) async fn next(&self) -> ReaderRequest {
         loop {
-            if let Some(demand) = self.queue.lock().pop_front() {
-                return demand;
+            if let Some(request) = self.queue.lock().pop_front() {
+                return request;
             }
             self.added.notified().await;
         }
