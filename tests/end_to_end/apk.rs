@@ -77,10 +77,13 @@ pub(super) fn package_path(version: &str) -> String {
 
 /// Packs a directory into a `.tar.gz` archive.
 fn pack_tar_gz(dir: &Path) -> Vec<u8> {
-    let output = Command::new("bsdtar").args(["-cz", "--format", "ustar", "-f", "-", "-C"]).arg(dir).arg(".").output();
-    let output = output.expect("bsdtar is installed");
-    assert!(output.status.success());
-    output.stdout
+    // On standard output, bsdtar would pad the archive with zeros, which are not valid gzip data.
+    let archive = tempfile::NamedTempFile::new().unwrap();
+    let names = dir.read_dir().unwrap().map(|entry| entry.unwrap().file_name());
+    let mut pack = Command::new("bsdtar");
+    pack.args(["-cz", "--format", "ustar", "-f"]).arg(archive.path()).arg("-C").arg(dir).args(names);
+    assert!(pack.status().expect("bsdtar is installed").success());
+    std::fs::read(archive.path()).unwrap()
 }
 
 /// Publishes an index and one package, which consists of a control segment followed by a data segment.
@@ -102,7 +105,7 @@ pub(super) fn publish_apk_repository(origin: &Origin, version: &str, seed: u64, 
 /// Returns the version and size of the only package in an index.
 pub(super) fn package_in_index(index: &[u8]) -> (String, usize) {
     let mut unpack = Command::new("bsdtar");
-    unpack.args(["-xO", "-f", "-", "./APKINDEX"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    unpack.args(["-xO", "-f", "-", "APKINDEX"]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut unpack = unpack.spawn().expect("bsdtar is installed");
     unpack.stdin.take().unwrap().write_all(index).unwrap();
     let text = String::from_utf8(unpack.wait_with_output().unwrap().stdout).unwrap();
