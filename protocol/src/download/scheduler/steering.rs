@@ -95,8 +95,10 @@ impl Scheduler {
 
     fn own_alternatives(&self, circumstances: &Circumstances) -> Vec<Source> {
         let compares_holders = match self.source {
-            // The tracker chooses among the peers for a follower, and a lone reader already reads from several holders.
-            Some(Source::Peer(_)) => self.search.predecessor().is_none() && !self.may_split(circumstances),
+            // The tracker chooses among the peers for a follower, until it has no repair left.
+            _ if self.search.predecessor().is_some() => circumstances.has_turn_to_compare,
+            // A lone reader already reads from several holders.
+            Some(Source::Peer(_)) => !self.may_split(circumstances),
             // An untrusted peer could spoil a response that is under way.
             _ => self.properties.trusts_peers,
         };
