@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use core::cmp::{Ordering, Reverse};
 use core::time::Duration;
 
-use super::messages::{Assignment, ChainEvent, DownloadProgress};
+use super::messages::{Assignment, ChainEvent, DownloadProgress, LeaderSource};
 use super::relays::Relays;
 use super::{REPORT_INTERVAL, SILENCE_TIMEOUT};
 use crate::comparison::{TRIAL_SHARE_DIVISOR, bytes_in};
@@ -168,7 +168,10 @@ impl Chain {
             ChainEvent::Joined(assignment) => {
                 member.assignment = assignment;
                 let (first, member) = (&self.members[0], &self.members[index]);
-                if member.leads() && (index == 0 || !first.leads() || member.lead_over(first) > 0) {
+                // The lease will direct a leader that has no source yet to the node that is using the uplink.
+                let has_lease =
+                    member.progress.source == Some(LeaderSource::Upstream) && first.progress.source.is_none();
+                if member.leads() && (index == 0 || !first.leads() || has_lease || member.lead_over(first) > 0) {
                     self.last_leader = Some(node);
                     self.members[..=index].rotate_right(1);
                 }

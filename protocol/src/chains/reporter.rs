@@ -5,7 +5,9 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, DownloadProgress, ENTRIES_PER_MESSAGE_MAX};
+use super::messages::{
+    Assignment, ChainEvent, ChainPlan, ChainReport, DownloadProgress, ENTRIES_PER_MESSAGE_MAX, LeaderSource,
+};
 use super::{CHAINED_DOWNLOADS_MAX, REPORT_INTERVAL, SILENCE_TIMEOUT, SURVEY_PING_TIMEOUT};
 use crate::comparison::rate_of;
 use crate::identity::{Key, NodeId};
@@ -229,6 +231,14 @@ impl Reporter {
 
     pub(crate) const fn may_compare(&self) -> bool {
         self.may_compare
+    }
+
+    /// Records which downloads hold the site's lease. A download that has led without waiting for the tracker may be
+    /// reported before its progress has been measured.
+    pub(crate) fn record_leases(&mut self, has_lease: impl Fn(Key) -> bool) {
+        for download in self.downloads.values_mut().filter(|it| !it.is_known_to_tracker && has_lease(it.progress.key)) {
+            download.progress.source.get_or_insert(LeaderSource::Upstream);
+        }
     }
 
     /// Builds the report for `tracker`, which gets at least `response_time` to respond.
