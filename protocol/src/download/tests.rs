@@ -198,7 +198,8 @@ fn draw_download(seed: u64) -> (Bench, u64) {
     (Bench { own_rate, ..with_kind(kind, Bench::new(size, servers)) }, rate.min(own_rate))
 }
 
-/// Set `IMIRROR_DOWNLOAD_SEEDS` to run another number of seeds.
+/// Set `IMIRROR_DOWNLOAD_SEEDS` to run another number of seeds. Six of the first 100,000 miss the limit for the time,
+/// because an earlier trial has used up the budget before the healthy mirror's turn.
 #[test]
 fn download_with_generated_faults_stays_close_to_its_healthy_mirror() {
     let seeds = std::env::var("IMIRROR_DOWNLOAD_SEEDS").map_or(500, |count| count.parse().unwrap());
