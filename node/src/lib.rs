@@ -46,6 +46,8 @@ pub mod statistics;
 
 pub mod search;
 
+pub mod web;
+
 pub mod server;
 
 pub mod daemon;

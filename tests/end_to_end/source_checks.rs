@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use imirror::server::setup;
+use imirror::web::setup;
 use imirror_tests::node::imirror_binary;
 
 /// The problems found, one per line.

@@ -103,7 +103,7 @@ const FORMER_MODULE_NAMES: &[(&str, &[&str])] = &[
     ("repos", &["repository"]),
     ("repository::generations::folder", &["repository::generations::storage"]),
     ("repository::generations::learning", &["repository::generations::parsing"]),
-    ("server::page", &["server::web_ui"]),
+    ("server::page", &["web::web_ui"]),
     ("store::place", &["store::location"]),
     ("store::room", &["store::capacity"]),
 ];

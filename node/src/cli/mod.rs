@@ -39,12 +39,12 @@ use self::arguments::{Arguments, Command, ConfigCommand, ConfigFlags, OutputForm
 use crate::config::{self, CommandLineOverrides, ConfigError, LoadedConfig, ProcessEnvironment};
 use crate::daemon;
 use crate::os::clock::Clock;
-use crate::server::endpoint::Endpoint;
-use crate::server::queries::percent_encode;
 use crate::telemetry::status::{
     CacheVerificationProgress, DrainProgress, Health, PurgeSummary, Status, UrlLookupResult,
 };
 use crate::telemetry::text::{quote_for_shell, replace_control_character, replace_control_characters};
+use crate::web::endpoint::Endpoint;
+use crate::web::queries::percent_encode;
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {

@@ -13,9 +13,9 @@ use super::progress::ProgressDisplay;
 use super::screen::{format_bytes, format_duration};
 use super::{OutputFormat, control, print_text_or_json, request_node_api};
 use crate::prefetch::PackageDirectory;
-use crate::server::endpoint::Endpoint;
 use crate::telemetry::status::{ImportProgress, PrefetchPackageStatus, PrefetcherStatus, Status};
 use crate::telemetry::text::replace_control_characters;
+use crate::web::endpoint::Endpoint;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PrefetchCommand {

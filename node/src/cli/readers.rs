@@ -13,12 +13,12 @@ use super::{
 };
 use crate::config::public_socket_path;
 use crate::os::clock::Clock;
-use crate::server::endpoint::Endpoint;
-use crate::server::queries::{file_list_query_string, percent_encode};
 use crate::telemetry::status::{
     ClientQuery, FileListQuery, FileListing, FileSortOrder, RemovedClient, RemovedNode, Status, WhyCommandResult,
 };
 use crate::telemetry::text::replace_control_characters;
+use crate::web::endpoint::Endpoint;
+use crate::web::queries::{file_list_query_string, percent_encode};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum NodesCommand {

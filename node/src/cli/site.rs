@@ -15,11 +15,11 @@ use super::{UsageError, control, install, prompt, request_node_api};
 use crate::cluster::discovery::addresses_to_advertise;
 use crate::cluster::{identity, site_keys};
 use crate::config::{Config, ConfigError, LoadedConfig};
-use crate::server::binary::{self, BinaryInfo};
-use crate::server::endpoint::Endpoint;
-use crate::server::setup;
 use crate::telemetry::status::Status;
 use crate::telemetry::text::quote_for_shell;
+use crate::web::binary::{self, BinaryInfo};
+use crate::web::endpoint::Endpoint;
+use crate::web::setup;
 
 /// The maximum number of bytes to read from standard input for a site token. A valid token has 43 characters.
 const TOKEN_INPUT_BYTES_MAX: u64 = 4096;

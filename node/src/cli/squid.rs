@@ -20,13 +20,13 @@ use crate::config::{ClientAddressForwarding, Config, units};
 use crate::content::Url;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::files::{Durability, FileMode, replace_file};
-use crate::server::endpoint::Endpoint;
-use crate::server::queries::percent_encode;
 use crate::squid::lines::{self, HelperResponse, LineSplitter, ParsedHelperRequest, SplitLine};
 use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
 use crate::squid::snippet::{NodeRoleInSquid, RequestMatchMode, Snippet, SnippetOptions, generate_snippet};
 use crate::squid::watch::{SnippetUpdateAction, SquidReloadScheduler};
 use crate::telemetry::Status;
+use crate::web::endpoint::Endpoint;
+use crate::web::queries::percent_encode;
 
 /// The timeout for requests to a node. A node that takes longer is treated as down.
 const NODE_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);

@@ -7,12 +7,12 @@ use std::time::Duration;
 use super::screen::{format_bytes, format_duration, format_percent, truncate};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
-use crate::server::setup;
 use crate::telemetry::status::{
     ClientStatistics, DailyAndAllTimeTraffic, DownNode, DownloadProgress, Health, PopularPackage, RecentFailure,
     RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
 };
 use crate::telemetry::text::{replace_control_characters, shorten_for_display};
+use crate::web::setup;
 
 /// The width of the label column.
 const LABEL_COLUMN_WIDTH: usize = 12;

@@ -2,8 +2,8 @@ use clap::Parser;
 
 use super::*;
 use crate::os::clock::Timestamp;
-use crate::server::binary::BinaryInfo;
 use crate::telemetry::status::{ChecksumInRepositoryMetadata, StoredObject};
+use crate::web::binary::BinaryInfo;
 use std::time::Duration;
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);

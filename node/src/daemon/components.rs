@@ -28,13 +28,13 @@ use crate::prefetch::{ImportHandle, Prefetcher};
 use crate::proxy::Proxy;
 use crate::repository::{KnownRepositories, MetadataGenerations};
 use crate::search::FileSearch;
-use crate::server::events::EventBroadcaster;
 use crate::squid::responder::IcpResponder;
 use crate::statistics::{ClientHostNames, SiteStatistics};
 use crate::store::{self, Store};
 use crate::telemetry::status::CacheVerificationProgress;
 use crate::telemetry::{AccessLog, Telemetry};
 use crate::upstream::{ListenAddress, UpstreamClient};
+use crate::web::events::EventBroadcaster;
 
 const NETWORK_UP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 

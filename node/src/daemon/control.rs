@@ -19,10 +19,10 @@ use tokio::sync::{Semaphore, watch};
 
 use super::Components;
 use crate::os::{net, tasks};
-use crate::server::api::{self, RequestSender};
-use crate::server::endpoint::Endpoint;
-use crate::server::response::json_response;
 use crate::telemetry::redaction::RedactSecrets;
+use crate::web::api::{self, RequestSender};
+use crate::web::endpoint::Endpoint;
+use crate::web::response::json_response;
 
 /// The maximum number of connections to the control socket, and separately to the public socket. The limit keeps local
 /// users from using up the node's file descriptors.

@@ -11,8 +11,6 @@ use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::server::backend::{NodeQueries, OperatorCommands};
-use crate::server::events::EventBroadcaster;
 use crate::squid::store_id;
 use crate::store::VerifyReport;
 use crate::telemetry::history::{ChartTimeSpan, TrafficRateSeries, TrafficTotals};
@@ -23,6 +21,8 @@ use crate::telemetry::status::{
     Health, NodeIdentity, PopularPackage, PurgeSummary, RemovedClient, RemovedNode, RepositoryStatus, Status,
     UrlLookupResult, WhyCommandResult,
 };
+use crate::web::backend::{NodeQueries, OperatorCommands};
+use crate::web::events::EventBroadcaster;
 
 /// When clients were refused, the node suggests a `[clients] allow` line that would admit them. At most this many
 /// client addresses are added to that line.

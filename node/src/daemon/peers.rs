@@ -20,10 +20,10 @@ use crate::family::ContentClass;
 use crate::os::load::CpuLoad;
 use crate::proxy::Proxy;
 use crate::repository::MetadataGenerations;
-use crate::server::backend::NodeQueries;
 use crate::server::peer::PeerTransferService;
 use crate::store::{CacheEntry, StoreObserver};
 use crate::telemetry::status::PeerStatusReport;
+use crate::web::backend::NodeQueries;
 
 /// Implements the `SiteCallbacks` callbacks through which the cluster serves, copies and purges this node's objects.
 pub(super) struct ClusterCallbacks {

@@ -7,8 +7,8 @@ use tokio::sync::watch;
 
 use super::Components;
 use crate::fault::{Cause, Fault};
-use crate::server::api;
-use crate::server::backend::NodeQueries;
+use crate::web::api;
+use crate::web::backend::NodeQueries;
 
 /// The interval at which the traffic counters are sampled, which is also the update interval of the web UI.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use sd_notify::NotifyState;
 
-use crate::server::setup;
 use crate::store::StoreUsage;
+use crate::web::setup;
 
 /// The minimum interval between updates of the status line that `systemctl status` shows. The line is sent only when it
 /// has changed.

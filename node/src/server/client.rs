@@ -24,7 +24,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::coop;
 
-use super::backend::NodeQueries;
 use super::body::ResponseBody;
 use super::client_quota::{CONNECTIONS_PER_CLIENT_MAX, ClientQuota};
 use super::connection_limit::{ConnectionLimiter, REQUEST_HEADERS_TIMEOUT, reject_with_503};
@@ -33,7 +32,6 @@ use super::head_timer::HeaderTimeoutTimer;
 use super::meter::{RequestTarget, ResponseRecorder};
 use super::peeking_stream::RequestPeekingStream;
 use super::pipeline::RequestPipeline;
-use super::queries::percent_decode;
 use super::redirected::HostIsNodeCache;
 use crate::config;
 use crate::family::package_manager_for_user_agent;
@@ -48,6 +46,8 @@ use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, Respo
 use crate::repository::KnownRepositories;
 use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
 use crate::upstream::{ClientId, Requester, original_parallelism};
+use crate::web::backend::NodeQueries;
+use crate::web::queries::percent_decode;
 
 /// Maximum number of concurrent client connections.
 const CLIENT_CONNECTIONS_MAX: usize = 8192;

@@ -13,12 +13,12 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::client::{ClientConnectionState, ClientService};
-use super::endpoint::Endpoint;
 use crate::content::Url;
 use crate::fetch::read_small_response;
 use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
 use crate::upstream::{NextHop, Request, Timeouts, UpstreamResponse};
+use crate::web::endpoint::Endpoint;
 
 /// Limits the probes that run at the same time. A probe outlives its request, and a client can invent host names.
 static HOST_PROBES: Semaphore = Semaphore::const_new(256);

@@ -10,16 +10,10 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use imirror_common::node_list::machine_id_of_token;
 
-use super::api::{self, RequestSender};
-use super::assets;
-use super::binary;
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
-use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
 use super::lists::{self, NodeListKind, NodeListRequester};
 use super::meter::{RequestTarget, ResponseRecorder};
 use super::redirected::IntendedServer;
-use super::response::{method_not_allowed, text_response};
-use super::setup;
 use super::upload::MinimumRateRequestBody;
 use crate::content::Url;
 use crate::family::{classify_url, package_manager_for_user_agent};
@@ -32,6 +26,12 @@ use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
 use crate::telemetry::{Outcome, RequestedContentKind};
 use crate::upstream::Timeouts;
+use crate::web::api::{self, RequestSender};
+use crate::web::assets;
+use crate::web::binary;
+use crate::web::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
+use crate::web::response::{method_not_allowed, text_response};
+use crate::web::setup;
 
 impl ClientService {
     pub(super) async fn route(

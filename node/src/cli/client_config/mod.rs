@@ -16,7 +16,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use super::{UsageError, local_node_address, running_node_addresses, write_stdout};
 use crate::config::LoadedConfig;
 use crate::family::{PackageManagerInfo, package_managers};
-use crate::server::setup;
+use crate::web::setup;
 
 #[derive(Debug, Args)]
 pub(super) struct ClientConfigArgs {

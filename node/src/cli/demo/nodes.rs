@@ -12,8 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::identity;
 use crate::os::tasks;
-use crate::server::endpoint::Endpoint;
 use crate::telemetry::status::Status;
+use crate::web::endpoint::Endpoint;
 
 pub(super) const NODE_NAMES: [&str; 3] = ["alpha", "beta", "gamma"];
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{Finding, failure_finding, ok_finding, warning_finding};
 use crate::cli::control;
-use crate::server::endpoint::Endpoint;
 use crate::telemetry::status::{Health, NodeDownReason, Status, TwinOutcome};
+use crate::web::endpoint::Endpoint;
 
 /// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
 const STATUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

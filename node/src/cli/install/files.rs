@@ -10,8 +10,8 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use crate::os::files::{Durability, FileMode, replace_file};
-use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
-use crate::server::setup;
+use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
+use crate::web::setup;
 
 pub(super) const INSTALLED_BINARY_PATH: &str = "/usr/bin/imirror";
 pub(in crate::cli) const SYSTEMD_UNIT_PATH: &str = "/usr/lib/systemd/system/imirror.service";

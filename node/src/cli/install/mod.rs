@@ -19,11 +19,11 @@ use rustix::fs::Mode;
 
 use super::{control, doctor, readers, request_node_api, site};
 use crate::config::{Config, LoadedConfig};
-use crate::server::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
-use crate::server::endpoint::Endpoint;
-use crate::server::setup;
 use crate::telemetry::status::Status;
 use crate::telemetry::text::quote_for_shell;
+use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
+use crate::web::endpoint::Endpoint;
+use crate::web::setup;
 pub(super) use files::SYSTEMD_UNIT_PATH;
 use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
 pub(super) use machine::is_unreadable_for_service;

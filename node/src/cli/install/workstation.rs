@@ -18,7 +18,7 @@ use crate::cli::client_config::embedded_setup_script;
 use crate::cli::site;
 use crate::cluster::identity;
 use crate::config::Config;
-use crate::server::setup;
+use crate::web::setup;
 
 const ROLE_FILE: &str = "etc/imirror/conf.d/workstation.toml";
 const ROLE_FILE_TEXT: &str = "role = \"workstation\"\n";

@@ -19,8 +19,8 @@ use tokio::task::JoinHandle;
 use super::{UsageError, control};
 use crate::os::clock::Clock;
 use crate::os::tasks;
-use crate::server::endpoint::Endpoint;
 use crate::telemetry::history::ChartTimeSpan;
+use crate::web::endpoint::Endpoint;
 use draw::Theme;
 use model::{KeyAction, StatusSnapshot, ViewState};
 

@@ -19,12 +19,12 @@ use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
 use crate::os::clock::Clock;
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, Proxy};
-use crate::server::api::tests::FakeNode;
 use crate::server::client::ClientService;
 use crate::server::redirected::HostIsNodeCache;
 use crate::store::{CachedResponseHead, NewObjectMetadata, Store, WritePurpose};
 use crate::telemetry::metrics::{self, PeerTrafficCounters};
 use crate::telemetry::status::{self, Health};
+use crate::web::api::tests::FakeNode;
 
 /// The sizes of the test objects, one for each way of serving: from memory, memory-mapped without a page cache check,
 /// memory-mapped with that check, at the fast path's size limit, and one byte above that limit.

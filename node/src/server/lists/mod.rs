@@ -16,8 +16,6 @@ use imirror_common::node_list::{self, NodeListRequest};
 use imirror_protocol::NodeId;
 
 use super::client::ClientService;
-use super::endpoint::{Endpoint, EndpointTarget};
-use super::response::text_response;
 use crate::cluster::site::Site;
 use crate::content::Url;
 use crate::family::classify_url;
@@ -26,6 +24,8 @@ use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error};
 use crate::repository::KnownRepositories;
 use crate::repository::metalink::{REPOMD_PATH, RepomdVersions};
 use crate::telemetry::NodeDiscoveryMethod;
+use crate::web::endpoint::{Endpoint, EndpointTarget};
+use crate::web::response::text_response;
 
 /// The maximum length of the imirror version that a client reports in its `User-Agent` header. A longer version is not
 /// recorded.

@@ -47,7 +47,7 @@ pub async fn serve_page_or_api(
 }
 
 /// Serves a request that has passed [`EndpointTarget::authorise`].
-pub(super) async fn serve_authorised_request(
+pub(crate) async fn serve_authorised_request(
     backend: &dyn NodeQueries,
     method: &Method,
     target: EndpointTarget<'_>,
@@ -176,7 +176,7 @@ async fn list_files(backend: &dyn NodeQueries, query: &str, audience: Audience) 
 
 /// Subscribes a browser to the web UI's live updates. Returns the HTTP response and, unless the request is rejected,
 /// the stream of server-sent events that forms its body.
-pub(super) fn subscribe_to_events(backend: &dyn NodeQueries) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
+pub(crate) fn subscribe_to_events(backend: &dyn NodeQueries) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
     match backend.events().subscribe(|| live_update_json(backend)) {
         Some(events) => (text_response(StatusCode::OK, "text/event-stream", ""), Some(events)),
         None => (
@@ -212,21 +212,21 @@ fn health_response(health: &Health) -> Response<Bytes> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::cluster::site_keys::SiteSigningKeys;
     use crate::os::clock::Timestamp;
-    use crate::server::events::EventBroadcaster;
     use crate::telemetry::Outcome;
     use crate::telemetry::history::{TrafficHistory, TrafficRateSeries, TrafficTotals};
     use crate::telemetry::status::*;
+    use crate::web::events::EventBroadcaster;
     use futures_util::future::BoxFuture;
     use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
     use std::sync::atomic::{AtomicU64, Ordering};
 
     /// A fake node that counts the requests that would change its state.
     #[derive(Default)]
-    pub(in crate::server) struct FakeNode {
+    pub(crate) struct FakeNode {
         health: Health,
         changes: AtomicU64,
         history: TrafficHistory,

@@ -6,13 +6,13 @@ use super::markup::{Markup, html, render_copyable_command, render_small_print};
 use super::render_page;
 use crate::family;
 use crate::os::clock::Timestamp;
-use crate::server::setup;
 use crate::telemetry::status::Status;
+use crate::web::setup;
 
 /// Renders the page with the client setup instructions, `/-/clients`. `requested_address` is the `HOST:PORT` by which
 /// the user reached this node. Given a node address, `checked_command` returns the variant of the setup command that
 /// verifies the script's checksum before running it.
-pub(in crate::server) fn setup_page(
+pub(in crate::web) fn setup_page(
     status: &Status,
     requested_address: &str,
     checked_command: impl Fn(&str) -> String,

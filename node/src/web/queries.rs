@@ -15,12 +15,12 @@ pub fn percent_encode(text: &str) -> String {
     utf8_percent_encode(text, QUERY_ENCODE_SET).to_string()
 }
 
-pub(super) fn percent_decode(text: &str) -> String {
+pub(crate) fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// Returns the value of the parameter `name` in a query string, as an HTML form encodes it.
-pub(super) fn form_parameter(query: &str, name: &str) -> Option<String> {
+pub(crate) fn form_parameter(query: &str, name: &str) -> Option<String> {
     let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     Some(percent_decode(&value.replace('+', " ")).trim().to_owned())
 }
@@ -32,7 +32,7 @@ pub fn file_list_query_string(query: &FileListQuery) -> String {
 }
 
 /// Parses the query string of `/-/files` or `/-/api/list`. Every parameter is optional.
-pub(super) fn parse_file_list_query(query: &str) -> Result<FileListQuery, Fault> {
+pub(crate) fn parse_file_list_query(query: &str) -> Result<FileListQuery, Fault> {
     let invalid = |name: &str, expected: &str| Fault::bad_request(format!("`{name}` must be {expected}"));
     let mut parsed =
         FileListQuery { pattern: form_parameter(query, "pattern").unwrap_or_default(), ..FileListQuery::default() };
@@ -50,7 +50,7 @@ pub(super) fn parse_file_list_query(query: &str) -> Result<FileListQuery, Fault>
 }
 
 /// Formats the query string for a page of `/-/machines`. Parameters with their default value are left out.
-pub(super) fn client_query_string(query: &ClientQuery, page: usize) -> String {
+pub(crate) fn client_query_string(query: &ClientQuery, page: usize) -> String {
     let ClientQuery { search, system, outdated, silent, fixed_list, sort, reverse } = query;
     let sort = sort.to_possible_value().filter(|_| *sort != ClientSortOrder::default());
     let page = if page > 1 { page.to_string() } else { String::new() };
@@ -70,7 +70,7 @@ pub(super) fn client_query_string(query: &ClientQuery, page: usize) -> String {
 }
 
 /// Parses the query string of `/-/machines` into a query and a page number. An invalid value counts as missing.
-pub(super) fn parse_client_query(query: &str) -> (ClientQuery, usize) {
+pub(crate) fn parse_client_query(query: &str) -> (ClientQuery, usize) {
     let text = |name| form_parameter(query, name).unwrap_or_default();
     let parsed = ClientQuery {
         search: text("search"),

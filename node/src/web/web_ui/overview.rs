@@ -10,10 +10,10 @@ use super::markup::{
     render_copyable_command, render_small_print,
 };
 use super::setup::loopback_address_warning;
-use crate::server::setup;
 use crate::telemetry::STATUS_CLIENTS_MAX;
 use crate::telemetry::status::{Health, NodeDownReason};
 use crate::telemetry::text::{quote_for_shell, shorten_for_display};
+use crate::web::setup;
 
 /// Maximum number of problems that the Overview page lists. For further problems, the page shows only their number.
 const LISTED_PROBLEMS_MAX: usize = 6;

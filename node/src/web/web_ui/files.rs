@@ -11,11 +11,11 @@ use super::table::{Cell, SortingOnNode, Table, render_url_directory};
 use crate::family::display_name;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
-use crate::server::queries::file_list_query_string;
 use crate::telemetry::status::{
     CachedFile, FileListQuery, FileListing, FileSortOrder, FileStateAndHistory, Status, WhyCommandResult,
 };
 use crate::telemetry::text::format_rough_duration;
+use crate::web::queries::file_list_query_string;
 
 const FILE_LIST_URL_PATH: &str = "/-/files";
 
@@ -30,7 +30,7 @@ const FILE_LIST_COLUMNS: [(FileSortOrder, Column<'_>); 5] = [
 
 /// Renders the list of cached files at `/-/files`. The page shows only the first files of the result, so sorting must
 /// happen on the node and not in the browser.
-pub(in crate::server) fn files_page(
+pub(in crate::web) fn files_page(
     status: &Status,
     query: &FileListQuery,
     listing: &Result<FileListing, Fault>,
@@ -117,7 +117,7 @@ pub(super) fn link_to_why_page(name: &str, text: &str) -> Markup {
 }
 
 /// Renders `/-/why`, which explains how the files that match `name` were served.
-pub(in crate::server) fn render_why_page(
+pub(in crate::web) fn render_why_page(
     status: &Status,
     name: &str,
     explanation: &Result<WhyCommandResult, Fault>,

@@ -112,7 +112,7 @@ enum HostNames {
 
 /// The way in which a request has reached the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Caller {
+pub(crate) enum Caller {
     /// A permitted client on the network.
     Network,
     /// Any user of this machine, on the public Unix socket.
@@ -123,7 +123,7 @@ pub(super) enum Caller {
 
 /// The reason why a request for one of the node's own paths is not served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(crate) enum Refusal {
     NotFound,
     /// The endpoint supports only these methods.
     MethodNotAllowed(&'static str),
@@ -131,12 +131,12 @@ pub(super) enum Refusal {
 
 /// A request target that names an endpoint.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct EndpointTarget<'a> {
-    pub(super) endpoint: Endpoint,
+pub(crate) struct EndpointTarget<'a> {
+    pub(crate) endpoint: Endpoint,
     /// The whole path, without the query string.
-    pub(super) path: &'a str,
+    pub(crate) path: &'a str,
     /// The query string without its `?`.
-    pub(super) query: Option<&'a str>,
+    pub(crate) query: Option<&'a str>,
 }
 
 impl Endpoint {
@@ -151,7 +151,7 @@ impl Endpoint {
     }
 
     /// Returns whether the endpoint is also served if the `Host` header does not name this node.
-    pub(super) fn is_served_under_any_host_name(self) -> bool {
+    pub(crate) fn is_served_under_any_host_name(self) -> bool {
         self.rule().hosts == HostNames::Any
     }
 
@@ -166,14 +166,14 @@ impl Endpoint {
 
 impl<'a> EndpointTarget<'a> {
     /// Parses a path with an optional query string. Returns `None` if the node has no such endpoint.
-    pub(super) fn parse(target: &'a str) -> Option<Self> {
+    pub(crate) fn parse(target: &'a str) -> Option<Self> {
         let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
         let endpoint = Endpoint::ALL.iter().copied().find(|endpoint| endpoint.matches(path))?;
         Some(Self { endpoint, path, query })
     }
 
     /// Returns this target if `caller` may request it with `method`.
-    pub(super) fn authorise(self, method: &Method, caller: Caller) -> Result<Self, Refusal> {
+    pub(crate) fn authorise(self, method: &Method, caller: Caller) -> Result<Self, Refusal> {
         let AccessRule { methods, callers, .. } = self.endpoint.rule();
         let is_permitted = match callers {
             Callers::Anyone => true,
@@ -190,13 +190,13 @@ impl<'a> EndpointTarget<'a> {
     }
 
     /// Returns the part of the path that follows the directory of an endpoint such as `/-/assets/`.
-    pub(super) fn subpath(&self) -> &'a str {
+    pub(crate) fn subpath(&self) -> &'a str {
         self.path.strip_prefix(self.endpoint.path()).unwrap_or_default()
     }
 }
 
 impl Refusal {
-    pub(super) fn into_response(self) -> Response<Bytes> {
+    pub(crate) fn into_response(self) -> Response<Bytes> {
         match self {
             Self::NotFound => {
                 text_response(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n")

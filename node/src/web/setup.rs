@@ -26,7 +26,7 @@ pub fn setup_command(node: &str) -> String {
 }
 
 /// Returns the URL of the setup script on the node at this `HOST:PORT`, as one word of a shell command.
-pub(super) fn setup_url_for_shell(node: &str) -> String {
+pub(crate) fn setup_url_for_shell(node: &str) -> String {
     quote_for_shell(&format!("http://{node}{}", Endpoint::SetupScript.path()))
 }
 
@@ -53,19 +53,19 @@ pub fn script_with_variable(name: &str, value: &str) -> String {
 }
 
 /// The site's node addresses and public key, which `/-/setup` inserts as shell variables at the start of the script.
-pub(super) struct SetupScriptVariables {
+pub(crate) struct SetupScriptVariables {
     /// The `HOST:PORT` of each node that the client should try first, in order.
-    pub(super) nodes: Vec<String>,
+    pub(crate) nodes: Vec<String>,
     /// The `HOST:PORT` by which the client reached this node.
-    pub(super) source: String,
+    pub(crate) source: String,
     /// The site's public key.
-    pub(super) key: String,
+    pub(crate) key: String,
 }
 
 /// Serves the client setup script, with the variables of `site` if there are any. If the node cannot read its own
 /// binary, the script contains no checksums for it, and configures the package managers without installing `imirror` on
 /// the client.
-pub(super) async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Response<Bytes> {
+pub(crate) async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Response<Bytes> {
     let mut header = String::new();
     if let Some(SetupScriptVariables { nodes, source, key }) = site {
         let nodes = nodes.join(" ");
@@ -82,7 +82,7 @@ pub(super) async fn serve_setup_script(site: Option<SetupScriptVariables>) -> Re
 
 /// Returns a shell script that prints the error `message` and exits with status 1. The scripts on clients recognise
 /// such a script by its first line, `# Refused: ...`.
-pub(super) fn error_script(message: &str) -> String {
+pub(crate) fn error_script(message: &str) -> String {
     let line = message.trim_end().replace('\n', " ");
     format!("# Refused: {line}\ncat >&2 <<'END'\n{}\nEND\nexit 1\n", message.trim_end())
 }

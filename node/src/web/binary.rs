@@ -88,7 +88,7 @@ pub fn install_script_url(node: &str) -> String {
 
 /// Serves the binary or the install script called `file_name`. `node` is the `HOST:PORT` by which the client reached
 /// this node.
-pub(super) async fn serve_binary_or_install_script(file_name: &str, node: &str) -> Response<Bytes> {
+pub(crate) async fn serve_binary_or_install_script(file_name: &str, node: &str) -> Response<Bytes> {
     let response = match file_name {
         INSTALL_SCRIPT_NAME => describe_served_binaries().await.map(|binaries| {
             text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", install_script(&binaries, node))
@@ -128,7 +128,7 @@ async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
 
 /// Returns the URL paths and checksums of the running binary and of the binaries for other architectures. Each file is
 /// read once to compute its SHA-256.
-pub(super) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
+pub(crate) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
     static RUNNING_BINARY_SHA256: OnceCell<String> = OnceCell::const_new();
     let hash = || read_on_blocking_thread(|| read_running_binary().map(|content| sha256_hex(&content)));
     let mut running_binary = BinaryInfo::new(&own_target(), RUNNING_BINARY_SHA256.get_or_try_init(hash).await?);
@@ -138,7 +138,7 @@ pub(super) async fn describe_served_binaries() -> Result<BinaryInfo, Fault> {
 }
 
 /// Returns the SHA-256 of `content` in hexadecimal.
-pub(super) fn sha256_hex(content: &[u8]) -> String {
+pub(crate) fn sha256_hex(content: &[u8]) -> String {
     format!("{:x}", Sha256::digest(content))
 }
 

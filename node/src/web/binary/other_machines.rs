@@ -14,6 +14,9 @@ use parking_lot::Mutex;
 use super::target::canonical_target;
 use super::{BINARY_NAME_PREFIX, BinaryInfo, sha256_hex};
 
+/// Existing log filters select this module by its released name.
+const LOG_TARGET: &str = "imirror::server::binary::other_machines";
+
 /// The maximum size of an imirror binary that the node serves. Larger files are ignored, because the setup script
 /// refuses to download them.
 const MAX_BINARY_BYTES: u64 = 512 << 20;
@@ -67,7 +70,8 @@ impl BinaryDirectory {
     pub(super) fn describe_binaries(&self) -> Vec<BinaryInfo> {
         let describe = |(architecture, path): (String, PathBuf)| {
             let sha256 = self.with_current_checksum(&path, |file| Ok(file.sha256.clone()));
-            let sha256 = sha256.inspect_err(|error| tracing::warn!("cannot read {}: {error}", path.display())).ok()?;
+            let warn = |error: &_| tracing::warn!(target: LOG_TARGET, "cannot read {}: {error}", path.display());
+            let sha256 = sha256.inspect_err(warn).ok()?;
             Some(BinaryInfo::new(&architecture, &sha256))
         };
         binary_paths_by_architecture(&self.path).into_iter().filter_map(describe).collect()

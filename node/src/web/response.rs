@@ -8,11 +8,11 @@ use http::{HeaderValue, Response, StatusCode};
 
 use crate::fault::Fault;
 
-pub(super) fn html_response(body: String) -> Response<Bytes> {
+pub(crate) fn html_response(body: String) -> Response<Bytes> {
     text_response(StatusCode::OK, "text/html; charset=utf-8", body)
 }
 
-pub(super) fn json_or_error_response<T: serde::Serialize>(result: Result<T, Fault>) -> Response<Bytes> {
+pub(crate) fn json_or_error_response<T: serde::Serialize>(result: Result<T, Fault>) -> Response<Bytes> {
     match result {
         Ok(value) => json_response(&value),
         Err(fault) => text_response(fault.http_status(), "text/plain", format!("{fault}\n")),
@@ -27,7 +27,7 @@ pub(crate) fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
 }
 
 /// Builds a response with security headers. A page can load resources only from this node and cannot be framed.
-pub(super) fn text_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
+pub(crate) fn text_response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -42,7 +42,7 @@ pub(super) fn text_response(status: StatusCode, content_type: &'static str, body
 }
 
 /// Builds a 405 response that lists the allowed methods.
-pub(super) fn method_not_allowed(methods: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
+pub(crate) fn method_not_allowed(methods: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", body);
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
     response

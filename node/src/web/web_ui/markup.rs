@@ -20,13 +20,13 @@ pub(super) struct Markup(String);
 /// escaping: `format_args!` refuses to capture if its template comes from `concat!`.
 macro_rules! html {
     ($template:literal $(, $name:ident = $value:expr)+ $(,)?) => {
-        $crate::server::web_ui::markup::Markup::from_escaped_template(format_args!(
-            concat!($template) $(, $name = $crate::server::web_ui::markup::Escaped(&$value))+
+        $crate::web::web_ui::markup::Markup::from_escaped_template(format_args!(
+            concat!($template) $(, $name = $crate::web::web_ui::markup::Escaped(&$value))+
         ))
     };
     ($template:literal $(, $value:expr)* $(,)?) => {
-        $crate::server::web_ui::markup::Markup::from_escaped_template(format_args!(
-            concat!($template) $(, $crate::server::web_ui::markup::Escaped(&$value))*
+        $crate::web::web_ui::markup::Markup::from_escaped_template(format_args!(
+            concat!($template) $(, $crate::web::web_ui::markup::Escaped(&$value))*
         ))
     };
 }

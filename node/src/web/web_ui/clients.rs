@@ -13,12 +13,12 @@ use super::table::Column::{self, Minor, MinorText, Number, Prose, Text};
 use super::table::{Cell, SortingOnNode, TABLE_ROWS_MAX, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot, render_page, render_section};
 use crate::os::clock::Timestamp;
-use crate::server::queries::client_query_string;
 use crate::telemetry::status::{
     ClientActivity, ClientError, ClientQuery, ClientSortOrder, ClientStatistics, ClientWithLastNode,
     ClientsCommandOutput, RefusedClient, RequestsInMinute, Status,
 };
 use crate::telemetry::text::format_rough_duration;
+use crate::web::queries::client_query_string;
 
 pub(super) const CLIENT_LIST_URL_PATH: &str = "/-/machines";
 
@@ -64,7 +64,7 @@ fn client_list_url(query: &ClientQuery, page: usize) -> Markup {
 }
 
 /// Renders `/-/machines` with one page of `found`, the result of `query`. Pages are numbered from 1.
-pub(in crate::server) fn clients_page(
+pub(in crate::web) fn clients_page(
     status: &Status,
     query: &ClientQuery,
     page: usize,

@@ -1,0 +1,13 @@
+//! The pages and files that a node serves about itself: the web UI, the HTTP API, the setup script and the binaries.
+//! This module knows nothing about connections or about requests for repository content.
+
+pub mod api;
+pub(crate) mod assets;
+pub mod backend;
+pub mod binary;
+pub mod endpoint;
+pub mod events;
+pub mod queries;
+pub(crate) mod response;
+pub mod setup;
+pub mod web_ui;
