@@ -165,7 +165,7 @@ pub(super) enum Command {
         /// The token that `imirror site show` prints, or `-` to read it from standard input.
         #[arg(value_name = "TOKEN|-")]
         token: String,
-        /// Contact this node of the site. Use it if multicast discovery does not work on your network.
+        /// Contact this node of the site, even without multicast discovery, and copy the site's settings from it.
         #[arg(long, value_name = "ADDRESS:PORT")]
         node: Option<SocketAddr>,
         /// Leave the current site without asking.
@@ -391,6 +391,16 @@ pub(super) enum SiteCommand {
     /// site, so treat it like a password.
     #[command(after_help = "Example:\n  imirror site show")]
     Show(OutputFormat),
+    /// Copy the site-wide settings from another server.
+    ///
+    /// Replaces conf.d/00-from-site.toml with the settings that the other server is running with, and shows them. Keys
+    /// that are set on this machine keep their values, and passwords are not copied. Restart the node afterwards.
+    #[command(after_help = "Example:\n  sudo imirror site copy-settings 192.0.2.1:3142")]
+    CopySettings {
+        /// The server to copy from.
+        #[arg(value_name = "ADDRESS:PORT")]
+        node: SocketAddr,
+    },
     /// Stop signing node lists with the keys of earlier tokens.
     ///
     /// Clients verify the site's node list with a key that is derived from the site token. After the token has changed,

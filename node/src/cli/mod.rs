@@ -19,6 +19,7 @@ mod readers;
 mod screen;
 mod session;
 mod site;
+mod site_settings;
 mod squid;
 mod status;
 mod tables;
@@ -133,14 +134,14 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     };
     match arguments.command {
         Command::Demo { node: false } => demo::run()?,
-        Command::Demo { node: true } => demo::run_node(load()?.config)?,
+        Command::Demo { node: true } => demo::run_node(load()?)?,
         Command::Run => {
             log::init_logging(arguments.log.as_deref())?;
             let loaded = load()?;
             loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
             loaded.check_node_can_start()?;
             let listen = loaded.config.listen;
-            daemon::run(loaded.config).map_err(|error| install::apt_cacher_ng::explain_port_conflict(error, listen))?;
+            daemon::run(loaded).map_err(|error| install::apt_cacher_ng::explain_port_conflict(error, listen))?;
         }
         Command::Status(output) => {
             let socket = socket_for_read_only_command()?;
@@ -176,6 +177,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::Site { command: SiteCommand::Show(output) } => {
             print_text_or_json(&site::show_site(load_for_site()?)?, output, site::format_site_info)?
+        }
+        Command::Site { command: SiteCommand::CopySettings { node } } => {
+            write_stdout(&site_settings::copy_on_request(&load_for_site()?, node)?)?
         }
         Command::Site { command: SiteCommand::DropFormerKeys } => {
             write_stdout(&site::delete_former_signing_keys(&load_for_site()?)?)?

@@ -11,7 +11,7 @@ use imirror_protocol::token::Token;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{UsageError, control, install, prompt, request_node_api};
+use super::{UsageError, control, install, prompt, request_node_api, site_settings};
 use crate::cluster::discovery::addresses_to_advertise;
 use crate::cluster::{identity, site_keys};
 use crate::config::{Config, ConfigError, LoadedConfig};
@@ -282,11 +282,12 @@ pub(super) fn join_site(
 ) -> anyhow::Result<String> {
     let token = read_token(text)?;
     confirm_change_of_site_or_role(&loaded.config, Some(&token), false, is_confirmed)?;
+    let settings = site_settings::copy_for_join(loaded, &token, node, install::write_file_atomically);
     let is_new = save_token_if_changed(loaded, &token)?;
     node.map_or(Ok(()), |node| save_peer_address(&loaded.config.state_dir, node))?;
     let running: Option<Status> = request_node_api(&loaded.config.socket, "GET", Endpoint::Status.path()).ok();
     let id = token.site_id().to_string();
-    Ok(match running {
+    let next_step = match running {
         Some(running) if running.site.id != id => {
             format!("This machine will join site {id} when the node restarts: {}\n", node_restart_hint(loaded))
         }
@@ -294,11 +295,12 @@ pub(super) fn join_site(
             format!("This machine is part of site {id}. Start the node: {}\n", node_start_command(loaded))
         }
         _ => format!("This machine is already part of site {id}.\n"),
-    })
+    };
+    Ok(settings + &next_step)
 }
 
 /// Returns instructions for restarting the node that uses this configuration.
-fn node_restart_hint(loaded: &LoadedConfig) -> &'static str {
+pub(super) fn node_restart_hint(loaded: &LoadedConfig) -> &'static str {
     if is_systemd_service_config(loaded) {
         "systemctl restart imirror"
     } else {

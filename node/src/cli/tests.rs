@@ -321,6 +321,7 @@ memory_size = "256MiB"                  # default
 # zone =                                # default: unset
 mdns = true                             # default
 seeds = []                              # default
+own_settings = []                       # default
 
 [clients]
 allow = ["private"]                     # default

@@ -95,6 +95,11 @@ impl Identity {
         Self::new(token, &key)
     }
 
+    /// Generates an identity that is not saved, for a single connection.
+    pub(super) fn temporary(token: &Token) -> anyhow::Result<Self> {
+        Self::new(token, &KeyPair::generate_for(&PKCS_ED25519).context("cannot generate a private key")?)
+    }
+
     fn new(token: &Token, key: &KeyPair) -> anyhow::Result<Self> {
         let leaf = node_certificate_params()?.signed_by(key, &SiteCertificateAuthority::from_token(token)?.issuer)?;
         Self::with_certificate(token, key, leaf.der(), PreferredCipher::detect())

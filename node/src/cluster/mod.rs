@@ -9,6 +9,7 @@ pub mod description;
 pub mod discovery;
 pub mod endpoint;
 pub mod identity;
+pub mod joining;
 pub mod links;
 mod packet_filter;
 pub(crate) mod queries;

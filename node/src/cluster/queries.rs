@@ -48,14 +48,17 @@ pub(crate) enum PeerQuery {
     PackageRequestCounts,
     /// Asks which of these package files the peer's clients have recently requested, for the prefetcher's statistics.
     RequestedPackages(Vec<ShortKey>),
+    /// Requests the peer's [`crate::config::SiteSettings`], for a server that joins the site.
+    SiteSettings,
 }
 
 impl PeerQuery {
     /// Returns the text that is sent to the peer.
-    fn to_text(&self) -> serde_json::Result<String> {
+    pub(super) fn to_text(&self) -> serde_json::Result<String> {
         use serde_json::to_string as json;
         Ok(match self {
             Self::Status => "now".into(),
+            Self::SiteSettings => "settings".into(),
             Self::TransferRates(span) => span.name().into(),
             Self::TrafficTotals(totals) => format!("counted {}", json(totals)?),
             Self::RosterAndStatistics(message) => format!("records {}", json(message)?),
@@ -91,6 +94,8 @@ impl PeerQuery {
             Self::ClientActivity(_) => None,
             // A checksum query can make the node download metadata.
             Self::Checksum(_) => None,
+            // A workstation's settings would make a server refuse all clients.
+            Self::SiteSettings => None,
         }
     }
 
@@ -99,6 +104,7 @@ impl PeerQuery {
         use serde_json::from_str as json;
         match text.split_once(' ') {
             None if text == "now" => Some(Self::Status),
+            None if text == "settings" => Some(Self::SiteSettings),
             None if text == "popularity" => Some(Self::PackageRequestCounts),
             None => ChartTimeSpan::from_name(text).map(Self::TransferRates),
             Some(("counted", totals)) => json(totals).ok().map(Self::TrafficTotals),
@@ -151,7 +157,7 @@ impl Site {
     }
 }
 
-fn decode_response<T: DeserializeOwned>(response: Option<Vec<u8>>) -> Result<T, PeerQueryError> {
+pub(super) fn decode_response<T: DeserializeOwned>(response: Option<Vec<u8>>) -> Result<T, PeerQueryError> {
     match response.ok_or(PeerQueryError::NoResponse)?.as_slice() {
         [] => Err(PeerQueryError::Declined),
         json => serde_json::from_slice(json).map_err(|_| PeerQueryError::NoResponse),

@@ -11,7 +11,7 @@ mod driver;
 mod host;
 mod leases;
 mod purge;
-mod reports;
+pub(super) mod reports;
 mod roaming;
 mod twins;
 mod warnings;

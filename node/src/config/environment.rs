@@ -16,7 +16,7 @@ const PROXY_VARIABLES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "
 /// Sets `upstream.proxy` from variables such as `http_proxy` unless the key is already set, and returns the hosts from
 /// `no_proxy`. An invalid or unsupported proxy URL causes only a warning, because it may be meant for other programs.
 pub(super) fn apply_proxy_variables(raw: &mut RawSettings, environment: &ProcessEnvironment) -> Vec<String> {
-    if raw.settings.contains_key("upstream.proxy") {
+    if raw.settings.get("upstream.proxy").is_some_and(|proxy| proxy.origin.is_administrator()) {
         return Vec::new();
     }
     let exceptions = environment.variable("no_proxy").or_else(|| environment.variable("NO_PROXY")).unwrap_or_default();

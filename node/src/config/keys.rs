@@ -3,7 +3,9 @@
 
 use std::fmt::Write;
 
-use super::{CentralProxy, Clients, Config, Freshness, Icp, Key, Log, Prefetcher, Replication, Repo, Site, Upstream};
+use super::{
+    CentralProxy, Clients, Config, Freshness, Icp, Key, KeyScope, Log, Prefetcher, Replication, Repo, Site, Upstream,
+};
 
 /// The keys of each configuration section, in the order in which `imirror config` shows them.
 const KEYS_BY_SECTION: [&[Key]; 10] = [
@@ -48,6 +50,7 @@ pub fn example_config_file() -> String {
 # To change a setting, remove the leading \"#\", edit the value and run \"systemctl restart imirror\".
 # \"imirror config check\" reports errors, and \"imirror config\" shows the effective values.
 # Files that match conf.d/*.toml in this directory are read after this file.
+# A server that joins the site copies the keys that are marked as site-wide.
 "
     .to_owned();
     for keys in KEYS_BY_SECTION {
@@ -68,6 +71,9 @@ fn format_commented_out_keys(keys: &[Key]) -> String {
     for key in keys {
         let name = key.name.rsplit('.').next().unwrap_or_default();
         key.help.iter().for_each(|line| lines += &format!("#{line}\n"));
+        if key.scope == KeyScope::Site {
+            lines += "# Site-wide.\n";
+        }
         // `stringify!` inserts line breaks into long values, so join the lines again.
         lines += &format!("#{name} = {}\n", key.default_or_example().replace('\n', " "));
     }
@@ -101,6 +107,16 @@ pub fn keys_in_section(name: &str) -> Vec<String> {
             all_keys().filter(is_in).map(|key| key.name.to_owned()).collect()
         }
     }
+}
+
+/// Returns the current name of a key or a section, or `None` if there is no such key or section.
+pub(super) fn parse_key_or_section(name: &str) -> Option<String> {
+    Some(current_name(name)).filter(|name| find_key(name).is_some() || !keys_in_section(name).is_empty())
+}
+
+/// Returns whether `names` contains `key` or one of the sections to which that key belongs.
+pub fn is_covered_by(key: &str, names: &[String]) -> bool {
+    names.iter().filter_map(|name| key.strip_prefix(name)).any(|rest| rest.is_empty() || rest.starts_with('.'))
 }
 
 /// Returns the environment variable that sets a key. For `clients.allow` it is `IMIRROR_CLIENTS_ALLOW`.

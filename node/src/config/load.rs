@@ -10,7 +10,7 @@ use imirror_protocol::token::{BadToken, Token};
 
 use super::raw::{ConfigProblem, RawSettings, RawValue, Setting, SettingOrigin};
 use super::surroundings::{DefaultDirs, ProcessEnvironment};
-use super::{Config, Repo, environment, keys, mistakes, units};
+use super::{Config, ConfigSources, Repo, SiteSettings, environment, keys, mistakes, units};
 use crate::os::disk;
 use crate::os::terminal::quote_for_shell;
 
@@ -37,6 +37,8 @@ pub struct LoadedConfig {
     /// The error if a site token is configured but is unreadable or invalid. The daemon must refuse to start in that
     /// case.
     pub token_problem: Option<ConfigProblem>,
+    pub site_settings: SiteSettings,
+    pub sources: ConfigSources,
 }
 
 /// One line of the output of `imirror config`, with secrets redacted.
@@ -81,34 +83,8 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     let mut raw = RawSettings::defaults();
     let dirs = process_env.default_dirs();
     set_machine_dependent_defaults(&mut raw, process_env, &dirs);
-    let files = match &overrides.file {
-        Some(path) => {
-            raw.warnings.extend(mistakes::drop_ins_beside_named_file_warnings(path));
-            vec![path.clone()]
-        }
-        None => {
-            raw.warnings
-                .extend(process_env.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_in_warnings(dir)));
-            process_env.config_files()
-        }
-    };
-    for path in &files {
-        match std::fs::read_to_string(path) {
-            Ok(text) => raw.read_toml(path, &text),
-            Err(error) => raw.problems.push(ConfigProblem {
-                origin: SettingOrigin::File(path.as_path().into(), 1),
-                message: format!("cannot be read: {error}"),
-            }),
-        }
-    }
-    raw.read_environment_variables(&process_env.variables);
-    for (flag, key, value) in &overrides.settings {
-        raw.read_flag_or_variable(key, value, SettingOrigin::Flag(flag.clone()));
-    }
-    let is_workstation = raw.settings.get("role").is_some_and(|it| it.value == RawValue::Text("workstation".into()));
-    if is_workstation {
-        set_workstation_defaults(&mut raw);
-    }
+    let (sources, mut raw, files) = ConfigSources::read(raw, overrides, process_env);
+    let is_workstation = raw.is_workstation();
     limit_default_cache_size(
         &mut raw,
         if is_workstation { WORKSTATION_CACHE_DISK_PERCENT_MAX } else { DEFAULT_CACHE_DISK_PERCENT_MAX },
@@ -140,6 +116,8 @@ pub fn load(overrides: &CommandLineOverrides, process_env: &ProcessEnvironment) 
     raw.warnings.extend(missing);
     Ok(LoadedConfig {
         settings: displayed_settings(&raw, &config),
+        site_settings: SiteSettings::of(&raw, &config),
+        sources,
         config,
         files,
         warnings: raw.warnings,
@@ -164,17 +142,6 @@ fn set_machine_dependent_defaults(raw: &mut RawSettings, process_env: &ProcessEn
     raw.set("name", RawValue::Text(name.into()), SettingOrigin::Derived("the host name".into()));
     for (key, dir) in [("state_dir", &dirs.state), ("cache_dir", &dirs.cache)] {
         raw.set(key, RawValue::Text(dir.display().to_string()), SettingOrigin::Default);
-    }
-}
-
-/// Replaces the defaults that differ on a workstation.
-fn set_workstation_defaults(raw: &mut RawSettings) {
-    let is_default =
-        |raw: &RawSettings, key| raw.settings.get(key).is_none_or(|it| it.origin == SettingOrigin::Default);
-    for (key, value) in [("cache_size", "10GiB"), ("memory_size", "16MiB"), ("clients.allow", "127.0.0.0/8,::1")] {
-        if is_default(raw, key) {
-            raw.read_flag_or_variable(key, value, SettingOrigin::Default);
-        }
     }
 }
 

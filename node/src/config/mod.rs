@@ -10,6 +10,8 @@ mod load;
 mod mistakes;
 pub mod raw;
 mod section;
+mod site_settings;
+mod sources;
 mod surroundings;
 pub mod units;
 
@@ -28,34 +30,36 @@ use section::{ConfigKeyReader, InvalidValue, section};
 pub use load::{
     CommandLineOverrides, ConfigError, DisplayedSetting, LoadedConfig, is_valid_toml, load, public_socket_path,
 };
-pub use section::{Key, ValueKind};
+pub use section::{Key, KeyScope, ValueKind};
+pub use site_settings::{SettingsCopy, SiteSettings};
+pub use sources::ConfigSources;
 pub use surroundings::ProcessEnvironment;
 
 section! {
     /// The complete configuration. Every key is optional.
     pub struct Config in "" {
         /// The name of this node in response headers, logs and the web UI (default: the host name).
-        name: String = unset like "lab1",
+        Machine name: String = unset like "lab1",
             |key| key.parse_string(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
         /// "server" serves the clients on the network. "workstation" serves this machine, and shares packages with
         /// other nodes without trusting them. It lowers the defaults of cache_size to 10GiB or 20% of the file system,
         /// of memory_size to 16MiB, and of the allowed clients to this machine.
-        role: Role = "server", |key| key.parse_string(units::parse_role, "\"server\" or \"workstation\"");
+        Machine role: Role = "server", |key| key.parse_string(units::parse_role, "\"server\" or \"workstation\"");
         /// The address to listen on for clients (TCP) and other nodes (UDP). If the systemd unit imirror.socket is
         /// enabled, clients connect to the address of that socket instead.
-        listen: SocketAddr = "[::]:3142", ConfigKeyReader::parse_address;
+        Machine listen: SocketAddr = "[::]:3142", ConfigKeyReader::parse_address;
         /// The directory for the site token, node identity and access log. If you change it, add the new directory to
         /// ReadWritePaths= with "systemctl edit imirror".
-        state_dir: PathBuf = unset like "/var/lib/imirror", ConfigKeyReader::parse_dir;
+        Machine state_dir: PathBuf = unset like "/var/lib/imirror", ConfigKeyReader::parse_dir;
         /// The cache directory. If you change it, add the new directory to ReadWritePaths= with
         /// "systemctl edit imirror".
-        cache_dir: PathBuf = unset like "/var/cache/imirror", ConfigKeyReader::parse_dir;
+        Machine cache_dir: PathBuf = unset like "/var/cache/imirror", ConfigKeyReader::parse_dir;
         /// The maximum size of the cache, or a share of the file system such as "80%". The node always leaves 5% of the
         /// file system or 1GiB free, whichever is less. The default is limited to 80% of the file system.
-        cache_size: CacheSize = "50GiB",
+        Machine cache_size: CacheSize = "50GiB",
             |key| key.parse_string(units::parse_cache_size, "a size such as \"50GiB\", or \"80%\" of the file system");
         /// The amount of memory used to cache small, frequently requested files.
-        memory_size: u64 = "256MiB", ConfigKeyReader::parse_size;
+        Machine memory_size: u64 = "256MiB", ConfigKeyReader::parse_size;
     }
     also {
         /// The path of the Unix socket for administrative commands. It is not a configuration key, so `config::load`
@@ -84,20 +88,26 @@ section! {
     pub struct Site in "site." {
         /// The secret that all nodes of a site share. It is usually easier to set it with "imirror join".
         // `load` parses the token separately, because an invalid one must stop the node but not the other subcommands.
-        token: Option<Token> = unset like "im1...", |_| Ok(None);
+        Machine token: Option<Token> = unset like "im1...", |_| Ok(None);
         /// A file that contains the token. Only the user imirror should be able to read it.
-        token_file: Option<PathBuf> = unset like "/etc/imirror/token", |_| Ok(None);
+        Machine token_file: Option<PathBuf> = unset like "/etc/imirror/token", |_| Ok(None);
         /// The name of this node's zone, such as a building (default: found by measuring). Nodes with the same name are
         /// treated as near each other, and nodes with different names as far apart.
-        zone: Option<String> = unset like "annex",
+        Machine zone: Option<String> = unset like "annex",
             |key| key.parse_optional(units::parse_zone_name, "a name of 1 to 63 bytes, such as \"Main building\"");
         /// Discover other nodes with multicast DNS.
-        mdns: bool = true, ConfigKeyReader::parse_bool;
+        Machine mdns: bool = true, ConfigKeyReader::parse_bool;
         /// Addresses of nodes that multicast DNS cannot discover, for example ["lab1", "10.0.0.12:3142"]. The default
         /// port is 3142.
-        seeds: Vec<String> = [], |key| key.parse_text_list(
+        Machine seeds: Vec<String> = [], |key| key.parse_text_list(
             units::parse_seed,
             "another node's host, with an optional port, such as \"lab2.example.org\" or \"[2001:db8::2]:3142\"",
+        );
+        /// Site-wide keys or sections in which this node deliberately differs from the other servers, for example
+        /// ["upstream.proxy", "repos.lab"]. They are neither reported nor copied from another node.
+        Machine own_settings: Vec<String> = [], |key| key.parse_text_list(
+            keys::parse_key_or_section,
+            "the name of a key or a section, such as \"upstream.proxy\" or \"clients\"",
         );
     }
 }
@@ -107,21 +117,21 @@ section! {
     pub struct Clients in "clients." {
         /// The networks that can use this node. "private" includes loopback, RFC 1918, unique local and link-local
         /// addresses, 100.64.0.0/10, and the networks that this machine is directly connected to.
-        allow: Vec<ClientNetwork> = ["private"], |key| Ok(key.parse_text_list(
+        Site allow: Vec<ClientNetwork> = ["private"], |key| Ok(key.parse_text_list(
             units::parse_client_networks,
             "\"private\", an address or a network such as \"192.0.2.0/24\"",
         )?.concat());
         /// The ports to which clients can open CONNECT tunnels. Tunnelled traffic is not cached.
-        connect_ports: Vec<u16> = [443, 8443], ConfigKeyReader::parse_ports;
+        Site connect_ports: Vec<u16> = [443, 8443], ConfigKeyReader::parse_ports;
         /// Allow CONNECT tunnels only to these hosts, for example ["apt.example.org", "*.example.net"]. An empty list
         /// allows every host, or none if repositories_only is set.
-        connect_hosts: Vec<String> = [], |key| key.parse_text_list(
+        Site connect_hosts: Vec<String> = [], |key| key.parse_text_list(
             units::parse_host_pattern,
             "a host without a port, such as \"apt.example.org\", \"*.example.org\" or \"*\"",
         );
         /// Serve only the files of package repositories. Web pages and uploads are refused, and so are tunnels to hosts
         /// that are not in connect_hosts.
-        repositories_only: bool = false, ConfigKeyReader::parse_bool;
+        Site repositories_only: bool = false, ConfigKeyReader::parse_bool;
     }
 }
 
@@ -130,25 +140,25 @@ section! {
     pub struct Upstream in "upstream." {
         /// Send all upstream requests through this proxy (default: the environment variables http_proxy, https_proxy
         /// and no_proxy).
-        proxy: Option<ParentProxy> = unset like "http://squid.example.org:3128",
+        Site proxy: Option<ParentProxy> = unset like "http://squid.example.org:3128",
             |key| key.parse_secret(units::parse_parent_proxy,
                 "a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \
              \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows \
              `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both");
         /// Loopback or link-local servers that clients can reach through the node, for example ["127.0.0.1:8080"].
-        allow: Vec<AllowedDestination> = [], |key| key.parse_text_list(
+        Machine allow: Vec<AllowedDestination> = [], |key| key.parse_text_list(
             units::parse_upstream_allow_entry,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
         );
         /// The maximum number of connections that one client can cause to one upstream server. The node reads ahead and
         /// prefetches only while it has fewer connections than this to the server.
-        connections_per_host: u8 = 8,
+        Site connections_per_host: u8 = 8,
             |key| key.parse_integer(|count| u8::try_from(count).ok().filter(|count| *count > 0),
                 "a number from 1 to 255");
         /// Use HTTP/2 with upstream servers that offer it. The node never uses HTTP/2 if `rate_limit` is set.
-        http2: bool = true, ConfigKeyReader::parse_bool;
+        Site http2: bool = true, ConfigKeyReader::parse_bool;
         /// The bandwidth limit for upstream downloads of the whole site, such as "10MiB/s". "0" means no limit.
-        rate_limit: Option<u64> = "0", ConfigKeyReader::parse_rate;
+        Site rate_limit: Option<u64> = "0", ConfigKeyReader::parse_rate;
     }
     also {
         /// Hosts that bypass the parent proxy: host names, `.suffixes`, addresses, CIDR ranges or `*`. They can be set
@@ -162,16 +172,16 @@ section! {
     pub struct Freshness in "freshness." {
         /// How often to revalidate repository metadata: on every request ("revalidate"), or at most once in a period
         /// such as "60s".
-        metadata: FreshnessWindow = "revalidate",
+        Site metadata: FreshnessWindow = "revalidate",
             |key| key.parse_string(units::parse_metadata_freshness_window,
                 "\"revalidate\" or a duration such as \"60s\"");
         /// How often to revalidate packages: "revalidate", a period such as "60s", or never ("immutable").
-        package: FreshnessWindow = "revalidate",
+        Site package: FreshnessWindow = "revalidate",
             |key| key.parse_string(units::parse_freshness_window,
                 "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
         /// How to handle all other content: forward it without caching ("pass"), or cache it under the RFC 9111 rules
         /// for shared caches ("rfc9111").
-        other: NonRepositoryContentPolicy = "pass",
+        Site other: NonRepositoryContentPolicy = "pass",
             |key| key.parse_string(units::parse_non_repository_policy,
                 "\"pass\" or \"rfc9111\"");
     }
@@ -181,13 +191,13 @@ section! {
     /// Settings for copying popular packages to other nodes.
     pub struct Replication in "replication." {
         /// Copy popular packages to other nodes.
-        enabled: bool = true, ConfigKeyReader::parse_bool;
+        Site enabled: bool = true, ConfigKeyReader::parse_bool;
         /// The maximum number of nodes to replicate a package to, including the node that downloaded it.
-        max_copies: u8 = 3,
+        Site max_copies: u8 = 3,
             |key| key.parse_integer(|copies| u8::try_from(copies).ok().filter(|copies| *copies > 0),
                 "a number from 1 to 255");
         /// The bandwidth limit for replication. "0" means no limit.
-        rate_limit: Option<u64> = "50MiB/s", ConfigKeyReader::parse_rate;
+        Site rate_limit: Option<u64> = "50MiB/s", ConfigKeyReader::parse_rate;
     }
 }
 
@@ -195,21 +205,21 @@ section! {
     /// Settings for the prefetcher, which downloads packages before clients request them.
     pub struct Prefetcher in "prefetch." {
         /// Enable the prefetcher, which downloads packages before clients request them.
-        enabled: bool = false, ConfigKeyReader::parse_bool;
+        Site enabled: bool = false, ConfigKeyReader::parse_bool;
         /// Prefetch new versions of the packages that clients use.
-        popular: bool = true, ConfigKeyReader::parse_bool;
+        Site popular: bool = true, ConfigKeyReader::parse_bool;
         /// Also prefetch these packages and their dependencies, for example ["vlc", "gstreamer*"].
-        prepopulate: Vec<String> = [], |key| key.parse_text_list(|text| Some(text.to_owned()), "package names");
+        Site prepopulate: Vec<String> = [], |key| key.parse_text_list(|text| Some(text.to_owned()), "package names");
         /// How often to check repositories for new metadata.
-        interval: Duration = "1h",
+        Site interval: Duration = "1h",
             |key| key.parse_string(units::parse_nonzero_duration,
                 "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
         /// Prefetch only during these hours, in local time (default: at any time). The period can span midnight.
         // The start and the end are stored as minutes since midnight.
-        window: Option<(u16, u16)> = unset like "01:00-06:00",
+        Site window: Option<(u16, u16)> = unset like "01:00-06:00",
             |key| key.parse_optional(units::parse_time_of_day_range, "a time range such as \"01:00-06:00\"");
         /// The bandwidth limit for prefetching. "0" means no limit.
-        rate_limit: Option<u64> = "2MiB/s", ConfigKeyReader::parse_rate;
+        Site rate_limit: Option<u64> = "2MiB/s", ConfigKeyReader::parse_rate;
     }
 }
 
@@ -217,7 +227,7 @@ section! {
     /// Settings for ICP, which lets a Squid query whether the site has a file.
     pub struct Icp in "icp." {
         /// The address to listen on for ICP queries from Squid (default: ICP is disabled).
-        listen: Option<SocketAddr> = unset like "0.0.0.0:3130", ConfigKeyReader::parse_optional_address;
+        Machine listen: Option<SocketAddr> = unset like "0.0.0.0:3130", ConfigKeyReader::parse_optional_address;
     }
 }
 
@@ -227,18 +237,18 @@ section! {
     pub struct CentralProxy in "central_proxy." {
         /// The address on which the node accepts clients in place of your central proxy (default: disabled). The proxy
         /// host name that clients use must resolve to the nodes.
-        listen: Option<SocketAddr> = unset like "[::]:3128", ConfigKeyReader::parse_optional_address;
+        Machine listen: Option<SocketAddr> = unset like "[::]:3128", ConfigKeyReader::parse_optional_address;
         /// The address of the central proxy. "imirror squid-config --kind front" prints the matching Squid
         /// configuration.
-        address: Option<HostPort> = unset like "squid.example.org:3129",
+        Machine address: Option<HostPort> = unset like "squid.example.org:3129",
             |key| key.parse_optional(units::parse_central_proxy_address,
                 "a host and port such as \"squid.example.org:3129\"");
         /// How the node passes client addresses to the central proxy: "proxy-protocol" or "x-forwarded-for".
-        client_address: ClientAddressForwarding = "proxy-protocol",
+        Site client_address: ClientAddressForwarding = "proxy-protocol",
             |key| key.parse_string(units::parse_client_address_forwarding,
                 "\"proxy-protocol\" or \"x-forwarded-for\"");
         /// Serve packages only to clients that the central proxy accepts.
-        login_for_packages: bool = false, ConfigKeyReader::parse_bool;
+        Site login_for_packages: bool = false, ConfigKeyReader::parse_bool;
     }
 }
 
@@ -263,7 +273,7 @@ section! {
     /// Settings for the access log.
     pub struct Log in "log." {
         /// The format of access.log in the state directory: "squid", "combined", "json" or "off".
-        access: AccessLogFormat = "squid",
+        Machine access: AccessLogFormat = "squid",
             |key| key.parse_string(units::parse_access_log_format, "\"squid\", \"combined\", \"json\" or \"off\"");
     }
 }
@@ -274,23 +284,24 @@ section! {
         /// The base URLs of the repository's mirrors, in order of preference. An interrupted download resumes from the
         /// next mirror.
         // The URLs are stored without a trailing slash. The list is empty if `metalink` supplies the mirrors.
-        upstreams: Vec<String> = unset like ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"],
+        Site upstreams: Vec<String> = unset
+            like ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"],
             |key| key.parse_text_list(
                 units::parse_base_url,
                 "base URLs such as \"https://example.org/fedora\", with a valid port and no user name or query string",
             );
         /// The URL of a mirror list to use instead of "upstreams". The list is refreshed every hour.
-        metalink: Option<String> = unset like "https://mirrors.example.org/metalink?repo=fedora-42&arch=x86_64",
+        Site metalink: Option<String> = unset like "https://mirrors.example.org/metalink?repo=fedora-42&arch=x86_64",
             |key| key.parse_optional(
                 units::parse_http_url,
                 "a URL such as \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without a user name",
             );
         /// Other base URLs that clients use for this repository. The node serves them from the repository's mirrors,
         /// and never contacts these servers.
-        aliases: Vec<String> = unset like ["http://blocked.example.org/fedora"],
+        Site aliases: Vec<String> = unset like ["http://blocked.example.org/fedora"],
             |key| key.parse_text_list(units::parse_base_url, "base URLs such as \"http://example.org/fedora\"");
         /// A file of OpenPGP keys. Metadata is served only if one of these keys signed it. Requires gpgv or sqv.
-        keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", ConfigKeyReader::parse_file_path;
+        Site keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", ConfigKeyReader::parse_file_path;
     }
 }
 

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use toml::de::{DeTable, DeValue};
 
 use super::mistakes::pasted_character_hint;
+use super::surroundings::COPIED_SETTINGS_FILE;
 use super::{Key, ValueKind, keys};
 
 /// Where a configuration value was set.
@@ -23,6 +24,17 @@ pub enum SettingOrigin {
     /// The environment variable with this name.
     Variable(String),
     Flag(String),
+}
+
+impl SettingOrigin {
+    /// Returns whether the value was set for this machine, rather than by default or by a copy of the site's settings.
+    pub(super) fn is_administrator(&self) -> bool {
+        match self {
+            Self::Default | Self::Derived(_) => false,
+            Self::File(path, _) => !path.ends_with(COPIED_SETTINGS_FILE),
+            Self::Variable(_) | Self::Flag(_) => true,
+        }
+    }
 }
 
 /// A raw configuration value that has not been validated yet.
@@ -49,7 +61,7 @@ pub struct ConfigProblem {
 }
 
 /// All raw settings by full key name, and the problems that were found while reading them.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct RawSettings {
     pub settings: BTreeMap<String, Setting>,
     /// The location of each `repos.NAME` section in the files, including empty sections.
@@ -71,6 +83,10 @@ impl RawSettings {
             }
         }
         raw
+    }
+
+    pub(super) fn is_workstation(&self) -> bool {
+        self.settings.get("role").is_some_and(|it| it.value == RawValue::Text("workstation".into()))
     }
 
     pub fn set(&mut self, key: &str, value: RawValue, origin: SettingOrigin) {

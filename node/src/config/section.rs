@@ -19,11 +19,20 @@ pub enum ValueKind {
     Numbers,
 }
 
+/// To whom a key belongs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyScope {
+    /// The servers of a site should agree on the value, so a server copies it when it joins.
+    Site,
+    Machine,
+}
+
 /// The definition of a configuration key.
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
     /// The name including the section, such as `clients.allow`. Repository keys omit their `repos.NAME` prefix.
     pub name: &'static str,
+    pub scope: KeyScope,
     /// The lines of the help text.
     pub help: &'static [&'static str],
     /// The default in TOML syntax. It is empty if the key is unset by default or if the default depends on the machine.
@@ -55,18 +64,19 @@ impl Key {
 ///
 /// ```text
 /// /// The help text, which also appears in the example file.
-/// key: Type = DEFAULT, FUNCTION;
-/// key: Type = unset like EXAMPLE, FUNCTION;
+/// SCOPE key: Type = DEFAULT, FUNCTION;
+/// SCOPE key: Type = unset like EXAMPLE, FUNCTION;
 /// ```
 ///
-/// `FUNCTION` parses the raw value into `Type`. Fields in the `also` block are not configuration keys.
+/// `SCOPE` is a [`KeyScope`], and `FUNCTION` parses the raw value into `Type`. Fields in the `also` block are not
+/// configuration keys.
 macro_rules! section {
     (
         $(#[$about:meta])*
         pub struct $section:ident in $prefix:literal {
             $(
                 $(#[doc = $help:literal])+
-                $key:ident: $type:ty = $default:tt $(like $example:tt)?, $read:expr;
+                $scope:ident $key:ident: $type:ty = $default:tt $(like $example:tt)?, $read:expr;
             )+
         }
         $(also { $( $(#[$note:meta])* $field:ident: $field_type:ty = $make:expr; )+ })?
@@ -81,6 +91,7 @@ macro_rules! section {
         impl $section {
             pub const KEYS: &'static [Key] = &[$(Key {
                 name: concat!($prefix, stringify!($key)),
+                scope: KeyScope::$scope,
                 help: &[$($help),+],
                 default: $crate::config::section::default!($default),
                 example: concat!($(stringify!($example))?),

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 use imirror_common::proxy_url::proxy_variable_text;
 
+/// The file in the configuration directory with the settings that a server has copied from its site.
+pub(super) const COPIED_SETTINGS_FILE: &str = "conf.d/00-from-site.toml";
+
 /// The properties of the machine and the user that affect the configuration.
 #[derive(Debug, Clone)]
 pub struct ProcessEnvironment {
@@ -92,9 +95,13 @@ impl ProcessEnvironment {
     }
 }
 
-/// Returns `imirror.toml` and the sorted `conf.d/*.toml` files in a directory, omitting those that do not exist.
+/// Returns `imirror.toml` and the sorted `conf.d/*.toml` files in a directory, omitting those that do not exist. The
+/// settings from the site come first, so that every file of the administrator overrides them.
 fn config_files_in(dir: &Path) -> Vec<PathBuf> {
-    std::iter::once(dir.join("imirror.toml")).chain(drop_in_files(dir)).filter(|path| path.exists()).collect()
+    let mut files: Vec<_> =
+        std::iter::once(dir.join("imirror.toml")).chain(drop_in_files(dir)).filter(|path| path.exists()).collect();
+    files.sort_by_key(|path| !path.ends_with(COPIED_SETTINGS_FILE));
+    files
 }
 
 /// Returns the files `conf.d/*.toml` in a directory, sorted by name.

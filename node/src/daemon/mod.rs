@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Semaphore, watch};
 
-use crate::config::Config;
+use crate::config::{Config, LoadedConfig};
 use crate::os::{net, tasks};
 use crate::server::client::{CONNECT_TUNNELS_MAX, ClientService};
 use crate::server::front::CentralProxyFrontEnd;
@@ -42,10 +42,10 @@ const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 const THREAD_STACK_BYTES: usize = if cfg!(debug_assertions) { 8 << 20 } else { 2 << 20 };
 
 /// Runs the node until it receives SIGTERM or SIGINT.
-pub fn run(config: Config) -> anyhow::Result<()> {
+pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
     let inherited =
         net::take_inherited_tcp_listener().context("the socket passed by systemd is not a listening TCP socket")?;
-    if config.is_workstation() {
+    if loaded.config.is_workstation() {
         workstation::lower_priority();
     }
     // Downloads write and hash on threads of their own, so one core is left to them. With two cores, this also saves
@@ -57,26 +57,27 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         .thread_name("imirror")
         .thread_stack_size(THREAD_STACK_BYTES)
         .build()?;
-    let result = runtime.block_on(serve(config, inherited));
+    let result = runtime.block_on(serve(loaded, inherited));
     // Do not wait for open tunnels, or for reads that are stuck on a failing disk.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
 }
 
-async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> anyhow::Result<()> {
+async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener>) -> anyhow::Result<()> {
     let file_limit = net::raise_open_file_limit();
     let mut signals = Signals::new()?;
-    let listener = bind_client_port(&mut config, inherited)?;
+    let config = &mut loaded.config;
+    let listener = bind_client_port(config, inherited)?;
     let icp =
         config.icp.listen.map(|address| Ok::<_, anyhow::Error>((address, bind_icp_socket(address)?))).transpose()?;
     let front = config.central_proxy.listen.map(listen_for_central_proxy_clients).transpose()?;
-    ensure_parent_proxy_is_not_this_node(&config)?;
+    ensure_parent_proxy_is_not_this_node(config)?;
     let mut listen = listener.local_addr()?;
     if config.is_workstation() {
         // A workstation's clients connect over loopback, but its peers must reach it over the network.
         listen.set_ip(config.listen.ip());
     }
-    let components = Components::assemble(config, listen, file_limit).await?;
+    let components = Components::assemble(loaded, listen, file_limit).await?;
     let socket = control::bind_control_socket(&components.config.socket)?;
     let (stop, stopping) = watch::channel(false);
     let client_service = Arc::new(ClientService {

@@ -113,6 +113,7 @@ impl Components {
                 popular: self.own_popular_packages(),
                 ..PeerStatusReport::from_status(self.status(), self.health())
             })),
+            PeerQuery::SiteSettings => json(&self.site_settings),
             PeerQuery::TransferRates(span) => json(statistics.own_transfer_rates(span)),
             PeerQuery::TrafficTotals(totals) => json(statistics.respond_to_traffic_totals(totals)),
             PeerQuery::RosterAndStatistics(message) => json(statistics.respond_to_roster_exchange(message)),

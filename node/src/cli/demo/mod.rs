@@ -23,7 +23,7 @@ use super::http_client::{self, NodeResponse};
 use super::progress::ProgressDisplay;
 use super::screen::format_bytes;
 use super::write_stdout;
-use crate::config::Config;
+use crate::config::LoadedConfig;
 use crate::os::tasks;
 use mirror::{Mirror, MirrorFile, UPLINK_MBIT_PER_SECOND};
 use nodes::{DemoNode, NODE_NAMES};
@@ -56,7 +56,7 @@ pub(super) fn run() -> anyhow::Result<()> {
 }
 
 /// Runs one of the demo's nodes, which must not outlive a demo that is killed.
-pub(super) fn run_node(config: Config) -> anyhow::Result<()> {
+pub(super) fn run_node(config: LoadedConfig) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     super::log::init_logging(None)?;
     crate::daemon::run(config)

@@ -171,7 +171,7 @@ impl ReplacedFiles {
 }
 
 /// Replaces a file atomically by renaming a new one over it. Running processes keep using the old file.
-pub(super) fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(in crate::cli) fn write_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
     let is_executable =

@@ -17,15 +17,15 @@ use clap::{Args, Command};
 use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
-use super::{control, doctor, readers, request_node_api, site};
+use super::{control, doctor, readers, request_node_api, site, site_settings};
 use crate::config::{Config, LoadedConfig};
 use crate::telemetry::status::Status;
 use crate::telemetry::text::quote_for_shell;
 use crate::web::binary::{OTHER_ARCHITECTURES_DIR, binary_paths_by_architecture};
 use crate::web::endpoint::Endpoint;
 use crate::web::setup;
-pub(super) use files::SYSTEMD_UNIT_PATH;
 use files::{INSTALLED_BINARY_PATH, ReplacedFiles};
+pub(super) use files::{SYSTEMD_UNIT_PATH, write_file_atomically};
 pub(super) use machine::is_unreadable_for_service;
 use machine::{PackageManager, User, command_output, run_system_tool};
 use takeover::{ManuallyStartedNode, Takeover};
@@ -41,7 +41,7 @@ pub(super) struct InstallArgs {
     /// Join a site. Pass the token that `imirror site show` prints, or `-` to read it from standard input.
     #[arg(long, value_name = "TOKEN|-")]
     join: Option<String>,
-    /// Contact this node of the site. Use it if multicast discovery does not work on your network.
+    /// Contact this node of the site, even without multicast discovery, and copy the site's settings from it.
     #[arg(long, value_name = "ADDRESS:PORT", requires = "join")]
     node: Option<SocketAddr>,
     /// Share updates between desktops: serve only this machine, and set up its package managers.
@@ -187,6 +187,7 @@ pub(super) fn install(
     // The lock makes the unit that starts with the node leave the setup to this command, which shows its messages.
     let client_setup_lock = options.workstation.then(workstation::lock_client_setup).transpose()?;
     let (previous, mut replaced, mut takeover) = (StateBeforeInstall::capture(loaded), ReplacedFiles::default(), None);
+    let mut settings = None;
     let mut install = || {
         if let Some(user_node) = &user_node {
             stop_service()?;
@@ -197,6 +198,10 @@ pub(super) fn install(
         }
         if options.workstation {
             workstation::install_role_file(&mut replaced)?;
+        }
+        if let Some(token) = &token {
+            let write = |path: &Path, bytes: &[u8]| replaced.install(path.into(), bytes);
+            settings = Some(site_settings::copy_for_join(&load()?, token, options.node, write));
         }
         // Decide on a restart before installing the binaries for other architectures. The node reads those binaries
         // from disk on demand, so changing them needs no restart.
@@ -218,6 +223,7 @@ pub(super) fn install(
                 (!was_restarted).then(|| "The node already runs this binary, so it was not restarted.\n".into());
             let notes = [
                 unchanged,
+                settings,
                 takeover.map(Takeover::commit),
                 skipped_user.map(|user| options.takeover_hint(&user) + "\n"),
             ];

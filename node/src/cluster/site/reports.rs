@@ -1,7 +1,6 @@
 //! Carries the queries between nodes that `cluster::queries` defines. Both the query and the response (the report) are
 //! text that runs to the end of the stream.
 
-use std::io;
 use std::time::Duration;
 
 use imirror_protocol::NodeId;
@@ -25,17 +24,18 @@ impl Site {
     /// Requests a text report, such as the peer's status, from `peer`. Returns `None` if the peer does not respond
     /// within `time_limit`. The report is empty if the peer does not support the query or has no result.
     pub async fn request_report_from_peer(&self, peer: NodeId, query: &str, time_limit: Duration) -> Option<Vec<u8>> {
-        let exchange = async {
-            let mut stream = self.open_stream(peer, StreamKind::Report).await?;
-            stream.write_all(query.as_bytes()).await?;
-            stream.shutdown().await?;
-            let mut response = Vec::new();
-            stream.take(PEER_REPORT_BYTES_MAX + 1).read_to_end(&mut response).await?;
-            io::Result::Ok(response)
-        };
-        let response = timeout(time_limit, exchange).await.ok()?.ok()?;
-        (response.len() as u64 <= PEER_REPORT_BYTES_MAX).then_some(response)
+        let exchange = async { request_report(self.open_stream(peer, StreamKind::Report).await.ok()?, query).await };
+        timeout(time_limit, exchange).await.ok()?
     }
+}
+
+/// Sends `query` on a new report stream, and reads the report. The caller must apply a timeout.
+pub(in crate::cluster) async fn request_report(mut stream: PeerStream, query: &str) -> Option<Vec<u8>> {
+    stream.write_all(query.as_bytes()).await.ok()?;
+    stream.shutdown().await.ok()?;
+    let mut response = Vec::new();
+    stream.take(PEER_REPORT_BYTES_MAX + 1).read_to_end(&mut response).await.ok()?;
+    (response.len() as u64 <= PEER_REPORT_BYTES_MAX).then_some(response)
 }
 
 /// Responds to a peer's request for a text report. The response is empty if this node does not recognise the query.

@@ -108,6 +108,7 @@ token_file = "/nowhere"
 zone = "annex"
 mdns = true
 seeds = ["10.0.0.12:3142"]
+own_settings = ["upstream.proxy", "repos.fedora"]
 [clients]
 allow = ["private", "192.0.2.0/24", "2001:db8::1"]
 connect_ports = [443, 8443]

@@ -1,0 +1,102 @@
+//! Reads the files, variables and flags in their order, and remembers what they contained.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use super::raw::{ConfigProblem, RawSettings, Setting, SettingOrigin};
+use super::surroundings::COPIED_SETTINGS_FILE;
+use super::{CommandLineOverrides, Config, ProcessEnvironment, mistakes};
+
+/// The places from which a configuration was loaded.
+pub struct ConfigSources {
+    defaults: RawSettings,
+    overrides: CommandLineOverrides,
+    process_env: ProcessEnvironment,
+    /// The settings at the time of loading.
+    loaded: BTreeMap<String, Setting>,
+}
+
+impl ConfigSources {
+    /// Reads all sources. Also returns their settings, and the files that were read.
+    pub(super) fn read(
+        defaults: RawSettings,
+        overrides: &CommandLineOverrides,
+        process_env: &ProcessEnvironment,
+    ) -> (Self, RawSettings, Vec<PathBuf>) {
+        let sources =
+            Self { defaults, overrides: overrides.clone(), process_env: process_env.clone(), loaded: BTreeMap::new() };
+        let (raw, files) = sources.read_current();
+        (Self { loaded: raw.settings.clone(), ..sources }, raw, files)
+    }
+
+    fn read_current(&self) -> (RawSettings, Vec<PathBuf>) {
+        let (mut raw, Self { overrides, process_env, .. }) = (self.defaults.clone(), self);
+        let files = match &overrides.file {
+            Some(path) => {
+                raw.warnings.extend(mistakes::drop_ins_beside_named_file_warnings(path));
+                vec![path.clone()]
+            }
+            None => {
+                raw.warnings
+                    .extend(process_env.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_in_warnings(dir)));
+                process_env.config_files()
+            }
+        };
+        for path in &files {
+            match std::fs::read_to_string(path) {
+                Ok(text) => raw.read_toml(path, &text),
+                Err(error) => raw.problems.push(ConfigProblem {
+                    origin: SettingOrigin::File(path.as_path().into(), 1),
+                    message: format!("cannot be read: {error}"),
+                }),
+            }
+        }
+        raw.read_environment_variables(&process_env.variables);
+        for (flag, key, value) in &overrides.settings {
+            raw.read_flag_or_variable(key, value, SettingOrigin::Flag(flag.clone()));
+        }
+        if raw.is_workstation() {
+            set_workstation_defaults(&mut raw);
+        }
+        (raw, files)
+    }
+
+    /// Returns the file for the settings that are copied from the site, or `None` if only one named file is read.
+    pub fn copied_settings_file(&self) -> Option<PathBuf> {
+        let dirs = self.process_env.config_dirs();
+        // A user's first file would hide the files in /etc.
+        let dir = if self.process_env.config_files().is_empty() { dirs.first() } else { dirs.last() };
+        Some(dir.filter(|_| self.overrides.file.is_none())?.join(COPIED_SETTINGS_FILE))
+    }
+
+    pub(super) fn is_set_by_administrator(&self, key: &str) -> bool {
+        self.loaded.get(key).is_some_and(|setting| setting.origin.is_administrator())
+    }
+
+    /// Returns whether the configuration would be valid with `text` as the settings that are copied from the site.
+    pub(super) fn is_valid_with_copied_settings(&self, text: &str) -> bool {
+        let mut raw = self.defaults.clone();
+        raw.read_toml(Path::new(COPIED_SETTINGS_FILE), text);
+        raw.settings.extend(self.loaded.clone().into_iter().filter(|(_, it)| it.origin.is_administrator()));
+        Config::read(&mut raw, "").is_ok() && raw.problems.is_empty()
+    }
+}
+
+/// Omits the contents, which include passwords.
+impl fmt::Debug for ConfigSources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConfigSources").finish_non_exhaustive()
+    }
+}
+
+/// Replaces the defaults that differ on a workstation.
+fn set_workstation_defaults(raw: &mut RawSettings) {
+    let is_default =
+        |raw: &RawSettings, key| raw.settings.get(key).is_none_or(|it| it.origin == SettingOrigin::Default);
+    for (key, value) in [("cache_size", "10GiB"), ("memory_size", "16MiB"), ("clients.allow", "127.0.0.0/8,::1")] {
+        if is_default(raw, key) {
+            raw.read_flag_or_variable(key, value, SettingOrigin::Default);
+        }
+    }
+}
