@@ -246,7 +246,11 @@ fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
     let output = output_of(&nodes[0], &["nodes"]);
     let line = output.lines().find(|line| line.starts_with("lab3")).expect("the dead node is listed");
     assert!(line.contains("missing for") && output.contains("stopped"), "{output}");
-    assert!(output_of(&nodes[0], &["status"]).contains("lab3 missing for"), "{}", output_of(&nodes[0], &["status"]));
+    assert!(
+        output_of(&nodes[0], &["status"]).contains("lab3 has been missing for"),
+        "{}",
+        output_of(&nodes[0], &["status"])
+    );
     let doctor_output = String::from_utf8(nodes[0].doctor().stdout).unwrap();
     assert!(doctor_output.contains("warn  node            lab3 has been missing"), "{doctor_output}");
     assert!(doctor_output.contains("warn  node            lab2 stopped"), "{doctor_output}");
@@ -272,8 +276,8 @@ fn unresponsive_configured_upstream_is_reported_as_unreachable_but_a_mistyped_ho
     assert_eq!(node.get(&format!("http://{silent}/p_1.deb")).status, 502);
     node.wait_for(|| output_of(&node, &["status"]).contains("UNREACHABLE"));
     let doctor_output = String::from_utf8(node.doctor().stdout).unwrap();
-    assert!(doctor_output.contains(&format!("warn  upstream        {silent}")), "{doctor_output}");
-    assert!(doctor_output.contains("Check the internet connection"), "{doctor_output}");
+    assert!(doctor_output.contains(&format!("warn  upstream        lab1 cannot reach {silent}")), "{doctor_output}");
+    assert!(doctor_output.contains("uplink and firewall"), "{doctor_output}");
 }
 
 #[test]

@@ -223,8 +223,9 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::Prefetch { command: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
         Command::Config { command: None | Some(ConfigCommand::Show), output } => {
-            let loaded = load()?;
+            let loaded = load_config_to_show(&settings)?;
             print_config_warnings(&loaded);
+            warn_of_pending_restart(&loaded);
             let settings = loaded.settings_with_former_keys();
             print_text_or_json(&settings, output, |_| screen::format_configuration(&loaded.settings, &loaded))?;
         }
@@ -301,6 +302,32 @@ fn load_config(settings: &ConfigFlags, environment: &ProcessEnvironment) -> anyh
     set("--cache-size", "cache_size", &settings.cache_size);
     set("--proxy", "upstream.proxy", &settings.proxy);
     Ok(config::load(&overrides, environment)?)
+}
+
+/// Loads the configuration for `imirror config`. A user without a node or files of their own gets that of the service.
+fn load_config_to_show(settings: &ConfigFlags) -> anyhow::Result<LoadedConfig> {
+    let environment = ProcessEnvironment::capture();
+    let own = load_config(settings, &environment)?;
+    let has_own_files = own.files.iter().any(|file| !file.starts_with("/etc/imirror"));
+    if environment.is_root || has_own_files || site::check_caller_owns_node(&own).is_ok() {
+        return Ok(own);
+    }
+    let of_service = load_config(settings, &ProcessEnvironment { is_root: true, ..environment })?;
+    // This user is not meant to read the service's token.
+    Ok(LoadedConfig { token_problem: None, ..of_service })
+}
+
+/// Warns if this configuration's node is running with other settings than those in its files.
+fn warn_of_pending_restart(loaded: &LoadedConfig) {
+    let request = |socket: PathBuf| {
+        control::request_with_timeout(&socket, "GET", Endpoint::Status.path(), Some(Duration::from_secs(5)))
+    };
+    let socket = readers::socket_for_read_only_command(Ok(loaded.config.socket.clone()), false);
+    if let Ok(status) = socket.and_then(request).and_then(parse_node_response::<Status>)
+        && let Some(problem) = status.settings.restart_problem(&status.node.name)
+    {
+        let _ = writeln!(io::stderr(), "imirror: warning: {problem}. {}.", problem.advice);
+    }
 }
 
 fn request_node_api<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {

@@ -8,8 +8,8 @@ use super::screen::{format_bytes, format_duration, format_percent, truncate};
 use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
-    ClientStatistics, DailyAndAllTimeTraffic, DownNode, DownloadProgress, Health, PopularPackage, RecentFailure,
-    RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
+    ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage, Problem, ProblemKind,
+    RecentFailure, RepositoryStatus, SiteMemberStatus, Status, UpstreamServerTraffic,
 };
 use crate::telemetry::text::{replace_control_characters, shorten_for_display};
 use crate::web::setup;
@@ -37,8 +37,9 @@ pub(super) fn format_status(
     let header = format!("{}  imirror {}  http://{}", node.name, node.version, node.address);
     let mut screen =
         StatusScreen { text: format!("{header}  up {}\n\n", format_duration(now.since(node.started))), width };
-    add_problems(&mut screen, status, health, is_service);
-    let is_healthy = health.degraded.is_empty() && health.unreachable.is_empty();
+    let problems = status.problems(health, now);
+    add_problems(&mut screen, &problems, is_service);
+    let is_healthy = !problems.iter().any(|problem| problem.kind.is_alarm());
     if is_healthy && status.site.history.total.requests == 0 && !status.site.is_own_node_workstation() {
         screen.add_row("next", "To set up a client, run this on it:");
         // Never truncate the setup command, because a partial command is useless.
@@ -76,31 +77,15 @@ pub(super) fn format_status(
     screen.text
 }
 
-/// Adds the node's problems, which come first in the output, followed by advice on how to fix these problems.
-fn add_problems(screen: &mut StatusScreen, status: &Status, health: &Health, is_service: bool) {
-    let down = |node: &DownNode| format!("{} {}", node.name, node.describe_state());
-    let mismatch = |server: &String| format!("checksum mismatch at {server}");
-    screen.add_list("DEGRADED", 4, &health.degraded, Clone::clone);
-    screen.add_list("DOWN", 2, &status.site.down, down);
-    screen.add_list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
-    if !health.unreachable.is_empty() {
-        screen.add_row("", &format!("{}.", Health::PROXY_ADVICE));
+/// Adds the site's problems, which come first in the output.
+fn add_problems(screen: &mut StatusScreen, problems: &[Problem], is_service: bool) {
+    for of_kind in problems.chunk_by(|a, b| a.kind == b.kind) {
+        screen.add_list(&of_kind[0].kind.label(), 2, of_kind, ToString::to_string);
     }
-    screen.add_list("MISMATCH", 2, &health.checksum_mismatches, mismatch);
-    if *health != Health::default() || !status.site.down.is_empty() {
-        screen.add_row("", &format!("Run `{}imirror doctor` for advice.", if is_service { "sudo " } else { "" }));
-    }
-    screen.add_list("note", 2, &status.site_client_notes(), |note| note.describe());
-    if !status.refused.is_empty() {
-        let clients = pluralise(status.refused.len() as u64, "client");
-        screen.add_row("refused", &format!("{clients} not in `[clients] allow`. Run `imirror clients` for details."));
-    }
-    // Separate imirror clusters (sites) can share a network on purpose, so mention the other sites only if this node
-    // has no peers. In that case, the administrator may have forgotten to run `imirror join`.
-    if !status.has_peers() {
-        for site in status.site.describe_other_discovered_sites() {
-            screen.add_row("other site", &site);
-        }
+    if problems.iter().any(|problem| !problem.advice.is_empty()) {
+        let is_cut_off = problems.iter().any(|problem| problem.kind == ProblemKind::Unreachable);
+        let hint = if is_cut_off { "Check `[upstream] proxy`. " } else { "" };
+        screen.add_row("", &format!("{hint}Run `{}imirror doctor` for advice.", if is_service { "sudo " } else { "" }));
     }
 }
 

@@ -48,6 +48,12 @@ impl SiteSettings {
         Self { values }
     }
 
+    /// Returns a short hash of each value, by which servers compare their settings. All withheld values look alike.
+    pub fn fingerprints(&self) -> BTreeMap<String, String> {
+        let hash = |value: Option<&str>| blake3::hash(value.unwrap_or_default().as_bytes()).to_hex()[..8].to_owned();
+        self.values.iter().map(|(key, value)| (key.clone(), hash(value.as_deref()))).collect()
+    }
+
     /// Decides which of these settings the machine with the configuration `own` takes over. Returns `None` if they
     /// would make that configuration invalid.
     pub fn copy_for(&self, own: &LoadedConfig) -> Option<SettingsCopy> {

@@ -1,6 +1,6 @@
 //! Reads the files, variables and flags in their order, and remembers what they contained.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -60,6 +60,20 @@ impl ConfigSources {
             set_workstation_defaults(&mut raw);
         }
         (raw, files)
+    }
+
+    /// Reads the files again, and returns the keys that have changed since they were loaded. Returns `None` if the
+    /// configuration has become invalid.
+    pub fn changed_keys(&self) -> Option<BTreeSet<String>> {
+        // A pipe cannot be read twice.
+        if self.overrides.file.as_ref().is_some_and(|file| !file.is_file()) {
+            return Some(BTreeSet::new());
+        }
+        let (mut raw, _) = self.read_current();
+        Config::read(&mut raw, "").ok().filter(|_| raw.problems.is_empty())?;
+        let has_changed =
+            |key: &&String| self.loaded.get(*key).map(|it| &it.value) != raw.settings.get(*key).map(|it| &it.value);
+        Some(self.loaded.keys().chain(raw.settings.keys()).filter(has_changed).cloned().collect())
     }
 
     /// Returns the file for the settings that are copied from the site, or `None` if only one named file is read.

@@ -18,7 +18,7 @@ use crate::cluster::discovery::{DiscoveryOptions, addresses_to_advertise};
 use crate::cluster::identity::{self, Identity};
 use crate::cluster::site::{NodeSettings, Site};
 use crate::cluster::site_keys::SiteSigningKeys;
-use crate::config::{self, Config, LoadedConfig, SiteSettings};
+use crate::config::{self, Config, ConfigSources, LoadedConfig, SiteSettings};
 use crate::fault::Fault;
 use crate::fetch::{FetchOptions, SharedComponents};
 use crate::mirror_lists::{CountmeReporter, MirrorListRefresher};
@@ -41,6 +41,7 @@ const NETWORK_UP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The components of a running node.
 pub(super) struct Components {
     pub(super) config: Config,
+    pub(super) config_sources: ConfigSources,
     pub(super) site_settings: SiteSettings,
     pub(super) role: RoleSettings,
     pub(super) clock: Clock,
@@ -71,7 +72,7 @@ impl Components {
         listen: SocketAddr,
         file_limit: u64,
     ) -> anyhow::Result<Arc<Self>> {
-        let LoadedConfig { mut config, site_settings, .. } = loaded;
+        let LoadedConfig { mut config, site_settings, sources: config_sources, .. } = loaded;
         let clock = Clock::system();
         std::fs::create_dir_all(&config.state_dir).with_context(|| {
             format!(
@@ -156,6 +157,7 @@ impl Components {
         Ok(Arc::new(Self {
             started,
             config,
+            config_sources,
             site_settings,
             role,
             clock,

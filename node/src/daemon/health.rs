@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Components;
 use crate::fault::Fault;
 use crate::proxy::privacy::without_path;
-use crate::telemetry::status::{ClientNote, Health};
+use crate::telemetry::status::{ClientNote, Health, SettingsStatus};
 use crate::upstream::host_and_port;
 
 /// If this many clients fail at the same server, an outdated source is no longer the likely cause. One machine can
@@ -60,6 +60,16 @@ impl Components {
             degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),
             unreachable,
             checksum_mismatches: describe(upstreams.hosts_that_sent_wrong_content()),
+        }
+    }
+
+    pub(super) fn settings_status(&self) -> SettingsStatus {
+        let changed = self.config_sources.changed_keys();
+        SettingsStatus {
+            fingerprints: (!self.config.is_workstation()).then(|| self.site_settings.fingerprints()),
+            own: self.config.site.own_settings.clone(),
+            is_invalid: changed.is_none(),
+            awaiting_restart: changed.unwrap_or_default(),
         }
     }
 

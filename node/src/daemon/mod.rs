@@ -248,6 +248,9 @@ impl Signals {
                         log.reopen();
                     }
                     components.mirror_lists.trigger_refresh_of_all_lists();
+                    if let Some(problem) = components.settings_status().restart_problem(&components.config.name) {
+                        tracing::warn!("a reload does not apply settings. {problem}. {}.", problem.advice);
+                    }
                 }
             }
         }

@@ -98,6 +98,7 @@ impl NodeQueries for Components {
             recent_requests: self.telemetry.recent_requests(),
             client_notes: self.failures_at_unproven_servers().notes,
             upstream_limits: self.proxy.components().upstreams.learned_limits(None),
+            settings: self.settings_status(),
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
         status.merge_popular_packages_of_peers(POPULAR_PACKAGES_SHOWN_MAX);
@@ -126,8 +127,17 @@ impl NodeQueries for Components {
         self.assess_health().hidden()
     }
 
-    fn metrics(&self) -> String {
-        metrics::render_metrics(&self.telemetry, &self.status(), &self.health(), self.site.peer_traffic_counters())
+    fn metrics(&self) -> BoxFuture<'_, String> {
+        Box::pin(async {
+            self.statistics.refresh_server_status_reports().await;
+            metrics::render_metrics(
+                &self.telemetry,
+                &self.status(),
+                &self.health(),
+                self.site.peer_traffic_counters(),
+                self.now(),
+            )
+        })
     }
 
     fn now(&self) -> Timestamp {

@@ -70,16 +70,31 @@ impl SiteStatistics {
             self.exchange_roster_and_statistics(usize::MAX, PEER_STATUS_REPORT_TIMEOUT, false)
         );
         *last_refresh = Some(Instant::now());
-        reports
-            .into_iter()
-            .for_each(|(node, response)| self.merge_peer_report(PeerReport::Status(node, Box::new(response))));
-        self.reports.lock_reports().retain(|_, (at, _)| at.elapsed() < PEER_STATUS_REPORT_TTL);
+        self.merge_status_reports(reports);
         // Save the traffic totals before they are displayed. Otherwise, the totals after a crash could be lower than
         // totals that a user has already seen.
         self.record_traffic_sample();
         self.recorder.save_if_changed().await;
         self.save_roster_and_peer_statistics(false).await;
         true
+    }
+
+    /// Requests new status reports from the servers whose last report is not very recent. This is for the metrics,
+    /// which are scraped day and night, and so must neither wake workstations nor write to the disk.
+    pub(crate) async fn refresh_server_status_reports(&self) {
+        let is_recent = |(at, _): &(Instant, _)| at.elapsed() < STATUS_REPORT_REFRESH_INTERVAL_MIN;
+        let mut servers = self.site.status().members;
+        servers.retain(|it| !it.is_workstation && !self.reports.lock_reports().get(&it.node).is_some_and(is_recent));
+        self.merge_status_reports(
+            self.site.query_peers(&servers, &PeerQuery::Status, PEER_STATUS_REPORT_TIMEOUT).await,
+        );
+    }
+
+    fn merge_status_reports(&self, reports: Vec<(NodeId, StatusReportResponse)>) {
+        for (node, response) in reports {
+            self.merge_peer_report(PeerReport::Status(node, Box::new(response)));
+        }
+        self.reports.lock_reports().retain(|_, (at, _)| at.elapsed() < PEER_STATUS_REPORT_TTL);
     }
 
     /// Sends the traffic totals of every known node to up to `peers_max` randomly chosen peers, and merges the totals

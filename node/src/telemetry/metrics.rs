@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use super::Telemetry;
 use super::exposition::MetricsPage;
-use super::status::{Health, Status, TopLevelMetadataStatus};
+use super::status::{Health, Problem, ProblemKind, Status, TopLevelMetadataStatus};
+use crate::os::clock::Timestamp;
 use crate::os::process;
 
 /// Counters for the traffic between this node and its peers since the node started.
@@ -24,9 +25,11 @@ pub fn render_metrics(
     status: &Status,
     health: &Health,
     peer_counters: PeerTrafficCounters,
+    now: Timestamp,
 ) -> String {
     let mut page = MetricsPage::default();
     write_node_status_metrics(&mut page, status, health);
+    write_problem_metrics(&mut page, &status.problems(health, now));
     write_repository_metrics(&mut page, status);
     write_peer_metrics(&mut page, peer_counters);
     telemetry.all_counters().into_iter().for_each(|metric| metric.export(&mut page));
@@ -107,6 +110,20 @@ fn write_node_status_metrics(page: &mut MetricsPage, status: &Status, health: &H
         "Upstream hosts that are marked as unreachable.",
         health.unreachable.len(),
     );
+}
+
+fn write_problem_metrics(page: &mut MetricsPage, problems: &[Problem]) {
+    let mut counts: BTreeMap<_, u64> = BTreeMap::new();
+    // Clients' addresses would make the number of time series unbounded.
+    for problem in problems.iter().filter(|problem| problem.kind != ProblemKind::Client) {
+        *counts.entry((problem.kind, &problem.subject)).or_default() += 1;
+    }
+    let help = "Current problems of the whole site, by `node`, `kind` and `severity` (alarm or note).";
+    page.start_metric_family("imirror_site_problems", "gauge", help);
+    for ((kind, node), count) in counts {
+        let severity = if kind.is_alarm() { "alarm" } else { "note" };
+        page.write_sample(&[("node", node), ("kind", kind.name()), ("severity", severity)], count);
+    }
 }
 
 /// Adds the metrics for repositories and for the prefetcher.
@@ -214,14 +231,11 @@ mod tests {
         telemetry.count_bytes_from_upstream(9);
         telemetry.count_icp_response("hit");
         telemetry.count_invalid_icp_query("malformed");
-        telemetry.count_and_record_failure(
-            crate::os::clock::Timestamp(0),
-            "/x",
-            &crate::fault::Fault::bad_request("x"),
-        );
+        telemetry.count_and_record_failure(Timestamp(0), "/x", &crate::fault::Fault::bad_request("x"));
         let mut status = Status::example();
         status.node.name = "a\"b".into();
-        let page = render_metrics(&telemetry, &status, &Health::default(), PeerTrafficCounters::default());
+        let page =
+            render_metrics(&telemetry, &status, &Health::default(), PeerTrafficCounters::default(), Timestamp(0));
         let mut family = "";
         for line in page.lines() {
             match line.strip_prefix("# TYPE ") {

@@ -4,7 +4,9 @@ mod client_activity;
 mod client_list;
 mod listing;
 mod members;
+mod problems;
 mod results;
+mod settings;
 mod site;
 mod why;
 
@@ -19,10 +21,12 @@ pub use client_activity::{ClientActivity, ClientError, ClientNote, RequestsInMin
 pub use client_list::{ClientQuery, ClientSortOrder, ClientsCommandOutput, RemovedClient};
 pub use listing::{CachedFile, FileListQuery, FileListing, FileSortOrder};
 pub use members::{DownNode, NodeDownReason, NodeVersionAndNetwork, RemovedNode};
+pub use problems::{Problem, ProblemKind};
 pub use results::{
     CacheVerificationProgress, ChecksumInRepositoryMetadata, DrainProgress, ImportProgress, PrefetchPackageStatus,
     PrefetchedBytes, PurgeSummary, StoredObject, UrlLookupResult,
 };
+pub use settings::SettingsStatus;
 pub use site::{ClientWithLastNode, NotesAboutServer, PeerStatusReport};
 pub use why::{Audience, FileStateAndHistory, LoggedRequest, UrlLogEvent, WhyCommandResult};
 
@@ -62,6 +66,8 @@ pub struct Status {
     /// The limits on concurrent downloads that this node has learned from refused requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_limits: Vec<UpstreamLimit>,
+    #[serde(default, skip_serializing_if = "SettingsStatus::is_unknown")]
+    pub settings: SettingsStatus,
 }
 
 /// The number of concurrent downloads that an upstream server or the parent proxy accepts from this node.
@@ -180,6 +186,7 @@ impl Status {
             recent_requests: vec![],
             client_notes: vec![],
             upstream_limits: vec![],
+            settings: SettingsStatus::default(),
         }
     }
 }
@@ -574,11 +581,6 @@ pub struct Health {
     /// The upstream hosts that recently sent content with a wrong checksum or signature, each with the details.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checksum_mismatches: Vec<String>,
-}
-
-impl Health {
-    /// The advice that accompanies [`Self::unreachable`].
-    pub const PROXY_ADVICE: &str = "If this network requires a proxy, set `[upstream] proxy`";
 }
 
 /// Serialises timestamps in RFC 3339 format: `2026-11-01T09:43:05.123Z`.

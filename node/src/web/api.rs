@@ -122,7 +122,7 @@ pub(crate) async fn serve_authorised_request(
         }
         Endpoint::HealthReport => json_response(&backend.health()),
         Endpoint::HealthCheck => health_response(&backend.health()),
-        Endpoint::Metrics => text_response(StatusCode::OK, "text/plain; version=0.0.4", backend.metrics()),
+        Endpoint::Metrics => text_response(StatusCode::OK, "text/plain; version=0.0.4", backend.metrics().await),
         Endpoint::StoreIds => json_response(&backend.store_ids(query.split('&').map(percent_decode).collect())),
         Endpoint::Lookup => json_or_error_response(backend.lookup(percent_decode(query), audience).await),
         Endpoint::Why => {
@@ -246,8 +246,8 @@ pub(crate) mod tests {
         fn health(&self) -> Health {
             self.health.clone()
         }
-        fn metrics(&self) -> String {
-            "imirror_flights 1\n".into()
+        fn metrics(&self) -> BoxFuture<'_, String> {
+            Box::pin(std::future::ready("imirror_flights 1\n".into()))
         }
         fn now(&self) -> Timestamp {
             Timestamp(1_793_526_185_007)

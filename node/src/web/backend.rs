@@ -25,7 +25,7 @@ pub trait NodeQueries: Send + Sync {
     /// Returns a client's recent requests and errors at all nodes.
     fn client_activity(&self, client: IpAddr) -> BoxFuture<'_, ClientActivity>;
     fn health(&self) -> Health;
-    fn metrics(&self) -> String;
+    fn metrics(&self) -> BoxFuture<'_, String>;
     fn now(&self) -> Timestamp;
     /// Requests a current status report from each of the other nodes. Takes at most a fraction of a second.
     fn refresh_peer_status_reports(&self) -> BoxFuture<'_, ()>;

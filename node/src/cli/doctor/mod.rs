@@ -63,8 +63,8 @@ pub(super) struct Finding {
     verdict: Verdict,
     /// What the check found, and why that matters.
     found: String,
-    /// The remedy, or an empty string if the check passed.
-    advice: &'static str,
+    /// The remedy, or an empty string if there is nothing to do.
+    advice: String,
 }
 
 /// Writes the subject of a finding as JSON. Scripts select findings by subject, so the JSON keeps the spelling of the
@@ -183,7 +183,7 @@ pub(super) fn format_findings(findings: &[Finding]) -> String {
             Verdict::Warn => "warn",
             Verdict::Fail => "FAIL",
         };
-        let advice = match finding.advice {
+        let advice = match finding.advice.as_str() {
             "" => String::new(),
             advice => format!("{:TEXT_COLUMN$}{advice}\n", ""),
         };
@@ -193,15 +193,15 @@ pub(super) fn format_findings(findings: &[Finding]) -> String {
 }
 
 fn ok_finding(subject: &'static str, found: impl Into<String>) -> Finding {
-    Finding { what: subject, verdict: Verdict::Ok, found: found.into(), advice: "" }
+    Finding { what: subject, verdict: Verdict::Ok, found: found.into(), advice: String::new() }
 }
 
 fn warning_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
-    Finding { what: subject, verdict: Verdict::Warn, found: found.into(), advice }
+    Finding { what: subject, verdict: Verdict::Warn, found: found.into(), advice: advice.into() }
 }
 
 fn failure_finding(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
-    Finding { what: subject, verdict: Verdict::Fail, found: found.into(), advice }
+    Finding { what: subject, verdict: Verdict::Fail, found: found.into(), advice: advice.into() }
 }
 
 /// Returns `path` or its nearest ancestor that is an existing directory.

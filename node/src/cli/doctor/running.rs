@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Finding, failure_finding, ok_finding, warning_finding};
+use super::{Finding, Verdict, failure_finding, ok_finding};
 use crate::cli::control;
-use crate::telemetry::status::{Health, NodeDownReason, Status, TwinOutcome};
+use crate::os::clock::Clock;
+use crate::telemetry::status::{Health, Problem, ProblemKind, Status};
 use crate::web::endpoint::Endpoint;
 
 /// The timeout for status requests to the running node. If the node takes longer, `imirror doctor` reports a failure.
@@ -30,59 +31,35 @@ pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
 }
 
 fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for reason in &health.degraded {
-        let advice =
-            "Free some disk space, or remount the disk read-write. Until then, files are served but not cached.";
-        findings.push(failure_finding("store", reason, advice));
+    let mut findings: Vec<_> = status.problems(health, Clock::system().now()).iter().map(finding_for).collect();
+    if findings.iter().all(|finding| finding.verdict == Verdict::Ok) {
+        findings.insert(0, ok_finding("running node", "reports no problems"));
     }
-    for server in &health.unreachable {
-        let advice = "Check the internet connection, the server's host name, `[upstream] proxy` and the proxy's rules. The \
-         node retries automatically. Meanwhile, clients get cached files, and other files from other mirrors.";
-        findings.push(warning_finding("upstream", server, advice));
-    }
-    for server in &health.checksum_mismatches {
-        let advice = "The server responds, but sent a wrong file. The node tries other mirrors first. If this continues, \
-         tell the server's operator or use another mirror.";
-        findings.push(warning_finding("upstream", format!("checksum mismatch at {server}"), advice));
-    }
-    for node in &status.site.down {
-        let verb = if node.state == NodeDownReason::Missing { "has been " } else { "" };
-        let found = format!("{} {verb}{}; its address was {}", node.name, node.describe_state(), node.address);
-        let advice =
-            "Run `systemctl status imirror` on that machine. If it is gone for good, run `imirror nodes remove NODE`.";
-        findings.push(warning_finding("node", found, advice));
-    }
-    for node in status.site.nodes.iter().filter(|node| node.state == "suspect") {
-        let found = format!("{} at {} belongs to the site but is not connected to this node", node.name, node.address);
-        findings.push(warning_finding("node", found, "Allow UDP on its port in both directions."));
-    }
-    for (node, reason) in status.degraded_peers() {
-        findings.push(warning_finding("node", format!("{node}: {reason}"), "Run `imirror doctor` on that machine."));
-    }
-    if !status.has_peers() {
-        findings.extend(
-            status.site.describe_other_discovered_sites().into_iter().map(|found| ok_finding("other site", found)),
-        );
-    }
-    findings.extend(status.site.twin.as_ref().map(|twin| match twin.outcome {
-        TwinOutcome::KeptIdentity | TwinOutcome::TookNewIdentity => ok_finding("identity", twin.describe()),
-        TwinOutcome::Failed(_) => {
-            failure_finding("identity", twin.describe(), "Make the state directory writable, and restart the node.")
-        }
-    }));
-    if findings.is_empty() {
-        findings.push(ok_finding("running node", "reports no problems"));
-    }
-    findings.extend(status.site_client_notes().iter().map(|note| ok_finding("client", note.describe())));
     findings
+}
+
+/// Scripts depend on the subjects and verdicts, so they differ from the names and severities in the other views.
+fn finding_for(problem: &Problem) -> Finding {
+    use ProblemKind::*;
+    let by_severity = if problem.kind.is_alarm() { Verdict::Warn } else { Verdict::Ok };
+    let (what, verdict) = match problem.kind {
+        Degraded if problem.is_own => ("store", Verdict::Fail),
+        Mismatch if problem.is_own => ("upstream", Verdict::Warn),
+        Identity => ("identity", Verdict::Fail),
+        Clone => ("identity", by_severity),
+        Degraded | Down => ("node", by_severity),
+        Unreachable | Mismatch => ("upstream", by_severity),
+        kind => (kind.name(), by_severity),
+    };
+    let advice = if problem.advice.is_empty() { String::new() } else { format!("{}.", problem.advice) };
+    Finding { what, verdict, found: problem.to_string(), advice }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Verdict, format_findings};
+    use super::super::format_findings;
     use super::*;
-    use crate::telemetry::status::{DownNode, NodeOfOtherSite, PeerStatusReport};
+    use crate::telemetry::status::{DownNode, NodeDownReason, NodeOfOtherSite, PeerStatusReport};
 
     #[test]
     fn each_health_problem_has_advice() {

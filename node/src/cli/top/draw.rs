@@ -14,7 +14,6 @@ use crate::cli::screen::{format_bytes, format_duration, format_percent, text_wid
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::ChartTimeSpan;
 use crate::telemetry::status::DailyAndAllTimeTraffic;
-use crate::telemetry::text::shorten_for_display;
 
 /// The minimum terminal size for a readable screen.
 const TERMINAL_WIDTH_MIN: u16 = 40;
@@ -148,14 +147,8 @@ fn problem_lines(model: &ViewState, now: Timestamp) -> Vec<String> {
         lines.push(reason.clone());
     }
     if let Some(snapshot) = &model.latest {
-        lines.extend(snapshot.health.degraded.iter().map(|reason| format!("DEGRADED: {reason}")));
-        let others = snapshot.status.degraded_peers();
-        lines.extend(others.into_iter().map(|(node, reason)| format!("DEGRADED: {node}: {reason}")));
-        lines.extend(snapshot.status.site.down.iter().map(|it| format!("DOWN: {} {}", it.name, it.describe_state())));
-        lines.extend(
-            snapshot.health.unreachable.iter().map(|host| format!("UNREACHABLE: {}", shorten_for_display(host))),
-        );
-        lines.extend(snapshot.health.checksum_mismatches.iter().map(|host| format!("CHECKSUM MISMATCH: {host}")));
+        let problems = snapshot.status.problems(&snapshot.health, now);
+        lines.extend(problems.iter().map(|problem| format!("{}: {problem}", problem.kind.label())));
     }
     lines.truncate(PROBLEM_LINES_MAX);
     lines

@@ -362,16 +362,15 @@ fn error_rows(snapshot: &StatusSnapshot, now: Timestamp) -> Vec<TableRow> {
         ];
         TableRow { cells, severity: Severity::Bad, detail: format!("at {node}: {}: {}", failure.what, failure.why) }
     });
-    let hosts = snapshot.health.unreachable.iter().map(|host| {
-        let (name, reason) = host.split_once(": ").unwrap_or((host, ""));
+    let problems = snapshot.status.problems(&snapshot.health, now).into_iter().map(|problem| {
         let cells = vec![
             Cell::Number(0.0, "now".into()),
             Cell::unknown(),
-            Cell::Text(snapshot.status.node.name.clone()),
-            Cell::Text(name.to_owned()),
-            Cell::Text(reason.to_owned()),
+            Cell::Text(problem.subject.clone()),
+            Cell::Text(problem.kind.label()),
+            Cell::Text(problem.to_string()),
         ];
-        TableRow { cells, severity: Severity::Warning, detail: format!("currently unreachable: {host}") }
+        TableRow { cells, severity: Severity::Warning, detail: format!("{problem}. {}", problem.advice) }
     });
-    hosts.chain(failures).collect()
+    problems.chain(failures).collect()
 }

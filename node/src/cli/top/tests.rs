@@ -145,7 +145,10 @@ no node is running on this machine
     let mut degraded = snapshot();
     degraded.health.degraded = vec!["the cache directory is read-only".into(); 9];
     model.apply_poll_result(Ok(degraded), NOW);
-    assert_eq!(screen_text(&model, 80, 24).matches("DEGRADED: the cache directory is read-only").count(), 3);
+    assert_eq!(
+        screen_text(&model, 80, 24).matches("DEGRADED: lab1 is degraded: the cache directory is read-only").count(),
+        3
+    );
 }
 
 #[test]
@@ -192,7 +195,7 @@ fn keys_switch_panels_and_quit() {
     assert_eq!(press(&mut model, &[KeyCode::Char('t')]), KeyAction::Poll);
     assert_eq!(model.chart_time_span(), ChartTimeSpan::Days);
     // The chart stays empty until the node has sent data for the newly selected span.
-    let chart = screen_text(&model, 80, 24).lines().skip(5).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
+    let chart = screen_text(&model, 80, 24).lines().skip(6).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
     assert!(chart[0].starts_with("Traffic by source, the last two days") && chart[1].is_empty(), "{chart:?}");
     press(&mut model, &[KeyCode::Char('?')]);
     assert_eq!(press(&mut model, &[KeyCode::Char('q')]), KeyAction::None, "it takes the help away");

@@ -324,6 +324,7 @@ async fn disconnect_during_a_response_counts_as_an_abort() {
         &status::Status::example(),
         &Health::default(),
         PeerTrafficCounters::default(),
+        Default::default(),
     );
     assert!(metrics.contains("imirror_client_aborts_total 1\n"));
 }

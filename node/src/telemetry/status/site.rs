@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::client_list::sum_by_machine;
 use super::{
     CacheUsage, ClientNote, ClientStatistics, DailyAndAllTimeTraffic, DownloadProgress, Health, PopularPackage,
-    PrefetchedBytes, PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SiteStatus,
-    Status, UpstreamServerTraffic,
+    PrefetchedBytes, PrefetcherStatus, RecentFailure, RecentRequest, RefusedClient, RepositoryStatus, SettingsStatus,
+    SiteStatus, Status, UpstreamServerTraffic,
 };
 use crate::telemetry::STATUS_CLIENTS_MAX;
 
@@ -34,6 +34,8 @@ pub struct PeerStatusReport {
     pub recent_requests: Vec<RecentRequest>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub client_notes: Vec<ClientNote>,
+    #[serde(skip_serializing_if = "SettingsStatus::is_unknown")]
+    pub settings: SettingsStatus,
 }
 
 /// A client, together with the node that it used most recently.
@@ -55,7 +57,7 @@ pub struct NotesAboutServer<'a> {
 
 impl NotesAboutServer<'_> {
     /// Returns the text that follows the first client's name, such as ` and 2 more`.
-    pub fn describe_other_clients(&self) -> String {
+    fn describe_other_clients(&self) -> String {
         if self.other_clients == 0 { String::new() } else { format!(" and {} more", self.other_clients) }
     }
 
@@ -112,6 +114,7 @@ impl PeerStatusReport {
             popular,
             recent_requests,
             client_notes,
+            settings,
             ..
         } = status;
         downloads.truncate(STATUS_REPORT_LIST_ENTRIES_MAX);
@@ -130,6 +133,7 @@ impl PeerStatusReport {
             popular,
             recent_requests,
             client_notes,
+            settings,
         }
     }
 }
@@ -267,25 +271,6 @@ impl Status {
         others.fold(self.helper.prefetched_bytes, PrefetchedBytes::plus)
     }
 
-    /// Returns the reasons why peers are degraded, each with the name of the peer.
-    pub fn degraded_peers(&self) -> Vec<(&str, &str)> {
-        self.peer_status_reports()
-            .flat_map(|(name, it)| it.health.degraded.iter().map(move |reason| (name, reason.as_str())))
-            .collect()
-    }
-
-    /// Collects one kind of problem, such as unreachable upstream hosts, from all nodes, each with the name of its
-    /// node. `list` selects the field of `Health` to collect, and `own` is the health of this node.
-    pub fn site_health_problems<'a>(
-        &'a self,
-        own: &'a Health,
-        list: fn(&Health) -> &Vec<String>,
-    ) -> Vec<(&'a str, &'a str)> {
-        let all = std::iter::once((self.node.name.as_str(), own))
-            .chain(self.peer_status_reports().map(|(name, it)| (name, &it.health)));
-        all.flat_map(|(name, health)| list(health).iter().map(move |entry| (name, entry.as_str()))).collect()
-    }
-
     /// Returns the latest requests to all nodes, each with the name of its node, newest first.
     pub fn site_recent_requests(&self) -> Vec<(&str, &RecentRequest)> {
         let own = self.recent_requests.iter().map(|request| (self.node.name.as_str(), request));
@@ -324,7 +309,7 @@ impl Status {
         self.popular.truncate(count_max);
     }
 
-    fn peer_status_reports(&self) -> impl Iterator<Item = (&str, &PeerStatusReport)> {
+    pub(super) fn peer_status_reports(&self) -> impl Iterator<Item = (&str, &PeerStatusReport)> {
         self.site.nodes.iter().filter_map(|node| Some((node.name.as_str(), node.report.as_ref()?)))
     }
 }

@@ -150,12 +150,18 @@ fn write_escaped(out: &mut impl Write, c: char) -> fmt::Result {
 
 /// Turns a command-line message into an HTML sentence. Text in backticks is rendered as code.
 pub(super) fn message_to_html_sentence(message: &str) -> Markup {
-    let message = Escaped(message).to_string();
-    let mut parts = message.split('`');
-    let first = parts.next().unwrap_or_default();
-    let (initial, first) = first.split_at(first.chars().next().map_or(0, char::len_utf8));
-    let rest = parts.enumerate().map(|(i, part)| if i % 2 == 0 { format!("<code>{part}</code>") } else { part.into() });
-    Markup(format!("{}{first}{}.", initial.to_uppercase(), rest.collect::<String>()))
+    html!("{}.", message_to_html(&capitalise(message)))
+}
+
+/// Renders the text in backticks as code.
+pub(super) fn message_to_html(message: &str) -> Markup {
+    let render = |(i, part): (usize, &str)| if i % 2 == 1 { format!("<code>{part}</code>") } else { part.into() };
+    Markup(Escaped(message).to_string().split('`').enumerate().map(render).collect())
+}
+
+pub(super) fn capitalise(text: &str) -> String {
+    let (initial, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
+    initial.to_uppercase() + rest
 }
 
 /// Renders plain text as a command with a copy button, which stays hidden without JavaScript. The text is never

@@ -267,6 +267,6 @@ fn note_about_a_refused_client_expires() {
     for (last_seen, is_shown) in [(NOW, true), (Timestamp(NOW.0 - 600_000), false)] {
         let refused = vec![RefusedClient { name: "192.0.2.7".into(), times: 1, last_seen }];
         let page = render_live_page("/-/", &Status { refused, ..Status::example() }, &Health::default());
-        assert_eq!(page.contains("Some clients were refused"), is_shown);
+        assert_eq!(page.contains("lab1 refused clients"), is_shown);
     }
 }

@@ -1,0 +1,176 @@
+//! The site's one list of problems. The web UI, `status`, `top`, `doctor` and the metrics only format it.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::{Health, NodeDownReason, SettingsStatus, Status, TwinOutcome};
+use crate::os::clock::Timestamp;
+use crate::telemetry::text::{quote_for_shell, shorten_for_display};
+
+/// How long a refused client is mentioned. The list of clients keeps showing it.
+const REFUSAL_NOTE_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The kinds of problem, most urgent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProblemKind {
+    Degraded,
+    /// A node shares its identity with a clone.
+    Identity,
+    Down,
+    Unreachable,
+    Restart,
+    Mismatch,
+    Settings,
+    /// A client has requested a server that has never worked.
+    Client,
+    Refused,
+    /// A node has met a clone, and they now have separate identities.
+    Clone,
+    OtherSite,
+}
+
+impl ProblemKind {
+    /// Returns whether the site needs attention. The other kinds are notes.
+    pub fn is_alarm(self) -> bool {
+        self <= Self::Restart
+    }
+
+    /// Returns the name of this kind in the metrics and on the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Degraded => "degraded",
+            Self::Identity => "identity",
+            Self::Down => "down",
+            Self::Unreachable => "unreachable",
+            Self::Restart => "restart",
+            Self::Mismatch => "mismatch",
+            Self::Settings => "settings",
+            Self::Client => "client",
+            Self::Refused => "refused",
+            Self::Clone => "clone",
+            Self::OtherSite => "other site",
+        }
+    }
+
+    /// Returns the name, in capitals for an alarm.
+    pub fn label(self) -> String {
+        if self.is_alarm() { self.name().to_uppercase() } else { self.name().into() }
+    }
+}
+
+/// An alarm or a note. Its texts have no final full stop, and mark commands and keys with backticks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    pub kind: ProblemKind,
+    /// The name of the node concerned, or the client's address for [`ProblemKind::Client`].
+    pub subject: String,
+    /// Whether the problem is in the health of the node that has produced the status. Names need not be unique.
+    pub is_own: bool,
+    pub summary: String,
+    /// The cause, or an empty string.
+    pub reason: String,
+    /// The remedy, or an empty string.
+    pub advice: String,
+}
+
+impl Problem {
+    pub(super) fn new(kind: ProblemKind, subject: &str, summary: String, advice: &str) -> Self {
+        Self { kind, subject: subject.into(), is_own: false, summary, reason: String::new(), advice: advice.into() }
+    }
+
+    pub(super) fn because(self, reason: &str) -> Self {
+        Self { reason: shorten_for_display(reason), ..self }
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}{}", self.summary, if self.reason.is_empty() { "" } else { ": " }, self.reason)
+    }
+}
+
+impl Status {
+    /// Returns the problems of all nodes, most urgent first. `health` is that of the node that has produced this status.
+    pub fn problems(&self, health: &Health, now: Timestamp) -> Vec<Problem> {
+        let mut problems = problems_of_node(&self.node.name, health, &self.settings);
+        problems.iter_mut().for_each(|problem| problem.is_own = true);
+        problems
+            .extend(self.peer_status_reports().flat_map(|(node, it)| problems_of_node(node, &it.health, &it.settings)));
+        problems.extend([self.membership_problems(), self.setting_differences(), self.client_problems(now)].concat());
+        problems.sort_by_key(|problem| problem.kind);
+        problems
+    }
+
+    fn membership_problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for node in &self.site.down {
+            let (verb, advice) = match node.state {
+                NodeDownReason::Stopped => ("", "Start it again"),
+                NodeDownReason::Missing => ("has been ", "Check that the node's machine is up and reachable"),
+            };
+            let summary = format!("{} {verb}{}", node.name, node.describe_state());
+            let advice = format!("{advice}, or run `sudo imirror nodes remove {}`", quote_for_shell(&node.name));
+            let reason = format!("its address was {}", node.address);
+            problems.push(Problem::new(ProblemKind::Down, &node.name, summary, &advice).because(&reason));
+        }
+        for node in self.site.nodes.iter().filter(|node| node.state == "suspect") {
+            let summary = format!("{} does not respond at {}", node.name, node.address);
+            let advice = "If it is running, allow UDP on its port in both directions";
+            problems.push(Problem::new(ProblemKind::Down, &node.name, summary, advice));
+        }
+        let own = &self.node.name;
+        if let Some(twin) = &self.site.twin {
+            let (kind, advice) = match twin.outcome {
+                TwinOutcome::KeptIdentity | TwinOutcome::TookNewIdentity => (ProblemKind::Clone, ""),
+                TwinOutcome::Failed(_) => {
+                    (ProblemKind::Identity, "Make the state directory writable, and restart the node")
+                }
+            };
+            problems.push(Problem::new(kind, own, twin.describe(), advice));
+        }
+        // Separate sites can share a network on purpose. Only a node without peers may have been meant to join one.
+        if !self.has_peers() {
+            let sites = self.site.describe_other_discovered_sites().into_iter();
+            problems.extend(sites.map(|summary| Problem::new(ProblemKind::OtherSite, own, summary, "")));
+        }
+        problems
+    }
+
+    fn client_problems(&self, now: Timestamp) -> Vec<Problem> {
+        let notes = self.site_client_notes().into_iter().map(|note| {
+            Problem::new(ProblemKind::Client, &note.first.client, note.describe(), "Check the package sources there")
+        });
+        let mut refused = self.site_refused_clients();
+        refused.retain(|(_, client)| now.since(client.last_seen) < REFUSAL_NOTE_LIFETIME);
+        refused.dedup_by_key(|(node, _)| *node);
+        let refusals = refused.into_iter().map(|(node, _)| {
+            let summary = format!("{node} refused clients that are not in `[clients] allow`");
+            Problem::new(ProblemKind::Refused, node, summary, "Run `imirror clients` on that machine for details")
+        });
+        notes.chain(refusals).collect()
+    }
+}
+
+fn problems_of_node(node: &str, health: &Health, settings: &SettingsStatus) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(settings.restart_problem(node));
+    let mut add = |kind, summary, reason: &str, advice: &str| {
+        problems.push(Problem::new(kind, node, summary, advice).because(reason))
+    };
+    for reason in &health.degraded {
+        let advice =
+            "Free some disk space, or remount the disk read-write. Until then, files are served but not cached";
+        add(ProblemKind::Degraded, format!("{node} is degraded"), reason, advice);
+    }
+    for entry in &health.unreachable {
+        let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
+        let advice = "Check that machine's uplink and firewall, `[upstream] proxy` and the proxy's rules";
+        add(ProblemKind::Unreachable, format!("{node} cannot reach {server}"), reason, advice);
+    }
+    for entry in &health.checksum_mismatches {
+        let (server, reason) = entry.split_once(": ").unwrap_or((entry, ""));
+        let advice =
+            format!("The node {node} now tries other mirrors first. If this continues, tell the server's operator");
+        add(ProblemKind::Mismatch, format!("checksum mismatch at {server}"), reason, &advice);
+    }
+    problems
+}
