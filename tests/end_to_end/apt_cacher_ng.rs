@@ -100,7 +100,9 @@ fn clients_get_every_package_of_apt_cacher_ng_from_the_node_that_replaces_it() {
         machine.shell("systemctl is-active apt-cacher-ng; test ! -e /etc/imirror/conf.d/apt-cacher-ng.toml");
         let commands: Vec<&str> = steps.split("\n\n").filter(|paragraph| paragraph.starts_with("sudo ")).collect();
         // The service must be able to read the settings in the mode that they have with a password.
-        let commands = commands.join("\n").replace("-m 644", "-m 640");
+        let commands = commands
+            .join("\n")
+            .replace("--convert-apt-cacher-ng", "--convert-apt-cacher-ng; chmod 640 /etc/imirror/conf.d/*");
         let output = machine.shell(&format!("sudo() {{ \"$@\"; }}\n{commands}"));
         assert!(output.contains("6 imported"), "{steps}\n{output}");
     };

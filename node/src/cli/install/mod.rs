@@ -50,6 +50,9 @@ pub(super) struct InstallArgs {
     /// Leave the current site or change the node's role without asking.
     #[arg(long, short)]
     yes: bool,
+    /// Only convert the settings of apt-cacher-ng, and write them to /etc/imirror/conf.d/apt-cacher-ng.toml.
+    #[arg(long, conflicts_with_all = ["join", "take_over", "root", "workstation"])]
+    convert_apt_cacher_ng: bool,
     /// Only set up this machine's package managers if the node is a workstation, or else undo that setup.
     #[arg(long, hide = true, conflicts_with_all = ["join", "take_over", "root", "workstation"])]
     apply_role: bool,
@@ -144,6 +147,9 @@ pub(super) fn install(
 ) -> anyhow::Result<String> {
     if options.apply_role {
         return workstation::apply_role(&load()?.config).map(|()| String::new());
+    }
+    if options.convert_apt_cacher_ng {
+        return convert_apt_cacher_ng();
     }
     if let Some(root) = &options.root {
         if options.workstation {
@@ -240,6 +246,17 @@ pub(super) fn install(
             Err(error.context("the installation failed, and all changes were reverted"))
         }
     }
+}
+
+fn convert_apt_cacher_ng() -> anyhow::Result<String> {
+    use apt_cacher_ng::{CONFIG_DIR, DROP_IN_PATH, write_converted_settings};
+    machine::require_root()?;
+    rustix::process::umask(Mode::WGRP | Mode::WOTH);
+    let message = write_converted_settings(Path::new(CONFIG_DIR), Path::new(DROP_IN_PATH))
+        .with_context(|| format!("cannot write {DROP_IN_PATH}"))?;
+    // If the group does not exist yet, the installation sets it later.
+    let _ = run_system_tool("chgrp", &[machine::SERVICE_USER, DROP_IN_PATH]);
+    Ok(message)
 }
 
 /// Returns whether installing would change nothing: the service already runs this binary, has joined the site (cluster)

@@ -10,9 +10,6 @@ use super::settings::Settings;
 use super::tunnel_pattern;
 use crate::config::{self, units};
 
-/// Stands for the proxy's login, because the printed settings can end up in a log.
-pub(super) const LOGIN_PLACEHOLDER: &str = "USER:PASSWORD";
-
 /// The remapping rules that apt-cacher-ng is installed with. They are carried over only if they have been used or
 /// have been given backends.
 const PACKAGED_RULES: [&str; 11] =
@@ -27,7 +24,7 @@ const DEFAULT_TUNNEL_PATTERN: &str = r"^(bugs\.debian\.org|changelogs\.ubuntu\.c
 /// The port that apt-cacher-ng assumes for an `http://` proxy.
 const DEFAULT_PROXY_PORT: u16 = 80;
 
-/// Lists are wrapped at this width, because a terminal truncates a pasted line with hundreds of mirrors.
+/// Lists are wrapped at this width, because a rule can have hundreds of mirrors.
 const LINE_WIDTH: usize = 160;
 
 /// A node's configuration, and notes about the settings that need the operator's attention.
@@ -79,15 +76,7 @@ impl Converter<'_> {
 
     fn convert_upstream(&mut self) {
         match self.settings.option("proxy").map(str::parse::<ProxyUrl>) {
-            Some(Ok(mut proxy)) => {
-                if let Some(login) = &mut proxy.login {
-                    *login = LOGIN_PLACEHOLDER.into();
-                    self.notes.push(format!(
-                        "Replace {LOGIN_PLACEHOLDER} in step 1 with the login from the Proxy line in {}. \
-                         Percent-encode a backslash as %5C and a double quote as %22.",
-                        self.settings.config_dir.display()
-                    ));
-                }
+            Some(Ok(proxy)) => {
                 self.set("Proxy", "upstream", "proxy", proxy.to_full_url(DEFAULT_PROXY_PORT));
             }
             Some(Err(error)) => {
@@ -107,7 +96,7 @@ impl Converter<'_> {
         if !file_patterns.iter().filter_map(|name| self.settings.option(name)).any(matches_all) {
             self.set("PFilePattern", "clients", "repositories_only", true);
             self.notes.push(
-                "Like apt-cacher-ng, the node will refuse web pages. For a general proxy, leave out [clients].".into(),
+                "Like apt-cacher-ng, the node will refuse web pages. For a general proxy, remove [clients].".into(),
             );
         }
         let pattern = self.settings.option("passthroughpattern").unwrap_or(DEFAULT_TUNNEL_PATTERN);

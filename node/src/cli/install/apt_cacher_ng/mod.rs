@@ -1,4 +1,4 @@
-//! Recognises an apt-cacher-ng on the node's port, and describes how to switch from it. This module only reads
+//! Recognises an apt-cacher-ng on the node's port, and describes how to switch from it. This module never changes
 //! apt-cacher-ng's files.
 
 mod conversion;
@@ -14,15 +14,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::cli::UsageError;
+use crate::os::files::{Durability, FileMode, replace_file};
 use crate::os::net;
 use crate::telemetry::text::{quote_for_shell, replace_control_characters};
-use conversion::{Conversion, LOGIN_PLACEHOLDER};
+use conversion::Conversion;
 use settings::Settings;
 
 pub(super) const CONFIG_DIR: &str = "/etc/apt-cacher-ng";
 
-/// The file into which the operator copies the converted settings. `deploy/tmpfiles.d/imirror.conf` sets its group.
-const DROP_IN_PATH: &str = "/etc/imirror/conf.d/apt-cacher-ng.toml";
+/// The file for the converted settings. `deploy/tmpfiles.d/imirror.conf` sets its group.
+pub(super) const DROP_IN_PATH: &str = "/etc/imirror/conf.d/apt-cacher-ng.toml";
 
 pub(in crate::cli) const SWITCH_ADVICE: &str = "apt-cacher-ng is using the node's port. Run `sudo imirror install` for the steps that replace it, or set `listen`.";
 
@@ -59,25 +60,16 @@ pub(in crate::cli) fn explain_port_conflict(error: anyhow::Error, listen: Socket
 /// command that installs the node, or `None` if a package has installed it.
 pub(super) fn switching_steps(config_dir: &Path, install_command: Option<&str>) -> String {
     let settings = Settings::read(config_dir);
-    let Conversion { toml, notes } = Conversion::of(&settings);
-    let (start, undo, group) = match install_command {
+    let (start, undo) = match install_command {
         Some(command) => (
             format!("Install imirror. Add any options that you have just used, such as --join:\n\n{command}"),
             "imirror uninstall",
-            "",
         ),
-        None => (
-            "Start imirror:\n\nsudo systemctl enable --now imirror".into(),
-            "systemctl disable --now imirror",
-            " -g imirror",
-        ),
+        None => ("Start imirror:\n\nsudo systemctl enable --now imirror".into(), "systemctl disable --now imirror"),
     };
-    let mode = if toml.contains(LOGIN_PLACEHOLDER) { "640" } else { "644" };
+    let install_command = install_command.unwrap_or("sudo imirror install");
     let steps = [
-        format!(
-            "Carry over its settings:\n\nsudo install -D -m {mode}{group} /dev/null {DROP_IN_PATH}\n\
-             sudo tee {DROP_IN_PATH} >/dev/null <<'END'\n{toml}END"
-        ),
+        format!("Carry over its settings:\n\n{install_command} --convert-apt-cacher-ng"),
         "Stop apt-cacher-ng:\n\nsudo systemctl disable --now apt-cacher-ng".to_owned(),
         start,
         format!(
@@ -95,8 +87,17 @@ pub(super) fn switching_steps(config_dir: &Path, install_command: Option<&str>) 
     for (step, number) in steps.iter().zip(1..) {
         let _ = write!(text, "\n{number}. {step}\n");
     }
-    for note in notes {
-        let _ = write!(text, "\nNote: {}\n", replace_control_characters(&note));
-    }
+
     format!("{text}\nTo go back, run `sudo {undo}` and `sudo systemctl enable --now apt-cacher-ng`.")
+}
+
+/// Converts the settings in `config_dir`, writes them to `file`, and returns a message for the user.
+pub(super) fn write_converted_settings(config_dir: &Path, file: &Path) -> io::Result<String> {
+    let settings = Settings::read(config_dir);
+    let Conversion { toml, notes } = Conversion::of(&settings);
+    let has_password = settings.option("proxy").is_some_and(|proxy| proxy.contains('@'));
+    file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    replace_file(file, toml.as_bytes(), FileMode::Exact(if has_password { 0o640 } else { 0o644 }), Durability::Synced)?;
+    let notes: String = notes.iter().map(|note| format!("Note: {}\n", replace_control_characters(note))).collect();
+    Ok(format!("Wrote the settings of apt-cacher-ng to {}.\n{notes}", file.display()))
 }

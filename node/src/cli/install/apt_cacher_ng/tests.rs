@@ -1,10 +1,11 @@
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 
 use super::*;
 use crate::config::{self, CommandLineOverrides, ProcessEnvironment};
 
 #[test]
-fn proxy_and_used_or_own_rules_are_carried_over_without_the_password() {
+fn proxy_and_used_or_own_rules_are_carried_over_without_printing_the_password() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
     fs::create_dir_all(dir.path().join("old  cache/debrep")).unwrap();
@@ -23,15 +24,18 @@ fn proxy_and_used_or_own_rules_are_carried_over_without_the_password() {
     write("ignored.conf.bak", "Proxy: http://backup.example.org");
     write("more.conf", "MaxDlSpeed: 500\nAdminAuth: ann:secret\nRemap-own: /own ; http://ann:secret@example.org");
     write("deb_mirrors.gz", "http://a.example.org/debian/\nhttp://blocked.example.org/debian/");
-    let steps = switching_steps(dir.path(), None);
+    let file = dir.path().join("a.toml");
+    let steps = switching_steps(dir.path(), None) + "\n" + &write_converted_settings(dir.path(), &file).unwrap();
     assert!(!steps.contains("cret"), "{steps}");
+    assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o640);
+    let steps = steps + &fs::read_to_string(file).unwrap();
     insta::assert_snapshot!(steps.replace(dir.path().to_str().unwrap(), "/DIR"));
 }
 
 #[test]
 fn missing_configuration_yields_the_default_steps() {
     let steps = switching_steps(Path::new("/nonexistent"), Some("sudo imirror install"));
-    assert!(steps.contains("repositories_only = true") && steps.contains("import /var/cache/apt-cacher-ng"), "{steps}");
+    assert!(steps.contains("import /var/cache/apt-cacher-ng"), "{steps}");
 }
 
 #[test]
@@ -63,16 +67,16 @@ proptest::proptest! {
         ..Default::default()
     })]
 
-    /// A real shell runs the printed commands. Its `sudo` only saves the settings and prints the imported directory.
+    /// A real shell runs the printed commands. Its `sudo` only prints the imported directory.
     #[test]
     fn logins_and_paths_survive_the_printed_steps(login in "[!-$&-~é]{1,9}:[ !\"$&-~é]{0,9}", path in "/[ !\"$-~é]{0,20}x") {
         let dir = tempfile::tempdir().unwrap();
         let settings = format!("Proxy: http://{login}@proxy.example.org\nCacheDir: {path}\n");
         fs::write(dir.path().join("acng.conf"), settings).unwrap();
-        let typed_login = login.replace('\\', "%5C").replace('"', "%22");
-        let steps = switching_steps(dir.path(), None).replace(LOGIN_PLACEHOLDER, &typed_login);
+        write_converted_settings(dir.path(), &dir.path().join("a.toml")).unwrap();
+        let steps = switching_steps(dir.path(), None);
         let commands = Vec::from_iter(steps.split("\n\n").filter(|it| it.starts_with("sudo "))).join("\n");
-        let script = format!("sudo() {{ case $1 in tee) cat >a.toml ;; imirror) printf %s \"$4\" ;; esac; }}\n{commands}");
+        let script = format!("sudo() {{ case $1 in imirror) printf %s \"$4\" ;; esac; }}\n{commands}");
         let output = std::process::Command::new("sh").args(["-ec", &script]).current_dir(&dir).output().unwrap();
         assert_eq!(String::from_utf8(output.stdout).unwrap(), path);
 
