@@ -102,7 +102,7 @@ impl NodeQueries for Components {
         };
         status.client_notes.iter_mut().for_each(|note| self.statistics.name_own_machine(&mut note.client));
         status.merge_popular_packages_of_peers(POPULAR_PACKAGES_SHOWN_MAX);
-        status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
+        self.host_names.name_clients(&mut status);
         status.hidden()
     }
 
@@ -113,7 +113,7 @@ impl NodeQueries for Components {
                 self.statistics.complete_client_lists(&mut status).await;
                 let addresses: BTreeSet<IpAddr> = status.clients_mut().filter_map(|it| it.name.parse().ok()).collect();
                 self.host_names.refresh(addresses.into_iter().collect()).await;
-                status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
+                self.host_names.name_clients(&mut status);
             }
             status
         })

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, V
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use imirror_common::node_list::machine_id_of_token;
+use imirror_common::node_list::{HOST_NAME_HEADER, machine_id_of_token};
 
 use super::client::{CONNECT_TUNNELS_MAX, ClientConnectionState, ClientService};
 use super::lists::{self, NodeListKind, NodeListRequester};
@@ -24,6 +24,7 @@ use crate::proxy::target::{ParsedTarget, parse_target, unknown_path_error, url_f
 use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
+use crate::statistics::is_displayable_host_name;
 use crate::telemetry::{Outcome, RequestedContentKind};
 use crate::upstream::Timeouts;
 use crate::web::api::{self, RequestSender};
@@ -198,7 +199,9 @@ impl ClientService {
             Endpoint::Machine => {
                 let token = target.query.filter(|token| !token.is_empty());
                 let token = token.ok_or_else(|| Fault::bad_request("the query string must be a machine token"))?;
-                self.telemetry.record_machine(self.clock.now(), client.address, machine_id_of_token(token));
+                let name = headers.get(HOST_NAME_HEADER).and_then(|name| name.to_str().ok());
+                let name = name.filter(|name| is_displayable_host_name(name)).map(str::to_owned);
+                self.telemetry.record_machine(self.clock.now(), client.address, machine_id_of_token(token), name);
                 text_response(StatusCode::OK, "text/plain", "")
             }
             Endpoint::BareSetupScript => setup::serve_setup_script(None).await,

@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use crate::telemetry::status::Status;
+
 /// How long the result of a reverse DNS lookup is cached, even if it found no host name.
 const HOST_NAME_TTL: Duration = Duration::from_secs(1800);
 
@@ -47,8 +49,16 @@ impl ClientHostNames {
     }
 
     /// Returns the host name of the client with this IP address, if a reverse DNS lookup has already found one.
-    pub(crate) fn name_of(&self, address: &str) -> Option<String> {
+    fn name_of(&self, address: &str) -> Option<String> {
         self.names.lock().get(&address.parse().ok()?)?.0.clone()
+    }
+
+    /// Names each client by reverse DNS. A client without such a name keeps the name that it has claimed.
+    pub(crate) fn name_clients(&self, status: &mut Status) {
+        for client in status.clients_mut() {
+            let claimed = client.host_name.take().filter(|name| is_displayable_host_name(name));
+            client.host_name = self.name_of(&client.name).or(claimed);
+        }
     }
 
     /// Starts reverse DNS lookups for the `addresses` whose host names are unknown or expired, and waits briefly for
@@ -88,9 +98,9 @@ impl ClientHostNames {
     }
 }
 
-/// Returns whether a name from reverse DNS is safe to display. It must not contain unusual characters, or look like an
+/// Returns whether a client's host name is safe to display. It must not contain unusual characters, or look like an
 /// IP address, which could be mistaken for the address of another client.
-fn is_displayable_host_name(name: &str) -> bool {
+pub(crate) fn is_displayable_host_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
     (1..=HOST_NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed) && name.parse::<IpAddr>().is_err()
 }

@@ -265,8 +265,8 @@ impl Telemetry {
     }
 
     /// Records that the machine with this ID now has the address `client`. The ID is used only for display.
-    pub fn record_machine(&self, now: Timestamp, client: IpAddr, machine_id: String) {
-        self.savings.record_machine(now, client, machine_id);
+    pub fn record_machine(&self, now: Timestamp, client: IpAddr, machine_id: String, host_name: Option<String>) {
+        self.savings.record_machine(now, client, machine_id, host_name);
     }
 
     /// Returns the ID of the machine that last identified itself from the address `client`.

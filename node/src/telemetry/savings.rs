@@ -60,11 +60,20 @@ struct UsageTables {
     /// Whether each client updates its list of nodes automatically. This table is separate from `clients`, because a
     /// client also contacts nodes from which it downloads nothing.
     discovery_methods: HashMap<IpAddr, (NodeDiscoveryMethod, Timestamp)>,
-    /// The ID of the machine that has each address.
-    machines: HashMap<IpAddr, (String, Timestamp)>,
+    /// The machine that has each address.
+    machines: HashMap<IpAddr, (Machine, Timestamp)>,
     /// The machines whose address another machine has taken, by ID. This table is separate from `clients`, so that a
     /// client that invents IDs cannot evict the clients at other addresses.
     displaced: HashMap<String, (ClientStatistics, Timestamp)>,
+}
+
+/// What a client has claimed about itself.
+#[derive(Debug)]
+struct Machine {
+    id: String,
+    host_name: Option<String>,
+    /// Whether the claim dates from before this node's start.
+    is_restored: bool,
 }
 
 #[derive(Debug, Default)]
@@ -145,26 +154,28 @@ impl UsageStatistics {
 
     /// Moves a machine's statistics to `address`. Statistics of that address that belong to no machine are added to
     /// them, because they usually date from before the machine's setup or upgrade.
-    pub(super) fn record_machine(&self, now: Timestamp, address: IpAddr, id: String) {
+    pub(super) fn record_machine(&self, now: Timestamp, address: IpAddr, id: String, host_name: Option<String>) {
         let mut tables = self.0.lock();
-        match tables.machines.get(&address) {
-            Some((known, _)) if *known == id => return,
+        let machine = Machine { id: id.clone(), host_name, is_restored: false };
+        match tables.machines.get_mut(&address) {
+            Some((known, _)) if known.id == id => return *known = machine,
             Some(_) => tables.displace_machine_at(address),
             None => {}
         }
-        if let Some(former) = tables.machines.iter().find(|(_, (known, _))| *known == id).map(|(former, _)| *former) {
+        if let Some(former) = tables.machines.iter().find(|(_, (known, _))| known.id == id).map(|(former, _)| *former) {
             tables.displace_machine_at(former);
         }
         if let Some((client, _)) = tables.displaced.remove(&id) {
             tables.add_client(address, client);
         }
-        tables.machines.insert(address, (id, now));
+        tables.machines.insert(address, (machine, now));
         shrink_table_if_full(&mut tables.machines, KNOWN_CLIENTS_MAX);
         shrink_table_if_full(&mut tables.displaced, USAGE_TABLE_ENTRIES_MAX);
     }
 
+    /// Omits a restored machine, so that it identifies itself again, with its current host name.
     pub(super) fn machine_at(&self, address: IpAddr) -> Option<String> {
-        self.0.lock().machines.get(&address).map(|(id, _)| id.clone())
+        self.0.lock().machines.get(&address).filter(|(it, _)| !it.is_restored).map(|(it, _)| it.id.clone())
     }
 
     pub(super) fn remove_clients(&self, is_selected: impl Fn(ClientStatistics) -> bool) {
@@ -309,7 +320,8 @@ impl UsageTables {
         known.totals.add(UsageTotals { requests: client.requests, bytes: client.bytes, saved: client.bytes_saved });
         *last_seen = client.last_seen.max(*last_seen);
         if let Some(id) = client.machine_id {
-            self.machines.insert(address, (id, client.last_seen));
+            let machine = Machine { id, host_name: client.host_name, is_restored: true };
+            self.machines.insert(address, (machine, client.last_seen));
         }
         if let Some(system) = client.system {
             self.systems.entry(address).or_insert((system, client.last_seen));
@@ -349,8 +361,8 @@ impl UsageTables {
             bytes: client.totals.bytes,
             bytes_saved: client.totals.saved,
             last_seen: *last_seen,
-            host_name: None,
-            machine_id: self.machines.get(address).map(|(id, _)| id.clone()),
+            host_name: self.machines.get(address).and_then(|(it, _)| it.host_name.clone()),
+            machine_id: self.machines.get(address).map(|(it, _)| it.id.clone()),
             follows_site: method.map(|method| method.follows_site),
             client_version: method.and_then(|method| method.version.clone()),
             system: self.systems.get(address).map(|(system, _)| system.clone()),
@@ -460,7 +472,7 @@ mod tests {
     }
 
     fn download_as(savings: &UsageStatistics, at: u64, address: u32, machine: &str, bytes: u64) {
-        savings.record_machine(Timestamp(at), example_client_address(address), machine.into());
+        savings.record_machine(Timestamp(at), example_client_address(address), machine.into(), None);
         savings.record_served_response(Timestamp(at), example_client_address(address), None, Outcome::Hit, bytes);
     }
 

@@ -15,6 +15,8 @@ use crate::site_key::{SigningKey, SiteKey};
 pub const NODE_LIST_PATH: &str = "/-/nodes";
 /// The path to which a client sends its machine token, as the query string.
 pub const MACHINE_PATH: &str = "/-/machine";
+/// The header in which a request for [`MACHINE_PATH`] states the host name of the client.
+pub const HOST_NAME_HEADER: &str = "imirror-host-name";
 /// The start of the `User-Agent` header of the client program. Its version follows.
 pub const CLIENT_USER_AGENT_PREFIX: &str = "imirror-client/";
 /// The maximum number of nodes in the signed node list that clients receive.
