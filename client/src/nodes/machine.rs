@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use imirror_common::node_list::{MACHINE_PATH, machine_id_of_token};
+use imirror_common::node_list::{HOST_NAME_HEADER, MACHINE_PATH, machine_id_of_token};
 use imirror_common::site_key::SiteKey;
 use ring::hmac;
 
@@ -38,6 +38,15 @@ impl RecordedMachine {
             probes.wait(transport, deadline, |_| Ok(()));
         }
     }
+}
+
+/// Returns the header line with this machine's host name if `target` carries its token. Other requests can go to
+/// strangers.
+pub(super) fn host_name_header(target: &str) -> Option<String> {
+    let system = target.starts_with(MACHINE_PATH).then(rustix::system::uname)?;
+    let name = system.nodename().to_str().ok()?;
+    let is_useful = name.bytes().all(|byte| byte.is_ascii_graphic()) && !name.starts_with("localhost");
+    is_useful.then(|| format!("{HOST_NAME_HEADER}: {name}\r\n"))
 }
 
 /// Network interfaces, ordered by how likely they are to stay with a machine.

@@ -107,8 +107,10 @@ impl Transport for SocketTransport {
     fn connect(&mut self, address: SocketAddr, target: Option<&str>) {
         // With HTTP/1.0, the response is not chunked and ends with the connection.
         let user_agent = &self.user_agent;
-        let request = target
-            .map(|target| format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {user_agent}\r\n\r\n"));
+        let request = target.map(|target| {
+            let host_name = super::machine::host_name_header(target).unwrap_or_default();
+            format!("GET {target} HTTP/1.0\r\nHost: {address}\r\nUser-Agent: {user_agent}\r\n{host_name}\r\n")
+        });
         let started = self.now();
         match start_connection(address) {
             Ok(stream) => self.operations.push(PendingSocketIo::Connecting { address, stream, request, started }),
