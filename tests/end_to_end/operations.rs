@@ -398,14 +398,13 @@ fn demo_ignores_the_environment_shows_its_web_ui_and_leaves_nothing_behind() {
     let dir = tempfile::Builder::new().prefix(&"long 'name' ".repeat(10)).tempdir().unwrap();
     let mut demo = Command::new(imirror_binary());
     demo.arg("demo").env("TMPDIR", dir.path()).env("HOME", dir.path()).env("IMIRROR_ROLE", "invalid");
-    let mut terminal = imirror_tests::terminal::Terminal::start(&demo, 80, 40);
+    let mut terminal = imirror_tests::terminal::Terminal::start(&demo, 80, 50);
     ["2. They use", "3. Node gamma stops", "Press Ctrl-C"].iter().for_each(|step| terminal.wait_for(step));
     let screen = terminal.screen_text();
     assert!(screen.contains("MIRROR") && screen.contains("was verified"), "{screen}");
     let address = screen.split("http://").nth(1).and_then(|url| url.split('/').next()).unwrap();
-    let page = imirror_tests::http::request(address, "GET", "/-/", address, &[]).body;
-    let page = String::from_utf8(page).unwrap();
-    assert!(page.contains("2 of 3 nodes are running") && page.contains("127.0.2.4"), "{page}");
+    let page = || String::from_utf8(imirror_tests::http::request(address, "GET", "/-/", address, &[]).body).unwrap();
+    imirror_tests::wait::wait_until(|| ["Healthy", "All 3 nodes", ">pc4<"].iter().all(|text| page().contains(text)));
     terminal.press_keys("\x03");
     assert_eq!(terminal.wait_for_exit(), Some(0));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -4,7 +4,7 @@ mod mirror;
 mod nodes;
 
 use std::collections::BTreeMap;
-use std::io::{self, BufReader, IsTerminal};
+use std::io::{self, BufReader, IsTerminal, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::future::select_all;
+use imirror_common::node_list::{HOST_NAME_HEADER, MACHINE_PATH};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use socket2::{Domain, Socket, Type};
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,8 +24,10 @@ use super::http_client::{self, NodeResponse};
 use super::progress::ProgressDisplay;
 use super::screen::format_bytes;
 use super::write_stdout;
+use crate::cluster::identity;
 use crate::config::LoadedConfig;
 use crate::os::tasks;
+use crate::telemetry::text::quote_for_shell;
 use mirror::{Mirror, MirrorFile, UPLINK_MBIT_PER_SECOND};
 use nodes::{DemoNode, NODE_NAMES};
 
@@ -46,13 +49,25 @@ pub(super) fn run() -> anyhow::Result<()> {
             _ = &mut interrupted => bail!("the demo was interrupted"),
         };
         if io::stdout().is_terminal() {
-            write_stdout(&format!("\nWeb UI: http://{}/-/\nPress Ctrl-C to stop the nodes and delete their files.\n", nodes[0].address))?;
+            write_stdout(&invitation(&nodes[0], dir.path()))?;
             interrupted.await;
         }
         Ok(())
     });
     runtime.shutdown_background();
     result
+}
+
+/// Explains how to look at the running site through its `first` node.
+fn invitation(first: &DemoNode, dir: &Path) -> String {
+    let binary = std::env::current_exe().unwrap_or("imirror".into());
+    let [binary, socket] =
+        [binary, dir.join(NODE_NAMES[0]).with_extension("sock")].map(|it| quote_for_shell(&it.to_string_lossy()));
+    format!(
+        "\nAll nodes are running again. Web UI: http://{}/-/\nIn another terminal, try `top`, `status` or `list`:\n  \
+         {binary} --socket {socket} top\nPress Ctrl-C to stop the nodes and delete their files.\n",
+        first.address
+    )
 }
 
 /// Runs one of the demo's nodes, which must not outlive a demo that is killed.
@@ -62,7 +77,7 @@ pub(super) fn run_node(config: LoadedConfig) -> anyhow::Result<()> {
     crate::daemon::run(config)
 }
 
-/// Runs the three upgrades, prints their results, and returns the nodes that are still running.
+/// Runs the three upgrades, prints their results, and returns the nodes after restarting the stopped one.
 async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
     let mirror = Mirror::start().context("cannot start the mirror on 127.0.0.1")?;
     let size: u64 = mirror.packages.iter().map(|package| package.content.len() as u64).sum();
@@ -74,7 +89,8 @@ async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
     let direct = upgrade(&mirror, &[mirror.address]).await?;
 
     write_stdout(&format!("\n2. They use three empty nodes ({}). Each file comes from:\n", NODE_NAMES.join(", ")))?;
-    let mut nodes = nodes::start_site(dir, mirror.address).await?;
+    let (token, mut nodes) = (identity::generate_site_token()?.to_text(), Vec::new());
+    nodes::start_missing_nodes(dir, mirror.address, &token, &mut nodes).await?;
     let addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
     let cold = upgrade(&mirror, &addresses).await?;
 
@@ -101,6 +117,10 @@ async fn compare(dir: &Path) -> anyhow::Result<Vec<DemoNode>> {
         "the nodes did not share their downloads. If the temporary directory is nearly full, set TMPDIR"
     );
     write_stdout("\nEvery download was verified against the mirror's file.\n")?;
+    nodes::start_missing_nodes(dir, mirror.address, &token, &mut nodes).await?;
+    let addresses: Vec<_> = nodes.iter().map(|node| node.address).collect();
+    tasks::run_blocking("name the demo's clients", move || addresses.into_iter().try_for_each(identify_clients))
+        .await??;
     Ok(nodes)
 }
 
@@ -169,16 +189,26 @@ fn download(client: usize, servers: &[SocketAddr], mirror: SocketAddr, file: &Mi
     Ok(node.map_or("MIRROR", |(name, _)| name).to_owned())
 }
 
-/// Sends a request to the first of `servers` that accepts a connection. Each `client` has its own loopback address,
-/// so that the nodes and their web UI see separate machines.
+/// Tells `node` the host names of all clients, as the client program does.
+fn identify_clients(node: SocketAddr) -> io::Result<()> {
+    (0..CLIENT_COUNT).try_for_each(|client| {
+        let (mut stream, name) = (connect(client, node)?, format!("pc{}", client + 1));
+        write!(stream, "GET {MACHINE_PATH}?{name} HTTP/1.0\r\nHost: {node}\r\n{HOST_NAME_HEADER}: {name}\r\n\r\n")?;
+        io::copy(&mut stream, &mut io::sink()).map(drop)
+    })
+}
+
+/// Sends a request to the first of `servers` that accepts a connection.
 fn get(client: usize, servers: &[SocketAddr], host: SocketAddr, target: &str) -> io::Result<NodeResponse> {
-    let connect = |server: &SocketAddr| {
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-        socket.bind(&SocketAddr::from(([127, 0, 2, client as u8 + 1], 0)).into())?;
-        socket.connect(&(*server).into()).map(|()| TcpStream::from(socket))
-    };
-    let stream = servers.iter().find_map(|server| connect(server).ok()).ok_or(io::ErrorKind::ConnectionRefused)?;
+    let stream = servers.iter().find_map(|it| connect(client, *it).ok()).ok_or(io::ErrorKind::ConnectionRefused)?;
     http_client::send_request(&mut BufReader::new(stream), "GET", target, &host.to_string())
+}
+
+/// Each `client` has its own loopback address, so that the nodes and their web UI see separate machines.
+fn connect(client: usize, server: SocketAddr) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.bind(&SocketAddr::from(([127, 0, 2, client as u8 + 1], 0)).into())?;
+    socket.connect(&server.into()).map(|()| TcpStream::from(socket))
 }
 
 #[cfg(test)]

@@ -10,7 +10,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::identity;
 use crate::os::tasks;
 use crate::telemetry::status::Status;
 use crate::web::endpoint::Endpoint;
@@ -26,10 +25,14 @@ pub(super) struct DemoNode {
     log: PathBuf,
 }
 
-/// Starts the nodes with their files under `dir`, and waits until they have formed a site.
-pub(super) async fn start_site(dir: &Path, mirror: SocketAddr) -> anyhow::Result<Vec<DemoNode>> {
-    let (token, mut nodes) = (identity::generate_site_token()?.to_text(), Vec::<DemoNode>::new());
-    for name in NODE_NAMES {
+/// Starts the nodes that are not running, with their files under `dir`, and waits until they have formed a site.
+pub(super) async fn start_missing_nodes(
+    dir: &Path,
+    mirror: SocketAddr,
+    token: &str,
+    nodes: &mut Vec<DemoNode>,
+) -> anyhow::Result<()> {
+    for name in NODE_NAMES.into_iter().skip(nodes.len()) {
         let (address, log) = (free_address()?, dir.join(format!("{name}.log")));
         let seeds: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
         // The user's configuration and proxy must not apply. The socket's path is relative, because its length is limited.
@@ -42,7 +45,7 @@ pub(super) async fn start_site(dir: &Path, mirror: SocketAddr) -> anyhow::Result
                 ("IMIRROR_CACHE_DIR", dir.join(name).join("cache")),
             ])
             .envs([("IMIRROR_NAME", name), ("IMIRROR_LISTEN", &address.to_string()), ("IMIRROR_CACHE_SIZE", "256MiB")])
-            .envs([("IMIRROR_SITE_TOKEN", &*token), ("IMIRROR_SITE_SEEDS", &seeds.join(","))])
+            .envs([("IMIRROR_SITE_TOKEN", token), ("IMIRROR_SITE_SEEDS", &seeds.join(","))])
             .envs([("IMIRROR_SITE_MDNS", "false"), ("IMIRROR_SITE_ZONE", "demo")])
             .env("IMIRROR_UPSTREAM_ALLOW", mirror.to_string())
             .current_dir(dir)
@@ -54,9 +57,9 @@ pub(super) async fn start_site(dir: &Path, mirror: SocketAddr) -> anyhow::Result
             .spawn()
             .context("cannot start a node")?;
         nodes.push(DemoNode { address, process, log });
-        wait_until_connected(&mut nodes).await?;
+        wait_until_connected(nodes).await?;
     }
-    Ok(nodes)
+    Ok(())
 }
 
 /// Stops the last node as systemd would, and waits until the others have noticed.
