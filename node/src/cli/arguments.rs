@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-use super::{client_config, help, install, prefetch, readers, squid};
+use super::{client_config, help, install, prefetch, readers, site, squid};
 use crate::family::PackageManagerInfo;
 use crate::telemetry::status::ClientQuery;
 
@@ -166,7 +166,7 @@ pub(super) enum Command {
         #[arg(value_name = "TOKEN|-")]
         token: String,
         /// Contact this node of the site, even without multicast discovery, and copy the site's settings from it.
-        #[arg(long, value_name = "ADDRESS:PORT")]
+        #[arg(long, value_name = "HOST:PORT", value_parser = site::resolve_node)]
         node: Option<SocketAddr>,
         /// Leave the current site without asking.
         #[arg(long, short)]
@@ -398,7 +398,7 @@ pub(super) enum SiteCommand {
     #[command(after_help = "Example:\n  sudo imirror site copy-settings 192.0.2.1:3142")]
     CopySettings {
         /// The server to copy from.
-        #[arg(value_name = "ADDRESS:PORT")]
+        #[arg(value_name = "HOST:PORT", value_parser = site::resolve_node)]
         node: SocketAddr,
     },
     /// Stop signing node lists with the keys of earlier tokens.

@@ -2,7 +2,7 @@
 //! nodes that share this secret token.
 
 use std::io::{self, IsTerminal, Read, Write};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
@@ -135,7 +135,7 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
 }
 
 /// Returns the option with which a new node finds `node` on a network without multicast.
-fn node_option(node: SocketAddr) -> String {
+fn node_option(node: impl ToString) -> String {
     format!(" --node {}", quote_for_shell(&node.to_string()))
 }
 
@@ -164,14 +164,16 @@ pub(super) fn delete_former_signing_keys(loaded: &LoadedConfig) -> anyhow::Resul
 
 /// Returns the running node's address and the shell commands that set up another machine as its peer or its client.
 /// Returns `None` if no node is running or it has only a loopback address.
-fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, InstallAndSetupCommands)> {
+fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(String, InstallAndSetupCommands)> {
     let status: Status = request_node_api(socket, "GET", Endpoint::Status.path()).ok()?;
     let address = status.node.address;
-    let node: SocketAddr = address.parse().ok().filter(|node: &SocketAddr| !node.ip().is_loopback())?;
+    if address.starts_with("localhost:") || address.parse().is_ok_and(|node: SocketAddr| node.ip().is_loopback()) {
+        return None;
+    }
     // Nodes of older versions do not serve their own binary for download, so there may be no installation command.
     let binary_info: Option<BinaryInfo> = request_node_api(socket, "GET", Endpoint::BinaryInfo.path()).ok();
     let lines = InstallAndSetupCommands {
-        install: binary_info.as_ref().map(|binary_info| node_install_command(&token.to_text(), node, binary_info)),
+        install: binary_info.as_ref().map(|binary_info| node_install_command(&token.to_text(), &address, binary_info)),
         client: Some(setup::setup_command(&address)),
         client_checked: Some(setup::command_with_checksum_check(
             &address,
@@ -179,20 +181,19 @@ fn install_and_setup_commands(socket: &Path, token: &Token) -> Option<(SocketAdd
             &site_keys::site_public_key(token).ok()?.to_string(),
         )),
     };
-    Some((node, lines))
+    Some((address, lines))
 }
 
 /// Builds the shell command that downloads the installation script, verifies its checksum and runs it. The script
 /// contains the digest of the imirror binary, so the binary is verified too. The site token is passed on standard
 /// input, because other users can see a process's arguments.
-pub(super) fn node_install_command(token: &str, node: SocketAddr, binary_info: &BinaryInfo) -> String {
-    let name = node.to_string();
-    let sha256 = Sha256::digest(binary::install_script(binary_info, &name));
+pub(super) fn node_install_command(token: &str, node: &str, binary_info: &BinaryInfo) -> String {
+    let sha256 = Sha256::digest(binary::install_script(binary_info, node));
     let steps = [
         // The brackets of an IPv6 address must not match file names.
         "set -f",
         r#"no() { echo "imirror: $*" >&2; exit 1; }"#,
-        &format!("u={}", binary::install_script_url(&name)),
+        &format!("u={}", binary::install_script_url(node)),
         "unset http_proxy all_proxy ALL_PROXY",
         r#"s=$(if command -v curl >/dev/null; then curl -fsS $u; else wget -qO- $u; fi) || no "cannot fetch $u""#,
         &format!(
@@ -201,6 +202,11 @@ pub(super) fn node_install_command(token: &str, node: SocketAddr, binary_info: &
         &format!(r#"sh -c "$s" sh --join - --node {node}"#),
     ];
     format!("echo {token} | sh -c '{}'", steps.join("; "))
+}
+
+/// Parses the `HOST:PORT` of a node. IPv4 is preferred, because containers often publish their ports only there.
+pub(super) fn resolve_node(text: &str) -> io::Result<SocketAddr> {
+    text.to_socket_addrs()?.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| io::Error::other("the host has no address"))
 }
 
 /// Parses a token from the command line, or from standard input if the argument is `-`.

@@ -1,7 +1,7 @@
 //! Copies the site's settings to this machine, for a join and for `imirror site copy-settings`.
 
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
@@ -32,14 +32,14 @@ pub(super) fn copy_for_join(
     if loaded.config.is_workstation() || loaded.config.site.token.as_ref() == Some(token) {
         return String::new();
     }
-    let node = node.or_else(|| loaded.config.site.seeds.iter().find_map(|seed| seed.to_socket_addrs().ok()?.next()));
+    let node = node.or_else(|| loaded.config.site.seeds.iter().find_map(|seed| site::resolve_node(seed).ok()));
     let copied = node.context("the command has no --node").and_then(|node| copy(loaded, token, node, write));
     copied.unwrap_or_else(|error| {
         sanitise_for_terminal(&format!(
             "Warning: the site's settings were not copied: {error:#}\n\
              This node may lack the site's proxy, restrictions and repositories. Copy them manually, or run \
              `sudo imirror site copy-settings {}` later.\n",
-            node.map_or("ADDRESS:PORT".into(), |node| quote_for_shell(&node.to_string()))
+            node.map_or("HOST:PORT".into(), |node| quote_for_shell(&node.to_string()))
         ))
     })
 }

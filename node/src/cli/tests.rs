@@ -310,6 +310,7 @@ fn configuration_output_shows_origins_and_hides_secrets() {
 name = "lab1"                           # default: the host name
 role = "server"                         # default
 listen = "[::]:3142"                    # default
+# public_address =                      # default: unset
 state_dir = "/nonexistent/var/lib/imirror" # default
 cache_dir = "/nonexistent/var/cache/imirror" # default
 cache_size = "1GiB"                     # flag --set
@@ -418,7 +419,7 @@ fn site_show_prints_the_token_or_explains_its_absence() {
     };
     insta::assert_snapshot!(site::format_site_info(&site::show_site(loaded(vec![token])).unwrap()));
     let binary = BinaryInfo::new("x86_64", "00ff");
-    let line = site::node_install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &binary);
+    let line = site::node_install_command("im1…", "192.0.2.1:3142", &binary);
     // Mask the installation script's digest in the snapshot, because the digest changes with every edit of the script.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();
     insta::assert_snapshot!(line.replace(digest, "00ff"));

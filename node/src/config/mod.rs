@@ -48,6 +48,11 @@ section! {
         /// The address to listen on for clients (TCP) and other nodes (UDP). If the systemd unit imirror.socket is
         /// enabled, clients connect to the address of that socket instead.
         Machine listen: SocketAddr = "[::]:3142", ConfigKeyReader::parse_address;
+        /// The name or address by which other machines reach this node, such as a DNS alias or the host of a container
+        /// (default: this machine's address). The web UI accepts it, and printed commands contain it. The default
+        /// port is 3142.
+        Machine public_address: Option<HostPort> = unset like "cache.example.org:3142",
+            |key| key.parse_optional(units::parse_public_address, "a host with an optional port, without http://");
         /// The directory for the site token, node identity and access log. If you change it, add the new directory to
         /// ReadWritePaths= with "systemctl edit imirror".
         Machine state_dir: PathBuf = unset like "/var/lib/imirror", ConfigKeyReader::parse_dir;

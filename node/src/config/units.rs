@@ -250,6 +250,11 @@ pub fn parse_central_proxy_address(text: &str) -> Option<HostPort> {
     parse_host_and_port(text.trim()).map(|(host, port)| HostPort { host, port })
 }
 
+/// Parses `HOST` or `HOST:PORT`. The port defaults to 3142.
+pub fn parse_public_address(text: &str) -> Option<HostPort> {
+    parse_host_and_port(&parse_seed(text)?).map(|(host, port)| HostPort { host, port })
+}
+
 pub fn parse_client_address_forwarding(text: &str) -> Option<ClientAddressForwarding> {
     match text {
         "proxy-protocol" => Some(ClientAddressForwarding::ProxyProtocol),

@@ -197,7 +197,8 @@ impl Components {
             return true;
         }
         let own_address = self.own_address();
-        let lines = service::startup_instructions(&self.config.name, self.config.listen, own_address);
+        let lines =
+            service::startup_instructions(&self.config.name, self.config.listen, own_address, &self.public_address());
         lines.iter().for_each(|line| tracing::info!("{line}"));
         if !own_address.is_unspecified() && !self.config.clients.permits(own_address) {
             let net = IpNet::new_assert(own_address, if own_address.is_ipv4() { 24 } else { 64 }).trunc();
@@ -213,6 +214,11 @@ impl Components {
         let (remembered_file, searches_on_demand) =
             (self.config.state_dir.join("peers"), self.role.network.searches_on_demand);
         DiscoveryOptions { mdns, seeds, remembered_file, searches_on_demand, hides_from_apt: self.config.is_trial }
+    }
+
+    /// Returns the `HOST:PORT` for printed commands and links.
+    pub(super) fn public_address(&self) -> String {
+        self.config.public_address.as_ref().map_or_else(|| self.display_address(), ToString::to_string)
     }
 
     pub(super) fn display_address(&self) -> String {

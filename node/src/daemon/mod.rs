@@ -89,6 +89,7 @@ async fn serve(mut loaded: LoadedConfig, inherited: Option<std::net::TcpListener
         mirror_lists: components.mirror_lists.clone(),
         countme: components.countme.clone(),
         name: components.config.name.clone(),
+        public_address: components.config.public_address.clone(),
         clock: components.clock.clone(),
         recent_waits: Default::default(),
         hosts: HostIsNodeCache::default(),

@@ -73,7 +73,7 @@ impl NodeQueries for Components {
                 id: self.site.own_node_id().to_string(),
                 version: imirror_common::build::version_with_commit(),
                 started: self.started,
-                address: address.clone(),
+                address: self.public_address(),
             },
             site: self.statistics.site_status(&usage, &address),
             cache: CacheUsage {

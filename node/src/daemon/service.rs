@@ -86,8 +86,7 @@ pub(super) fn display_address(own_address: IpAddr, port: u16) -> String {
 }
 
 /// Returns the startup instructions: the address for clients, the client setup command and the URL of the web UI.
-pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own_address: IpAddr) -> [String; 3] {
-    let node = display_address(own_address, listen.port());
+pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own_address: IpAddr, node: &str) -> [String; 3] {
     let (reachability, setup_hint) = match own_address.is_unspecified() {
         true => (
             "This machine has no network yet".into(),
@@ -95,7 +94,7 @@ pub(super) fn startup_instructions(name: &str, listen: SocketAddr, own_address: 
         ),
         false => (
             format!("Clients can reach it at {node}"),
-            format!("To set up a client, run this on it: {}", setup::setup_command(&node)),
+            format!("To set up a client, run this on it: {}", setup::setup_command(node)),
         ),
     };
     [
@@ -131,7 +130,9 @@ mod tests {
     #[test]
     fn startup_instructions_use_the_address_that_clients_reach() {
         let instructions = |own_address: &str| {
-            startup_instructions("lab1", "[::]:3142".parse().unwrap(), own_address.parse().unwrap()).join("\n")
+            let own_address = own_address.parse().unwrap();
+            startup_instructions("lab1", "[::]:3142".parse().unwrap(), own_address, &display_address(own_address, 3142))
+                .join("\n")
         };
         insta::assert_snapshot!(instructions("192.0.2.1"), @r##"
 imirror lab1 is listening on [::]:3142. Clients can reach it at 192.0.2.1:3142

@@ -103,6 +103,7 @@ pub struct ClientService {
     pub mirror_lists: Arc<MirrorListRefresher>,
     pub countme: CountmeReporter,
     pub name: String,
+    pub public_address: Option<config::HostPort>,
     pub clock: Clock,
     pub recent_waits: super::freshness::RecentWaits,
     pub hosts: HostIsNodeCache,

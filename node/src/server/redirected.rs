@@ -76,7 +76,8 @@ impl ClientService {
     }
 
     pub(super) fn is_own_host_name(&self, host: &str) -> bool {
-        host == "localhost" || host.eq_ignore_ascii_case(&self.name)
+        let is_public = self.public_address.as_ref().is_some_and(|it| host.eq_ignore_ascii_case(&it.host));
+        host == "localhost" || host.eq_ignore_ascii_case(&self.name) || is_public
     }
 
     async fn resolves_to_node(&self, url: &Url, client: IpAddr) -> Option<bool> {

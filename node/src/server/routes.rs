@@ -145,7 +145,11 @@ impl ClientService {
                 recorder.set_request_target(RequestTarget::Text(path.clone()), RequestedContentKind::Own);
                 let target = EndpointTarget::parse(&path);
                 if !is_own_host && !target.is_some_and(|target| target.endpoint.is_served_under_any_host_name()) {
-                    return redirect_to_own_address(&path, client.local);
+                    let local = client.local.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()).to_string());
+                    return redirect_to_own_address(
+                        &path,
+                        self.public_address.as_ref().map(ToString::to_string).or(local),
+                    );
                 }
                 match target.ok_or(Refusal::NotFound).and_then(|target| target.authorise(method, Caller::Network)) {
                     Ok(target) if target.endpoint == Endpoint::Freshness => {
@@ -390,15 +394,14 @@ fn into_proxy_response(page: Response<Bytes>) -> ProxyResponse {
     ProxyResponse { status: parts.status, headers: parts.headers, content, outcome: Outcome::Own, from: None }
 }
 
-/// Redirects to the same page at the node's IP address. This defeats DNS rebinding, because the browser treats the IP
+/// Redirects to the same page at the node's own address. This defeats DNS rebinding, because the browser treats that
 /// address as a different origin.
-fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<ProxyResponse, Fault> {
+fn redirect_to_own_address(path: &str, address: Option<String>) -> Result<ProxyResponse, Fault> {
     let wrong_host_fault =
-        || Fault::bad_request("this page is available only at the node's address or its configured `name`");
-    let local = local.ok_or_else(wrong_host_fault)?;
-    let location = format!("http://{}{path}", SocketAddr::new(local.ip().to_canonical(), local.port()));
+        || Fault::bad_request("this page is available only at the node's address, `name` or `public_address`");
+    let location = format!("http://{}{path}", address.ok_or_else(wrong_host_fault)?);
     let header = HeaderValue::try_from(&location).map_err(|_| wrong_host_fault())?;
-    let text = format!("This page is available only at the node's address or its configured `name`: {location}\n");
+    let text = format!("This page is available only at the node's address, `name` or `public_address`: {location}\n");
     let mut response = ProxyResponse::text(StatusCode::TEMPORARY_REDIRECT, text, Outcome::Own);
     response.headers.insert(LOCATION, header);
     Ok(response)

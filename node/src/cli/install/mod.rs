@@ -42,7 +42,7 @@ pub(super) struct InstallArgs {
     #[arg(long, value_name = "TOKEN|-")]
     join: Option<String>,
     /// Contact this node of the site, even without multicast discovery, and copy the site's settings from it.
-    #[arg(long, value_name = "ADDRESS:PORT", requires = "join")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = site::resolve_node, requires = "join")]
     node: Option<SocketAddr>,
     /// Share updates between desktops: serve only this machine, and set up its package managers.
     #[arg(long)]

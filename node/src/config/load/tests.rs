@@ -98,6 +98,7 @@ fn every_documented_key_is_accepted() {
 name = "lab2"
 role = "server"
 listen = "[::]:3142"
+public_address = "cache.example.org"
 state_dir = "/var/lib/imirror"
 cache_dir = "/var/cache/imirror"
 cache_size = "80%"

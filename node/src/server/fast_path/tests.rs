@@ -76,6 +76,7 @@ impl TestNode {
             mirror_lists,
             countme: CountmeReporter::open(upstreams, dir.path().join("countme"), clock.clone()),
             name: "lab1".into(),
+            public_address: None,
             clock: clock.clone(),
             recent_waits: Default::default(),
             hosts: HostIsNodeCache::default(),
