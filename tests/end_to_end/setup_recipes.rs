@@ -64,10 +64,10 @@ fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node()
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run() {
-    let (node, machine) = (Node::start(&[], ""), machine_with_apt());
-    let page = String::from_utf8(node.request("GET", "/-/clients", &node.address(), &[]).body).unwrap();
-    let checked = page.split(['<', '>']).find(|text| text.contains("--site-key")).expect("the checked command");
-    let checked = checked.replace("&amp;", "&").replace("&#39;", "'").replace("sudo ", "");
+    let (node, machine) = (Node::start(&[], "public_address = \"cache.example.org:3142\""), machine_with_apt());
+    let shown = run_command(&mut node.command(&["site", "show"]));
+    let checked = shown.lines().find(|line| line.contains("--site-key")).expect("the checked command");
+    let checked = checked.replace("sudo ", "").replace("cache.example.org:3142", &node.address());
     let output =
         machine.sh(&format!("mount -t tmpfs -o noexec tmpfs /tmp; cd /tmp; {checked}; imirror-setup --status"));
     assert!(

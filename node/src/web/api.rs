@@ -6,12 +6,12 @@ use futures_util::stream::BoxStream;
 use http::{Method, Response, StatusCode};
 
 use super::backend::{NodeQueries, OperatorCommands};
+use super::binary;
 use super::endpoint::{Caller, Endpoint, EndpointTarget, Refusal};
 use super::events::EVENT_STREAMS_MAX;
 use super::queries::{form_parameter, parse_client_query, parse_file_list_query, percent_decode};
 use super::response::{html_response, json_or_error_response, json_response, text_response};
 use super::web_ui::{self, AutoUpdatingPage, SiteSnapshot};
-use super::{binary, setup};
 use crate::fault::Fault;
 use crate::telemetry::history::ChartTimeSpan;
 use crate::telemetry::status::{Audience, FileListing, Health, WhyCommandResult};
@@ -72,11 +72,7 @@ pub(crate) async fn serve_authorised_request(
                 RequestSender::Operator(_) | RequestSender::LocalUser => &status.node.address,
                 RequestSender::Client(address) => address,
             };
-            let binaries = binary::describe_served_binaries().await.ok();
-            let site_key = backend.site_keys().current.public_key().to_string();
-            let checked_command =
-                |address: &str| setup::command_with_checksum_check(address, binaries.as_ref(), &site_key);
-            html_response(web_ui::setup_page(&status, address, checked_command, backend.now()))
+            html_response(web_ui::setup_page(&status, address, backend.now()))
         }
         Endpoint::WhyPage => {
             let name = form_parameter(query, "name").unwrap_or_default();

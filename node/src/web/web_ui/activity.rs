@@ -2,7 +2,7 @@
 //! tables never identify a client.
 
 use super::markup::{Markup, format_bytes, html, render_small_print};
-use super::table::Column::{Minor, Number, Prose, Text};
+use super::table::Column::{Minor, MinorText, Prose, Text};
 use super::table::{Cell, Table};
 use super::{OVERVIEW_TABLE_ROWS_MAX, SiteSnapshot};
 use crate::family::display_name;
@@ -32,8 +32,8 @@ pub(super) fn render_recent_requests(snapshot: &SiteSnapshot<'_>) -> Markup {
         row.push(Cell::text(node));
         row
     };
-    let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Number("When")])
-        .with_column_if(snapshot.status.has_peers(), Text("Node"))
+    let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Minor("When")])
+        .with_column_if(snapshot.status.has_peers(), MinorText("Node"))
         .with_rows(
             SHOWN_RECENT_REQUESTS_MAX,
             snapshot.status.site_recent_requests().iter().take(SHOWN_RECENT_REQUESTS_MAX).map(row),
@@ -83,9 +83,9 @@ pub(super) fn render_downloads(snapshot: &SiteSnapshot<'_>, limit: usize) -> Mar
     };
     Table::new(
         "Downloads in progress",
-        &[Text("File"), Text("Progress"), Minor("Rate"), Minor("Readers"), Text("From")],
+        &[Text("File"), Text("Progress"), Minor("Rate"), Minor("Readers"), MinorText("From")],
     )
-    .with_column_if(snapshot.status.has_peers(), Text("To"))
+    .with_column_if(snapshot.status.has_peers(), MinorText("To"))
     .with_rows(limit, snapshot.status.site_downloads().iter().map(row))
     .render()
 }

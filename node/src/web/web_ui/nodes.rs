@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::SiteSnapshot;
 use super::markup::{Markup, format_bytes, html, render_small_print};
-use super::table::Column::{Number, Prose, Text};
+use super::table::Column::{Minor, MinorText, Number, Prose, Text};
 use super::table::{Cell, TABLE_ROWS_MAX, Table};
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{
@@ -102,15 +102,15 @@ pub(super) fn node_table(snapshot: &SiteSnapshot<'_>) -> Markup {
     };
     let columns = [
         Text("Node"),
-        Text("State"),
-        Text("Version"),
-        Text("Zone"),
-        Number("Weight"),
-        Number("Interface"),
+        Prose("State"),
+        MinorText("Version"),
+        MinorText("Zone"),
+        Minor("Weight"),
+        Minor("Interface"),
         Number("Cached"),
-        Number("Objects"),
-        Number("Load"),
-        Number("Round trip"),
+        Minor("Objects"),
+        Minor("Load"),
+        Minor("Round trip"),
     ];
     let shares = snapshot
         .status
@@ -158,7 +158,7 @@ pub(super) fn zone_table(snapshot: &SiteSnapshot<'_>) -> Markup {
         vec![Cell::text(zone), count, best(|it| it.upstream_rate), best(|it| it.link_rate), Cell::text(role)]
     };
     let columns =
-        [Text("Zone"), Number("Nodes"), Number("From upstream"), Number("To this node's zone"), Prose("Role")];
+        [Text("Zone"), Number("Nodes"), Number("From upstream"), Minor("To this node's zone"), MinorText("Role")];
     let nodes = DisplayedNode::all(snapshot);
     Table::new("Zones", &columns).with_rows(TABLE_ROWS_MAX, group_nodes_by_zone(&nodes).into_iter().map(row)).render()
         + render_small_print(html!(

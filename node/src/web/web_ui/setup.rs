@@ -10,21 +10,15 @@ use crate::telemetry::status::Status;
 use crate::web::setup;
 
 /// Renders the page with the client setup instructions, `/-/clients`. `requested_address` is the `HOST:PORT` by which
-/// the user reached this node. Given a node address, `checked_command` returns the variant of the setup command that
-/// verifies the script's checksum before running it.
-pub(in crate::web) fn setup_page(
-    status: &Status,
-    requested_address: &str,
-    checked_command: impl Fn(&str) -> String,
-    now: Timestamp,
-) -> String {
+/// the user reached this node.
+pub(in crate::web) fn setup_page(status: &Status, requested_address: &str, now: Timestamp) -> String {
     // Avoid showing a loopback address, because any other machine would connect to itself.
     let use_node_address = is_loopback(requested_address) && !is_loopback(&status.node.address);
     let address = if use_node_address { &status.node.address } else { requested_address };
     let section = |id: &str, title: &str, body: Markup| {
         html!("<section aria-labelledby={0}><h2 id={0}>{1}</h2>{2}</section>\n", id, title, body)
     };
-    let mut out = section("automatic", "Setup command", setup_instructions(address, &checked_command(address)));
+    let mut out = section("automatic", "Setup command", setup_instructions(address));
     out += html!(
         "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
          clients fail while the node is down.</p>"
@@ -55,7 +49,7 @@ pub(in crate::web) fn setup_page(
     render_page(status, now, "/-/clients", "Set up a client", out)
 }
 
-fn setup_instructions(address: &str, checked_command: &str) -> Markup {
+fn setup_instructions(address: &str) -> Markup {
     let script_url = setup::setup_url_for_shell(address);
     html!(
         "<p>Run this on a client. Its package managers then use the nodes of this site, and fall back to upstream when \
@@ -64,8 +58,8 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
          and OSTree, it edits their settings and adds a local service. It prints what is cached from now on, and how to \
          undo the setup. Without <code>curl</code>, use <code>wget -qO- {}</code> instead. On a machine \
          that has only apt, run:</p>{}\
-         <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which \
-         checks the script first. Copy the command from <code>sudo imirror site show</code> on the node itself:</p>{}\
+         <p>The script comes over plain HTTP and runs as root. If you do not trust the network, run \
+         <code>sudo imirror site show</code> on the node itself. It prints a command that checks the script first.</p>\
          <p>Other tools are set up only on request, because their settings apply to every user and job. The group \
          <code>default</code> is what the commands above set up, <code>containers</code> is podman, containerd and \
          Docker, and <code>all</code> also includes pip, uv, conda, pixi, Go and Hugging Face. To cache container \
@@ -76,7 +70,6 @@ fn setup_instructions(address: &str, checked_command: &str) -> Markup {
         render_copyable_command(&format!(
             "/usr/lib/apt/apt-helper download-file {script_url} /tmp/setup && sudo sh /tmp/setup"
         )),
-        render_copyable_command(checked_command),
         render_copyable_command(&format!(
             "{} -s -- --family default --family containers",
             setup::setup_command(address)

@@ -140,18 +140,15 @@ fn client_page_shows_host_names_versions_and_which_clients_have_a_fixed_node_lis
 fn setup_page_uses_the_requested_address_unless_it_is_loopback() {
     let mut status = Status::example();
     status.repos.push(RepositoryStatus { name: "http://example.org/debian/".into(), ..status.repos[0].clone() });
-    let page = setup_page(&status, "lab1.example.org:3142", str::to_owned, NOW);
+    let page = setup_page(&status, "lab1.example.org:3142", NOW);
     assert_contains(&page, &["http://lab1.example.org:3142/-/setup", "http://lab1.example.org:3142/fedora/"]);
     assert!(!page.contains("3142/http:"), "{page}");
     for loopback in ["127.0.0.1:3142", "[::1]:3142", "localhost:3142"] {
-        let page = setup_page(&status, loopback, str::to_owned, NOW);
+        let page = setup_page(&status, loopback, NOW);
         assert!(page.contains("http://192.0.2.1:3142/-/setup") && !page.contains(loopback), "{page}");
     }
     status.node.address = "127.0.0.1:3142".into();
-    assert_contains(
-        &setup_page(&status, "127.0.0.1:3142", str::to_owned, NOW),
-        &["works only on the node's own machine"],
-    );
+    assert_contains(&setup_page(&status, "127.0.0.1:3142", NOW), &["works only on the node's own machine"]);
 }
 
 #[test]
@@ -215,7 +212,7 @@ fn pages_escape_untrusted_text_and_load_no_external_resources() {
     let static_pages = [
         clients_page(&status, &client_query, 1, &clients, NOW),
         clients_page(&status, &client_query, 1, &one_client, NOW),
-        setup_page(&status, &text(), str::to_owned, NOW),
+        setup_page(&status, &text(), NOW),
         render_why_page(
             &status,
             &text(),
