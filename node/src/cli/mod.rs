@@ -208,9 +208,11 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
                 _ => 4,
             }));
         }
-        Command::Drain { cancel: true, .. } => {
+        Command::Drain { cancel: true, output } => {
             let () = request_node_api(&load()?.config.socket, "DELETE", Endpoint::Drain.path())?;
-            write_stdout("Drain cancelled. The node remains in service.\n")?;
+            print_text_or_json(&serde_json::json!({ "cancelled": true }), output, |_| {
+                "Drain cancelled. The node remains in service.\n".into()
+            })?;
         }
         Command::Drain { cancel: false, output } => {
             let report = drain_node_and_wait(&load()?.config.socket, output)?;

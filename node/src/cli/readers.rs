@@ -135,11 +135,12 @@ pub(super) fn show_why_output(socket: &Path, name: &str, output: OutputFormat) -
     print_text_or_json(&explanation, output, |explanation| {
         screen::format_why_output(explanation, Clock::system().now(), terminal_width())
     })?;
-    if explanation.found.iter().flat_map(|file| &file.requests).any(|request| request.client.is_empty()) {
+    let is_visitor = socket.extension().is_some_and(|extension| extension == "public");
+    if is_visitor && explanation.found.iter().flat_map(|file| &file.requests).any(|request| request.client.is_empty()) {
         let _ = writeln!(io::stderr(), "imirror: to see which clients made these requests, run this command as root");
     }
     if explanation.found.is_empty() {
-        if socket.extension().is_some_and(|extension| extension == "public") {
+        if is_visitor {
             let _ = writeln!(
                 io::stderr(),
                 "imirror: to search requests for files that are not cached, run this command as root"
