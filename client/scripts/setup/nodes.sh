@@ -102,7 +102,8 @@ report_silent_node() { # NODE
   [ -n "$root$dry_run" ] || [ -z "$fixed_nodes" ] || has_same_nodes || has_address "$1" ||
     fail "--node $1: cannot resolve the host name; nothing was changed"
   if ! command -v curl >/dev/null && ! command -v wget >/dev/null; then
-    warn "cannot check whether $1 responds, because neither curl nor wget is installed"
+    [ "$1" = "${IMIRROR_SOURCE:-}" ] ||
+      warn "cannot check whether $1 responds, because neither curl nor wget is installed"
     return
   fi
   refusal=$(get 2 "http://$1/-/setup" | sed -n 's/^# Refused: //p' | tr -cd ' -~')
