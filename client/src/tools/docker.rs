@@ -77,6 +77,13 @@ impl Tool for Docker {
         let mut plan = ToolSetupPlan::default();
         let registries = select_unrestricted_registries(machine, self.name(), &restrictions, &mut plan);
         plan_hosts_toml_files(REGISTRY_HOSTS_DIRECTORY, &registries, &mut plan);
+        if !runs_with_containerd_store(machine) {
+            // The files for the other registries stay, and take effect if the store is changed.
+            plan.test_requests.clear();
+            if registries.contains(&DOCKER_HUB) {
+                plan.add_test_request(format!("images of {DOCKER_HUB}"), "/v2/");
+            }
+        }
         if registries.contains(&DOCKER_HUB) {
             // If daemon.json already has the local proxy as a mirror, keep the file unchanged, even if it has been
             // reformatted since the setup.
@@ -131,6 +138,14 @@ impl Tool for Docker {
             "/etc/systemd/system/docker.service.d",
         ]
     }
+}
+
+/// Returns whether Docker is running with the containerd image store. The older stores use mirrors only for Docker Hub.
+fn runs_with_containerd_store(machine: &Machine) -> bool {
+    // A query would start a stopped Docker through its socket unit.
+    let program = machine.find_program("docker").filter(|_| machine.exists("/run/docker.pid"));
+    let status = program.and_then(|it| machine.host.run(&[&it, "info", "--format", "{{.DriverStatus}}"]).ok());
+    status.is_some_and(|status| status.contains("io.containerd.snapshotter"))
 }
 
 fn read_systemd_service(machine: &Machine) -> Result<ServiceFlagsAndEnvironment> {

@@ -177,6 +177,19 @@ fn docker_gets_a_mirror_in_any_layout_and_undo_restores_the_bytes() {
 }
 
 #[test]
+fn other_registries_count_as_cached_only_with_the_containerd_store_of_docker() {
+    for (status, is_cached) in
+        [("[[driver-type io.containerd.snapshotter.v1]]", true), ("[[Supports d_type true]]", false)]
+    {
+        let machine =
+            TestMachine::with_files(&[FAKE_DOCKERD_BINARY, ("/usr/bin/docker", ""), ("/run/docker.pid", "1")]);
+        machine.responses.borrow_mut().insert("/usr/bin/docker info --format {{.DriverStatus}}", status);
+        let plan = crate::tools::Tool::plan(&crate::tools::docker::Docker, &machine.machine()).unwrap();
+        assert_eq!(plan.test_requests[0].name.contains("ghcr.io"), is_cached);
+    }
+}
+
+#[test]
 fn undo_finds_the_docker_mirror_in_a_reformatted_file() {
     for (edited, expected) in [
         ("{\"a\": 1,\n \"registry-mirrors\": [\n  \"http://127.0.0.1:3143\"\n ]\n}", serde_json::json!({"a": 1})),
