@@ -100,6 +100,7 @@ fn zone_without_an_uplink_downloads_through_another_zone() {
     let origin = start_origin(&lan);
     let site = start_nodes(&lan, &["[site]\nzone = \"main\"\n", "[site]\nzone = \"branch\"\n"]);
     site[1].wait_for_log("the site has 2 zones; this node is in zone branch");
+    assert_eq!(site[1].get(&origin.url("/repodata/repomd.xml")).status, 404);
     let body = pseudo_random_bytes(1, 500_000);
     origin.put(RPM_PATH, Page::new(body.clone()));
     let url = origin.url(RPM_PATH);
@@ -107,7 +108,6 @@ fn zone_without_an_uplink_downloads_through_another_zone() {
     assert_eq!(origin.body_bytes_sent(RPM_PATH), body.len());
     let explanation = imirror_why_output(&site[1], &url);
     assert!(explanation.contains("read from lab1 in zone main, because upstream did not respond"), "{explanation}");
-    assert_eq!(site[1].get(&origin.url("/Packages/missing-1-1.x86_64.rpm")).status, 504);
 }
 
 #[test]

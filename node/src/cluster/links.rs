@@ -36,6 +36,8 @@ const REPORT_REQUEST_STREAM_TAG: u8 = 3;
 
 /// The first byte of a stream that requests test data to measure the link's speed.
 const SPEED_TEST_STREAM_TAG: u8 = 4;
+/// The first byte of a stream that leads to an upstream server through the peer.
+const DETOUR_STREAM_TAG: u8 = 5;
 
 /// Timeout for the handshake, from the first packet to the arrival of the peer's control stream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,6 +95,8 @@ pub(super) enum StreamKind {
     Report,
     /// A request for a fixed amount of test data, with which the peer measures the speed of the network link.
     Probe,
+    /// A request for a connection to an upstream server that the peer cannot reach itself.
+    Detour,
 }
 
 /// An event on a connection with a peer.
@@ -239,6 +243,7 @@ impl PeerLink {
             StreamKind::Object => OBJECT_REQUEST_STREAM_TAG,
             StreamKind::Report => REPORT_REQUEST_STREAM_TAG,
             StreamKind::Probe => SPEED_TEST_STREAM_TAG,
+            StreamKind::Detour => DETOUR_STREAM_TAG,
         };
         send.write_all(&[tag]).await?;
         Ok(PeerStream { send, receive, in_use: self.in_use.clone() })
@@ -331,13 +336,14 @@ impl PeerStream {
         LinkTraffic::clone(&self.in_use)
     }
 
-    /// Reads the stream's first byte, which specifies whether the peer requests an object, a report or a speed test.
+    /// Reads the stream's first byte, which specifies what the peer requests.
     /// Returns `None` for an unknown kind, an error or a timeout.
     pub(super) async fn read_stream_kind(&mut self) -> Option<StreamKind> {
         match timeout(STREAM_START_TIMEOUT, self.receive.read_u8()).await {
             Ok(Ok(OBJECT_REQUEST_STREAM_TAG)) => Some(StreamKind::Object),
             Ok(Ok(REPORT_REQUEST_STREAM_TAG)) => Some(StreamKind::Report),
             Ok(Ok(SPEED_TEST_STREAM_TAG)) => Some(StreamKind::Probe),
+            Ok(Ok(DETOUR_STREAM_TAG)) => Some(StreamKind::Detour),
             _ => None,
         }
     }

@@ -7,6 +7,7 @@ mod capacity;
 mod chains;
 mod connections;
 mod demand;
+mod detour;
 mod driver;
 mod host;
 mod leases;
@@ -48,6 +49,7 @@ use warnings::PeerWarning;
 
 pub use chains::ChainLink;
 pub use demand::{ObjectRequestCounter, PackagePopularity, ShortKey, short_key};
+pub use detour::{DetourPurpose, DetourRequest};
 pub use host::{LoadAndCacheUsage, SiteCallbacks};
 pub use leases::{DownloadLease, DownloadLeaseOutcome, RevalidationLease, RevalidationQueryOutcome};
 pub use purge::{PeerPurgeRequest, PurgeResult};

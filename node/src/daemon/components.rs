@@ -110,6 +110,9 @@ impl Components {
         let listen_address =
             ListenAddress { port: config.listen.port(), addresses: net::primary_own_address().into_iter().collect() };
         let upstreams = UpstreamClient::new(&config.upstream, listen_address, clock.clone());
+        if role.trusts_peers {
+            upstreams.enable_detours(site.clone(), config.clients.repositories_only);
+        }
         let repos = Arc::new(KnownRepositories::new(&config.repos)?);
         let mirror_lists = MirrorListRefresher::new(
             repos.clone(),

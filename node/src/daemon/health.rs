@@ -54,7 +54,12 @@ impl Components {
             lines.dedup();
             lines
         };
+        let mut blocked = upstreams.blocked_hops();
+        blocked.retain(|(hop, ..)| outages.iter().all(|(host, _)| host != hop));
         let mut unreachable = describe(outages);
+        unreachable.extend(blocked.into_iter().map(|(hop, fault, server)| {
+            format!("{hop}: {fault}; downloading through {}", self.site.node_display_name(server))
+        }));
         unreachable.extend(alarms.iter().map(|(server, why)| format!("{server}: {why}")));
         Health {
             degraded: self.proxy.components().store.usage().degraded.into_iter().collect(),

@@ -20,6 +20,7 @@ use crate::family::ContentClass;
 use crate::os::load::CpuLoad;
 use crate::proxy::Proxy;
 use crate::repository::MetadataGenerations;
+use crate::server::detour::serve_detour;
 use crate::server::peer::PeerTransferService;
 use crate::store::{CacheEntry, StoreObserver};
 use crate::telemetry::status::PeerStatusReport;
@@ -57,6 +58,15 @@ impl SiteCallbacks for ClusterCallbacks {
             let result = service.serve(peer, &mut stream).await;
             tracing::debug!(node = %peer, ended = ?result, "finished serving a request from another node");
             stream.wait_until_sent().await;
+        })
+    }
+
+    fn serve_detour(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
+        let components = self.components.upgrade().filter(|it| it.role.trusts_peers && !it.site.is_workstation(peer));
+        Box::pin(async move {
+            if let Some(components) = components {
+                serve_detour(components.proxy.components(), &components.config.clients, stream).await;
+            }
         })
     }
 

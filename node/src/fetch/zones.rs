@@ -134,6 +134,15 @@ impl Fetcher {
             return self.fetch_from_mirrors(fetch, sources);
         }
         async move {
+            // A detour would send the file over the link without leaving a copy in the other zone.
+            let detour = fetch.sources.first().and_then(|it| components.upstreams.detour_server(it.host(), it.port()));
+            if fetch.plan.may_delegate
+                && detour.is_some_and(|server| components.site.is_in_other_zone(server))
+                && let Some(download) = self.fetch_from_other_zone(fetch).await
+            {
+                download.adopt_lease(sources.take_lease());
+                return FetchOutcome::Downloading(download).into();
+            }
             let is_down =
                 sources.mirrors().iter().all(|source| components.upstreams.known_outage_error(source).is_some());
             let upstream_failed = tokio::sync::Notify::new();

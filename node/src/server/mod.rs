@@ -5,6 +5,7 @@ mod body;
 pub mod client;
 mod client_quota;
 mod connection_limit;
+pub mod detour;
 mod fast_path;
 mod freshness;
 pub mod front;

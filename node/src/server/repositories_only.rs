@@ -47,7 +47,7 @@ impl ClientService {
     }
 }
 
-fn looks_like_repository_file(url: &Url) -> bool {
+pub(super) fn looks_like_repository_file(url: &Url) -> bool {
     let mut patterns = OTHER_PATH_PATTERNS.iter().flat_map(|group| group.split(' '));
     classify_url(url).class.is_repository_content()
         || looks_like_signing_key(url)

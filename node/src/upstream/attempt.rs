@@ -20,10 +20,23 @@ use super::{
     Request, Requester, SLOW_HOST_RESPONSE_TIME, Timeouts, UpstreamBody, UpstreamClient, UpstreamResponse, blocked,
     headers, origin_of, parent, strip_hop_by_hop,
 };
+use crate::cluster::site::DetourPurpose;
 use crate::config::ParentProxy;
 use crate::content::Url;
 use crate::family::ExpectedChecksum;
 use crate::fault::{Cause, Fault, RetryPolicy};
+use crate::os::rate::RateLimiter;
+use crate::rules::carries_credentials;
+
+/// Whose request the node sends. Only its own requests wait for the limiter of their host. Any other stands for one
+/// connection that its sender would have opened itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sender {
+    Node,
+    Client,
+    /// Another server, over a detour.
+    Peer,
+}
 
 /// An upstream request that is ready to be sent, with its destination and timeouts.
 pub(super) struct OutgoingRequest<'a> {
@@ -38,6 +51,7 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) timeouts: Timeouts,
     pub(super) requester: &'a Requester,
     pub(super) checksum: Option<&'a ExpectedChecksum>,
+    sender: Sender,
 }
 
 impl OutgoingRequest<'_> {
@@ -63,12 +77,18 @@ impl AttemptResult {
 }
 
 impl UpstreamClient {
-    /// Sends a request. If `is_own_request` is not set, the request stands for one connection that a client would have
-    /// opened itself, so the request bypasses the limiter of its host.
+    /// Returns the idle connections that a request for `url` can use.
+    pub(super) fn pool_route(&self, url: &Url) -> PoolRoute {
+        match self.0.connector.parent_proxy_for(url.host()).filter(|_| !url.is_https()) {
+            Some(_) => self.0.pool.route(&self.0.parent_queue.name),
+            None => self.0.pool.route(&origin_of(url)),
+        }
+    }
+
     pub(super) async fn send_and_validate_response(
         &self,
         request: Request,
-        is_own_request: bool,
+        sender: Sender,
     ) -> Result<UpstreamResponse, Fault> {
         let Request { method, url, mut headers, body, timeouts, requester, checksum } = request;
         if method == Method::CONNECT {
@@ -82,18 +102,19 @@ impl UpstreamClient {
         let request = OutgoingRequest {
             url: &url,
             host: &host,
-            route: self.0.pool.route(if forwarding_parent.is_some() { &self.0.parent_queue.name } else { &origin }),
+            route: self.pool_route(&url),
             origin,
             parent,
             head: build_outgoing_request(&method, &url, headers, forwarding_parent, body.is_some())?,
             timeouts,
             requester: &requester,
             checksum: checksum.as_ref(),
+            sender,
         };
         // Only idempotent requests without a body reuse an idle connection. The server may just have closed the
         // connection, and the request must then be sent again.
         let Exchange { response, hop, tickets } = match body.is_none() && method.is_idempotent() {
-            true if is_own_request => self.send_within_limits(&request).await?,
+            true if sender == Sender::Node => self.send_within_limits(&request).await?,
             true => self.send_idempotent(&request, None, false).boxed().await?.into_exchange()?,
             false => {
                 let connection = self.connect(&request, None, false, &Mutex::default()).boxed().await?;
@@ -112,7 +133,8 @@ impl UpstreamClient {
             return Err(parent::parent_proxy_fault(parent, parent::explain_407(parent, challenges)));
         }
         let status = validator.check(&host, parts.status, &mut headers)?;
-        let body = UpstreamBody::new(source, &headers, tickets, host, self.0.rate_limiter.clone(), timeouts.stall);
+        let rate = if sender == Sender::Peer { Arc::new(RateLimiter::new(None)) } else { self.0.rate_limiter.clone() };
+        let body = UpstreamBody::new(source, &headers, tickets, host, rate, timeouts.stall);
         strip_hop_by_hop(&mut headers);
         Ok(UpstreamResponse { status, headers, body, url, via: hop })
     }
@@ -224,19 +246,33 @@ impl UpstreamClient {
                 requester.record_activity();
             }
         };
+        // A host that serves this node's other connections is enforcing a limit, which a detour would evade.
+        let is_limited =
+            ticket.is_some_and(Ticket::may_be_over_limit) && self.detour_server(url.host(), url.port()).is_none();
+        let purpose = if url.is_https() { DetourPurpose::Https } else { DetourPurpose::Http };
+        let may_use_peers = match request.sender {
+            Sender::Node => true,
+            // Any member can claim to be a server, and must not see a client's credentials.
+            Sender::Client => {
+                !head.headers().keys().any(|name| name != PROXY_AUTHORIZATION && carries_credentials(name))
+            }
+            Sender::Peer => false,
+        };
+        let detour = (may_use_peers && !is_limited).then_some(purpose);
         let connecting = async {
             let (connector, deadline) = (&self.0.connector, || ConnectDeadline::after(timeouts.connect));
             let (mut stream, hop) = match request.parent.is_some() && url.is_https() {
                 true => {
-                    self.open_tunnel_for(requester, url.host(), url.port(), head.headers(), timeouts.connect).await?
+                    self.open_tunnel_for(requester, url.host(), url.port(), head.headers(), detour, timeouts.connect)
+                        .await?
                 }
-                false => connector.open_stream(url.host(), url.port(), None, deadline()).await?,
+                false => connector.open_stream(url.host(), url.port(), None, detour, deadline()).await?,
             };
             if let NextHop::Direct(address) = hop {
                 dialled.lock().replace(address);
             }
             record_step();
-            if url.is_https() {
+            if url.is_https() && !matches!(hop, NextHop::Peer(_)) {
                 stream = connector.start_tls(url.host(), stream, url.host(), offers_http2, deadline()).await?;
                 record_step();
             }

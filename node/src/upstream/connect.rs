@@ -3,7 +3,7 @@
 //! the parent proxy's CONNECT.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::HeaderMap;
@@ -12,28 +12,32 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
 use super::destination::{self, ListenAddress};
+use super::detour::Detours;
 use super::dial::dial;
+use super::health::PARENT_PROXY_KEY_PREFIX;
 use super::parent;
 use super::records::{HealthRecordKey, HealthRecordScope, HealthRecords};
 use super::resolve::HostResolver;
 use super::stream::UpstreamStream;
 use super::tls::TlsClient;
+use crate::cluster::site::DetourPurpose;
 use crate::config::{self, ParentProxy};
 use crate::fault::{Cause, Fault};
 use crate::os::net;
 
-/// How a request reached upstream: directly at this address, or through this parent proxy.
+/// How a request reached upstream: directly at this address, through this parent proxy, or through this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NextHop {
     Direct(SocketAddr),
     Parent(String),
+    Peer(String),
 }
 
 impl std::fmt::Display for NextHop {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Direct(address) => write!(f, "HIER_DIRECT/{}", address.ip()),
-            Self::Parent(proxy) => write!(f, "FIRSTUP_PARENT/{proxy}"),
+            Self::Parent(proxy) | Self::Peer(proxy) => write!(f, "FIRSTUP_PARENT/{proxy}"),
         }
     }
 }
@@ -44,6 +48,7 @@ pub(super) struct Connector {
     listen_address: ListenAddress,
     pub(super) resolver: HostResolver,
     pub(super) tls: TlsClient,
+    pub(super) detours: OnceLock<Detours>,
     records: Arc<HealthRecords>,
     /// The host for which the parent proxy most recently accepted a request.
     last_accepted_host: Mutex<Option<Arc<str>>>,
@@ -57,7 +62,15 @@ impl Connector {
         tls: TlsClient,
         records: Arc<HealthRecords>,
     ) -> Self {
-        Self { config, listen_address, resolver, tls, records, last_accepted_host: Mutex::default() }
+        Self {
+            config,
+            listen_address,
+            resolver,
+            tls,
+            detours: OnceLock::new(),
+            records,
+            last_accepted_host: Mutex::default(),
+        }
     }
 
     /// Returns the parent proxy that requests for this host use, if any.
@@ -67,21 +80,17 @@ impl Connector {
 
     /// Connects to a host, directly or through the parent proxy. If `loop_headers` is given, the proxy is asked for a
     /// CONNECT tunnel, with the `Via` and `CDN-Loop` headers from `loop_headers`. Otherwise the caller sends plain HTTP
-    /// requests to the proxy.
+    /// requests to the proxy. With a `detour`, the stream can lead through another server instead.
     pub(super) async fn open_stream(
-        &self,
+        self: &Arc<Self>,
         host: &str,
         port: u16,
         loop_headers: Option<&HeaderMap>,
+        detour: Option<DetourPurpose>,
         deadline: ConnectDeadline,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
-        let Some(parent) = self.parent_proxy_for(host) else {
-            let (stream, address) = self.dial(host, port, deadline).await?;
-            return Ok((stream, NextHop::Direct(address)));
-        };
-        self.check_host_allowed(host, port)?;
-        let mut stream = self.dial_parent(parent, deadline).await?;
-        if let Some(loop_headers) = loop_headers {
+        let (mut stream, hop) = self.dial_or_detour(host, port, detour, deadline).await?;
+        if let (NextHop::Parent(_), Some(parent), Some(loop_headers)) = (&hop, &self.config.proxy, loop_headers) {
             let opening = parent::open_tunnel(parent, &mut stream, host, port, loop_headers);
             deadline
                 .run_or_time_out(opening, |elapsed| {
@@ -89,7 +98,30 @@ impl Connector {
                 })
                 .await?;
         }
-        Ok((stream, NextHop::Parent(parent.host.clone())))
+        Ok((stream, hop))
+    }
+
+    /// Connects to the parent proxy if requests for `host` use it, and otherwise to `host`.
+    pub(super) async fn dial_first_hop(
+        &self,
+        host: &str,
+        port: u16,
+        deadline: ConnectDeadline,
+    ) -> Result<(UpstreamStream, NextHop), Fault> {
+        let Some(parent) = self.parent_proxy_for(host) else {
+            let (stream, address) = self.dial(host, port, deadline).await?;
+            return Ok((stream, NextHop::Direct(address)));
+        };
+        self.check_host_allowed(host, port)?;
+        Ok((self.dial_parent(parent, deadline).await?, NextHop::Parent(parent.host.clone())))
+    }
+
+    /// Returns the name under which the health of the first hop for `host` is recorded and shown.
+    pub(super) fn first_hop_name(&self, host: &str, port: u16) -> String {
+        match self.parent_proxy_for(host) {
+            Some(it) => format!("{PARENT_PROXY_KEY_PREFIX}{}", parent::format_host_and_port(&it.host, it.port)),
+            None => parent::format_host_and_port(host, port),
+        }
     }
 
     /// Performs the TLS handshake with `host`. The timeout message refers to the host as `name`.
@@ -200,7 +232,7 @@ impl Connector {
         address.port() == self.listen_address.port && is_local_ip()
     }
 
-    fn check_host_allowed(&self, host: &str, port: u16) -> Result<(), Fault> {
+    pub(super) fn check_host_allowed(&self, host: &str, port: u16) -> Result<(), Fault> {
         destination::check_host_allowed(host, port, &self.config.allow, &self.listen_address)
             .map_err(|reason| forbidden_destination_fault(format!("{host}: {reason}")))
     }
@@ -248,7 +280,7 @@ fn forbidden_destination_fault(detail: String) -> Fault {
 /// The deadline for establishing a connection, and the original timeout for error messages.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectDeadline {
-    at: Instant,
+    pub(super) at: Instant,
     timeout: Duration,
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use http::header::CONNECTION;
+use http::header::{CONNECTION, PROXY_AUTHORIZATION};
 use http::{Response, Version};
 use http_body::{Body, Frame};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -130,7 +130,11 @@ pub(super) async fn send_request_on_connection(
             body.map_frame(count).boxed_unsync()
         }
     };
-    let mut pending_response = pin!(connection.sender.send_request(request.head.clone().map(|()| body)));
+    let mut head = request.head.clone();
+    if matches!(hop, NextHop::Peer(_)) {
+        head.headers_mut().remove(PROXY_AUTHORIZATION);
+    }
+    let mut pending_response = pin!(connection.sender.send_request(head.map(|()| body)));
     loop {
         let frames_before = frames_sent.load(Ordering::Relaxed);
         let response = std::future::poll_fn(|cx| {

@@ -31,7 +31,7 @@ const DOWN_HOST_PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const DOWN_HOST_PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// The start of the name under which a parent proxy is recorded as up or down.
-const PARENT_PROXY_KEY_PREFIX: &str = "parent ";
+pub(super) const PARENT_PROXY_KEY_PREFIX: &str = "parent ";
 
 /// Limits how many unreachable hosts are probed concurrently.
 static CONCURRENT_PROBE_PERMITS: Semaphore = Semaphore::const_new(64);
@@ -182,7 +182,7 @@ impl UpstreamClient {
 
     pub(super) fn record_host_failure(&self, url: &Url, mut headers: HeaderMap, fault: &Fault) {
         use Cause::*;
-        let is_no_connection = matches!(fault.cause, NameNotFound { .. } | Refused { .. } | NoConnection { .. });
+        let is_no_connection = super::detour::is_no_connection(fault);
         if !is_no_connection && !matches!(fault.cause, Tls { .. } | Parent { .. } | NoResponse { .. }) {
             return;
         }
@@ -208,8 +208,9 @@ impl UpstreamClient {
     /// Returns the name under which the parent proxy is recorded as up or down, if requests for this URL go through the
     /// proxy.
     fn parent_proxy_health_key(&self, url: &Url) -> Option<String> {
-        let parent = self.0.connector.parent_proxy_for(url.host())?;
-        Some(format!("{PARENT_PROXY_KEY_PREFIX}{}", parent::format_host_and_port(&parent.host, parent.port)))
+        let (connector, host, port) = (&self.0.connector, url.host(), url.port());
+        let uses_parent = connector.parent_proxy_for(host).is_some() && connector.detour_server(host, port).is_none();
+        uses_parent.then(|| connector.first_hop_name(host, port))
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! [`UpstreamClient::send`] performs one exchange: `connect` opens a stream to a permitted address, `exchange` sends
 //! the request and waits for the response headers, `expectation` validates them, and `body` streams the content.
-//! `records` stores why a server is avoided, and `health` contains the rules for avoiding it.
+//! `records` stores why a server is avoided, and `health` contains the rules for avoiding it. `detour` connects through
+//! another server of the site.
 //!
 //! [`UpstreamClient::fetch`] also follows redirects, and keeps within the limits of each host. `limiter` decides when
 //! and how a request is sent, `queue` makes the request wait for that decision, and `dispatch` carries it out: with
@@ -14,6 +15,7 @@ mod body;
 mod byteranges;
 mod connect;
 pub mod destination;
+mod detour;
 mod dial;
 mod dispatch;
 mod exchange;
@@ -58,6 +60,7 @@ pub use registries::registry_key;
 pub use requester::{ClientPresence, Requester};
 pub use stream::UpstreamStream;
 
+use crate::cluster::site::DetourPurpose;
 use crate::config;
 use crate::content::{Url, is_same_origin};
 use crate::family::ExpectedChecksum;
@@ -65,6 +68,7 @@ use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
 use crate::os::rate::RateLimiter;
 use crate::telemetry::status::UpstreamLimit;
+use attempt::Sender;
 use connect::{ConnectDeadline, Connector};
 use health::{ReachabilityProbes, is_overload_status};
 use pool::{ConnectionPool, IDLE_CONNECTION_TIMEOUT};
@@ -145,7 +149,7 @@ pub struct UpstreamResponse {
 pub struct UpstreamClient(Arc<UpstreamClientInner>);
 
 struct UpstreamClientInner {
-    connector: Connector,
+    connector: Arc<Connector>,
     pool: Arc<ConnectionPool>,
     queues: HostQueues,
     /// The queue for connections to the parent proxy. It has no limit until the proxy refuses connections.
@@ -179,7 +183,7 @@ impl UpstreamClient {
         let records = Arc::new(HealthRecords::new(clock.clone()));
         let parent_name = config.proxy.as_ref().map(parent::describe_parent_proxy).unwrap_or_default();
         Self(Arc::new(UpstreamClientInner {
-            connector: Connector::new(config.clone(), listen_address, resolver, tls, records.clone()),
+            connector: Arc::new(Connector::new(config.clone(), listen_address, resolver, tls, records.clone())),
             pool: Arc::new(ConnectionPool::new(clock.clone())),
             queues: HostQueues::new(config.connections_per_host.into()),
             parent_queue: HostQueue::new(&parent_name, usize::MAX),
@@ -275,7 +279,8 @@ impl UpstreamClient {
     /// a client.
     async fn send_and_record_health(&self, request: Request, is_own_request: bool) -> Result<UpstreamResponse, Fault> {
         let (url, headers) = (request.url.clone(), request.headers.clone());
-        let result = self.send_and_validate_response(request, is_own_request).await;
+        let sender = if is_own_request { Sender::Node } else { Sender::Client };
+        let result = self.send_and_validate_response(request, sender).await;
         match &result {
             Ok(response) if is_own_request || !is_overload_status(response.status) => {
                 self.record_host_response(&url, response)
@@ -356,7 +361,8 @@ impl UpstreamClient {
         loop_headers: &HeaderMap,
         timeout: Duration,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
-        self.open_tunnel_for(&Requester::default(), host, port, loop_headers, timeout).await
+        self.open_tunnel_for(&Requester::default(), host, port, loop_headers, Some(DetourPurpose::Tunnel), timeout)
+            .await
     }
 
     async fn open_tunnel_for(
@@ -365,10 +371,15 @@ impl UpstreamClient {
         host: &str,
         port: u16,
         loop_headers: &HeaderMap,
+        detour: Option<DetourPurpose>,
         timeout: Duration,
     ) -> Result<(UpstreamStream, NextHop), Fault> {
-        let open =
-            || self.0.connector.open_stream(host, port, Some(loop_headers), ConnectDeadline::after(timeout)).boxed();
+        let open = || {
+            self.0
+                .connector
+                .open_stream(host, port, Some(loop_headers), detour, ConnectDeadline::after(timeout))
+                .boxed()
+        };
         let Some(parent) = self.0.connector.parent_proxy_for(host) else { return open().await };
         let ((stream, hop), ticket) =
             self.within_parent_limit(parent, host, requester, timeout, open, |_| false).await?;

@@ -10,10 +10,12 @@ use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_rustls::client::TlsStream;
 
 use super::queue::Ticket;
 use super::tls::ALPN_HTTP2;
+use crate::cluster::links::PeerStream;
 
 /// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -33,6 +35,7 @@ pub struct UpstreamStream {
     is_http2: bool,
     /// The lane that a tunnel occupies at the parent proxy for as long as the tunnel is open.
     parent_ticket: Option<Ticket>,
+    _detour_slot: Option<OwnedSemaphorePermit>,
 }
 
 trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
@@ -42,13 +45,24 @@ impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Transport for T {}
 impl UpstreamStream {
     pub(super) fn plain(stream: TcpStream) -> Self {
         let received = ReceivedBytesCounter::default();
-        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None }
+        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: None }
+    }
+
+    pub(super) fn detour(stream: PeerStream, slot: OwnedSemaphorePermit) -> Self {
+        let received = ReceivedBytesCounter::default();
+        Self { transport: Box::new(stream), received, is_http2: false, parent_ticket: None, _detour_slot: Some(slot) }
     }
 
     pub(super) fn tls(mut stream: TlsStream<Self>) -> Self {
         let (inner, session) = stream.get_mut();
         let (is_http2, parent_ticket) = (session.alpn_protocol() == Some(ALPN_HTTP2), inner.parent_ticket.take());
-        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), is_http2, parent_ticket }
+        Self {
+            transport: Box::new(stream),
+            received: ReceivedBytesCounter::default(),
+            is_http2,
+            parent_ticket,
+            _detour_slot: None,
+        }
     }
 
     pub(super) fn with_parent_ticket(self, ticket: Ticket) -> Self {

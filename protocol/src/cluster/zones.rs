@@ -122,6 +122,15 @@ impl Cluster {
         self.zones.node_for_upstream_fallback(key)
     }
 
+    /// Returns the servers through which this node can try to reach upstream, best first: `last_used`, then those of
+    /// its own zone, then the others.
+    pub fn detour_servers(&self, last_used: Option<NodeId>) -> Vec<NodeId> {
+        let mut servers = self.coordinators.clone();
+        servers.retain(|node| *node != self.own && !self.is_workstation(*node));
+        servers.sort_by_key(|node| (Some(*node) != last_used, self.is_in_other_zone(*node), self.load_of(*node)));
+        servers
+    }
+
     /// Returns whether downloads from upstream cross a busy link to another zone, in which case background downloads
     /// should wait.
     pub fn is_link_to_upstream_busy(&self) -> bool {

@@ -147,6 +147,7 @@ impl Site {
                     match stream.read_stream_kind().await {
                         Some(StreamKind::Object) => callbacks.serve(peer, stream).await,
                         Some(StreamKind::Report) => reports::respond_to_report_query(stream, callbacks.as_ref()).await,
+                        Some(StreamKind::Detour) => callbacks.serve_detour(peer, stream).await,
                         Some(StreamKind::Probe) => zones::send_speed_test_data(stream).await,
                         None => {}
                     }

@@ -11,6 +11,10 @@ use crate::content::KeyHash;
 pub trait SiteCallbacks: Send + Sync + 'static {
     /// Serves a peer's request for an object.
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()>;
+    /// Serves a peer's [`super::DetourRequest`]. Dropping the stream declines the request.
+    fn serve_detour(&self, _peer: NodeId, _stream: PeerStream) -> BoxFuture<'static, ()> {
+        Box::pin(async {})
+    }
     /// Copies an object from a peer into the cache. Returns whether the object is now cached.
     fn copy_from_peer(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool>;
     /// Removes from this node's cache the objects that another node has asked all nodes to purge. Returns the number of
