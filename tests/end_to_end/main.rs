@@ -38,6 +38,7 @@ mod mirror_fallback;
 mod mirror_list_urls;
 mod monitoring;
 mod multi_source;
+mod new_node;
 mod node_lists;
 mod operations;
 mod ostree;

@@ -93,7 +93,7 @@ fn publish_rpms(root: &Path, day: u8, packages: &[PackageSpec<'_>]) {
 }
 
 /// Serves the files under `root` with a modification date of `day` November 2025.
-fn serve(origin: &Origin, root: &Path, day: u8) {
+pub(super) fn serve(origin: &Origin, root: &Path, day: u8) {
     origin.serve_directory(root);
     let date = format!("{}, {day:02} Nov 2025 10:11:12 GMT", ["Sat", "Sun"][usize::from(day - 1)]);
     for file in find_files(root, "") {
