@@ -55,7 +55,7 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
             "apt/transport.pl"
         ),
     ),
-    ("dnf-repositories", sources!("dnf/mirror_list.sh", "dnf/map_repositories.sh")),
+    ("dnf-repositories", sources!("dnf/network_use.sh", "dnf/mirror_list.sh", "dnf/map_repositories.sh")),
     ("dnf-cache", sources!("dnf/repair_cache.sh")),
     ("dnf4.py", sources!("dnf/dnf4_plugin.py")),
     ("dnf5", sources!("dnf/dnf5_action.sh")),

@@ -1,6 +1,6 @@
 """Written by imirror; `/usr/local/sbin/imirror-setup --undo` deletes it.
 
-After dnf 4 has read its repositories, this plugin runs `dnf-repositories` to point them to a node for the current run.
+Before dnf 4 downloads anything, this plugin runs `dnf-repositories` to point the repositories to a node for this run.
 """
 import contextlib
 import logging
@@ -8,12 +8,27 @@ import os
 import subprocess
 import sys
 import tempfile
+from typing import Any
 
 import dnf
 
 logger = logging.getLogger('dnf')
 PROGRAM = '/usr/local/lib/imirror/dnf-repositories'
 CACHE_PROGRAM = '/usr/local/lib/imirror/dnf-cache'
+# The exit status of PROGRAM if nothing is about to be downloaded.
+DEFERRED = 3
+
+
+def describe(repo: Any) -> str:
+    """Returns a repository's settings, and whether the command overrides the age of its metadata."""
+    lifetime, repo.metadata_expire = repo.metadata_expire, -1
+    try:
+        sync = 'expired' if repo._repo.isExpired() else ''
+    finally:
+        repo.metadata_expire = lifetime
+    if repo._repo.getSyncStrategy() != dnf.repo.SYNC_TRY_CACHE:
+        sync = 'lazy'
+    return f'{repo.dump()}sync={sync}\n'
 
 
 class Imirror(dnf.Plugin):
@@ -23,46 +38,56 @@ class Imirror(dnf.Plugin):
 
     def config(self) -> None:
         """Runs after dnf has read the repositories and applied the command-line options."""
-        if not self.redirect_repositories(set()):
-            return
-        repos = self.base.repos
-        enable = repos.enable_source_repos
+        self.handled: 'set[str]' = set()
+        if 'IMIRROR_CHECK' in os.environ:
+            self.redirect_repositories('')
+        with contextlib.suppress(AttributeError):
+            self.redirect_before('update_cache', 'loading')
+            self.redirect_before('fill_sack', 'loading')
+            self.redirect_before('_download_remote_payloads', 'packages')
 
-        def enable_source_repos() -> None:
-            """Redirects the source repositories, which some commands enable only after `config` has run."""
-            handled = {repo.id for repo in repos.iter_enabled()}
-            enable()
-            self.redirect_repositories(handled)
+    def redirect_before(self, name: str, stage: str) -> None:
+        """Wraps a method of dnf that can download, because dnf has no hook before its downloads."""
+        method = getattr(self.base, name)
 
-        repos.enable_source_repos = enable_source_repos
+        def wrapper(*arguments: Any, **options: Any) -> Any:
+            if options.get('load_available_repos', True):
+                self.redirect_repositories(stage)
+            return method(*arguments, **options)
+
+        setattr(self.base, name, wrapper)
 
     def sack(self) -> None:
         """Runs after dnf has loaded the metadata, and removes the node from the mirror lists that dnf has saved."""
-        if not any(repo.metalink or repo.mirrorlist for repo in self.base.repos.iter_enabled()):
+        if not self.handled or not any(repo.metalink or repo.mirrorlist for repo in self.base.repos.iter_enabled()):
             return
         with contextlib.suppress(OSError):
             subprocess.run([CACHE_PROGRAM, '--restore-lists', self.base.conf.cachedir], check=False)
 
-    def redirect_repositories(self, handled: 'set[str]') -> bool:
-        """Redirects the enabled repositories that are not in `handled`. Returns whether any setting changed."""
+    def redirect_repositories(self, stage: str) -> None:
+        """Redirects the enabled repositories that no earlier call has handled."""
         try:
-            repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in handled}
-            if handled and not repos or self.base.conf.cacheonly or not os.access(PROGRAM, os.X_OK):
-                return False
-            settings = f'basearch={self.base.conf.basearch}\nreleasever={self.base.conf.releasever}\n'
-            settings += ''.join(repo.dump() for repo in repos.values())
+            conf = self.base.conf
+            repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in self.handled}
+            if self.handled and not repos or conf.cacheonly or not os.access(PROGRAM, os.X_OK):
+                return
+            # Older versions of dnf lack this option, and always download the file lists.
+            indexes = list(getattr(conf, 'optional_metadata_types', []))
+            indexes += ['other' for repo in repos.values() if repo.load_metadata_other]
+            settings = f'basearch={conf.basearch}\nreleasever={conf.releasever}\nreposdir={",".join(conf.reposdir)}\n'
+            settings += f'optional_metadata_types={",".join(indexes)}\n' + ''.join(map(describe, repos.values()))
             # Use a file rather than a pipe, because dnf exits silently if it writes to a pipe that has no reader.
             with tempfile.TemporaryFile() as file:
                 file.write(settings.encode(errors='replace'))
                 file.seek(0)
                 result = subprocess.run(
-                    [PROGRAM, str(os.getpid())], stdin=file, stdout=subprocess.PIPE, check=False, timeout=120)
+                    [PROGRAM, str(os.getpid()), stage], stdin=file, stdout=subprocess.PIPE, check=False, timeout=120)
+            if result.returncode != DEFERRED:
+                self.handled.update(repos)
             for line in result.stdout.decode().splitlines():
                 repo_id, key, value = line.split(' ', 2)
                 setattr(repos[repo_id], key, value.split(',') if key == 'baseurl' else value)
             if 'IMIRROR_CHECK' in os.environ:
                 print('imirror: done', file=sys.stderr)
-            return bool(result.stdout)
         except Exception:
             logger.debug('imirror', exc_info=True)
-            return False

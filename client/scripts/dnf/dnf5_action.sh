@@ -1,6 +1,6 @@
 
 # --- libdnf5's `actions` plugin runs this script after reading the repositories. The script sends JSON requests on
-# standard output and reads the responses from standard input.
+# standard output and reads the responses from standard input. The argument is the stage for `dnf-repositories`.
 
 set -f
 exec 3<&0 4>&2
@@ -53,8 +53,18 @@ print_list_options() (
     -e '/^\(metalink\|mirrorlist\)[ =]/{s/[ =].*//;G;s/\(.*\)\n\(.*\)/\2.\1/p;}'
 )
 
+# Succeeds if the first call has left the repositories unchanged, and the transaction takes packages from one.
+# Sets $reply, $replies.
+has_deferred_downloads() {
+  call_dnf get actions_vars '"name":"imirror"'
+  case $reply in *deferred*) ;; *) return 1 ;; esac
+  call_dnf get trans_packages '"output":["repo_id"],"filters":[{"key":"direction","value":"IN"}]'
+  case $reply in *'"repo_id": "'[!@]*) call_dnf set actions_vars '"name":"imirror"' ;; *) return 1 ;; esac
+}
+
+[ "$1" != packages ] || has_deferred_downloads || exit 0
 replies=''
-query_options cacheonly cachedir system_cachedir reposdir
+query_options cacheonly cachedir system_cachedir reposdir optional_metadata_types
 for name in basearch releasever; do call_dnf get vars "\"name\":\"$name\""; done
 main=$(print_values)
 case $main in *cacheonly=none*) ;; *) exit ;; esac
@@ -76,7 +86,9 @@ for id in $(print_values | sed -n 's/\.enabled=1$//p'); do
     case $reply in *'"value": "'[!\"]*) break ;; esac
   done
 done
-{ printf '%s\n' "$main" && print_values | print_sections; } | "$HERE/dnf-repositories" "$PPID" 2>&4 | {
+changes=$({ printf '%s\n' "$main" && print_values | print_sections; } | "$HERE/dnf-repositories" "$PPID" "$1" 2>&4)
+[ $? != 3 ] || call_dnf set actions_vars '"name":"imirror","value":"deferred"'
+printf %s "${changes:+$changes$newline}" | {
   kept=''
   while read -r id key new; do
     # A repository URL on dnf's command line overrides the node's URL. In that case, leave the repository's other

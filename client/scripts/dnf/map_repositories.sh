@@ -1,12 +1,12 @@
 
 # --- Maps dnf's repositories to a node. Standard input holds one section per repository, with its effective settings.
-# Standard output receives one `ID KEY VALUE` line for each setting to change in this run. The argument is the process
-# ID of dnf.
+# Standard output receives one `ID KEY VALUE` line for each setting to change in this run. The arguments are the process
+# ID of dnf and the stage of its run. If nothing is about to be downloaded, the exit status is 3.
 # If IMIRROR_CHECK is set, a line on standard error reports for each repository whether a node served it, and if not,
 # why.
 
 set -f
-basearch='' releasever='' cachedir='' system_cachedir=''
+basearch='' releasever='' cachedir='' system_cachedir='' reposdir='' optional_metadata_types=''
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
 # More parallel downloads hide the round trips between the node and a distant mirror.
@@ -14,7 +14,8 @@ NODE_DOWNLOADS=15
 
 # Parses standard input and runs COMMAND at the end of each section.
 # Sets $id, a variable for each of the section's keys, $has_credentials, $is_throttled, and from the lines before the
-# first section $basearch, $releasever, $cachedir, $system_cachedir and $user_agent.
+# first section $basearch, $releasever, $cachedir, $system_cachedir, $reposdir, $optional_metadata_types and
+# $user_agent.
 for_each_section() { # COMMAND
   id=''
   while IFS= read -r line || [ -n "$line" ]; do
@@ -25,14 +26,15 @@ for_each_section() { # COMMAND
         id=${line#?} id=${id%?}
         baseurl='' metalink='' mirrorlist='' has_credentials='' gpgcheck='' repo_gpgcheck='' sslcacert='' sslverify=1
         proxy='' proxy_username='' proxy_password='' proxy_auth_method='' enabled=1 metadata_expire='' countme=0
-        fastestmirror=0 max_parallel_downloads='' max_downloads_per_mirror=$DEFAULT_DOWNLOADS is_throttled=''
+        fastestmirror=0 max_parallel_downloads='' max_downloads_per_mirror=$DEFAULT_DOWNLOADS is_throttled='' sync=''
         ;;
       *=*) value=${line#*=} value=${value# } ;;
     esac
     case ${value:+$key} in
       enabled | baseurl | metalink | mirrorlist | gpgcheck | repo_gpgcheck | sslcacert | sslverify | countme | proxy | \
         proxy_username | proxy_password | proxy_auth_method | fastestmirror | metadata_expire | basearch | cachedir | \
-        releasever | system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror)
+        releasever | system_cachedir | user_agent | max_parallel_downloads | max_downloads_per_mirror | reposdir | \
+        optional_metadata_types | sync)
         eval "$key=\$value"
         ;;
       pkg_gpgcheck) gpgcheck=$value ;;
@@ -62,8 +64,8 @@ plan_repository() {
       fi
       ;;
   esac
-  if [ -z "$usable" ] || is_list_unneeded || ! choose_node || { load_result && { [ -z "$at" ] || ! may_refresh; }; }
-  then
+  if [ -z "$usable" ] || ! choose_node || { load_result && { [ -z "$at" ] || ! may_refresh; }; }; then
+    copy_root_metadata
     mark_unconfirmed_run
     print_changes
   else
@@ -75,6 +77,7 @@ plan_repository() {
 # Sets $at.
 check_and_print() {
   check_repository || at=''
+  copy_root_metadata
   mark_unconfirmed_run
   print_changes
 }
@@ -95,6 +98,22 @@ check_repository() {
   [ -n "$is_confirmed" ] || rm -f "$cachedir/imirror-$id" 2>/dev/null
   printf %s "$stale_warnings" >&2
 }
+
+# Copies root's metadata to a user's cache if it is newer. dnf5 does that itself only if root has a directory of the same
+# name, which depends on the URL that the hook sets.
+# Reads $id, $at, $original, $stage, $cachedir, $system_cachedir.
+copy_root_metadata() (
+  [ -n "$at" ] && [ "$stage" != packages ] && is_root_cache_shared || exit
+  directory=$id-$(print_url_hash "$original")
+  set +f
+  set -- "$cachedir/$directory"/repodata/*primary*
+  set -- "$1" "$system_cachedir/$directory"/repodata/*primary*
+  # shellcheck disable=SC3013 # Every supported shell has -nt.
+  [ -r "$2" ] && { [ ! -e "$1" ] || [ "$2" -nt "$1" ]; } || exit
+  for part in repodata solv metalink.xml mirrorlist; do
+    rm -rf "${cachedir:?}/$directory/$part" && cp -pR "$system_cachedir/$directory/$part" "$cachedir/$directory/"
+  done
+) 2>/dev/null
 
 # Leaves a marker file if this run uses the node without a confirmation that the node's metadata is current.
 # Reads $id, $at, $is_confirmed, $cachedir, $directory.
@@ -334,30 +353,8 @@ serves_repomd() {
   case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
 }
 
-# Succeeds if the dnf process runs a command that downloads nothing or that prints URLs. Such commands should not wait
-# for a node, and should show upstream URLs.
-# Reads $IMIRROR_CHECK. Sets $subcommand, and $is_refreshing if the command renews metadata that has not expired.
-downloads_nothing() { # PROCESS
-  [ -z "${IMIRROR_CHECK:-}" ] || return
-  for word in $(tr '\0 ' '\n_' <"/proc/$1/cmdline" | sed 1d); do
-    case $word in
-      installed | --installed | --url | --urls | --location | --dump-*) return 0 ;;
-      *'%{location}'* | *'%{remote_location}'*) return 0 ;;
-      --refresh) is_refreshing=yes ;;
-      # Only the first plain word is the subcommand. A later word such as `check` can be a package name.
-      -* | *[!a-z-]*) ;;
-      *) subcommand=${subcommand:-$word} ;;
-    esac
-  done
-  case $subcommand in
-    remove | erase | autoremove | clean | check | mark | repo | repolist | repoinfo | config-manager) ;;
-    makecache | mc) is_refreshing=yes && return 1 ;;
-    *) return 1 ;;
-  esac
-} 2>/dev/null
-
-is_refreshing='' subcommand=''
-! downloads_nothing "$1" || exit 0
+is_refreshing='' stage=${2:-} sections=$(cat)
+is_download_due "${1:-}" "$stage" || exit 3
 bases=''
 [ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")
-{ for_each_section plan_repository; wait; } | apply_plan
+printf '%s\n' "$sections" | { for_each_section plan_repository; wait; } | apply_plan

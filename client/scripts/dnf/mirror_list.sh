@@ -2,18 +2,6 @@
 # --- dnf ignores or ranks last a base URL beside a metalink or mirror list. It therefore gets a local copy of the list
 # with the node as the first mirror. An old copy would hide updates, so a run gets a new copy or the original URL.
 
-# Succeeds if dnf only queries cached metadata that has not expired, so that a new copy of the list would go unused. If
-# this guess is wrong, dnf bypasses the cache. A machine that has no copy may depend on the node, and never guesses.
-# Reads $id, $list, $subcommand, $is_refreshing, $metadata_expire, $cachedir, $system_cachedir.
-is_list_unneeded() {
-  case ${list:+$is_refreshing$subcommand} in search | info | list | repoquery) ;; *) return 1 ;; esac
-  for cache in "$cachedir" ${system_cachedir:+"$system_cachedir"}; do
-    grep -q ^file: "$cache/imirror-$id" && find "$cache/$id-$(print_url_hash "$list")/repodata" -name '*primary*' \
-      -mmin "-$((${metadata_expire:-0} / 60))" | grep -q . && return
-  done
-  return 1
-} 2>/dev/null
-
 # Maps a repository with a list to the node, and renews the copy of the list. Without a new copy, this fails unless no
 # mirror works for this machine either. The node is then the repository's only source.
 # Reads $list, $countme, $basearch, $releasever. Sets $at, $upstream_urls, $list_key, $list_copy, and $why on failure.

@@ -4,6 +4,7 @@
 
 FAMILIES="$FAMILIES dnf"
 dnf_place=/etc/dnf
+DNF5_ACTIONS=/etc/dnf/libdnf5-plugins/actions.d/imirror.actions
 
 # Stages the hooks for all variants of dnf that are installed.
 # Reads $root. Sets $microdnf and $packagekit if those programs need copies of the .repo files.
@@ -44,11 +45,21 @@ dnf4_plugin() { # DNF_INIT_PY
 # Reads $HERE, $OURS, $SELF.
 dnf5_actions() {
   write "$HERE/dnf5" 755 shell_program dnf5
-  write /etc/dnf/libdnf5-plugins/actions.d/imirror.actions 644 say "# $OURS; $SELF --undo deletes it.
-repos_configured:::mode=json:$HERE/dnf5
-repos_loaded::::$HERE/dnf-cache --restore-lists \${conf.cachedir}
-pre_transaction::::$HERE/dnf-cache --record-links \${conf.cachedir}"
+  write $DNF5_ACTIONS 644 print_dnf5_actions
   has_library libdnf5/plugins/actions.so || dnf5_without_actions
+}
+
+# Prints the settings of the `actions` plugin. Before version 1.3 of the plugin, `goal_resolved` is a fatal error.
+# Reads $HERE, $OURS, $SELF.
+print_dnf5_actions() {
+  say "# $OURS; $SELF --undo deletes it."
+  if has_library libdnf5/plugins/actions.so goal_resolved; then
+    say "repos_configured:::mode=json:$HERE/dnf5 configured${newline}goal_resolved:::mode=json:$HERE/dnf5 packages"
+  else
+    say "repos_configured:::mode=json:$HERE/dnf5"
+  fi
+  say "repos_loaded::::$HERE/dnf-cache --restore-lists \${conf.cachedir}
+pre_transaction::::$HERE/dnf-cache --record-links \${conf.cachedir}"
 }
 
 # The fallback for dnf5 without the `actions` plugin. A wrapper passes the changed options on the command line, and
@@ -98,6 +109,7 @@ dnf5_install_actions() {
     "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
     tell 'dnf: installed libdnf5-plugin-actions, which dnf5 needs to run the imirror hook'
     record_addition 'package libdnf5-plugin-actions'
+    write $DNF5_ACTIONS 644 print_dnf5_actions
     # shellcheck disable=SC2086
     withdraw dnf $without_actions
   else

@@ -348,9 +348,11 @@ each() { # DIRECTORY PATTERN COMMAND…
   set -f
 }
 
-# Succeeds if FILE exists in one of the library directories under /usr.
-has_library() { # FILE
-  [ -n "$(for libraries in lib lib64 'lib/*'; do each "$root/usr" "$libraries/$1" say; done)" ]
+# Succeeds if FILE exists in one of the library directories under /usr, and contains TEXT if that is given.
+has_library() { # FILE [TEXT]
+  library=$1
+  if [ $# = 1 ]; then set -- say; else set -- grep -lF "$2"; fi
+  [ -n "$(for libraries in lib lib64 'lib/*'; do each "$root/usr" "$libraries/$library" "$@"; done)" ]
 }
 
 # Prints a self-contained shell program: the `#!` line, the comment that marks the file as imirror's, the shared shell

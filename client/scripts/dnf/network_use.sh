@@ -1,0 +1,113 @@
+
+# --- Predicts whether dnf is about to download anything. If it is not, the hook sends no request and changes no
+# setting, so dnf finds its own cache and root's under their usual names. STAGE says when the hook is called:
+#   loading     dnf is about to load the metadata. The hook is called again before it downloads packages
+#   configured  dnf may load the metadata. The hook is called again before it downloads the packages of a transaction
+#   packages    that second call
+#   (empty)     dnf may do anything, and there is no second call
+
+# Succeeds if the repositories must be mapped to a node now.
+# Reads $sections, $IMIRROR_CHECK. Sets the variables of `classify_command`.
+is_download_due() { # PROCESS STAGE
+  [ -z "${IMIRROR_CHECK:-}" ] || return 0
+  classify_command "$1"
+  case $2:$command_kind in
+    *:urls | configured:local | :local) return 1 ;;
+    loading:* | configured:other | configured:query | :query)
+      ! printf '%s\n' "$sections" | (for_each_section exit_unless_cached)
+      ;;
+  esac
+}
+
+# Sets $command_kind to what only the command line of the dnf process can tell:
+#   urls      it prints URLs, which must be those of upstream
+#   local     it does not refresh expired metadata
+#   query     it downloads no packages
+#   download  it downloads outside a transaction, whatever is cached. So can any other program that uses dnf's library
+#   other     anything else
+# Sets $is_refreshing if the command may renew metadata that has not expired.
+classify_command() { # PROCESS
+  command_kind=download words=''
+  # shellcheck disable=SC2046
+  set -- $(tr '\0 ' '\n_' <"/proc/$1/cmdline")
+  # Skip an interpreter and its options.
+  while [ $# -gt 0 ]; do
+    case ${1##*/} in dnf | dnf[45] | dnf-3 | yum | microdnf) break ;; *) shift ;; esac
+  done
+  [ $# -gt 0 ] && shift || return 0
+  for word; do
+    case $word in
+      --url | --urls | --location | --dump-* | *'%{location}'* | *'%{remote_location}'*) command_kind=urls && return ;;
+      --complete=* | --help | -h | --version | installed | --installed) command_kind=local && return ;;
+      --refresh) is_refreshing=yes ;;
+      -* | *[!a-z-]*) ;;
+      *) words=$words$word/ ;;
+    esac
+  done
+  case $words in
+    repo/* | repolist/* | repoinfo/* | config-manager/*) command_kind=urls ;;
+    remove/* | rm/* | erase/* | autoremove/* | clean/* | check/* | mark/* | leaves/* | copr/* | repomanage/* | \
+      history/list/* | history/info/* | history/store/* | versionlock/list/* | versionlock/clear/* | \
+      versionlock/delete/* | offline/* | status/* | *-*/status/ | *-*/clean/ | *-*/log/ | *-*/reboot/)
+      command_kind=local
+      ;;
+    search/* | info/* | list/* | repoquery/*) [ -n "$is_refreshing" ] || command_kind=query ;;
+    *download/* | *reposync/* | manifest/*) ;;
+    *) [ -n "$is_refreshing" ] || command_kind=other ;;
+  esac
+  case $words in makecache/* | mc/*) is_refreshing=yes ;; esac
+} 2>/dev/null
+
+# Exits with an error if dnf would download the repository's metadata.
+# Reads the variables of `for_each_section`.
+exit_unless_cached() {
+  url=${metalink:-${mirrorlist:-${baseurl%%[, ]*}}}
+  case $enabled:$url in 1:file:*) return 0 ;; 1:?*) ;; *) return 0 ;; esac
+  expire_unconfirmed_metadata
+  directory=$id-$(print_url_hash "$url")
+  is_cache_usable "$cachedir/$directory" || { is_root_cache_shared && is_cache_usable "$system_cachedir/$directory"; } ||
+    exit 1
+}
+
+# Succeeds if this is a user's dnf5, which starts from a copy of root's metadata. dnf 4 passes no $system_cachedir.
+# Reads $cachedir, $system_cachedir.
+is_root_cache_shared() {
+  [ "${system_cachedir:-$cachedir}" != "$cachedir" ]
+}
+
+# Succeeds if dnf will use the metadata in DIRECTORY without a request. These are the rules of libdnf and libdnf5.
+# Reads the variables of `for_each_section`.
+is_cache_usable() { # DIRECTORY
+  set +f
+  set -- "$1" "$1"/repodata/*primary*
+  set -f
+  [ -e "$2" ] && has_optional_metadata "$1/repodata" || return
+  [ "$sync" != lazy ] || return 0
+  [ "$sync" != expired ] && [ ! -e "$1/attrs/expired" ] || return
+  case $metadata_expire in -1) return 0 ;; '' | *[!0-9]*) return 1 ;; esac
+  [ -n "$(find "$2" -mmin "-$((metadata_expire / 60))")" ] && ! is_configured_after "$2"
+} 2>/dev/null
+
+# Succeeds if REPODATA has each optional index that dnf is going to load and that the repository offers.
+# Reads $optional_metadata_types.
+has_optional_metadata() ( # REPODATA
+  set +f
+  for index in filelists other updateinfo; do
+    case $optional_metadata_types in *$index* | *all*) set -- "$1" "$1"/*"$index"* ;; *) continue ;; esac
+    [ -e "$2" ] || ! grep -q "type=\"$index\"" "$1/repomd.xml" || exit
+  done
+)
+
+# Succeeds if the repository's .repo file is newer than FILE.
+# Reads $id, $reposdir.
+is_configured_after() ( # FILE
+  set +f
+  IFS=', '
+  for directory in $reposdir; do
+    for file in "$directory"/*.repo; do
+      # shellcheck disable=SC3013 # Every supported shell has -nt.
+      if [ "$file" -nt "$1" ] && grep -qF "[$id]" "$file"; then exit 0; fi
+    done
+  done
+  exit 1
+)
