@@ -284,6 +284,10 @@ print_parallel_setting() {
     '[options]') line=$line${relay_pid:+${newline}DisableDownloadTimeout} ;;
     'ParallelDownloads = '*) line="ParallelDownloads = $PARALLEL_DOWNLOADS" ;;
     "Server = http://$node/"*) line="Server = http://$address/${line#*//*/}" ;;
+    "Server = http://${node%:*}:0"*)
+      zeros=${line#*//"${node%:*}":}
+      line="Server = http://${address%:*}:${zeros%%[1-9]*}${address##*:}/${line#*//*/}"
+      ;;
     'Server = file:'*) ;;
     'Server = '*) return 0 ;;
   esac
