@@ -15,7 +15,7 @@ use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::redirect::{is_same_origin, parse_location};
 use imirror_common::url::Url;
 
-use super::{EcosystemAdapter, ListenerRole, path_and_query};
+use super::{EcosystemAdapter, ListenerRole, is_resume_request, path_and_query};
 use crate::proxy::deliver::{VerifiableContent, deliver_verified};
 use crate::proxy::failure::Failure;
 use crate::proxy::relay::{relay_request_to_origin, rewritten_origin_response, stream_origin_response};
@@ -69,9 +69,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let local_host = request.headers().get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let (Ok(mut url), Some(local_host)) = (url, local_host) else { return response::empty(StatusCode::BAD_REQUEST) };
     if let Some(file) = PublicFile::from_requested_url(&url) {
-        url = file.url;
-        let content = VerifiableContent::requested_by_digest(file.digest, url.clone());
-        match deliver_verified(&proxy, &request, VerifiableContent { length: Some(file.size), ..content }).await {
+        url = file.url.clone();
+        match deliver_file(&proxy, &request, file).await {
             Ok(response) => return response,
             // The store may need snapd's credentials after all, so the request is relayed below. Even a request
             // to resume can be relayed, because snapd verifies the whole file and starts again after a mismatch.
@@ -89,6 +88,15 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         // snapd repeats a failed automatic refresh early only if it has seen for itself that the network is down.
         Err(failure) => failure.into_redirect(&url),
     }
+}
+
+/// Serves the whole file. Declines a request to resume if there is no node, because the store can send just the rest.
+async fn deliver_file(proxy: &Arc<Proxy>, request: &Request, file: PublicFile) -> Result<Response, Failure> {
+    if is_resume_request(request) {
+        proxy.nodes.node_for_origin(Some(&file.url)).await.map_err(Failure::declined)?;
+    }
+    let content = VerifiableContent::requested_by_digest(file.digest, file.url);
+    deliver_verified(proxy, request, VerifiableContent { length: Some(file.size), ..content }).await
 }
 
 /// Relays `request` to the store's `url`. `local_base` is the store's URL on the local proxy, without a final slash.
