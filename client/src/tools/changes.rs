@@ -1,5 +1,6 @@
 //! Computes the file changes that take the machine from its current state to the planned one.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
@@ -133,6 +134,13 @@ impl FileChangeSet {
                 change_set.add_owned_file_change(machine, path.to_owned(), None)?;
             }
         }
+        change_set.changes.sort_by_key(|change| {
+            match SUPPORTED_TOOLS.iter().any(|tool| tool.dependent_file() == Some(&change.path)) {
+                true if change.after.is_none() => Ordering::Less,
+                true => Ordering::Greater,
+                false => Ordering::Equal,
+            }
+        });
         Ok(change_set)
     }
 

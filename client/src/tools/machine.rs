@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::INSTALL_DIRECTORY;
 use super::exclusions::Exclusions;
+use super::formats::ini::parse_ini;
 use super::host::Host;
 use super::ownership::is_controlled_by_user;
 use super::plan::is_unedited_imirror_text;
@@ -154,6 +155,13 @@ impl<'a> Machine<'a> {
     /// is replaced.
     pub(super) fn read_lossy(&self, path: &str) -> Result<String> {
         Ok(String::from_utf8_lossy(&self.read_bytes(path)?.unwrap_or_default()).into_owned())
+    }
+
+    /// Returns the values of `key` in the readable INI files that match `pattern`.
+    pub(super) fn ini_values(&self, pattern: &str, key: &str) -> Vec<String> {
+        let texts: Vec<String> = self.glob(pattern).iter().filter_map(|path| self.read_lossy(path).ok()).collect();
+        let entries = texts.iter().flat_map(|text| parse_ini(text, &['='])).filter_map(|line| line.key_and_value());
+        entries.filter(|(name, _)| *name == key).map(|(_, value)| value.to_owned()).collect()
     }
 
     fn read_bytes(&self, path: &str) -> Result<Option<Vec<u8>>> {

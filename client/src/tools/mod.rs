@@ -37,6 +37,7 @@ mod podman;
 mod registries;
 mod remotes;
 mod snap;
+mod system_images;
 mod uv;
 
 #[cfg(test)]
@@ -126,6 +127,12 @@ trait Tool {
     /// Fails if the tool cannot safely use the local proxy. The error gives the reason, and any earlier setup of the
     /// tool is then removed.
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan>;
+
+    /// Returns the file of the plan that would break the tool without the other files. It is written last and deleted
+    /// first.
+    fn dependent_file(&self) -> Option<&'static str> {
+        None
+    }
 
     /// Returns the edits that remove imirror's settings from the tool's own configuration files, such as Docker's
     /// daemon.json.

@@ -1,10 +1,12 @@
 //! Sets up podman, buildah, skopeo and CRI-O. A drop-in file in registries.conf.d makes the local proxy a mirror of
 //! each public registry. The drop-in would replace all other settings of that registry, so a registry that has other
-//! settings is left alone.
+//! settings is left alone. If those settings only concern signatures, the system's own image still gets a mirror.
 
-use anyhow::{Context, Result};
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use yaml_rust2::{Yaml, YamlLoader};
+use yaml_rust2::Yaml;
 
 use super::environment::{check_https_proxy_is_not_bypassed, check_login_https_proxy};
 use super::formats::shell::split_assignment;
@@ -16,9 +18,14 @@ use super::registries::{
     MirrorRestriction, check_is_unrestricted, read_certs_d_restrictions, select_unrestricted_registries,
 };
 use super::service_settings::ServiceFlagsAndEnvironment;
+use super::system_images::{
+    ATTACHMENTS_KEY, LOOKASIDE_KEYS, SIGNATURE_SETTINGS_PATH, is_within, parse_signature_scopes,
+    signature_settings_for_mirror, system_images,
+};
 use super::{PROXY_ADDRESS, Tool};
 
 const REGISTRIES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
+const SYSTEM_IMAGES_DROP_IN_PATH: &str = "/etc/containers/registries.conf.d/50-imirror-system.conf";
 
 /// The directories that hold the machine-wide container settings and root's own.
 const CONFIG_DIRECTORIES: [&str; 4] =
@@ -29,13 +36,14 @@ const CONFIG_DIRECTORIES: [&str; 4] =
 type RestrictionParser = fn(&str, &str) -> Result<Vec<MirrorRestriction>>;
 
 /// The patterns of the settings files within each configuration directory, and the parser for each kind of file.
-const CONFIG_GLOBS_AND_PARSERS: [(&str, RestrictionParser); 5] = [
-    ("registries.conf", parse_registries_conf),
-    ("registries*.conf.d/*.conf", parse_registries_conf),
+const REGISTRY_FILES: &[(&str, RestrictionParser)] =
+    &[("registries.conf", parse_registries_conf), ("registries*.conf.d/*.conf", parse_registries_conf)];
+const SIGNATURE_FILES: &[(&str, RestrictionParser)] = &[
     ("policy.json", parse_signature_policy),
     ("policies/*.json", parse_signature_policy),
-    ("registries*.d/*.yaml", parse_signature_locations),
+    (SIGNATURE_LOCATIONS_GLOB, parse_signature_locations),
 ];
+const SIGNATURE_LOCATIONS_GLOB: &str = "registries*.d/*.yaml";
 
 pub(super) struct Podman;
 
@@ -62,21 +70,18 @@ impl Tool for Podman {
     fn plan(&self, machine: &Machine) -> Result<ToolSetupPlan> {
         check_upstream_proxy_settings(machine)?;
         let mut plan = ToolSetupPlan::default();
-        let registries =
-            select_unrestricted_registries(machine, self.name(), &read_registry_restrictions(machine)?, &mut plan);
-        let table = |registry: &&str| {
-            format!(
-                "[[registry]]\nlocation = \"{registry}\"\n\
-                 [[registry.mirror]]\nlocation = \"{PROXY_ADDRESS}/{registry}\"\ninsecure = true\n"
-            )
-        };
+        let mut restrictions = read_registry_restrictions(machine)?;
+        restrictions.extend(read_restrictions(machine, SIGNATURE_FILES)?);
+        let registries = select_unrestricted_registries(machine, self.name(), &restrictions, &mut plan);
         if !registries.is_empty() {
-            plan.add_imirror_file(
-                REGISTRIES_DROP_IN_PATH,
-                &registries.iter().map(table).collect::<Vec<_>>().join("\n"),
-            );
+            plan.add_imirror_file(REGISTRIES_DROP_IN_PATH, &mirror_tables(registries.iter()));
         }
+        plan_system_images(machine, &registries, &mut plan);
         Ok(plan)
+    }
+
+    fn dependent_file(&self) -> Option<&'static str> {
+        Some(SYSTEM_IMAGES_DROP_IN_PATH)
     }
 
     /// Checks the registry settings with `login --get-login`, which loads them without using the network. With valid
@@ -107,10 +112,59 @@ impl Tool for Podman {
     }
 }
 
-/// Fails with the reason if the setup of podman would leave out `registry`. bootc and rpm-ostree use the same settings.
-pub(super) fn check_can_mirror(machine: &Machine, registry: &str) -> Result<()> {
+/// Returns the tables that make the local proxy a mirror of each registry or repository.
+fn mirror_tables<'a>(locations: impl Iterator<Item = &'a &'a str>) -> String {
+    let table = |location| {
+        format!(
+            "[[registry]]\nlocation = \"{location}\"\n\
+             [[registry.mirror]]\nlocation = \"{PROXY_ADDRESS}/{location}\"\ninsecure = true\n"
+        )
+    };
+    locations.map(table).collect::<Vec<_>>().join("\n")
+}
+
+/// Adds mirrors for the system images that are not in one of the mirrored `registries`. An image-based system gets both
+/// files even if they are empty, because a refresh after a rebase writes only files that the setup has installed.
+fn plan_system_images(machine: &Machine, registries: &[&str], plan: &mut ToolSetupPlan) {
+    let images = system_images(machine);
+    let repositories = images.iter().map(|image| without_tag(image));
+    let mirrored: BTreeMap<&str, String> = repositories
+        .filter(|repository| !registries.iter().any(|registry| is_within(repository, registry)))
+        .filter_map(|repository| Some((repository, plan_repository(machine, repository).ok()?)))
+        .collect();
+    if images.is_empty() || registries.is_empty() && mirrored.is_empty() {
+        return;
+    }
+    plan.add_imirror_file(
+        SIGNATURE_SETTINGS_PATH,
+        &mirrored.values().fold("docker:\n".to_owned(), |text, lines| text + lines),
+    );
+    plan.add_imirror_file(SYSTEM_IMAGES_DROP_IN_PATH, &mirror_tables(mirrored.keys()));
+    mirrored.keys().for_each(|repository| plan.add_test_request(format!("system images from {repository}"), "/v2/"));
+}
+
+fn without_tag(image: &str) -> &str {
+    image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(image, |(repository, _)| repository)
+}
+
+/// Returns the signature settings for a mirror of only this repository, or the reason why it cannot have one. Its table
+/// would override even a ban of the registry, so every restriction that does not concern signatures still applies.
+fn plan_repository(machine: &Machine, repository: &str) -> Result<String> {
+    let registry = repository.split('/').next().unwrap_or_default();
+    check_is_unrestricted(machine, &read_registry_restrictions(machine)?, registry)?;
+    let restrictions = read_restrictions(machine, SIGNATURE_FILES)?;
+    let applies = |rule: &&MirrorRestriction| is_within(repository, &rule.scope) || is_within(&rule.scope, repository);
+    let Some(restriction) = restrictions.iter().find(applies) else { return Ok(String::new()) };
+    let paths: Vec<_> = glob_non_imirror_files(machine, SIGNATURE_LOCATIONS_GLOB).collect();
+    let settings = signature_settings_for_mirror(machine, &paths, repository)?;
+    ensure!(!settings.is_empty(), "{}, and registries.d names no server for them", restriction.reason);
+    Ok(settings)
+}
+
+/// Fails with the reason if the setup of podman would leave out this system image.
+pub(super) fn check_can_mirror(machine: &Machine, image: &str) -> Result<()> {
     check_upstream_proxy_settings(machine)?;
-    check_is_unrestricted(machine, &read_registry_restrictions(machine)?, registry)
+    plan_repository(machine, without_tag(image)).map(drop)
 }
 
 fn check_upstream_proxy_settings(machine: &Machine) -> Result<()> {
@@ -136,13 +190,19 @@ fn glob_non_imirror_files(machine: &Machine, pattern: &str) -> impl Iterator<Ite
     paths.filter(|path| machine.has_non_imirror_file(path))
 }
 
-fn read_registry_restrictions(machine: &Machine) -> Result<Vec<MirrorRestriction>> {
+fn read_restrictions(machine: &Machine, files: &[(&str, RestrictionParser)]) -> Result<Vec<MirrorRestriction>> {
     let mut restrictions = Vec::new();
-    for (pattern, parse) in CONFIG_GLOBS_AND_PARSERS {
+    for (pattern, parse) in files {
         for path in glob_non_imirror_files(machine, pattern) {
             restrictions.extend(parse(&path, &machine.read_lossy(&path)?)?);
         }
     }
+    Ok(restrictions)
+}
+
+/// Returns the restrictions that do not concern signatures.
+fn read_registry_restrictions(machine: &Machine) -> Result<Vec<MirrorRestriction>> {
+    let mut restrictions = read_restrictions(machine, REGISTRY_FILES)?;
     for directory in ["/etc/containers/certs.d", "/etc/docker/certs.d"] {
         restrictions.extend(read_certs_d_restrictions(machine, directory));
     }
@@ -178,17 +238,12 @@ fn parse_signature_policy(path: &str, text: &str) -> Result<Vec<MirrorRestrictio
 /// Returns the registries and repositories for which `registries.d` configures where to read signatures. With a mirror,
 /// `skopeo copy` would lose those signatures.
 fn parse_signature_locations(path: &str, text: &str) -> Result<Vec<MirrorRestriction>> {
-    let documents = YamlLoader::load_from_str(text).with_context(|| format!("{path} is not valid YAML"))?;
     let reads_signatures = |settings: &Yaml| {
-        let mut locations = ["lookaside", "sigstore"].into_iter().filter_map(|key| settings[key].as_str());
-        settings["use-sigstore-attachments"].as_bool() == Some(true) || locations.any(|url| url.starts_with("http"))
+        let mut locations = LOOKASIDE_KEYS.into_iter().filter_map(|key| settings[key].as_str());
+        settings[ATTACHMENTS_KEY].as_bool() == Some(true) || locations.any(|url| url.starts_with("http"))
     };
-    let rules = documents.iter().flat_map(|document| {
-        let scopes = document["docker"].as_hash().into_iter().flatten();
-        let scopes = scopes.filter_map(|(scope, settings)| Some((scope.as_str()?, settings)));
-        scopes.chain([("", &document["default-docker"])])
-    });
-    let signed = rules.filter(|(_, settings)| reads_signatures(settings));
+    let scopes = parse_signature_scopes(path, text)?;
+    let signed = scopes.iter().filter(|(_, settings)| reads_signatures(settings));
     Ok(signed
         .map(|(scope, _)| {
             MirrorRestriction::new(

@@ -60,13 +60,18 @@ fn regenerate_files_of_tool(
     refresh_mode: MirrorListRefreshMode,
 ) -> Result<()> {
     let files = tool.regenerated_files(machine, refresh_mode)?;
-    for path in inventory.files_of_tool(tool.name()) {
+    let (dependent, others): (Vec<_>, Vec<_>) =
+        inventory.files_of_tool(tool.name()).partition(|path| tool.dependent_file() == Some(path));
+    for &path in others.iter().chain(&dependent) {
         let desired_content = files.get(path);
         if units::is_shared_between_tools(path)
             || machine.has_non_imirror_file(path)
             || machine.read_file_or_symlink(path)?.as_ref() == desired_content
         {
             continue;
+        }
+        for path in dependent.iter().filter(|path| !machine.has_non_imirror_file(path)) {
+            machine.replace_or_delete(path, None)?;
         }
         machine.replace_or_delete(path, desired_content)?;
         // After deleting a registry's hosts.toml, remove its directory too, because even an empty one makes containerd

@@ -12,7 +12,7 @@ pub(super) const DOCKER_HUB: &str = "docker.io";
 
 /// The well-known public container registries. Other registries are not cached, because they may be internal and
 /// require passwords.
-const PUBLIC_REGISTRIES: [&str; 8] = [
+const PUBLIC_REGISTRIES: [&str; 9] = [
     DOCKER_HUB,
     "ghcr.io",
     "quay.io",
@@ -21,6 +21,7 @@ const PUBLIC_REGISTRIES: [&str; 8] = [
     "public.ecr.aws",
     "nvcr.io",
     "registry.gitlab.com",
+    "registry.fedoraproject.org",
 ];
 
 /// An administrator's setting that rules out using the local proxy as a mirror for some container registries, such as a

@@ -1,6 +1,6 @@
 //! Finds the sources of this machine's updates that bypass the cache, and that no tool's plan reports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -9,15 +9,12 @@ use anyhow::Result;
 
 use super::Tool;
 use super::changes::FileChangeSet;
-use super::formats::ini::parse_ini;
 use super::machine::Machine;
 use super::podman::{self, Podman};
 use super::remotes::enabled_remote_names;
 use super::report::{ReportLineKind, SetupReport};
 use super::snap::Snap;
-
-/// The files that record where each deployment of an image-based system comes from, for OSTree and for composefs.
-const DEPLOYMENT_ORIGIN_GLOBS: [&str; 2] = ["/ostree/deploy/*/deploy/*.origin", "/sysroot/state/deploy/*/*.origin"];
+use super::system_images::system_images;
 
 /// The file with the passwords of Ubuntu Pro's repositories.
 const UBUNTU_PRO_PASSWORDS_PATH: &str = "/etc/apt/auth.conf.d/90ubuntu-advantage";
@@ -33,7 +30,7 @@ pub(super) fn report_uncached_updates(machine: &Machine, change_set: &FileChange
         lines.push(format!("snaps: {}", command_or_obstacle(&Snap, Snap.plan(machine).map(drop))));
     }
     for image in system_images(machine) {
-        let check = podman::check_can_mirror(machine, image.split('/').next().unwrap_or_default());
+        let check = podman::check_can_mirror(machine, &image);
         if check.is_err() || !is_set_up(&Podman) {
             lines.push(format!("system images from {image}: {}", command_or_obstacle(&Podman, check)));
         }
@@ -60,27 +57,9 @@ fn command_or_obstacle(tool: &dyn Tool, check: Result<()>) -> String {
     }
 }
 
-/// Returns the images from which bootc or rpm-ostree updates this system, as `REGISTRY/NAME[:TAG]`.
-fn system_images(machine: &Machine) -> BTreeSet<String> {
-    let references = DEPLOYMENT_ORIGIN_GLOBS.map(|pattern| ini_values(machine, pattern, "container-image-reference"));
-    references.iter().flatten().filter_map(|reference| image_in_registry(reference)).map(str::to_owned).collect()
-}
-
-/// Parses an OSTree image reference, such as `ostree-image-signed:docker://IMAGE`. Returns `None` for a local image.
-fn image_in_registry(reference: &str) -> Option<&str> {
-    let (scheme, mut image) = reference.split_once(':')?;
-    if scheme.starts_with("ostree-remote-") {
-        image = image.split_once(':')?.1;
-    }
-    if !scheme.ends_with("-registry") {
-        image = image.strip_prefix("docker://").or(image.strip_prefix("registry:"))?;
-    }
-    image.split('@').next()
-}
-
 /// Returns the remotes of all Flatpak installations except the default one, each with the directories that have it.
 fn remotes_of_other_flatpak_installations(machine: &Machine) -> BTreeMap<String, Vec<String>> {
-    let custom = ini_values(machine, "/etc/flatpak/installations.d/*.conf", "Path").into_iter();
+    let custom = machine.ini_values("/etc/flatpak/installations.d/*.conf", "Path").into_iter();
     let custom = custom.map(|directory| (machine.read_lossy(&format!("{directory}/repo/config")).ok(), directory));
     let homes = machine.glob("/home/*").into_iter().chain(["/root".to_owned()]);
     let per_user = homes.map(|home| (read_flatpak_config_of_user(machine, &home), home));
@@ -102,11 +81,4 @@ fn read_flatpak_config_of_user(machine: &Machine, home: &str) -> Option<String> 
     let owner = home.metadata().ok()?.uid();
     file.metadata().ok().filter(|metadata| metadata.is_file() && metadata.uid() == owner)?;
     io::read_to_string(file.take(USER_CONFIG_BYTES_MAX)).ok()
-}
-
-/// Returns the values of `key` in the readable INI files that match `pattern`.
-fn ini_values(machine: &Machine, pattern: &str, key: &str) -> Vec<String> {
-    let texts: Vec<String> = machine.glob(pattern).iter().filter_map(|path| machine.read_lossy(path).ok()).collect();
-    let entries = texts.iter().flat_map(|text| parse_ini(text, &['='])).filter_map(|line| line.key_and_value());
-    entries.filter(|(name, _)| *name == key).map(|(_, value)| value.to_owned()).collect()
 }

@@ -35,6 +35,7 @@ const ADAPTERS: &[EcosystemAdapter] = &[
     go::ADAPTER,
     huggingface::ADAPTER,
     images::ADAPTER,
+    images::LOOKASIDE_ADAPTER,
     ostree::ADAPTER,
     python::ADAPTER,
     snap::ADAPTER,

@@ -11,6 +11,7 @@ mod remotes;
 mod results;
 mod shared_rules;
 mod snaps;
+mod system_images;
 mod uncached;
 
 use std::cell::{Cell, RefCell};

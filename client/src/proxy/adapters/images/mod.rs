@@ -6,6 +6,7 @@
 //! digest is forwarded instead.
 
 mod served;
+mod signatures;
 
 use std::sync::Arc;
 
@@ -20,6 +21,7 @@ use imirror_common::url::Url;
 use tokio::time::Instant;
 
 pub(in crate::proxy) use self::served::ServedImages;
+pub(super) use self::signatures::LOOKASIDE_ADAPTER;
 use super::{EcosystemAdapter, ListenerRole, is_get_or_head, path_and_query};
 use crate::proxy::deliver::{
     VerifiableContent, deliver_verified, fetch_verified_into_memory, forwardable_request_headers,
@@ -63,6 +65,9 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
                 }
                 result => result,
             }
+        }
+        Some((ResourceKind::Manifest, None)) if signatures::is_attachment(&url) => {
+            return signatures::relay_attachment(&proxy, &request, &url).await;
         }
         Some((ResourceKind::Manifest, None)) => serve_manifest_by_tag(&proxy, &request, &url).await,
         _ => Err(Failure::declined("only image manifests and blobs are cached")),
