@@ -92,6 +92,9 @@ fn pacman_uses_later_mirrors_through_the_node() {
     for path in ["/5/lab.db", package] {
         assert!(lab.origin.requests(path).last().unwrap().headers.contains_key("via"), "{path}: {output}");
     }
+    let output = lab.client.sh("rm /var/cache/pacman/pkg/*; sed -i '1a ParallelDownloads = 5' /etc/pacman.conf
+         pacman -Sw --noconfirm imirror-hello 2>&1");
+    assert!(!output.contains("Running pacman again"), "{output}");
     let output = lab.client.sh("sed -i 's,^Server.*,&/missing,' /etc/pacman.conf; ! pacman -Sy 2>&1");
     assert!(!output.contains(STALE_WARNING), "the node has no copy: {output}");
 }

@@ -14,8 +14,8 @@ parse_arguments() { # ARGUMENT…
       --) has_targets=yes && break ;;
       --sync) flags=S$flags ;;
       --files) flags=F$flags ;;
-      --refresh) flags=${flags}y ;;
-      --sysupgrade) flags=${flags}u ;;
+      --ref*) flags=${flags}y ;;
+      --sysu*) flags=${flags}u ;;
       --search | --info | --list | --groups | --clean) flags=${flags}s ;;
       --print* | --help | --version | --query | --remove | --upgrade | --database | --deptest) flags=${flags}p ;;
       # With --sysroot, pacman reads configuration files that the wrapper cannot locate.
@@ -44,15 +44,17 @@ parse_arguments() { # ARGUMENT…
 }
 
 # Succeeds if the operation downloads databases or repository packages.
-# Reads $flags.
+# Reads $flags, $has_targets.
 may_download() {
   case $flags in
     *[pQRUDTVh]*) return 1 ;;
     *[SF]*y* | *y*[SF]*) ;;
     *F* | *[silgc]*) return 1 ;;
-    *S*) ;;
+    *S*) case $has_targets$flags in yes* | *u*) ;; *) return 1 ;; esac ;;
     *) return 1 ;;
   esac
+  # pacman refuses other users. `id` gets the caller's environment, because `checkupdates` runs pacman under fakeroot.
+  [ -w /etc ] || [ "$(exec_as_caller /usr/bin/id -u)" = 0 ]
 }
 
 # Prints pacman's effective configuration, as `pacman-conf` reports it.
