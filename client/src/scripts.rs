@@ -69,13 +69,14 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
         "zypper",
         sources!(
             "shared/wrapper.sh",
+            "zypper/run_directory.sh",
             "zypper/repositories.sh",
             "zypper/copies.sh",
             "zypper/service.sh",
             "zypper/wrapper.sh"
         ),
     ),
-    ("zypper-url", sources!("shared/wrapper.sh", "zypper/url_resolver.sh")),
+    ("zypper-url", sources!("shared/wrapper.sh", "zypper/run_directory.sh", "zypper/url_resolver.sh")),
     ("pacman", sources!("shared/wrapper.sh", "shared/write_back.sh", "pacman/wrapper.sh")),
     ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),
 ];

@@ -54,7 +54,7 @@ can_use_copies() {
     source-install | si | install-new-recommends | inr | update | up | list-updates | lu | dist-upgrade | dup) ;;
     patch | list-patches | lp | patch-check | pchk | search | se | info | if | patch-info | pattern-info) ;;
     product-info | patches | pch | packages | pa | pkg | patterns | pt | products | pd | what-provides | wp) ;;
-    download | source-download | licenses) ;;
+    download | source-download | licenses | cleanlocks | cl | locales | lloc | addlocale | aloc | removelocale | rloc) ;;
     *) return 1 ;;
   esac
 }
@@ -106,7 +106,6 @@ case $1 in
     ;;
 esac
 parse_arguments "$@"
-# Only root can create the run's directory.
 if [ -z "$ZYPP_CONF" ] && [ -x $RESOLVER ] && { [ -s "$HERE/nodes" ] || [ -e "$HERE/site" ]; } && can_use_copies &&
   make_run_directory zypper repos.d services.d; then
   unset_node_proxy
