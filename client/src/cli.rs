@@ -32,6 +32,9 @@ enum ClientCommand {
     /// Run the local proxy for `exec`, which starts this subcommand itself.
     #[command(hide = true)]
     ExecProxy(crate::tools::exec::UserProxyArguments),
+    /// Add the package manager hooks to a step of an image build. The wrapper for the OCI runtime runs this.
+    #[command(hide = true)]
+    BuildStep(crate::build_step::BuildStepArguments),
     #[command(flatten)]
     Tools(crate::tools::commands::ToolCommand),
     #[command(flatten)]
@@ -77,6 +80,7 @@ fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {
     match command {
         ClientCommand::Exec(arguments) => arguments.run(),
         ClientCommand::ExecProxy(arguments) => arguments.run().map(|()| ExitCode::SUCCESS),
+        ClientCommand::BuildStep(arguments) => arguments.run().map(|()| ExitCode::SUCCESS),
         ClientCommand::Tools(command) => command.run(),
         ClientCommand::Nodes(command) => command.run(),
         ClientCommand::Proxy(args) => crate::proxy::run(args).map(|()| ExitCode::SUCCESS),

@@ -1,6 +1,7 @@
 //! The client program, `imirror client`, and the scripts that set up package managers.
 #![cfg_attr(not(test), warn(clippy::panic, clippy::unreachable))]
 
+mod build_step;
 pub mod cli;
 pub mod nodes;
 pub mod proxy;

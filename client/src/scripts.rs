@@ -33,10 +33,12 @@ const SETUP_SCRIPT_DEFINITIONS: &str = sources!(
     "setup/proxies.sh",
     "apt/setup.sh",
     "dnf/setup.sh",
+    "dnf/remove_result.sh",
     "zypper/setup.sh",
     "pacman/setup.sh",
     "apk/setup.sh",
     "setup/tools.sh",
+    "builds/setup.sh",
 );
 
 /// The name and text of each hook, plugin and wrapper script that the setup script can install. `environment.sh` and
@@ -79,6 +81,10 @@ pub const INSTALLABLE_SCRIPTS: &[(&str, &str)] = &[
     ("zypper-url", sources!("shared/wrapper.sh", "zypper/run_directory.sh", "zypper/url_resolver.sh")),
     ("pacman", sources!("shared/wrapper.sh", "shared/write_back.sh", "pacman/wrapper.sh")),
     ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),
+    ("build-runtime", sources!("builds/runtime.sh")),
+    ("build-prepare", sources!("builds/prepare.sh")),
+    ("build-enter", sources!("builds/enter.sh")),
+    ("build-dnf", sources!("shared/wrapper.sh", "dnf/remove_result.sh", "builds/dnf_wrapper.sh")),
 ];
 
 /// The wrapper that `imirror client exec` puts in front of go, pixi and conda, with placeholders for its settings.

@@ -6,8 +6,10 @@ program=/usr/bin/${0##*/} overrides=''
 program=${program%-in-front}
 case $1 in --imirror=*) overrides=${1#*=} ;; esac
 for plugin in /usr/lib*/libdnf5/plugins/actions.so /usr/lib/*/libdnf5/plugins/actions.so; do
-  [ ! -e "$plugin" ] || [ -z "$overrides" ] || exit 1
-  [ ! -e "$plugin" ] || exec_as_caller "$program" "$@"
+  # A build step has no hook for the plugin.
+  if [ ! -e "$plugin" ] || [ ! -e "$HERE/dnf5" ]; then continue; fi
+  [ -z "$overrides" ] || exit 1
+  exec_as_caller "$program" "$@"
 done
 cache=/var/cache/libdnf5
 [ -w $cache ] || cache=$HOME/.cache/libdnf5

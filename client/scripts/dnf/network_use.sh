@@ -32,7 +32,7 @@ classify_command() { # PROCESS
   set -- $(tr '\0 ' '\n_' <"/proc/$1/cmdline")
   # Skip an interpreter and its options.
   while [ $# -gt 0 ]; do
-    case ${1##*/} in dnf | dnf[45] | dnf-3 | yum | microdnf) break ;; *) shift ;; esac
+    case ${1##*/} in dnf | dnf[45] | dnf-3 | dnf5-in-front | yum | microdnf) break ;; *) shift ;; esac
   done
   [ $# -gt 0 ] && shift || return 0
   for word; do
@@ -51,10 +51,12 @@ classify_command() { # PROCESS
       versionlock/delete/* | offline/* | status/* | *-*/status/ | *-*/clean/ | *-*/log/ | *-*/reboot/)
       command_kind=local
       ;;
-    search/* | info/* | list/* | repoquery/*) [ -n "$is_refreshing" ] || command_kind=query ;;
+    search/* | info/* | list/* | repoquery/*) command_kind=query ;;
+    system-upgrade/* | offline-*) command_kind=other ;;
     *download/* | *reposync/* | manifest/*) ;;
-    *) [ -n "$is_refreshing" ] || command_kind=other ;;
+    *) command_kind=other ;;
   esac
+  case $is_refreshing$command_kind in yesquery | yesother) command_kind=download ;; esac
   case $words in makecache/* | mc/*) is_refreshing=yes ;; esac
 } 2>/dev/null
 

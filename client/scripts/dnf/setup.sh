@@ -144,20 +144,3 @@ dnf_try() { # PROGRAM
 dnf_remove_results() {
   for cache in dnf libdnf5 yum; do each "$root/var/cache/$cache" 'imirror-*' dnf_remove_result; done
 }
-
-# Deletes one repository's saved probe result, and the symbolic links for the repository's URLs on all nodes. The
-# downloaded files stay in the directory for the upstream URL.
-# Sets $id, $link.
-dnf_remove_result() { # FILE
-  # dnf's own files and directories match too if a repository's ID starts with `imirror`.
-  case $1 in *.solv | *.solvx) return 0 ;; esac
-  [ -f "$1" ] || return 0
-  id=${1##*/}
-  id=${id#imirror-}
-  set +f
-  for link in "${1%/*}/$id"-????????????????; do
-    case $(readlink "$link") in "$id"-????????????????) remove "$link" ;; esac
-  done
-  set -f
-  remove "$1"
-}

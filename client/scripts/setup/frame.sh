@@ -187,6 +187,7 @@ describe_exclusions() {
 # to $left_out.
 prepare() { # FAMILY
   ! is_listed "$1" "$TOOLS" || return 0
+  [ "$1" != builds ] || is_listed builds "$requested $known_families" || return 0
   family=$1
   eval "place=\$${family}_place"
   if [ ! -e "$root$place" ]; then

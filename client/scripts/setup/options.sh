@@ -34,7 +34,7 @@ Other options:
 Family groups:
   default          $DEFAULT_GROUP; without --family, also the tools that are already set up
   containers       $CONTAINER_GROUP
-  all               every package manager and tool; snap only if it is already set up
+  all               every package manager and tool; snap and builds only if they are already set up
 
 Exit codes: 0 success, 1 failure with nothing changed, 2 wrong usage, 3 no node responds, 4 --undo is incomplete,
 5 --check found something to change.

@@ -23,7 +23,7 @@ recover_file_list() {
 # Prints a `FAMILY PATH` line for each file that a setup of all families would install. Overwrites the variables of the
 # current run, so call it in a subshell.
 print_possible_files() {
-  TMPDIR=$work dry_run=yes undo='' families=$FAMILIES requested=all
+  TMPDIR=$work dry_run=yes undo='' families=$FAMILIES requested='all builds'
   make_work_directory
   for name in $FAMILIES; do prepare "$name"; done
   stage_file_list

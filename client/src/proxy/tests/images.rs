@@ -152,3 +152,14 @@ async fn temporary_registry_error_is_forwarded_only_for_content_requested_by_dig
         }
     }
 }
+
+#[tokio::test]
+async fn signature_gets_the_status_of_the_registry_even_without_a_node() {
+    let (mocks, path) = (MockNodeAndOrigin::new().await, "/v2/team/a/manifests/sha256-1.sig");
+    let nodes = NodeSettingsSource::Fixed(Vec::new());
+    let client = ProxyClient::start_with_settings(Settings { nodes, ..mocks.proxy_settings() });
+    for (status, expected) in [(200, 200), (404, 404), (429, 429), (401, 404)] {
+        mocks.origin.set_replies(path, [Reply::status(status)]);
+        assert_eq!(client.get(&podman_request_target(&mocks, path), &[]).await.status, expected);
+    }
+}

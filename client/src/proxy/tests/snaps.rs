@@ -119,3 +119,12 @@ async fn download_that_fails_anonymously_is_relayed_with_credentials() {
     assert_eq!(mocks.start_local_proxy().get(&path_on_proxy(&mocks), &CREDENTIALS).await.body.unwrap(), SNAP);
     assert!(mocks.origin.requests_containing("/a.snap")[1].headers().contains_key("x-device-authorization"));
 }
+
+#[tokio::test]
+async fn download_is_resumed_from_the_store_without_a_node() {
+    let (mocks, nodes) = (MockNodeAndOrigin::new().await, crate::nodes::NodeSettingsSource::Fixed(Vec::new()));
+    let client = ProxyClient::start_with_settings(Settings { nodes, ..mocks.proxy_settings() });
+    mocks.origin.set_replies("/a.snap", [Reply::ok(SNAP)]);
+    client.get(&path_on_proxy(&mocks), &[("range", "bytes=5-")]).await;
+    assert_eq!(mocks.origin.requests_containing("/a.snap")[0].headers()["range"], "bytes=5-");
+}

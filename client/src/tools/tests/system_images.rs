@@ -59,6 +59,6 @@ fn refresh_drops_the_mirror_after_a_ban_or_unsupported_signature_settings() {
         machine.set_up(&["podman"]);
         machine.write(path, text);
         machine.refresh();
-        assert!(!machine.read(OWN_MIRRORS).contains("ghcr.io"), "{path}: {text}");
+        assert!(!machine.machine().read_lossy(OWN_MIRRORS).unwrap().contains("ghcr.io"), "{path}: {text}");
     }
 }
