@@ -346,6 +346,16 @@ fn dnf_keeps_the_mirrors_and_the_checksum_of_a_metalink() {
         assert!(output.starts_with(&mirrors[0]), "{system:?}: {output}");
         assert_eq!(lab.origin.requests(LIST_PATH).len(), list_requests, "{system:?}: a query needs no list");
 
+        if system == ClientDistribution::Today {
+            // A download of the metadata would replace the directory, with the marker.
+            lab.client.sh(
+                "cd /var/cache/libdnf5; for cache in lab-*/repodata; do touch -d '1 month ago' $cache/* $cache/marker; done
+                 install -d -o 65534 /home/user; cd /home/user
+                 chroot --userspec=65534:65534 / env -i HOME=/home/user dnf --releasever=1 repoquery
+                 ls .cache/libdnf5/imirror-*.list .cache/libdnf5/lab-*/repodata/marker",
+            );
+        }
+
         // Neither the previous copy of the list nor the node's version of it may be used.
         for page in [metalink_page(&[b"other metadata"], &mirrors), Page::new(Vec::new()).with_status(404)] {
             lab.origin.put(LIST_PATH, page);

@@ -1,5 +1,5 @@
 //! Runs the setup in the ways that docs/fleet.md describes, with the real binary: from cloud-init, from Kickstart, and
-//! with the setup command that verifies a checksum.
+//! with the setup command that verifies a checksum. Also follows the recipes in docs/builds.md.
 
 use std::process::Command;
 
@@ -8,7 +8,8 @@ use imirror_tests::sha256_hex;
 
 use crate::clients::run_command;
 use crate::packages::source_tree_path;
-use crate::setup::{APT_SETTINGS, Machine};
+use crate::setup::{APT_DOWNLOAD_SCRIPT, APT_SETTINGS, Machine};
+use crate::setup_hooks::HooksFixture;
 
 /// Validates the user data with cloud-init's schema, and prints the script that cloud-init makes of `runcmd`.
 const CLOUD_INIT_CHECK_SCRIPT: &str = "
@@ -85,5 +86,34 @@ fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run()
             node.address()
         ));
         assert!(output.contains(reason), "{output}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn recipes_for_ci_jobs_chroots_and_installers_use_the_node_and_fall_back() {
+    let mut lab = HooksFixture::new("dash");
+    let page = include_str!("../../docs/builds.md").replace("NODE:3142", &lab.node.address());
+    let after = |start: &str| page.lines().find_map(|line| line.trim().strip_prefix(start)).unwrap();
+    let job = format!("imirror-setup --undo; curl {}; {APT_DOWNLOAD_SCRIPT}", after("curl "));
+    let chroot = format!(
+        "rm -rf /new; mmdebstrap --mode=chrootless --skip=check/chrootless --variant=extract --include=imirror-hello \
+           --setup-hook={} stable /new /etc/apt/sources.list
+         test -e /new/usr/share/hello/data; ! grep -r imirror /new/etc",
+        after("--setup-hook=")
+    );
+    let installer = format!(
+        "imirror-setup --undo; echo 'Acquire::http::Proxy \"{}\";' >/etc/apt/apt.conf; {APT_DOWNLOAD_SCRIPT}; {}",
+        after("d-i mirror/http/proxy string "),
+        after("d-i preseed/late_command string in-target ")
+    );
+    lab.client.sh("rm -r /etc/dnf /etc/zypp /etc/pacman.conf /etc/apk");
+    for script in [&job, &chroot, &installer] {
+        lab.client.sh(script);
+        assert_eq!(lab.direct_request_count(), 0, "{script}");
+    }
+    lab.node.stop();
+    for script in [APT_DOWNLOAD_SCRIPT, "rm /etc/apt/apt.conf", &chroot, &job] {
+        lab.client.sh(script);
     }
 }

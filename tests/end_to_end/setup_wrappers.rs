@@ -528,7 +528,7 @@ done
 tar --format=ustar -czf index APKINDEX; signed index >$folder/APKINDEX.tar.gz
 "#;
 
-fn apk_repository(tree: &Path) -> PathBuf {
+pub(super) fn apk_repository(tree: &Path) -> PathBuf {
     run_command(Command::new("sh").args(["-ec", BUILD_APK_REPOSITORY_SCRIPT]).current_dir(tree));
     tree.join("repo/v3.20/main/x86_64/second-1.0-r0.apk")
 }

@@ -9,7 +9,7 @@ expect() { # DESCRIPTION ACTUAL EXPECTED
 DENIALS_OF_THE_BASE_SYSTEM=(
   'scontext=\S+:systemd_networkd_t:\S+ tcontext=\S+:(tmpfs|mount_runtime|cgroup)_t:\S+ tclass=dir '
   'scontext=\S+:syslogd_t:\S+ tcontext=\S+:tmpfs_t:\S+ tclass=dir '
-  'scontext=\S+:systemd_tmpfiles_t:\S+ tcontext=\S+:user_home_dir_t:\S+ tclass=dir '
+  'scontext=\S+:systemd_tmpfiles_t:\S+ tcontext=\S+:(user_home_dir|container_var_lib)_t:\S+ tclass=dir '
 )
 
 # Prints the denials of AppArmor, SELinux and seccomp since the boot. Without auditd, they are in the kernel's log.

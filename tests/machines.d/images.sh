@@ -63,7 +63,7 @@ build_x86_image() { # DIRECTORY
   # A short list of modules makes the initramfs quick to unpack.
   # shellcheck disable=SC2016 # mmdebstrap passes the root directory as $1.
   bootstrap "$root" --variant=apt --include='linux-image-cloud-amd64 initramfs-tools zstd systemd-sysv udev dbus e2fsprogs iproute2
-    procps openssh-server sudo curl ca-certificates dnf rpm ostree apparmor selinux-basics selinux-policy-default' \
+    procps openssh-server sudo curl ca-certificates dnf rpm ostree podman crun apparmor selinux-basics selinux-policy-default' \
     --dpkgopt='path-exclude=/usr/share/locale/*' \
     --setup-hook='mkdir -p "$1/etc/initramfs-tools/conf.d"
       printf "MODULES=list\nFSTYPE=ext4\nRESUME=none\n" >"$1/etc/initramfs-tools/conf.d/small"
@@ -71,6 +71,7 @@ build_x86_image() { # DIRECTORY
   configure_system "$root" "${ADDRESSES[x86]}"
   sed -i 's/^SELINUX=.*/SELINUX=enforcing/' "$root/etc/selinux/config"
   make_rpm_scriptlets_work "$root"
+  make_podman_builds_work "$root"
   chroot "$root" setfiles -F -m /etc/selinux/default/contexts/files/file_contexts /
   cp "$root"/boot/initrd.img-* "$1/initrd"
   pack_image "$1"
@@ -84,6 +85,19 @@ make_rpm_scriptlets_work() { # ROOT
   rm "$1/tmp/rpm_script.cil"
   mkdir -p "$1/etc/rpm"
   echo '%__transaction_unshare %{nil}' >"$1/etc/rpm/macros.transaction_unshare"
+}
+
+# Debian's SELinux policy does not let root's shell start a build step, or apt run in one. The step stays confined.
+make_podman_builds_work() { # ROOT
+  cat >"$1/tmp/builds.cil" <<END
+(allow unconfined_t self (fifo_file (relabelfrom)))
+(allow unconfined_t container_t (process (transition)))
+(allow unconfined_t container_t (process2 (nnp_transition nosuid_transition)))
+(allow container_t unconfined_t (fd (use)))
+(allow container_t self (capability (chown dac_override fowner fsetid setgid setuid)))
+END
+  chroot "$1" semodule --noreload --install /tmp/builds.cil
+  rm "$1/tmp/builds.cil"
 }
 
 # Builds Debian for 64-bit ARM with 16 KiB pages, as on a Raspberry Pi 5. The installation scripts of its packages cannot

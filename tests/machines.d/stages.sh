@@ -6,8 +6,8 @@ SETUP="curl -fsS --connect-timeout 5 http://$NODE/-/setup | sh"
 
 # Runs the commands from the manual that add the release's apt repository.
 add_apt_repository() { # MACHINE
-  on "$1" "curl -fsSo /usr/share/keyrings/imirror.asc $url/imirror.asc
-    curl -fsSo /etc/apt/sources.list.d/imirror.sources $url/imirror.sources
+  on "$1" "curl -fsS $url/imirror.asc | tee /usr/share/keyrings/imirror.asc
+    curl -fsS $url/imirror.sources | tee /etc/apt/sources.list.d/imirror.sources
     apt-get -q --error-on=any update"
 }
 
@@ -163,6 +163,30 @@ stage_client-package() {
   check_selinux_labels
 }
 
+# The base image consists of this machine's own programs. If SELinux forbids the hooks, the setup must refuse. It must
+# then work once an administrator has given them a label that containers may run.
+stage_builds() {
+  require_node_and_client
+  on x86 'mkdir -p /var/tmp/build; cd /var/tmp/build
+    programs=$(echo /usr/bin/{sh,apt-get,dpkg,perl,sqv} /usr/lib/apt/methods/*)
+    libraries=$(ldd $programs | grep -o "/lib[^ :]* " | sort -u)
+    tar -ch $programs $libraries /bin/sh /usr/lib/*/perl-base /usr/share/dpkg /etc/{passwd,apt/sources.list,ssl/certs/*.crt} \
+      /usr/lib/ssl/cert.pem /var/lib/apt/lists --no-recursion /tmp /etc/apt/apt.conf.d | podman import - base
+    printf "FROM base\nRUN apt-get -o Dir::Cache=/ -o Dir::State::status=/dev/null download small\n" >Dockerfile'
+  build_image x86
+  [[ $security != selinux ]] || on x86 'hooks=/usr/local/lib/imirror/builds/hooks
+    [[ $(imirror-setup --family builds 2>&1) = *"SELinux does not let"* && ! -e $hooks ]]
+    [ ! -e /etc/containers/containers.conf.d/00-imirror.conf ]
+    mkdir -p $hooks; chcon -t container_ro_file_t $hooks'
+  on x86 'imirror-setup --family builds'
+  check_cached x86 debian/pool/small_1_all.deb build_image
+  on x86 'imirror-setup --undo --family builds; podman rmi --all --force; rm -rf /var/tmp/build /usr/local/lib/imirror/builds'
+}
+
+build_image() { # MACHINE
+  on "$1" 'podman build --no-cache --network host /var/tmp/build'
+}
+
 stage_remove() {
   require_node_and_client
   on x86 'if [ -e /usr/sbin/imirror-setup ]; then apt-get -qy purge imirror-client; else imirror-setup --undo; fi
@@ -194,7 +218,7 @@ check_workstation() {
 
 stage_rpm() {
   require_nothing_installed
-  on x86 "curl -fsSo /etc/yum.repos.d/imirror.repo $url/imirror.repo
+  on x86 "curl -fsS $url/imirror.repo | tee /etc/yum.repos.d/imirror.repo
     dnf -y install base imirror; systemctl enable --now imirror
     echo 'site = $NODE' >/etc/imirror-client.conf; dnf -y install imirror-client; imirror-setup --check"
   check_node_is_the_release x86 x86_64
