@@ -66,8 +66,10 @@ fn add_hooks(config: &mut Value, node: &str, exclusions: &str) -> Option<()> {
         let name = variable.as_str().and_then(|text| text.split('=').next()).unwrap_or_default();
         name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c == '_' || c.is_ascii_alphanumeric())
     };
-    let process = &config["process"];
-    (process["args"][0] == "/bin/sh" || process["env"].as_array()?.iter().all(survives_shell)).then_some(())?;
+    let program = config["process"]["args"][0].as_str()?;
+    (program == "/bin/sh" || config["process"]["env"].as_array()?.iter().all(survives_shell)).then_some(())?;
+    // BuildKit mounts an emulator there if the kernel cannot run the image's programs, including its shell.
+    (!program.starts_with("/dev/")).then_some(())?;
 
     let mounts = config.get_mut("mounts")?.as_array_mut()?;
     let mount_at =
@@ -101,6 +103,7 @@ mod tests {
         for (pointer, value) in [
             ("", "text"),
             ("/process/args", "make"),
+            ("/process/args/0", "/dev/.buildkit_qemu_emulator"),
             ("/process/env/0", "a.b=c"),
             ("/mounts/0/type", "bind"),
             ("/mounts/1/destination", "/dev/"),
