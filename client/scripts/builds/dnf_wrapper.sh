@@ -39,4 +39,4 @@ is_mounted() { # DIRECTORY
     for file in "$cache"/imirror-*; do dnf_remove_result "$file"; done
   done
 } >/dev/null 2>&1
-exit "$status"
+[ "$status" = 0 ] || exit "$status"

@@ -106,14 +106,14 @@ check_repository() {
 # Reads $id, $at, $original, $stage, $cachedir, $system_cachedir.
 copy_root_metadata() (
   [ -n "$at" ] && [ "$stage" != packages ] && is_root_cache_shared || exit
-  directory=$id-$(print_url_hash "$original")
+  cache_name=$id-$(print_url_hash "$original")
   set +f
-  set -- "$cachedir/$directory"/repodata/*primary*
-  set -- "$1" "$system_cachedir/$directory"/repodata/*primary*
+  set -- "$cachedir/$cache_name"/repodata/*primary*
+  set -- "$1" "$system_cachedir/$cache_name"/repodata/*primary*
   # shellcheck disable=SC3013 # Every supported shell has -nt.
   [ -r "$2" ] && { [ ! -e "$1" ] || [ "$2" -nt "$1" ]; } || exit
   for part in repodata solv metalink.xml mirrorlist; do
-    rm -rf "${cachedir:?}/$directory/$part" && cp -pR "$system_cachedir/$directory/$part" "$cachedir/$directory/"
+    rm -rf "${cachedir:?}/$cache_name/$part" && cp -pR "$system_cachedir/$cache_name/$part" "$cachedir/$cache_name/"
   done
 ) 2>/dev/null
 
