@@ -105,8 +105,8 @@ has_optional_metadata() ( # REPODATA
 is_configured_after() ( # FILE
   set +f
   IFS=', '
-  for directory in $reposdir; do
-    for file in "$directory"/*.repo; do
+  for repo_directory in $reposdir; do
+    for file in "$repo_directory"/*.repo; do
       # shellcheck disable=SC3013 # Every supported shell has -nt.
       if [ "$file" -nt "$1" ] && grep -qF "[$id]" "$file"; then exit 0; fi
     done
