@@ -18,7 +18,7 @@ const TRY_SCRIPT: &str = r#"mount -t tmpfs tmpfs /mnt; cd /mnt; mkdir upper work
 mount -t overlay overlay -o lowerdir=/,upperdir=upper,workdir=work all
 mount --rbind /dev all/dev; mount -t proc proc all/proc
 [ -z "$2" ] || find all/var/cache/*dnf* -name '*.xml*' -exec touch -d '1 month ago' {} +
-chroot --userspec="$1:$1" all env -i HOME="/home/$1" PATH=/usr/local/bin:/usr/bin:/usr/sbin sh -c "cd; $3" </dev/null 2>&1
+chroot --userspec="$1:$1" all env -i HOME="/home/user$1" PATH=/usr/local/bin:/usr/bin:/usr/sbin sh -c "cd; $3" </dev/null 2>&1
 printf '\n%s' $?"#;
 
 /// The name of each situation, and the first two arguments of [`TRY_SCRIPT`].
@@ -79,7 +79,7 @@ fn compare_with_and_without_hooks(manager: &PackageManager) {
         let machine = Machine::with_distribution(manager.system, &files);
         std::fs::write(machine.path("/try"), TRY_SCRIPT).unwrap();
         machine.sh(&format!(
-            "rm -f /etc/dnf/libdnf5-plugins/local.conf; install -d -o 65534 /home/0 /home/65534; rpm --initdb
+            "rm -f /etc/dnf/libdnf5-plugins/local.conf; install -d -o 65534 /home/user0 /home/user65534; rpm --initdb
              touch -d '1 year ago' /etc/yum.repos.d/*; {set_up}; {}",
             manager.refresh
         ));
