@@ -99,6 +99,10 @@ impl UpstreamClient {
         let (host, origin): (Arc<str>, _) = (url.host().into(), origin_of(&url));
         let parent = self.0.connector.parent_proxy_for(url.host());
         let forwarding_parent = parent.filter(|_| !url.is_https());
+        if forwarding_parent.is_some() {
+            // All destinations share the connections to the parent proxy, so a check when connecting is not enough.
+            self.0.connector.check_host_allowed(url.host(), url.port())?;
+        }
         let request = OutgoingRequest {
             url: &url,
             host: &host,

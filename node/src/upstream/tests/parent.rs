@@ -108,3 +108,13 @@ async fn https_through_the_parent_is_a_tunnel_with_tls_to_the_server() {
     assert!(requests[0].starts_with("CONNECT secure.example.org:443 HTTP/1.1\r\n") && requests[0].contains("dTpw"));
     assert_eq!(requests[1], "GET /a HTTP/1.1\r\nHost: secure.example.org\r\n\r\n");
 }
+
+#[tokio::test]
+async fn forbidden_destination_is_not_requested_on_an_idle_connection_to_the_parent() {
+    let parent = ScriptedServer::start(vec![vec![Respond(OK_RESPONSE), Respond(OK_RESPONSE)]]).await;
+    let client = client_with_config(&upstream_config(parent.as_parent_proxy(None)));
+    let get = |url| client.send(get_request(Url::parse(url).unwrap()));
+    read_body(get("http://example.org/").await.unwrap()).await.unwrap();
+    assert_eq!(get("http://example.org:25/").await.err().unwrap().cause_label(), "destination-forbidden");
+    assert_eq!(parent.received_requests().len(), 1);
+}
