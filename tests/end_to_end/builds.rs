@@ -125,7 +125,7 @@ impl BuildFixture {
             self.build(&"RUN true\n".repeat(steps.into()));
             start.elapsed() / u32::from(steps)
         });
-        println!("{} {when} the setup: {:.0?} for each step", self.builder, times.min().unwrap());
+        println!("{} {when} the setup: {:.2?} for each step", self.builder, times.min().unwrap());
     }
 
     fn set_up(&self) {
