@@ -6,7 +6,7 @@ use std::io::{BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
 use serde_json::{Value, json};
 
 use crate::INSTALL_DIRECTORY;
@@ -40,9 +40,12 @@ impl BuildStepArguments {
         let original = File::open(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let mut config: Value = serde_json::from_reader(BufReader::new((&original).take(CONFIG_BYTES_MAX)))?;
         let root = File::open(self.bundle.join(config["root"]["path"].as_str().context("the step has no root")?))?;
-        let has_file = |path| openat2(&root, path, OFlags::PATH, Mode::empty(), ResolveFlags::IN_ROOT).is_ok();
+        let open = |path| openat2(&root, path, OFlags::PATH, Mode::empty(), ResolveFlags::IN_ROOT);
+        // The step can run as any user.
+        let has_shell =
+            open("/bin/sh").and_then(fstat).is_ok_and(|it| Mode::from_raw_mode(it.st_mode).contains(Mode::XOTH));
         ensure!(
-            has_file("/bin/sh") && PACKAGE_MANAGERS.into_iter().any(has_file),
+            has_shell && PACKAGE_MANAGERS.into_iter().any(|path| open(path).is_ok()),
             "the image has no shell or no supported package manager"
         );
         let exclusions = match std::fs::read_to_string(format!("{INSTALL_DIRECTORY}/exclusions")) {
@@ -61,10 +64,12 @@ impl BuildStepArguments {
 
 /// Returns `None` if the hooks could reach the image or change what the step does.
 fn add_hooks(config: &mut Value, node: &str, exclusions: &str) -> Option<()> {
-    // Some shells drop variables whose names they cannot use.
+    // Some shells drop variables whose names they cannot use, and all of them interpret `OPTIND`.
     let survives_shell = |variable: &Value| {
         let name = variable.as_str().and_then(|text| text.split('=').next()).unwrap_or_default();
-        name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c == '_' || c.is_ascii_alphanumeric())
+        name != "OPTIND"
+            && name.starts_with(|c: char| !c.is_ascii_digit())
+            && name.chars().all(|c| c == '_' || c.is_ascii_alphanumeric())
     };
     let program = config["process"]["args"][0].as_str()?;
     (program == "/bin/sh" || config["process"]["env"].as_array()?.iter().all(survives_shell)).then_some(())?;
@@ -105,6 +110,7 @@ mod tests {
             ("/process/args", "make"),
             ("/process/args/0", "/dev/.buildkit_qemu_emulator"),
             ("/process/env/0", "a.b=c"),
+            ("/process/env/0", "OPTIND=z"),
             ("/mounts/0/type", "bind"),
             ("/mounts/1/destination", "/dev/"),
             ("/mounts/1/destination", "/usr"),
