@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use imirror_tests::node::{Node, imirror_binary};
+use imirror_tests::node::{Node, imirror_binary, reserve_loopback_port};
 use imirror_tests::sha256_hex;
 
 use crate::clients::run_command;
@@ -65,7 +65,11 @@ fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node()
 #[test]
 #[ignore = "needs root and tests/install-dependencies"]
 fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run() {
-    let (node, machine) = (Node::start(&[], "public_address = \"cache.example.org:3142\""), machine_with_apt());
+    // `site show` prints no commands for a loopback address.
+    let mut node =
+        Node::new(reserve_loopback_port(), &[], "").with_env_var("IMIRROR_PUBLIC_ADDRESS", "cache.example.org:3142");
+    node.run();
+    let machine = machine_with_apt();
     let shown = run_command(&mut node.command(&["site", "show"]));
     let checked = shown.lines().find(|line| line.contains("--site-key")).expect("the checked command");
     let checked = checked.replace("sudo ", "").replace("cache.example.org:3142", &node.address());
