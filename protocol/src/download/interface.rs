@@ -153,7 +153,7 @@ impl Failure {
         Self { kind: MirrorFailure::BadResponse, needs_other_mirror: false, is_outage: false };
 }
 
-/// Something that has happened to a download. Events for a transfer that has ended are ignored.
+/// An input for the scheduler. Events for a transfer that has ended are ignored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The response has begun at this offset. That is before the requested range if bytes are repeated for a
@@ -191,7 +191,7 @@ pub enum Restart {
     },
 }
 
-/// Something that the caller must do. It must also drop each transfer for which [`super::Scheduler::is_running`] has
+/// An order to the caller, which must also drop each transfer for which [`super::Scheduler::is_running`] has
 /// become false.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {

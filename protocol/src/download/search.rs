@@ -42,7 +42,7 @@ pub enum HeldLease {
     Relay,
 }
 
-/// Something that a download needs from the tracker or the coordinator.
+/// A download's request to the tracker or the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SiteRequest {
     /// Wait for an assignment, and report it.

@@ -63,7 +63,7 @@ const PACMAN: Duration = Duration::from_secs(10);
 const APT_AND_DNF: Duration = Duration::from_secs(30);
 
 const _: () = {
-    // A waiting peer survives two late signals, and a probe of a silent peer ends before its transfer fails.
+    // Two late keep-alive messages cause no timeout, and a silent peer can respond to a probe before it times out.
     assert!(is_ascending(&[PEER_KEEP_ALIVE.saturating_mul(3), PEER_RESPONSE, PEER_SILENCE, BUSY_PEER]));
     assert!(is_ascending(&[HOLDER_PAUSE.0, HOLDER_PAUSE.1, PEER_SILENCE]));
     // A repair does not look like silence.

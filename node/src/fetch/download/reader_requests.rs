@@ -11,7 +11,7 @@ use crate::content::Url;
 /// Maximum number of requests that wait for the scheduler. A reader whose request is dropped is only served later.
 const QUEUED_REQUESTS_MAX: usize = 256;
 
-/// Something that would serve a reader sooner.
+/// A range or a mirror that a reader asks the scheduler to consider.
 #[derive(PartialEq)]
 pub(super) enum ReaderRequest {
     /// The reader waits for this range, which starts beyond the first missing byte.

@@ -64,7 +64,7 @@ pub(super) struct Receiver {
     pub(super) last_fault: Option<Fault>,
 }
 
-/// Something that the receiver waits for.
+/// The origin of a stream of events: a transfer, the tracker, or else the coordinator or the readers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Job {
     Transfer(TransferId, Purpose),
@@ -236,7 +236,7 @@ impl Receiver {
         self.download.engine.rates.to_runtime_time(self.scheduler.deadline())
     }
 
-    /// Returns the next report of any job, or `None` at the scheduler's deadline. The jobs take turns.
+    /// Polls the transfers and other jobs round-robin. Returns the first event, or `None` at the scheduler's deadline.
     fn poll_jobs(&mut self, cx: &mut Context<'_>) -> Poll<Option<(Job, Report)>> {
         for _ in 0..self.jobs.len() {
             let Some((job, mut reports)) = self.jobs.pop_front() else { break };

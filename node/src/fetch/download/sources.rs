@@ -120,7 +120,7 @@ impl Sources {
         &self.mirrors
     }
 
-    /// Returns the mirrors in order of preference, with what each may do.
+    /// Returns the mirrors in order of preference, each with its [`MirrorRole`].
     pub(super) fn mirrors_with_roles(&self) -> impl Iterator<Item = Mirror> {
         self.mirrors.iter().enumerate().map(|(index, url)| Mirror {
             url: url.clone(),
@@ -251,7 +251,7 @@ impl Sources {
         }
     }
 
-    /// Holds `lease`, if there is one.
+    /// Replaces the current download lease with `lease`. Does nothing if `lease` is `None`.
     pub(super) fn hold_lease(&self, lease: Option<DownloadLease>, kind: HeldLease) {
         let previous = lease.and_then(|lease| self.state.lock().lease.replace((lease, kind)));
         drop(previous);
