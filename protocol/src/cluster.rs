@@ -398,7 +398,7 @@ impl Cluster {
             Input::Paths(paths) => paths.into_iter().for_each(|(peer, path)| self.record_round_trips(peer, path)),
             Input::Probed { peer, took } => self.record_link_speed_test(peer, took),
             Input::Downloaded { source, bytes, took } => self.record_download_rate(source, bytes, took),
-            Input::InterfaceSpeed(speed) => self.zones.capacity.interface_speed = speed,
+            Input::Interface(interface) => self.record_interface(interface),
             Input::ClientTraffic { bytes_per_second, waiting_clients } => {
                 self.zones.capacity.record_client_traffic(now, bytes_per_second, waiting_clients);
             }

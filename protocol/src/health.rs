@@ -9,6 +9,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use crate::comparison::time_for;
 use crate::download::timeouts;
 use crate::identity::{Key, NodeId, rendezvous_hash};
 use crate::popularity::{COUNTER_UNITS_PER_REQUEST, DecayingCounter};
@@ -84,6 +85,8 @@ const LATENCY_PENALTY_THRESHOLD: Duration = Duration::from_millis(10);
 const LATENCY_MEASUREMENT_TTL: Duration = Duration::from_secs(30);
 /// A peer is busy if it reports at least this load, on a scale up to 255.
 const BUSY_LOAD_MIN: u8 = 224;
+/// Sources are ranked as if each request to them had this size.
+const RANKED_REQUEST_BYTES: u64 = 1 << 20;
 /// The maximum number of peers that are ranked as sources for one download.
 const SOURCES_PER_DOWNLOAD_MAX: usize = 8;
 
@@ -197,16 +200,21 @@ impl PeerHealth {
         Key(mixed)
     }
 
-    /// Returns the best sources among `holders`, which yields each peer with its load.
+    /// Returns the best sources among `holders`, which yields each peer with its load and the rate at which its
+    /// link can send.
     pub(crate) fn best_download_sources(
         &self,
         now: Instant,
         key: Key,
-        holders: impl Iterator<Item = (NodeId, u8)>,
+        holders: impl Iterator<Item = (NodeId, u8, u64)>,
     ) -> Vec<SourcePeer> {
         let mut ranked: Vec<_> = holders
-            .filter(|(peer, _)| !self.is_banned(now, *peer))
-            .map(|(peer, load)| (self.source_sort_key(now, peer, load, key), peer, load))
+            .filter(|(peer, ..)| !self.is_banned(now, *peer))
+            .map(|(peer, load, rate)| {
+                let (is_unreliable, cost, tie_breaker) = self.source_sort_key(now, peer, load, key);
+                let time = time_for((1 + u64::from(cost)) * RANKED_REQUEST_BYTES, rate);
+                ((is_unreliable, time, tie_breaker), peer, load)
+            })
             .collect();
         ranked.sort_unstable();
         ranked.truncate(SOURCES_PER_DOWNLOAD_MAX);
@@ -259,7 +267,18 @@ mod tests {
 
     fn ranked_peers(health: &PeerHealth, now: Instant, loads: &[(u8, u8)]) -> Vec<u8> {
         let holders = loads.iter().map(|(node, load)| (NodeId([*node; 16]), *load));
-        health.best_download_sources(now, KEY, holders).iter().map(|source| source.peer.0[0]).collect()
+        health
+            .best_download_sources(now, KEY, holders.map(|(peer, load)| (peer, load, 1)))
+            .iter()
+            .map(|source| source.peer.0[0])
+            .collect()
+    }
+
+    #[test]
+    fn holder_with_a_slow_link_ranks_below_a_fast_one_that_has_some_load() {
+        let holders = [(NodeId([1; 16]), 0, 1_250_000), (NodeId([2; 16]), 128, 12_500_000)];
+        let ranked = PeerHealth::new(NodeId([0; 16])).best_download_sources(NOW, KEY, holders.into_iter());
+        assert_eq!(ranked[0].peer, NodeId([2; 16]));
     }
 
     #[test]
@@ -335,7 +354,7 @@ mod tests {
 
         fn simulate_request(&mut self, now: Instant, key: Key) {
             let mut at = now;
-            for source in self.health.best_download_sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0))) {
+            for source in self.health.best_download_sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0, 1))) {
                 let peer = source.peer.0[0];
                 self.health.request_started(now, source.peer);
                 self.request_counts[usize::from(peer)] += 1;
@@ -407,7 +426,7 @@ mod tests {
         let mut request_counts = [0u32; 4];
         for requester in 0..100u8 {
             let health = PeerHealth::new(NodeId::of_public_key(&[requester]));
-            let first = health.best_download_sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0)))[0].peer;
+            let first = health.best_download_sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0, 1)))[0].peer;
             request_counts[usize::from(first.0[0])] += 1;
         }
         assert!(request_counts.iter().all(|count| (12..40).contains(count)), "{request_counts:?}");

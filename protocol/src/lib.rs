@@ -24,6 +24,7 @@ mod identity;
 mod inventory;
 mod label;
 mod leases;
+mod link;
 mod membership;
 pub mod message;
 mod outbox;
@@ -47,6 +48,7 @@ pub use cluster::{Cluster, Config, ConnectionId, Input, MemberStatus, NodeNetwor
 pub use health::{PeerDownloadPlan, PeerRequestOutcome, SourcePeer};
 pub use identity::{Incarnation, Key, NodeId, ObjectVersion};
 pub use label::SanitisedText;
+pub use link::{NetworkInterface, WORKSTATION_UPLOAD_DIVISOR};
 pub use message::MessageTransport;
 pub use output::{Output, PeerFault};
 pub use popularity::COUNTER_UNITS_PER_REQUEST;

@@ -316,6 +316,8 @@ pub struct ZoneReport {
     pub reach: OptionalTrailingField<Option<ZoneReach>>,
     /// Whether the sender takes part in relay chains. Older senders omit this field.
     pub supports_chains: OptionalTrailingField<bool>,
+    /// Whether the sender's network interface is wireless. Older senders omit this field.
+    pub is_wireless: OptionalTrailingField<bool>,
 }
 
 /// How far a node is from the other zones, which shows whether its zone is the hub of the site's network.

@@ -272,11 +272,12 @@ impl Zones {
             is_configured: self.configured.is_some(),
             has_parent: self.view.downloads_through_other_zone(),
             weight: self.capacity.estimated_serving_mbits(now),
-            interface_speed: self.capacity.interface_speed,
+            interface_speed: self.capacity.interface.speed,
             upstream_rate: self.upstream.get(now),
             version: version.into(),
             reach: OptionalTrailingField(self.view.own_reach()),
             supports_chains: OptionalTrailingField(true),
+            is_wireless: OptionalTrailingField(self.capacity.interface.is_wireless),
         }
     }
 

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use imirror_protocol::WORKSTATION_UPLOAD_DIVISOR;
 use tokio::time::Instant;
 
 use crate::os::rate::RateLimiter;
 
-/// The permitted bytes per second for each Mbit/s of the network interface, which is half of the interface's speed.
-const BYTES_PER_SECOND_PER_MEGABIT: u64 = 62_500;
+/// The permitted bytes per second for each Mbit/s of the network interface.
+const BYTES_PER_SECOND_PER_MEGABIT: u64 = 125_000 / WORKSTATION_UPLOAD_DIVISOR;
 
 /// The speed in Mbit/s that is assumed for a network interface that reports none, as wireless interfaces do.
 const UNKNOWN_INTERFACE_MEGABITS: u32 = 100;

@@ -8,6 +8,7 @@ use core::time::Duration;
 use crate::chains::ChainInput;
 use crate::health::PeerRequestOutcome;
 use crate::identity::{Key, NodeId, ObjectVersion};
+use crate::link::NetworkInterface;
 use crate::message::{PurgeCause, PurgeTarget};
 use crate::zones::{LeaseRequestDetails, PeerPathStats};
 
@@ -98,8 +99,8 @@ pub enum Input {
         /// The duration of the transfer.
         took: Duration,
     },
-    /// The speed of this node's network interface in Mbit/s, if it reports one.
-    InterfaceSpeed(Option<u32>),
+    /// This node's network interface has been examined.
+    Interface(NetworkInterface),
     /// This node's traffic to clients during the last second.
     ClientTraffic {
         /// The rate to all clients together.

@@ -10,6 +10,7 @@ use core::time::Duration;
 use super::peers::PeerConnections;
 use super::{Cluster, PEER_SCAN_INTERVAL_MIN};
 use crate::identity::{Key, NodeId};
+use crate::link::{Link, NetworkInterface};
 use crate::message::{LinkMeasurement, Message, ZoneReport};
 use crate::output::Output;
 use crate::time::Instant;
@@ -252,6 +253,24 @@ impl Cluster {
         {
             self.out.push(Output::Probe(peer));
         }
+    }
+
+    /// Reports a changed interface at once, because an idle workstation runs no housekeeping.
+    pub(super) fn record_interface(&mut self, interface: NetworkInterface) {
+        if core::mem::replace(&mut self.zones.capacity.interface, interface) != interface {
+            self.zone_report_at = self.now;
+            self.send_due_zone_messages();
+        }
+    }
+
+    /// Returns what the network interface of `node` permits, which can be this node or a peer.
+    pub(super) fn link_of(&self, node: NodeId) -> Link {
+        let reported = |it: &ZoneReport| NetworkInterface { speed: it.interface_speed, is_wireless: it.is_wireless.0 };
+        let interface = match node == self.own {
+            true => self.zones.capacity.interface,
+            false => self.zones.zone_report_of(node).map(reported).unwrap_or_default(),
+        };
+        Link::new(interface, self.is_workstation(node))
     }
 
     fn own_zone_report(&self) -> ZoneReport {

@@ -118,6 +118,7 @@ fn example_messages() -> Vec<Message> {
             version: "1.2".into(),
             reach: OptionalTrailingField(Some(ZoneReach { zones: 2, farthest_micros: 300 })),
             supports_chains: OptionalTrailingField(true),
+            is_wireless: OptionalTrailingField(true),
         }),
         Message::Measured(EXAMPLE_NODE, LinkMeasurement::Rate(300)),
         Message::ZoneLeaseRequest(KEY, Some(EXAMPLE_NODE)),
@@ -192,6 +193,7 @@ fn messages_without_appended_fields_are_decoded() {
             Message::Zone(report) => Some(Message::Zone(ZoneReport {
                 reach: OptionalTrailingField(None),
                 supports_chains: OptionalTrailingField(false),
+                is_wireless: OptionalTrailingField(false),
                 ..report
             })),
             _ => None,

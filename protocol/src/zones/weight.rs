@@ -2,10 +2,9 @@
 //! nodes of a zone in proportion to it.
 
 use super::rates::PeakTransferRate;
+use crate::link::{ASSUMED_INTERFACE_MBITS, NetworkInterface};
 use crate::time::Instant;
 
-/// The assumed speed of an interface that reports none, such as a virtual or wireless one, in Mbit/s.
-const ASSUMED_INTERFACE_MBITS: u32 = 1000;
 /// The node's link counts as saturated if unsent data is queued for at least this many clients at once. The bottleneck
 /// is then more likely the node's link than the clients' links. A higher number would often not be reached: two clients
 /// fill the link's queue, and later clients avoid the node because its round-trip time has grown.
@@ -14,8 +13,7 @@ const WAITING_CLIENTS_FOR_SATURATION_MIN: usize = 2;
 /// The speed of this node's network interface, and the highest rates at which the node has sent data to clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServingRateEstimator {
-    /// The speed of this node's network interface in Mbit/s, if the interface reports one.
-    pub(crate) interface_speed: Option<u32>,
+    pub(crate) interface: NetworkInterface,
     sent: PeakTransferRate,
     sent_while_saturated: PeakTransferRate,
 }
@@ -34,7 +32,7 @@ impl ServingRateEstimator {
     /// If the node's link has been saturated without ever reaching half of that speed, the estimate is the highest rate
     /// reached.
     pub(crate) fn estimated_serving_mbits(&self, now: Instant) -> u32 {
-        let speed = self.interface_speed.unwrap_or(ASSUMED_INTERFACE_MBITS);
+        let speed = self.interface.speed.unwrap_or(ASSUMED_INTERFACE_MBITS);
         let reached = self.sent_while_saturated.get(now).and(self.sent.get(now));
         let reached = reached.and_then(|rate| u32::try_from(rate / 125_000).ok());
         reached.filter(|reached| *reached < speed / 2).unwrap_or(speed).max(1)

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use if_addrs::{IfAddr, Interface};
+use imirror_protocol::NetworkInterface;
 use ipnet::IpNet;
 
 use crate::os::{net, netlink};
@@ -91,12 +92,17 @@ pub fn addresses_to_advertise(listen: SocketAddr) -> Vec<SocketAddr> {
     addresses_by_preference(&all, listen, net::default_route_source_address())
 }
 
-/// Returns the speed in Mbit/s of the interface that has this node's preferred address, if the interface reports one.
-pub fn interface_speed(listen: SocketAddr) -> Option<u32> {
-    let address = addresses_to_advertise(listen).first()?.ip();
-    let interface = if_addrs::get_if_addrs().ok()?.into_iter().find(|interface| interface.ip() == address)?;
-    let speed = std::fs::read_to_string(format!("/sys/class/net/{}/speed", interface.name)).ok()?;
-    speed.trim().parse().ok().filter(|speed| *speed > 0)
+/// Describes the interface that has this node's preferred address, as far as the kernel reports it.
+pub fn describe_interface(listen: SocketAddr) -> NetworkInterface {
+    let address = addresses_to_advertise(listen).first().map(SocketAddr::ip);
+    let interface = if_addrs::get_if_addrs().into_iter().flatten().find(|interface| Some(interface.ip()) == address);
+    let Some(interface) = interface else { return NetworkInterface::default() };
+    let directory = std::path::Path::new("/sys/class/net").join(interface.name);
+    let speed = std::fs::read_to_string(directory.join("speed")).unwrap_or_default();
+    NetworkInterface {
+        speed: speed.trim().parse().ok().filter(|speed| *speed > 0),
+        is_wireless: directory.join("phy80211").exists(),
+    }
 }
 
 /// Returns whether `address` is reachable without a router or a tunnel.

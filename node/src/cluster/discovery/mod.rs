@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use crate::os::netlink::NetworkEvents;
 use crate::os::tasks;
 
-pub use interfaces::{addresses_to_advertise, interface_speed, is_on_link, lan_interfaces};
+pub use interfaces::{addresses_to_advertise, describe_interface, is_on_link, lan_interfaces};
 use remembered::MemberAddresses;
 
 /// The capacity of the queue of discovered addresses. When the queue is full, the discovery tasks wait, so no address

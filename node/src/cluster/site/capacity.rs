@@ -10,7 +10,7 @@ use imirror_protocol::Input;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{Site, SiteCallbacks};
-use crate::cluster::discovery::interface_speed;
+use crate::cluster::discovery::describe_interface;
 use crate::os::netlink::{TcpSendStats, tcp_send_stats_on_port};
 use crate::os::tasks;
 
@@ -34,7 +34,7 @@ impl Site {
         for sample in 0u64.. {
             ticks.tick().await;
             if sample.is_multiple_of(SAMPLES_PER_INTERFACE_SPEED_CHECK) {
-                self.0.feed_state_machine(Input::InterfaceSpeed(interface_speed(listen)));
+                self.0.feed_state_machine(Input::Interface(describe_interface(listen)));
             }
             let before = std::mem::replace(&mut written, callbacks.bytes_sent_to_clients());
             let earlier = previous.take();

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Site;
-use crate::cluster::discovery::interface_speed;
+use crate::cluster::discovery::describe_interface;
 use crate::cluster::links::LinkByteCounts;
 use crate::os::clock::Clock;
 
@@ -41,7 +41,7 @@ impl Site {
     pub(super) async fn watch_network(self, mut addresses: watch::Receiver<Vec<SocketAddr>>) {
         let (clock, mut traffic) = (Clock::system(), BTreeMap::new());
         loop {
-            self.0.feed_state_machine(Input::InterfaceSpeed(interface_speed(self.0.announcement.listen)));
+            self.0.feed_state_machine(Input::Interface(describe_interface(self.0.announcement.listen)));
             let (clock_before, awake_since) = (clock.now(), Instant::now());
             let has_new_address = tokio::select! {
                 () = tokio::time::sleep(NETWORK_CHECK_INTERVAL) => false,
