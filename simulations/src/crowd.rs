@@ -42,6 +42,8 @@ pub struct Machine {
     pub ignores_chains: bool,
     /// Whether the node reports that it is far ahead and very fast.
     pub exaggerates: bool,
+    /// The bytes per second that the client's mirror sends on each connection, unless it is the usual, fast mirror.
+    pub mirror_rate: Option<u64>,
     /// Whether the run ends without waiting for this machine.
     pub is_excused: bool,
     /// The bytes that the node has of each file that it has started.
@@ -60,7 +62,7 @@ pub struct CrowdOutcome {
     pub uplink: f64,
     /// The copies that the busiest node has sent.
     pub busiest_node: f64,
-    /// The most copies that have crossed a cable between switches in one direction.
+    /// The most copies that have crossed a cable between switches in one direction, or the wireless channel.
     pub busiest_cable: f64,
 }
 
@@ -146,12 +148,15 @@ impl<'a> Crowd<'a> {
     }
 
     fn move_bytes(&mut self) {
+        let step = self.hop_delay;
         let (mut flows, mut receivers, mut relayed) = (Vec::new(), Vec::new(), Vec::new());
         for (to, machine) in self.machines.iter().enumerate().filter(|(node, _)| self.world.is_responsive(*node)) {
             for (index, (file, download)) in machine.downloads.iter().enumerate() {
                 for connection in download.open_connections() {
                     let available = match connection.peer {
-                        None => u64::MAX,
+                        None => {
+                            machine.mirror_rate.map_or(u64::MAX, |rate| connection.range.start + rate * step / SECOND)
+                        }
                         Some(peer) if self.world.is_responsive(peer) => self.machines[peer].received[*file],
                         Some(_) => 0,
                     };
@@ -164,7 +169,6 @@ impl<'a> Crowd<'a> {
                 }
             }
         }
-        let step = self.hop_delay;
         self.change_lan(|lan| lan.share(step, &mut flows));
         for (flow, (index, id)) in flows.iter().zip(receivers) {
             let machine = &mut self.machines[flow.to];
@@ -213,8 +217,17 @@ impl<'a> Crowd<'a> {
             };
             machine.received.push(0);
             let (joins_chain, lease_details) = (!machine.ignores_chains, LeaseRequestDetails::default());
-            let request =
-                DownloadRequest { node, key, size, has_digest: true, joins_chain, replica_of: None, lease_details };
+            let mirror = Key(u128::from(machine.mirror_rate.unwrap_or(0)).to_le_bytes());
+            let request = DownloadRequest {
+                node,
+                key,
+                size,
+                mirror,
+                has_digest: true,
+                joins_chain,
+                replica_of: None,
+                lease_details,
+            };
             machine.downloads.push((file, Download::new(self.world, request)));
             self.advance_downloads(node, None);
         }

@@ -248,6 +248,7 @@ impl World {
             node,
             key,
             size,
+            mirror: Key([0; 16]),
             has_digest,
             joins_chain: has_digest
                 && cause == DownloadCause::Client

@@ -19,6 +19,8 @@ pub(crate) struct DownloadRequest {
     pub(crate) node: usize,
     pub(crate) key: Key,
     pub(crate) size: u64,
+    /// The hash of the origin of the client's mirror.
+    pub(crate) mirror: Key,
     pub(crate) has_digest: bool,
     pub(crate) joins_chain: bool,
     /// The peer whose copy is replicated, if no client has requested the file.
@@ -71,7 +73,7 @@ pub(crate) struct Connection {
 
 impl Download {
     pub(crate) fn new(world: &World, request: DownloadRequest) -> Self {
-        let DownloadRequest { node, key, size, joins_chain, replica_of, .. } = request;
+        let DownloadRequest { node, key, size, mirror, joins_chain, replica_of, .. } = request;
         let holders = world.nodes[node].cluster.as_ref().map(|it| it.plan_download_from_peers(key)).unwrap_or_default();
         let properties = DownloadProperties {
             kind: if replica_of.is_some() { DownloadKind::Replica } else { DownloadKind::Shared },
@@ -81,7 +83,7 @@ impl Download {
         };
         let search = SourceSearch::for_first_request(key, joins_chain, &holders);
         let mut scheduler = Scheduler::new(properties, search, replica_of.map(Source::Peer), Some(0..size));
-        scheduler.add_mirror(Key([0; 16]), MirrorRole::Own);
+        scheduler.add_mirror(mirror, MirrorRole::Own);
         Self {
             request,
             scheduler,

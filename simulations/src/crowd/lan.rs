@@ -1,5 +1,5 @@
 //! Switches and cables with a finite speed. Each room has a switch, and a cable to the switch of room 0, which has the
-//! uplink. Every cable carries its rate in each direction.
+//! uplink. Every cable carries its rate in each direction. Wireless machines share one channel for both directions.
 
 use crate::world::{Micros, SECOND};
 
@@ -13,7 +13,8 @@ const SHARING_ROUNDS: usize = 3;
 #[derive(Clone, Debug)]
 pub struct Lan {
     rooms: Vec<usize>,
-    /// The uplink, then the sending and the receiving direction of each node's cable, and then those of each room's.
+    is_wireless: Vec<bool>,
+    /// The uplink, the sending and the receiving direction of each node's cable and then of each room's, and the channel.
     links: Vec<Link>,
 }
 
@@ -38,16 +39,22 @@ pub(super) struct Flow {
 }
 
 impl Lan {
-    /// Creates a network in which all cables and the uplink have the same rate. `rooms` yields the room of each node.
+    /// Creates a network in which all cables, the channel and the uplink have the same rate. `rooms` yields the room of each node.
     pub fn new(rate: u64, rooms: impl IntoIterator<Item = usize>) -> Self {
         let rooms: Vec<usize> = rooms.into_iter().collect();
         let cables = rooms.len() + rooms.iter().max().map_or(0, |last| last + 1);
-        Self { rooms, links: vec![Link { rate, ..Link::default() }; 1 + 2 * cables] }
+        let links = vec![Link { rate, ..Link::default() }; 2 + 2 * cables];
+        Self { is_wireless: vec![false; rooms.len()], rooms, links }
     }
 
     /// Changes the rates at which `node` can send and receive.
     pub fn limit_node(&mut self, node: usize, sending: u64, receiving: u64) {
         (self.links[1 + 2 * node].rate, self.links[2 + 2 * node].rate) = (sending, receiving);
+    }
+
+    /// Moves `node` to the wireless channel.
+    pub fn make_wireless(&mut self, node: usize) {
+        self.is_wireless[node] = true;
     }
 
     /// Changes the rate of the uplink.
@@ -59,8 +66,7 @@ impl Lan {
         self.links[0].rate
     }
 
-    /// Returns the bytes of files that the uplink, the busiest node and the busiest direction of a room's cable have
-    /// sent.
+    /// Returns the bytes of files that the uplink, the busiest node and the busiest shared link have sent.
     pub(super) fn counters(&self) -> [u64; 3] {
         let carried: Vec<u64> = self.links.iter().map(|link| link.carried).collect();
         let (nodes, rooms) = carried[1..].split_at(2 * self.rooms.len());
@@ -70,8 +76,12 @@ impl Lan {
     fn path(&self, from: Option<usize>, to: usize) -> impl Iterator<Item = usize> + use<> {
         let (source, target) = (from.map_or(0, |from| self.rooms[from]), self.rooms[to]);
         let cable = |room: usize| (source != target && room != 0).then_some(1 + 2 * (self.rooms.len() + room));
-        let first = from.map_or(0, |from| 1 + 2 * from);
-        [Some(first), cable(source), cable(target).map(|sending| sending + 1), Some(2 + 2 * to)].into_iter().flatten()
+        let port = |node: usize, direction| match self.is_wireless[node] {
+            true => self.links.len() - 1,
+            false => direction + 2 * node,
+        };
+        let first = from.map_or(0, |from| port(from, 1));
+        [Some(first), cable(source), cable(target).map(|sending| sending + 1), Some(port(to, 2))].into_iter().flatten()
     }
 
     /// Charges a control message to its links, and returns the time that it waits in their queues.
