@@ -67,7 +67,7 @@ pub struct SourcePeer {
     pub peer: NodeId,
     /// If the peer sends nothing for this long, send the same request to the next peer as well (a hedged request).
     pub hedge_after: Duration,
-    /// Whether the peer reports so high a load that its present rate says little about its usual one.
+    /// Whether the peer reports a busy CPU or link, so that its present rate says little about its usual one.
     pub is_busy: bool,
 }
 

@@ -318,6 +318,8 @@ pub struct ZoneReport {
     pub supports_chains: OptionalTrailingField<bool>,
     /// Whether the sender's network interface is wireless. Older senders omit this field.
     pub is_wireless: OptionalTrailingField<bool>,
+    /// Whether the sender's clients are taking most of its link. Older senders omit this field.
+    pub is_link_busy: OptionalTrailingField<bool>,
 }
 
 /// How far a node is from the other zones, which shows whether its zone is the hub of the site's network.

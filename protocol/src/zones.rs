@@ -278,6 +278,7 @@ impl Zones {
             reach: OptionalTrailingField(self.view.own_reach()),
             supports_chains: OptionalTrailingField(true),
             is_wireless: OptionalTrailingField(self.capacity.interface.is_wireless),
+            is_link_busy: OptionalTrailingField(self.capacity.is_link_busy(now)),
         }
     }
 

@@ -119,6 +119,7 @@ fn example_messages() -> Vec<Message> {
             reach: OptionalTrailingField(Some(ZoneReach { zones: 2, farthest_micros: 300 })),
             supports_chains: OptionalTrailingField(true),
             is_wireless: OptionalTrailingField(true),
+            is_link_busy: OptionalTrailingField(true),
         }),
         Message::Measured(EXAMPLE_NODE, LinkMeasurement::Rate(300)),
         Message::ZoneLeaseRequest(KEY, Some(EXAMPLE_NODE)),
@@ -194,6 +195,7 @@ fn messages_without_appended_fields_are_decoded() {
                 reach: OptionalTrailingField(None),
                 supports_chains: OptionalTrailingField(false),
                 is_wireless: OptionalTrailingField(false),
+                is_link_busy: OptionalTrailingField(false),
                 ..report
             })),
             _ => None,

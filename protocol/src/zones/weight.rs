@@ -1,6 +1,8 @@
 //! Estimates the rate at which a node can send to its clients. This rate is the node's weight: clients choose among the
 //! nodes of a zone in proportion to it.
 
+use core::time::Duration;
+
 use super::rates::PeakTransferRate;
 use crate::link::{ASSUMED_INTERFACE_MBITS, NetworkInterface};
 use crate::time::Instant;
@@ -10,12 +12,16 @@ use crate::time::Instant;
 /// fill the link's queue, and later clients avoid the node because its round-trip time has grown.
 const WAITING_CLIENTS_FOR_SATURATION_MIN: usize = 2;
 
+/// How long a link counts as busy after clients have last filled it. That outlasts the rates which peers have measured.
+const BUSY_LINK_TTL: Duration = Duration::from_secs(3);
+
 /// The speed of this node's network interface, and the highest rates at which the node has sent data to clients.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServingRateEstimator {
     pub(crate) interface: NetworkInterface,
     sent: PeakTransferRate,
     sent_while_saturated: PeakTransferRate,
+    busy_until: Instant,
 }
 
 impl ServingRateEstimator {
@@ -26,6 +32,15 @@ impl ServingRateEstimator {
         if waiting_clients >= WAITING_CLIENTS_FOR_SATURATION_MIN {
             self.sent_while_saturated.record(now, bytes_per_second);
         }
+        if waiting_clients > 0 && bytes_per_second / 125_000 >= u64::from(self.estimated_serving_mbits(now)).div_ceil(2)
+        {
+            self.busy_until = now + BUSY_LINK_TTL;
+        }
+    }
+
+    /// Returns whether waiting clients have just taken at least half of the link, so that peers get less than usual.
+    pub(crate) fn is_link_busy(&self, now: Instant) -> bool {
+        now < self.busy_until
     }
 
     /// Returns the estimated rate at which this node can serve clients, in Mbit/s. The estimate is the interface speed.
@@ -42,6 +57,15 @@ impl ServingRateEstimator {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn link_is_busy_for_a_while_after_clients_have_filled_it() {
+        let (mut capacity, now) = (ServingRateEstimator::default(), Instant::default());
+        capacity.record_client_traffic(now, 2_500_000, 1);
+        assert!(!capacity.is_link_busy(now), "one slow client does not fill the link");
+        capacity.record_client_traffic(now, 100_000_000, 1);
+        assert!(capacity.is_link_busy(now) && !capacity.is_link_busy(now + BUSY_LINK_TTL));
+    }
 
     #[test]
     fn weight_drops_only_after_saturation_and_recovers_with_a_faster_transfer() {
