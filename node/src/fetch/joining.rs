@@ -155,7 +155,7 @@ impl Fetcher {
             self.join_pending(SharedFetchKey::OwnSources { content: fetch.key, url: fetch.url.key_hash() }, fetch);
         let (fetcher, fetch, has_joined) = (self.clone(), fetch.clone(), shared.joined().is_some());
         let work = async move {
-            fetcher.fetch_from_mirrors(&fetch, &fetcher.sources_for(&fetch)).await.refuse_new_top_level()
+            fetcher.fetch_from_mirrors(&fetch, &fetcher.sources_for(&fetch), None).await.refuse_new_top_level()
         };
         (shared.run(work.boxed()).await.unwrap_or_else(FetchOutcome::Failed), has_joined)
     }

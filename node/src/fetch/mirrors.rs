@@ -1,7 +1,9 @@
 //! Fetches from upstream mirrors with hedged requests. Mirrors are tried in a consistent order. If a mirror is slow to
-//! respond, the next mirror is tried in parallel, and the first usable response wins.
+//! respond, the next mirror is tried in parallel, and the first usable response wins. A node in another zone can
+//! be one further candidate.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -12,7 +14,8 @@ use imirror_protocol::download::timeouts;
 
 use super::response::{MirrorResults, unverifiable_status_error};
 use super::{
-    BufferedResponse, CachingPolicy, FetchOutcome, FetchRequest, Fetcher, SharedComponents, SourceOutcome, Sources,
+    BufferedResponse, CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, SharedComponents, SourceOutcome,
+    Sources,
 };
 use crate::content::{Digest, Url, is_same_origin};
 use crate::family::ContentClass;
@@ -48,12 +51,20 @@ pub(super) struct MirrorResponse {
 
 type ResumablePartial = Option<Arc<PartialObject>>;
 
+/// The result of the first request to one candidate.
+enum Attempt<'a> {
+    Mirror(&'a Url, Result<Box<MirrorResponse>, Fault>),
+    OtherZone(Option<Arc<Download>>),
+}
+
 impl Fetcher {
-    /// Tries the mirrors until one gives a usable response.
+    /// Tries the mirrors until one gives a usable response. Another zone is tried at the index `place_of_other_zone`,
+    /// if upstream has been silent or unreachable until then.
     pub(super) fn fetch_from_mirrors<'a>(
         &'a self,
         fetch: &'a FetchRequest,
         sources: &'a Sources,
+        place_of_other_zone: Option<usize>,
     ) -> BoxFuture<'a, SourceOutcome> {
         async move {
             // Without validators, revalidate with a HEAD request: a package with the same name and length counts as
@@ -69,27 +80,40 @@ impl Fetcher {
                 return FetchOutcome::Revalidated.into();
             }
             let partial = find_resumable_download(&self.components().store, fetch).await;
-            let request_from = |source: &'a Url| {
-                let partial = partial.clone();
-                async move { (self.fetch_from_mirror(fetch, source, partial).await, source) }.boxed()
+            let has_reached_upstream = AtomicBool::new(false);
+            let request_from = |mirror: &'a Url| {
+                let response = self.fetch_from_mirror(fetch, mirror, partial.clone());
+                response.map(|response| Attempt::Mirror(mirror, response.map(Box::new))).boxed()
             };
-            let mut responses =
-                HedgedAttempts::new(timeouts::MIRROR_RESPONSE, sources.mirrors().iter().map(request_from));
+            let mut candidates: Vec<_> = sources.mirrors().iter().map(request_from).collect();
+            if let Some(index) = place_of_other_zone {
+                let request = async {
+                    let is_needed = !has_reached_upstream.load(Ordering::Relaxed);
+                    Attempt::OtherZone(if is_needed { self.fetch_from_other_zone(fetch).await } else { None })
+                };
+                candidates.insert(index, request.boxed());
+            }
+            let mut attempts = HedgedAttempts::new(timeouts::MIRROR_RESPONSE, candidates);
             let mut results = MirrorResults::default();
             let timer = |delay| fetch.requester.wait_until_late(delay);
-            while let Some((received, source)) =
-                renewing_lease_while_queued(fetch, sources, responses.next_with_timer(timer)).await
+            while let Some(attempt) = renewing_lease_while_queued(fetch, sources, attempts.next_with_timer(timer)).await
             {
-                match received {
-                    Ok(received) => {
+                match attempt {
+                    Attempt::Mirror(mirror, Ok(response)) => {
                         if let Some(outcome) =
-                            self.evaluate_mirror_response(fetch, sources, source, received, &mut results).await
+                            self.evaluate_mirror_response(fetch, sources, mirror, *response, &mut results).await
                         {
                             return outcome;
                         }
                     }
-                    Err(fault) => results.record_failure(fault),
+                    Attempt::Mirror(_, Err(fault)) => results.record_failure(fault),
+                    Attempt::OtherZone(Some(download)) => {
+                        download.adopt_lease(sources.take_lease());
+                        return FetchOutcome::Downloading(download).into();
+                    }
+                    Attempt::OtherZone(None) => continue,
                 }
+                has_reached_upstream.store(!results.is_upstream_unreachable(), Ordering::Relaxed);
             }
             self.outcome_after_all_mirrors(fetch, sources, results).await
         }

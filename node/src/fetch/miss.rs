@@ -7,6 +7,7 @@ use super::download::waiting_relay_timeout;
 use super::peers::{PeerStageResult, UpstreamAccessLeases};
 use super::{FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
 use crate::content::Url;
+use crate::os::hedge::HedgedAttempts;
 
 impl Fetcher {
     /// Fetches repository content, or joins a pending fetch of the same content. Also returns whether a pending fetch
@@ -22,21 +23,16 @@ impl Fetcher {
     pub(crate) fn fetch_from_sources<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, SourceOutcome> {
         async move {
             let sources = self.sources_for(fetch);
-            let mut leases = UpstreamAccessLeases::default();
-            if fetch.plan.may_use_peers {
-                let upstream_fallback = self.fetch_upstream_if_peer_is_silent(fetch.clone());
-                leases = tokio::select! {
-                    biased;
-                    result = self.fetch_or_revalidate_via_peers(fetch, &sources) => match result {
-                        PeerStageResult::Obtained(outcome) => return outcome,
-                        PeerStageResult::UseUpstream(leases) => leases,
-                    },
-                    outcome = upstream_fallback => return outcome.into(),
-                };
-            }
+            let result = if fetch.plan.may_use_peers { self.run_peer_stage(fetch, &sources).await } else { None };
+            let mut leases = match result {
+                Some(PeerStageResult::Obtained(outcome)) => return outcome,
+                Some(PeerStageResult::UseUpstream(leases)) => leases,
+                None => UpstreamAccessLeases::default(),
+            };
             // The wait for other nodes was not upstream's silence.
             fetch.requester.record_activity();
-            let mut outcome = self.fetch_from_mirrors_or_other_zone(fetch, &sources).await;
+            let other_zone = self.place_of_other_zone(fetch, sources.mirrors());
+            let mut outcome = self.fetch_from_mirrors(fetch, &sources, other_zone).await;
             match &mut outcome {
                 SourceOutcome::Final(outcome) => leases.report_revalidated_version(fetch, outcome),
                 SourceOutcome::NewTopLevel(next) => next.lease.take_over(leases),
@@ -64,19 +60,31 @@ impl Fetcher {
             .with_lease_details(fetch.download_lease_details())
     }
 
-    /// Requests the content from upstream once the peer that is downloading it has been silent for too long. The future
-    /// resolves only if upstream delivers the content, so that the caller otherwise keeps waiting for the peer.
-    async fn fetch_upstream_if_peer_is_silent(&self, fetch: FetchRequest) -> FetchOutcome {
+    /// Tries the peers, and also upstream once they have been silent for too long. The request to a silent peer stays
+    /// open, because a slow mirror will respond to that peer's earlier request first.
+    async fn run_peer_stage(&self, fetch: &mut FetchRequest, sources: &Sources) -> Option<PeerStageResult> {
+        let original = fetch.clone();
+        let peers = self.fetch_or_revalidate_via_peers(fetch, sources).map(Some).boxed();
+        let upstream = self.fetch_past_peers(&original).map(|outcome| outcome.map(PeerStageResult::obtained)).boxed();
+        let mut attempts = HedgedAttempts::new(waiting_relay_timeout(&original.url), [peers, upstream]);
         // The peer downloads a pipeline in order, so an early request is not late yet.
-        fetch.requester.wait_until_due().await;
-        tokio::time::sleep(waiting_relay_timeout(&fetch.url)).await;
-        if fetch.cached.is_none() && !self.components().downloads.is_downloading(&fetch.key) {
-            match self.fetch_from_mirrors(&fetch, &self.sources_for(&fetch)).await.refuse_new_top_level() {
-                outcome @ FetchOutcome::Downloading(_) => return outcome,
-                outcome @ FetchOutcome::Unshared(_, status) if status.is_success() => return outcome,
-                _ => {}
+        let timer = |delay| original.requester.wait_until_due().then(move |()| tokio::time::sleep(delay));
+        loop {
+            if let Some(result) = attempts.next_with_timer(timer).await? {
+                return Some(result);
             }
         }
-        std::future::pending().await
+    }
+
+    /// Requests the content from upstream without the lease. Returns `None` unless upstream delivers it.
+    async fn fetch_past_peers(&self, fetch: &FetchRequest) -> Option<FetchOutcome> {
+        if fetch.cached.is_some() || self.components().downloads.is_downloading(&fetch.key) {
+            return None;
+        }
+        match self.fetch_from_mirrors(fetch, &self.sources_for(fetch), None).await.refuse_new_top_level() {
+            outcome @ FetchOutcome::Downloading(_) => Some(outcome),
+            outcome @ FetchOutcome::Unshared(_, status) if status.is_success() => Some(outcome),
+            _ => None,
+        }
     }
 }

@@ -46,7 +46,7 @@ pub(super) enum PeerStageResult {
 }
 
 impl PeerStageResult {
-    fn obtained(outcome: FetchOutcome) -> Self {
+    pub(super) fn obtained(outcome: FetchOutcome) -> Self {
         Self::Obtained(outcome.into())
     }
 

@@ -59,6 +59,11 @@ impl MirrorResults {
         slot.get_or_insert(fault);
     }
 
+    /// Returns whether a mirror was unreachable, and none has refused the request.
+    pub(super) fn is_upstream_unreachable(&self) -> bool {
+        self.unreachable_error.is_some() && self.error_response.is_none()
+    }
+
     /// Returns the error that justifies serving stale content: upstream is unreachable or sent an invalid response.
     fn reason_to_serve_stale(&self) -> Option<Fault> {
         let invalid_response = self.other_error.as_ref().filter(|fault| fault.error_source == ErrorSource::Upstream);

@@ -5,10 +5,7 @@
 //! uplink has failed downloads through any zone that has its own uplink.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use http::StatusCode;
 use http::header::USER_AGENT;
 use imirror_protocol::transfer::DelegatedDownload;
@@ -16,7 +13,7 @@ use imirror_protocol::wire::BoundedBytes;
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId};
 
 use super::download::{PeerCandidate, PeerScope};
-use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher, SourceOutcome, Sources};
+use super::{ContentForPeer, Download, FetchOutcome, FetchRequest, Fetcher};
 use crate::cluster::description::{ObjectMetadata, decode_object_metadata, encode_object_metadata};
 use crate::content::{KeyHash, Url};
 use crate::family::{ContentClass, DigestOrigin, VersionSelector, classify_url, package_manager_for_user_agent};
@@ -27,9 +24,8 @@ use crate::store::CachedResponseHead;
 use crate::telemetry::reasons::DOWNLOAD_SOURCE_LOG_TARGET;
 use crate::upstream::Requester;
 
-/// If upstream has not responded within this time, the file is also requested from a node in another network zone,
-/// which may have a working uplink.
-const OTHER_ZONE_FALLBACK_DELAY: Duration = Duration::from_secs(5);
+/// Another zone is tried after this many silent mirrors, so that it can respond before pacman gives up.
+const MIRRORS_BEFORE_OTHER_ZONE_MAX: usize = 2;
 
 impl FetchRequest {
     /// Returns the cache key of the URL, under which a node that does not know the digest requests this package.
@@ -122,64 +118,22 @@ impl Fetcher {
             .then_some(fetch)
     }
 
-    /// Like [`Self::fetch_from_mirrors`], but falls back to another zone if upstream is unreachable or does not
-    /// respond.
-    pub(super) fn fetch_from_mirrors_or_other_zone<'a>(
-        &'a self,
-        fetch: &'a FetchRequest,
-        sources: &'a Sources,
-    ) -> BoxFuture<'a, SourceOutcome> {
-        let components = self.components();
-        if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() || !components.site.has_multiple_zones() {
-            return self.fetch_from_mirrors(fetch, sources);
+    /// Returns the place of another zone among `mirrors`, or `None` if `fetch` may not use one. It comes first if
+    /// this node is known to have no route to upstream.
+    pub(super) fn place_of_other_zone(&self, fetch: &FetchRequest, mirrors: &[Url]) -> Option<usize> {
+        let (site, upstreams) = (&self.components().site, &self.components().upstreams);
+        if !fetch.plan.may_fall_back_to_other_zone || fetch.cached.is_some() || !site.has_multiple_zones() {
+            return None;
         }
-        async move {
-            // A detour would send the file over the link without leaving a copy in the other zone.
-            let detour = fetch.sources.first().and_then(|it| components.upstreams.detour_server(it.host(), it.port()));
-            if fetch.plan.may_delegate
-                && detour.is_some_and(|server| components.site.is_in_other_zone(server))
-                && let Some(download) = self.fetch_from_other_zone(fetch).await
-            {
-                download.adopt_lease(sources.take_lease());
-                return FetchOutcome::Downloading(download).into();
-            }
-            let is_down =
-                sources.mirrors().iter().all(|source| components.upstreams.known_outage_error(source).is_some());
-            let upstream_failed = tokio::sync::Notify::new();
-            let other_zone = async {
-                let delay = if is_down { Duration::ZERO } else { OTHER_ZONE_FALLBACK_DELAY };
-                let _ = tokio::time::timeout(delay, upstream_failed.notified()).await;
-                self.fetch_from_other_zone(fetch).await
-            };
-            let mut other_zone = std::pin::pin!(other_zone.fuse());
-            let mut has_other_zone_failed = false;
-            let mut upstream = self.fetch_from_mirrors(fetch, sources);
-            let download = loop {
-                tokio::select! {
-                    outcome = &mut upstream => {
-                        if has_other_zone_failed || !is_upstream_unreachable(&outcome) {
-                            return outcome;
-                        }
-                        upstream_failed.notify_one();
-                        match other_zone.as_mut().await {
-                            Some(download) => break download,
-                            None => return outcome,
-                        }
-                    }
-                    download = &mut other_zone => match download {
-                        Some(download) => break download,
-                        None => has_other_zone_failed = true,
-                    },
-                }
-            };
-            drop(upstream);
-            download.adopt_lease(sources.take_lease());
-            FetchOutcome::Downloading(download).into()
-        }
-        .boxed()
+        // A detour would send the file over the link without leaving a copy in the other zone.
+        let detour = fetch.sources.first().and_then(|it| upstreams.detour_server(it.host(), it.port()));
+        let has_far_detour = fetch.plan.may_delegate && detour.is_some_and(|server| site.is_in_other_zone(server));
+        let is_down = mirrors.iter().all(|mirror| upstreams.known_outage_error(mirror).is_some());
+        Some(if has_far_detour || is_down { 0 } else { mirrors.len().min(MIRRORS_BEFORE_OTHER_ZONE_MAX) })
     }
 
-    async fn fetch_from_other_zone(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
+    /// Starts a download from a node in another zone, which has the file or may have a working uplink.
+    pub(super) async fn fetch_from_other_zone(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         let site = &self.components().site;
         let delegate = site.fallback_node_in_other_zone(&fetch.key).filter(|_| fetch.plan.may_delegate);
         let delegate = delegate.map(|peer| PeerCandidate {
@@ -256,8 +210,4 @@ impl Fetcher {
             details => format!("{} in zone {}", site.node_display_name(peer), details.zone),
         }
     }
-}
-
-fn is_upstream_unreachable(outcome: &SourceOutcome) -> bool {
-    matches!(outcome, SourceOutcome::Final(FetchOutcome::Failed(fault)) if fault.is_upstream_unreachable())
 }

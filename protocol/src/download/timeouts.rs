@@ -41,7 +41,7 @@ pub const STALLED_RELAY: Duration = Duration::from_secs(30);
 /// A client gets an untrusted peer's bytes unverified if the file has not been verified within this time.
 pub const UNTRUSTED_COPY: Duration = Duration::from_secs(5);
 
-/// The next mirror gets the same request if a mirror sends no response headers within this time.
+/// The next mirror, or else another zone, gets the same request if a mirror sends no response headers within this time.
 pub const MIRROR_RESPONSE: Duration = Duration::from_secs(3);
 
 /// A client turns to its own mirror if a download from another client's mirror is silent for this long.
