@@ -3,6 +3,7 @@
 //! The nodes that download a file at the same time form a chain. The first node, the *leader*, gets the file as it
 //! would if it were alone: from the peers that have it, through a server or another zone, or from upstream with the
 //! download lease. Every other node reads from its predecessor, so each link carries one copy in each direction.
+//! Nodes with faster links come first. A source whose link can serve the whole crowd faster than a chain does so.
 //!
 //! One node, the *tracker*, arranges all chains. Each zone has one tracker for its servers and one for its
 //! workstations, so a server never waits behind a workstation. The tracker is the same for all files, because a slow
@@ -16,7 +17,8 @@
 //! |---|---|
 //! | `reporter.rs` | reports this node's downloads to the tracker, and passes the tracker's assignments on |
 //! | `tracker.rs` | collects the reports, and repairs the chains |
-//! | `chain.rs` | the order of the nodes for one file, and the source of each |
+//! | `chain.rs` | the order of the nodes for one file |
+//! | `chain/sources.rs` | the source of each of those nodes |
 //! | `relays.rs` | what the tracker remembers about each node from file to file |
 //! | `rooms.rs` | finds an order that rarely crosses the cables between switches |
 

@@ -1,5 +1,4 @@
-//! The order of the nodes that download one file, and the source of each. A node reads only from a node before it or
-//! from one whose download has ended, so no cycle can form.
+//! The order of the nodes that download one file. Nodes that can send faster come first.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -9,10 +8,12 @@ use core::time::Duration;
 use super::messages::{Assignment, ChainEvent, DownloadProgress, LeaderSource};
 use super::relays::Relays;
 use super::{REPORT_INTERVAL, SILENCE_TIMEOUT};
-use crate::comparison::{TRIAL_SHARE_DIVISOR, bytes_in};
-use crate::download::timeouts;
+use crate::comparison::{TRIAL_SHARE_DIVISOR, bytes_in, is_clearly_faster};
 use crate::identity::NodeId;
+use crate::link::Link;
 use crate::time::Instant;
+
+mod sources;
 
 /// The longest time for which a node is made to wait while a newcomer before it catches up.
 const WAIT_FOR_NEWCOMER_MAX: Duration = Duration::from_secs(1);
@@ -30,14 +31,12 @@ const FINISHED_NODES_MAX: usize = 4;
 /// After this many of its sources have failed, a node is told to lead.
 const FAILED_SOURCES_MAX: usize = 4;
 
-/// After this many downloads in a row have ended without a byte, all nodes are told to lead. The file is probably
-/// missing, and the last node would otherwise learn that only after each of the others had asked upstream in turn.
-const EMPTY_DOWNLOADS_MAX: u8 = 2;
-
 #[derive(Debug)]
 pub(super) struct Chain {
     pub(super) members: Vec<Member>,
-    /// The nodes that have most recently cached the file, newest first.
+    /// The link of the best source in the site but outside the chain: a holder, or a server that downloads for others.
+    outside_source: Option<Link>,
+    /// The nodes that have cached the file: those with the fastest links, and among them the newest first.
     finished: VecDeque<NodeId>,
     /// The node that was last told to lead, unless it has cached the file.
     last_leader: Option<NodeId>,
@@ -54,6 +53,8 @@ pub(super) struct Member {
     pub(super) progress: DownloadProgress,
     /// What the node is doing, as far as the tracker knows. `None` means that it is waiting for an assignment.
     pub(super) assignment: Option<Assignment>,
+    /// The rate at which a wired predecessor could send, if the node reads from a shared source instead.
+    pub(super) bypassed_rate: Option<u64>,
     failed_sources: Vec<NodeId>,
     has_failed_a_reader: bool,
     has_reported_progress: bool,
@@ -73,11 +74,12 @@ impl Member {
         self.progress.received.saturating_sub(other.progress.received)
     }
 
-    /// Returns whether this node's lead over `other` took it longer than `time` to download.
+    /// Returns whether `other` needs longer than `time` to catch up with this node.
     fn is_ahead_by(&self, time: Duration, other: &Self, relays: &Relays) -> bool {
         let relay = relays.get(self.node);
-        let tolerated = bytes_in(time, relay.best_rate / relay.downloads.max(1)).max(IN_FLIGHT_BYTES);
-        relay.best_rate > 0 && self.lead_over(other) > tolerated
+        let rate = relay.best_rate.min(relays.get(other.node).expected_rate());
+        relay.best_rate > 0
+            && self.lead_over(other) > bytes_in(time, rate / relay.downloads.max(1)).max(IN_FLIGHT_BYTES)
     }
 
     /// Returns whether `other` can replace this node as the leader cheaply. A new leader downloads the former leader's
@@ -97,10 +99,9 @@ impl Member {
         own.saturating_sub(others) <= IN_FLIGHT_BYTES.max(self.progress.size / TRIAL_SHARE_DIVISOR)
     }
 
-    /// Returns a sort key that puts healthy nodes first, then slow readers and slow senders by their rates, and then
-    /// failed nodes. A reader may have been slow only because of such a sender.
+    /// Returns a sort key that puts the fastest relays first, and failed nodes last.
     fn standing(&self, relays: &Relays) -> impl Ord + use<> {
-        (self.has_failed_a_reader, relays.get(self.node).demotion.map(|it| (it.is_for_sending, Reverse(it.rate))))
+        (self.has_failed_a_reader, Reverse(relays.get(self.node).expected_rate()))
     }
 
     fn accepts_source(&self, node: NodeId) -> bool {
@@ -110,13 +111,14 @@ impl Member {
 
 impl Chain {
     /// Creates the chain for the first report about a file.
-    pub(super) fn new(now: Instant, event: ChainEvent) -> Self {
+    pub(super) fn new(now: Instant, event: ChainEvent, outside_source: Option<Link>) -> Self {
         // A node that already follows another comes from a tracker that has failed. The other nodes are about to
         // report too, and one of them already leads.
         let is_inherited = matches!(event, ChainEvent::Joined(Some(Assignment::Follow(_))));
         let settles_at = if is_inherited { now + 2 * REPORT_INTERVAL } else { now };
         Self {
             members: Vec::new(),
+            outside_source,
             finished: VecDeque::new(),
             last_leader: None,
             empty_downloads: 0,
@@ -144,7 +146,7 @@ impl Chain {
                 || !self.finished.is_empty()
                 || self.members.iter().any(|member| member.progress.received > 0);
             self.empty_downloads = if has_bytes { 0 } else { self.empty_downloads.saturating_add(1) };
-            return self.record_end(node, is_stored);
+            return self.record_end(node, is_stored, relays);
         }
         if progress.received > 0 {
             self.empty_downloads = 0;
@@ -155,6 +157,7 @@ impl Chain {
                 node,
                 progress,
                 assignment: None,
+                bypassed_rate: None,
                 failed_sources,
                 has_failed_a_reader: false,
                 has_reported_progress: false,
@@ -180,7 +183,8 @@ impl Chain {
                 // The new assignment overrides any that is still on its way to the node.
                 member.assignment = None;
                 self.finished.clear();
-                let was_leader_slow = relays.get(self.members[0].node).demotion.is_some();
+                let was_leader_slow =
+                    relays.get(self.members[0].node).expected_rate() < relays.get(node).expected_rate();
                 self.members[..=index].rotate_right(1);
                 if was_leader_slow {
                     self.rearrange(Duration::ZERO, relays);
@@ -193,11 +197,12 @@ impl Chain {
         self.put_leaders_source_first();
     }
 
-    fn record_end(&mut self, node: NodeId, is_stored: bool) {
+    fn record_end(&mut self, node: NodeId, is_stored: bool, relays: &Relays) {
         self.members.retain(|member| member.node != node);
         if is_stored {
             self.last_leader.take_if(|leader| *leader == node);
             self.finished.push_front(node);
+            self.finished.make_contiguous().sort_by_key(|node| Reverse(relays.get(*node).link.send_rate));
             self.finished.truncate(FINISHED_NODES_MAX);
         }
     }
@@ -237,16 +242,23 @@ impl Chain {
         let stays_ahead = |member: &Member| match member.standing(relays).cmp(&standing) {
             Ordering::Less => true,
             Ordering::Equal => distance(member) <= own_distance || member.is_ahead_by(wait, &new, relays),
-            Ordering::Greater => {
-                distance(member) == 0
-                    && member.leads()
-                    && !member.has_failed_a_reader
-                    && !member.can_hand_lead_to(&new, relays)
-            }
+            Ordering::Greater => distance(member) == 0 && member.leads() && self.keeps_lead(member, &new, relays),
         };
         let index = self.members.iter().rposition(stays_ahead).map_or(0, |index| index + 1);
         self.members.insert(index, new);
         index
+    }
+
+    /// Returns whether `leader` stays first although `faster` is the better relay. A change repeats bytes on the
+    /// uplink unless the site has the file, and gains nothing while the uplink is slower than the leader's link.
+    fn keeps_lead(&self, leader: &Member, faster: &Member, relays: &Relays) -> bool {
+        let relay = relays.get(leader.node);
+        let has_better_source = self.outside_source.is_some_and(|source| source.send_rate > relay.expected_rate());
+        let is_fast_enough =
+            relay.demotion.is_none() && relay.rate.is_some_and(|rate| is_clearly_faster(relay.link.send_rate, rate));
+        !leader.has_failed_a_reader
+            && !has_better_source
+            && (is_fast_enough || !leader.can_hand_lead_to(faster, relays))
     }
 
     /// Sorts the nodes again, after their positions or demotions have changed. No healthy node is made to wait for
@@ -255,59 +267,6 @@ impl Chain {
         for member in core::mem::take(&mut self.members) {
             self.insert(member, wait, relays);
         }
-    }
-
-    /// Gives each node its source, and returns the assignments that have changed. `is_crowded` tells whether several
-    /// nodes are downloading. A lone node leads, so that it can read from several peers at once.
-    pub(super) fn assign(&mut self, now: Instant, is_crowded: bool, relays: &Relays) -> Vec<(NodeId, Assignment)> {
-        let mut changes = Vec::new();
-        if now < self.settles_at {
-            return changes;
-        }
-        for index in 0..self.members.len() {
-            let Member { node, assignment: before, .. } = self.members[index];
-            let assignment = match self.source_for(index, is_crowded, relays) {
-                Some(source) => Assignment::Follow(source),
-                None if self.members[index].leads() => continue,
-                None if index > 0 => Assignment::Lead { replaces: None },
-                None => Assignment::Lead { replaces: self.last_leader.replace(node).filter(|former| *former != node) },
-            };
-            if before != Some(assignment) {
-                self.members[index].assignment = Some(assignment);
-                changes.push((node, assignment));
-            }
-        }
-        changes
-    }
-
-    fn source_for(&self, index: usize, is_crowded: bool, relays: &Relays) -> Option<NodeId> {
-        if self.empty_downloads >= EMPTY_DOWNLOADS_MAX {
-            return None;
-        }
-        let (member, predecessors) = (&self.members[index], &self.members[..index]);
-        let is_healthy = |node: NodeId| !relays.is_doubtful_source(node, member.node);
-        // A source whose download has ended still sends the rest. If it cannot, its reader reports that. A
-        // demoted reader moves on, because it would take bandwidth from the nodes that have overtaken it.
-        if let Some(Assignment::Follow(source)) = member.assignment
-            && (predecessors.last().is_some_and(|it| it.node == source)
-                || self.index_of(source).is_none() && is_healthy(source) && (index == 0 || is_healthy(member.node)))
-        {
-            return Some(source);
-        }
-        let is_usable = |source: &&Member| {
-            member.assignment == Some(Assignment::Follow(source.node))
-                || member.accepts_source(source.node) && !member.is_ahead_by(timeouts::CHAIN_REPAIR, source, relays)
-        };
-        let finished = || {
-            let position = relays.get(member.node).position;
-            let usable = self.finished.iter().copied().filter(|node| member.accepts_source(*node) && is_healthy(*node));
-            usable.min_by_key(|node| position.wrapping_sub(relays.get(*node).position))
-        };
-        let running = predecessors.iter().rev().find(is_usable).map(|source| source.node);
-        running
-            .filter(|source| is_healthy(*source))
-            .or_else(|| finished().filter(|_| is_crowded && !member.leads()))
-            .or(running)
     }
 
     /// Returns each reader with its source, and the number of bytes that the source has but the reader lacks.

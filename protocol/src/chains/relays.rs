@@ -7,6 +7,7 @@ use core::time::Duration;
 use super::SILENCE_TIMEOUT;
 use crate::comparison::is_clearly_faster;
 use crate::identity::NodeId;
+use crate::link::Link;
 use crate::time::Instant;
 
 /// How long a slow node stays at the end of the chains. Trying it again costs the other nodes about a second.
@@ -22,8 +23,14 @@ const POSITION_TTL: Duration = Duration::from_secs(4 * 24 * 3600);
 /// The maximum number of nodes that a tracker remembers.
 const RELAYS_MAX: usize = 4096;
 
+/// A reader of a shared source returns to the chain after this many reviews in a row have found it slow.
+const SLOW_REVIEWS_MAX: u8 = 4;
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Relay {
+    pub(super) link: Link,
+    /// The number of reviews in a row at which a shared source was clearly slower than a predecessor could be.
+    slow_reviews: u8,
     /// The node's place on the ring along which all chains run. It starts as the node's address.
     pub(super) position: u128,
     /// When the node stops counting as downloading, unless it reports again.
@@ -73,13 +80,19 @@ impl Relays {
         self.0.iter().filter(move |(_, relay)| now < relay.active_until).map(|(node, _)| *node)
     }
 
-    pub(super) fn record_report(&mut self, now: Instant, node: NodeId, address: u128, rate: Option<u64>) {
+    pub(super) fn record_report(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        (address, link): (u128, Link),
+        rate: Option<u64>,
+    ) {
         if self.0.len() >= RELAYS_MAX && !self.0.contains_key(&node) {
             return;
         }
         let relay = self.0.entry(node).or_insert(Relay { position: address, ..Relay::default() });
         relay.expire(now);
-        relay.active_until = now + SILENCE_TIMEOUT;
+        (relay.link, relay.active_until) = (link, now + SILENCE_TIMEOUT);
         if let Some(rate) = rate {
             relay.is_speeding_up = relay.rate.is_some_and(|before| rate.saturating_sub(before) > before / 8);
             let sustained = rate.min(relay.rate.replace(rate).unwrap_or(0));
@@ -146,9 +159,29 @@ impl Relays {
 }
 
 impl Relay {
+    /// Returns the rate at which the node will probably relay. A slow sender counts less than its measured rate, so that
+    /// it comes after the readers that it has slowed down.
+    pub(super) fn expected_rate(&self) -> u64 {
+        let measured = self.demotion.map(|it| if it.is_for_sending { it.rate / 2 } else { it.rate });
+        measured.unwrap_or(u64::MAX).min(self.link.send_rate)
+    }
+
+    /// Compares the node's rate with that of the predecessor which it bypasses. The speeds of the interfaces do not show
+    /// a slow cable or disk, which a chain would use only once.
+    pub(super) fn review_shared_source(&mut self, bypassed_rate: u64) {
+        let is_slow = self.rate.is_some_and(|rate| is_clearly_faster(bypassed_rate, rate));
+        self.slow_reviews = if is_slow { self.slow_reviews.saturating_add(1) } else { 0 };
+    }
+
+    pub(super) const fn is_slow_at_shared_source(&self) -> bool {
+        self.slow_reviews >= SLOW_REVIEWS_MAX
+    }
+
     fn expire(&mut self, now: Instant) {
         self.demotion.take_if(|demotion| now >= demotion.until);
-        self.rate.take_if(|_| now >= self.active_until);
+        if now >= self.active_until {
+            (self.rate, self.slow_reviews) = (None, 0);
+        }
         if now.since(self.active_until) >= RATE_TTL {
             *self = Self { position: self.position, active_until: self.active_until, ..Self::default() };
         }

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::identity::{Key, NodeId};
+use crate::link::{Link, NetworkInterface};
 use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::time::Instant;
@@ -18,6 +19,10 @@ const START: Instant = Instant::from_micros(0);
 
 const fn node(number: u8) -> NodeId {
     NodeId([number; 16])
+}
+
+fn place(number: u8) -> (u128, Link) {
+    (number.into(), Link::default())
 }
 
 /// Returns a reporter that has reported one new download to node 0.
@@ -72,7 +77,7 @@ fn nodes_do_not_take_turns_to_request_a_missing_file() {
     let mut new_leaders_after = |number: u8, event| {
         let mut report = waiting_reporter().0.take_report(START, node(1), Duration::ZERO);
         report.events = BoundedVec::truncated([(report.events[0].0, event)]);
-        tracker.handle_report(START, node(number), number.into(), &report);
+        tracker.handle_report(START, node(number), place(number), &report, |_| None);
         let plans = core::iter::from_fn(|| tracker.poll_plan(START));
         plans.filter(|(_, plan)| matches!(plan.assignments[..], [(_, Assignment::Lead { .. })])).count()
     };
@@ -85,13 +90,14 @@ fn nodes_do_not_take_turns_to_request_a_missing_file() {
 #[test]
 fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
     for (size, leader) in [(260_000, 0), (50_000_000, 1)] {
-        let (mut relays, mut chain) = (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None)));
-        relays.record_report(START, node(0), 0, Some(1000));
+        let (mut relays, mut chain) =
+            (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None), None));
+        relays.record_report(START, node(0), place(0), Some(1000));
         relays.record_slow_sender(START, node(0), node(1));
         for number in 0..2 {
             let progress = DownloadProgress { key: KEY, size, received: 0, source: None };
             chain.record(START, node(number), (progress, ChainEvent::Joined(None)), &relays);
-            chain.assign(START, true, &relays);
+            chain.assign(START, 3, &relays);
         }
         assert_eq!(chain.members[0].node, node(leader));
     }
@@ -105,7 +111,12 @@ proptest! {
     #[test]
     fn arbitrary_reports_leave_no_node_waiting_or_in_a_cycle(
         steps in prop::collection::vec((0u8..6, 0u8..12, any_amount(), any_amount(), any_amount(), 0u8..12), 0..60),
+        speeds in prop::array::uniform12(prop::option::of(prop::sample::select(&[10, 1000, u32::MAX][..]))),
     ) {
+        let link = |number: u8| {
+            let speed = speeds[usize::from(number)];
+            Link::new(NetworkInterface { speed, is_wireless: speed.is_none() }, true)
+        };
         let (mut tracker, mut now) = (Tracker::default(), START);
         let mut running: BTreeMap<NodeId, Option<Assignment>> = BTreeMap::new();
         for (number, kind, size, received, rate, other) in steps {
@@ -127,7 +138,8 @@ proptest! {
                 rate: Some(rate),
                 round_trips: BoundedVec::truncated([(node(other), size as u32)]),
             };
-            tracker.handle_report(now, node(number), number.into(), &report);
+            let outside_source = |_| (kind > 5).then(|| link(other));
+            tracker.handle_report(now, node(number), (number.into(), link(number)), &report, outside_source);
             tracker.run_due_timers(now);
             while let Some((node, plan)) = tracker.poll_plan(now) {
                 running.extend(plan.assignments.iter().map(|(_, assignment)| (node, Some(*assignment))));
@@ -146,7 +158,7 @@ proptest! {
 #[test]
 fn reader_that_was_slow_avoids_its_source_and_is_restored_when_that_source_is_demoted() {
     let mut relays = relays::Relays::default();
-    (0..3).for_each(|number| relays.record_report(START, node(number), 0, None));
+    (0..3).for_each(|number| relays.record_report(START, node(number), place(0), None));
     relays.record_slow_hop(START, node(1), node(2));
     assert_eq!([0, 2].map(|reader| relays.is_doubtful_source(node(1), node(reader))), [false, true]);
     relays.record_slow_hop(START, node(0), node(1));
@@ -155,12 +167,12 @@ fn reader_that_was_slow_avoids_its_source_and_is_restored_when_that_source_is_de
 
 #[test]
 fn all_readers_leave_a_slow_leader_when_one_of_them_takes_the_lead() {
-    let (mut relays, mut chain) = (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None)));
+    let (mut relays, mut chain) = (relays::Relays::default(), chain::Chain::new(START, ChainEvent::Joined(None), None));
     let progress = |received| DownloadProgress { key: KEY, size: 50_000_000, received, source: None };
     for (number, received) in [(0, 20_000_000), (1, 0), (2, 0)] {
-        relays.record_report(START, node(number), number.into(), None);
+        relays.record_report(START, node(number), place(number), None);
         chain.record(START, node(number), (progress(received), ChainEvent::Joined(None)), &relays);
-        chain.assign(START, true, &relays);
+        chain.assign(START, 3, &relays);
     }
     relays.record_slow_sender(START, node(0), node(1));
     chain.record(START, node(1), (progress(0), ChainEvent::TookLead), &relays);

@@ -24,6 +24,7 @@ use super::{REPORT_INTERVAL, SURVEY_PING_TIMEOUT};
 use crate::comparison::{RATE_TTL, REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster};
 use crate::download::timeouts;
 use crate::identity::{Key, NodeId};
+use crate::link::Link;
 use crate::time::Instant;
 use crate::wire::BoundedVec;
 
@@ -81,10 +82,18 @@ struct UnsentPlan {
 }
 
 impl Tracker {
-    /// Handles a report from `node`, whose address is a first guess of its place in the network.
-    pub(crate) fn handle_report(&mut self, now: Instant, node: NodeId, address: u128, report: &ChainReport) {
+    /// Handles a report from `node`, whose address is a first guess of its place in the network. `outside_source` returns
+    /// the fastest link from which a node could get a file without a chain and without using the uplink itself.
+    pub(crate) fn handle_report(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        (address, link): (u128, Link),
+        report: &ChainReport,
+        outside_source: impl Fn(Key) -> Option<Link>,
+    ) {
         self.review_at.get_or_insert(now + REPORT_INTERVAL);
-        self.relays.record_report(now, node, address, report.rate);
+        self.relays.record_report(now, node, (address, link), report.rate);
         let plan = self.unsent.entry(node).or_default();
         if let Some((survey, _)) = &mut self.survey {
             // Each node starts with its next report. If all pinged at once, they would measure the queue of their pings.
@@ -98,7 +107,8 @@ impl Tracker {
             if event == ChainEvent::TookLead {
                 self.record_new_leader(now, progress.key, node);
             }
-            let chain = self.chains.entry(progress.key).or_insert_with(|| Chain::new(now, event));
+            let chain =
+                self.chains.entry(progress.key).or_insert_with(|| Chain::new(now, event, outside_source(progress.key)));
             chain.record(now, node, (progress, event), &self.relays);
             changed.extend((event != ChainEvent::Running).then_some(progress.key));
         }
@@ -146,6 +156,7 @@ impl Tracker {
         }
         self.review_at = Some(now + REPORT_INTERVAL);
         self.count_downloads();
+        self.review_shared_sources();
         self.find_lagging_readers(now);
         if now >= self.next_repair_at {
             self.repair(now);
@@ -158,10 +169,10 @@ impl Tracker {
     }
 
     fn assign_sources(&mut self, now: Instant, keys: BTreeSet<Key>) {
-        let is_crowded = self.is_crowded(now);
+        let crowd = if keys.is_empty() { 0 } else { self.relays.active(now).count() as u64 };
         for key in keys {
             let Some(chain) = self.chains.get_mut(&key) else { continue };
-            for (node, assignment) in chain.assign(now, is_crowded, &self.relays) {
+            for (node, assignment) in chain.assign(now, crowd, &self.relays) {
                 self.unsent.entry(node).or_default().assignments.insert(key, assignment);
             }
         }
@@ -171,6 +182,12 @@ impl Tracker {
         let members = || self.chains.values().flat_map(|chain| &chain.members);
         members().for_each(|member| self.relays.update(member.node, |relay| relay.downloads = 0));
         members().for_each(|member| self.relays.update(member.node, |relay| relay.downloads += 1));
+    }
+
+    fn review_shared_sources(&mut self) {
+        let members = self.chains.values().flat_map(|chain| &chain.members);
+        let readers: BTreeMap<_, _> = members.filter_map(|member| Some((member.node, member.bypassed_rate?))).collect();
+        readers.into_iter().for_each(|(node, rate)| self.relays.update(node, |relay| relay.review_shared_source(rate)));
     }
 
     fn find_lagging_readers(&mut self, now: Instant) {
@@ -219,7 +236,10 @@ impl Tracker {
             let (is_source_behind, source) = (self.lagging.contains_key(source), self.relays.get(*source));
             // A source that has fallen behind may have become slow itself.
             let source_rate = source.rate.filter(|_| is_source_behind).unwrap_or(source.best_rate);
-            self.relays.get(*reader).demotion.or(source.demotion).is_none() && is_clearly_faster(source_rate, *rate)
+            let reader = self.relays.get(*reader);
+            // The order already accounts for the links.
+            let expected = source_rate.min(source.link.send_rate).min(reader.link.send_rate);
+            reader.demotion.or(source.demotion).is_none() && is_clearly_faster(expected, *rate)
         };
         if let Some((_, reader, source)) = self.measured_hops(now).filter(is_slow).min() {
             self.relays.record_slow_hop(now, source, reader);
@@ -276,6 +296,8 @@ impl Tracker {
                 && leader.rate_at_leader_swap.is_none_or(|earlier| is_clearly_faster(earlier, rate))
                 && first.remaining_bytes() > bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, rate / leader.downloads.max(1))
                 && successor.demotion.is_none()
+                && successor.link.send_rate >= leader.link.send_rate
+                && !second.leads()
                 && !is_clearly_faster(rate, successor.rate.unwrap_or(0))
                 && first.can_hand_lead_to(second, &self.relays)
         };

@@ -6,6 +6,7 @@ use core::net::IpAddr;
 use super::Cluster;
 use crate::chains::{ChainInput, ChainPlan, ChainReport, LeaderSource};
 use crate::identity::{Key, NodeId, rendezvous_hash};
+use crate::link::Link;
 use crate::message::Message;
 use crate::time::Instant;
 
@@ -30,8 +31,19 @@ impl Cluster {
 
     pub(super) fn handle_chain_report(&mut self, from: NodeId, report: &ChainReport) {
         if self.is_workstation(from) == self.config.is_workstation {
-            self.chain_tracker.handle_report(self.now, from, self.address_as_number(from), report);
+            let (mut tracker, place) =
+                (core::mem::take(&mut self.chain_tracker), (self.address_as_number(from), self.link_of(from)));
+            tracker.handle_report(self.now, from, place, report, |key| self.source_outside_chain(key));
+            self.chain_tracker = tracker;
         }
+    }
+
+    /// Returns the link of the fastest holder of `key` in this zone, or else of the server that would download it.
+    fn source_outside_chain(&self, key: Key) -> Option<Link> {
+        let peers = self.replicas.peers_probably_with_key(key.short_hash());
+        let near = peers.filter(|peer| self.is_live_and_connected(*peer) && !self.is_in_other_zone(*peer));
+        let links = near.chain(self.has_cached(key).then_some(self.own)).map(|holder| self.link_of(holder));
+        links.max_by_key(|link| link.send_rate).or_else(|| Some(self.link_of(self.delegated_server(key)?)))
     }
 
     pub(super) fn handle_chain_plan(&mut self, from: NodeId, plan: &ChainPlan) {

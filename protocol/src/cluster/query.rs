@@ -294,7 +294,7 @@ impl Cluster {
             .filter(|peer| *peer != requester)
     }
 
-    fn is_live_and_connected(&self, peer: NodeId) -> bool {
+    pub(super) fn is_live_and_connected(&self, peer: NodeId) -> bool {
         self.is_live_member(peer) && self.peers.has_sent_hello(peer)
     }
 

@@ -48,17 +48,19 @@ impl Cluster {
             || self.is_workstation(peer) && self.is_in_other_zone(peer)
     }
 
-    /// Returns the source for a download that needs no lease, in a site with workstations.
-    pub(super) fn route_without_lease(&self, key: Key, details: LeaseRequestDetails) -> Option<DownloadRoute> {
-        // A workstation downloads through a server of its zone, which then has the file while the workstation is off.
+    /// Returns the server of this zone that downloads `key` for this node, if this node is a workstation. The server
+    /// then has the file while the workstation is off.
+    pub(super) fn delegated_server(&self, key: Key) -> Option<NodeId> {
         let can_download_for_others = |node: &NodeId| {
             !self.is_workstation(*node) && self.zones.zone_report_of(*node).is_some() && !self.avoids_source(*node)
         };
         let servers = self.zones.view.coordinators.iter().copied().filter(can_download_for_others);
-        if self.config.is_workstation
-            && details.can_delegate
-            && let Some(server) = coordinator_for_key(key, servers)
-        {
+        self.config.is_workstation.then(|| coordinator_for_key(key, servers))?
+    }
+
+    /// Returns the source for a download that needs no lease, in a site with workstations.
+    pub(super) fn route_without_lease(&self, key: Key, details: LeaseRequestDetails) -> Option<DownloadRoute> {
+        if let Some(server) = self.delegated_server(key).filter(|_| details.can_delegate) {
             return Some(DownloadRoute::Parent(server));
         }
         // The caller has not tried the peers that have the file only under its URL, if they had not been pinged yet.
