@@ -20,6 +20,7 @@
 //! | `chain.rs` | the order of the nodes for one file |
 //! | `chain/sources.rs` | the source of each of those nodes |
 //! | `relays.rs` | what the tracker remembers about each node from file to file |
+//! | `turns.rs` | lets one follower at a time try sources outside the chain |
 //! | `rooms.rs` | finds an order that rarely crosses the cables between switches |
 
 use core::time::Duration;
@@ -32,6 +33,7 @@ mod rooms;
 #[cfg(test)]
 mod tests;
 mod tracker;
+mod turns;
 
 pub use messages::{Assignment, ChainEvent, ChainPlan, ChainReport, DownloadProgress, LeaderSource};
 pub use reporter::ChainInput;

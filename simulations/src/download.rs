@@ -94,7 +94,11 @@ impl Download {
             has_peer_readers: false,
             has_failed: false,
             upstream_requests: 0,
-            inputs: Vec::from_iter(joins_chain.then_some(Input::Chain(ChainInput::Join { key, size: Some(size) }))),
+            inputs: Vec::from_iter(joins_chain.then_some(Input::Chain(ChainInput::Join {
+                key,
+                size: Some(size),
+                mirror: Some(mirror),
+            }))),
         }
     }
 

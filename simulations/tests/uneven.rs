@@ -130,3 +130,18 @@ fn slow_majority_holds_nobody_back() {
     Site { workstations: &fast_first, ..SITE }.assert(28.0, ONCE, |crowd| start_in_turn(crowd, |it| it % 3 == 0));
     Site { workstations: &slow_first, ..SITE }.assert(20.0, ONCE, |crowd| start_in_turn(crowd, |it| it % 3 == 2));
 }
+
+#[test]
+fn all_nodes_benefit_from_the_fast_mirror_of_the_last() {
+    Site { servers: &[100; 4], files: &[1], ..SITE }.assert(26.0, ONCE, |crowd| {
+        start_in_turn(crowd, |_| true);
+        crowd.machines[..3].iter_mut().for_each(|machine| machine.mirror_rate = Some(2 * MEGABIT));
+    });
+}
+
+#[test]
+fn trials_of_many_equal_mirrors_cost_little() {
+    Site { servers: &[100; 16], uplink: 10, ..SITE }.assert(9.0, 1.08, |crowd| {
+        crowd.machines.iter_mut().zip(100..).for_each(|(machine, rate)| machine.mirror_rate = Some(rate * MEGABIT));
+    });
+}

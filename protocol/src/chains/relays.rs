@@ -6,7 +6,7 @@ use core::time::Duration;
 
 use super::SILENCE_TIMEOUT;
 use crate::comparison::is_clearly_faster;
-use crate::identity::NodeId;
+use crate::identity::{Key, NodeId};
 use crate::link::Link;
 use crate::time::Instant;
 
@@ -33,6 +33,10 @@ pub(super) struct Relay {
     slow_reviews: u8,
     /// The node's place on the ring along which all chains run. It starts as the node's address.
     pub(super) position: u128,
+    /// The hash of the origin of its client's mirror.
+    pub(super) mirror: Option<Key>,
+    /// When the node began to download without a pause.
+    pub(super) active_since: Instant,
     /// When the node stops counting as downloading, unless it reports again.
     active_until: Instant,
     /// The current rate of all the node's downloads together.
@@ -180,10 +184,11 @@ impl Relay {
     fn expire(&mut self, now: Instant) {
         self.demotion.take_if(|demotion| now >= demotion.until);
         if now >= self.active_until {
-            (self.rate, self.slow_reviews) = (None, 0);
+            (self.rate, self.slow_reviews, self.active_since) = (None, 0, now);
         }
         if now.since(self.active_until) >= RATE_TTL {
-            *self = Self { position: self.position, active_until: self.active_until, ..Self::default() };
+            *self =
+                Self { position: self.position, active_since: now, active_until: self.active_until, ..Self::default() };
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::identity::{Key, NodeId};
 use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::time::Instant;
-use crate::wire::BoundedVec;
+use crate::wire::{BoundedVec, OptionalTrailingField};
 
 /// A download that gets no assignment within this time leads. The tracker relays files too, so its responses can wait
 /// in a full queue.
@@ -48,6 +48,8 @@ pub enum ChainInput {
         key: Key,
         /// The file's size in bytes, if it is known.
         size: Option<u64>,
+        /// The hash of the origin of the client's mirror.
+        mirror: Option<Key>,
     },
     /// The peer that the download was told to follow has failed. The response is an [`Output::Assigned`].
     SourceFailed(Key, NodeId),
@@ -91,6 +93,7 @@ pub(crate) struct Reporter {
 
 #[derive(Debug)]
 struct OwnDownload {
+    mirror: Option<Key>,
     progress: DownloadProgress,
     assignment: Option<Assignment>,
     assignment_count: u32,
@@ -128,7 +131,7 @@ impl Reporter {
             self.follows_until = now + SILENCE_TIMEOUT;
         }
         match input {
-            ChainInput::Join { key, size } => self.join(now, key, size, out),
+            ChainInput::Join { key, size, mirror } => self.join(now, key, size, mirror, out),
             ChainInput::SourceFailed(key, peer) => self.report_failure(key, peer),
             ChainInput::TookLead(key) => {
                 let Some(download) = self.downloads.get_mut(&key) else { return };
@@ -146,7 +149,7 @@ impl Reporter {
         }
     }
 
-    fn join(&mut self, now: Instant, key: Key, size: Option<u64>, out: &mut Outbox) {
+    fn join(&mut self, now: Instant, key: Key, size: Option<u64>, mirror: Option<Key>, out: &mut Outbox) {
         if self.downloads.len() >= CHAINED_DOWNLOADS_MAX {
             return out.push(Output::Assigned { key, assignment: LEAD });
         }
@@ -155,6 +158,7 @@ impl Reporter {
             self.samples = VecDeque::from([(now, self.received_bytes)]);
         }
         let mut download = OwnDownload {
+            mirror,
             progress: DownloadProgress { key, size: size.unwrap_or(0), received: 0, source: None },
             assignment: None,
             assignment_count: 0,
@@ -261,7 +265,9 @@ impl Reporter {
         (self.is_report_due, self.is_tracker_outdated) = (!self.events.is_empty(), false);
         let round_trips =
             if self.survey_started_at.is_none() { core::mem::take(&mut self.round_trips) } else { Vec::new() };
-        ChainReport { events, rate: self.rate.take(), round_trips: BoundedVec::truncated(round_trips) }
+        let longest = self.downloads.values().max_by_key(|it| it.progress.size.saturating_sub(it.progress.received));
+        let mirror = OptionalTrailingField(longest.and_then(|download| download.mirror));
+        ChainReport { events, rate: self.rate.take(), round_trips: BoundedVec::truncated(round_trips), mirror }
     }
 
     /// Carries out a plan, if it comes from this node's tracker. A peer that `is_usable` rejects counts as a failed

@@ -28,7 +28,7 @@ fn place(number: u8) -> (u128, Link) {
 /// Returns a reporter that has reported one new download to node 0.
 fn waiting_reporter() -> (Reporter, Outbox) {
     let (mut reporter, mut out) = (Reporter::default(), Outbox::default());
-    reporter.handle(START, ChainInput::Join { key: KEY, size: None }, &mut out);
+    reporter.handle(START, ChainInput::Join { key: KEY, size: None, mirror: None }, &mut out);
     reporter.take_report(START, node(0), Duration::ZERO);
     (reporter, out)
 }
@@ -137,6 +137,7 @@ proptest! {
                 events: BoundedVec::truncated([(progress, event)]),
                 rate: Some(rate),
                 round_trips: BoundedVec::truncated([(node(other), size as u32)]),
+                mirror: crate::wire::OptionalTrailingField(Some(Key([other; 16]))),
             };
             let outside_source = |_| (kind > 5).then(|| link(other));
             tracker.handle_report(now, node(number), (number.into(), link(number)), &report, outside_source);

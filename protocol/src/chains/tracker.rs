@@ -20,8 +20,9 @@ use super::chain::{Chain, IN_FLIGHT_BYTES};
 use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, LeaderSource};
 use super::relays::Relays;
 use super::rooms::{Survey, SurveyResult};
+use super::turns::{TIME_BEFORE_TURN, Turns, reader_with_untried_mirror};
 use super::{REPORT_INTERVAL, SURVEY_PING_TIMEOUT};
-use crate::comparison::{RATE_TTL, REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster};
+use crate::comparison::{REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster};
 use crate::download::timeouts;
 use crate::identity::{Key, NodeId};
 use crate::link::Link;
@@ -40,14 +41,6 @@ const SETTLING_TIME: Duration = Duration::from_secs(1);
 /// The interval between surveys starts at the first value, and doubles up to the second while the crowd lasts.
 const SURVEY_INTERVALS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(60));
 
-/// The length of one reader's turn to compare its predecessors with upstream. If all readers compared, the trials of a
-/// large crowd would add up to more than the file.
-const COMPARISON_TURN: Duration = Duration::from_secs(3);
-
-/// A reader compares only after it has been behind one source for this long. Its own measurement would otherwise include
-/// the pause that a change of the chain has caused.
-const LAG_BEFORE_COMPARISON: Duration = Duration::from_secs(2);
-
 /// The number of files for which one node gives up the lead at the same rate. One small file may show no difference.
 const LEADER_SWAPS_MAX: u8 = 3;
 
@@ -62,7 +55,7 @@ pub(crate) struct Tracker {
     next_survey_at: Instant,
     survey_interval: Duration,
     next_repair_at: Instant,
-    next_turn_at: Instant,
+    turns: Turns,
     review_at: Option<Instant>,
     unsent: BTreeMap<NodeId, UnsentPlan>,
 }
@@ -94,6 +87,7 @@ impl Tracker {
     ) {
         self.review_at.get_or_insert(now + REPORT_INTERVAL);
         self.relays.record_report(now, node, (address, link), report.rate);
+        self.relays.update(node, |relay| relay.mirror = report.mirror.0.or(relay.mirror));
         let plan = self.unsent.entry(node).or_default();
         if let Some((survey, _)) = &mut self.survey {
             // Each node starts with its next report. If all pinged at once, they would measure the queue of their pings.
@@ -133,7 +127,7 @@ impl Tracker {
             assignments: BoundedVec::truncated(assignments),
             invitation,
             is_alone: !self.is_crowded(now),
-            may_compare: now < self.relays.get(node).compares_until && self.has_lasting_lag(now, node),
+            may_compare: now < self.relays.get(node).compares_until,
             starts_survey,
         };
         Some((node, plan))
@@ -161,6 +155,7 @@ impl Tracker {
         if now >= self.next_repair_at {
             self.repair(now);
         }
+        self.offer_turn(now);
         self.assign_sources(now, self.chains.keys().copied().collect());
     }
 
@@ -246,8 +241,6 @@ impl Tracker {
             self.rearrange_chains(now, Duration::ZERO);
         } else if let Some(key) = self.find_untried_leader() {
             self.invite_second_node_to_lead(now, key);
-        } else if now >= self.next_turn_at {
-            self.start_comparison_turn(now);
         }
     }
 
@@ -320,20 +313,15 @@ impl Tracker {
         self.next_repair_at = now + SETTLING_TIME;
     }
 
-    fn has_lasting_lag(&self, now: Instant, reader: NodeId) -> bool {
-        self.lagging.get(&reader).is_some_and(|lag| now.since(lag.since) >= LAG_BEFORE_COMPARISON)
-    }
-
-    /// Lets the slowest of the readers that no repair can help find out whether upstream would be much faster.
-    fn start_comparison_turn(&mut self, now: Instant) {
-        let is_due = |node: NodeId| {
-            let last = self.relays.get(node).compares_until;
-            self.has_lasting_lag(now, node) && (last == Instant::default() || now.since(last) >= RATE_TTL)
+    fn offer_turn(&mut self, now: Instant) {
+        // A repair that has only just been made may still help.
+        let is_stuck = |reader: &NodeId| {
+            now >= self.next_repair_at
+                && self.lagging.get(reader).is_some_and(|lag| now.since(lag.since) >= TIME_BEFORE_TURN)
         };
-        if let Some((_, reader, _)) = self.measured_hops(now).filter(|(_, reader, _)| is_due(*reader)).min() {
-            self.next_turn_at = now + COMPARISON_TURN;
-            self.relays.update(reader, |relay| relay.compares_until = now + COMPARISON_TURN);
-            self.unsent.entry(reader).or_default();
-        }
+        let slowest_first: BTreeSet<_> = self.measured_hops(now).filter(|(_, reader, _)| is_stuck(reader)).collect();
+        let untried = reader_with_untried_mirror(now, self.chains.values(), &self.relays);
+        let candidates = untried.into_iter().chain(slowest_first.into_iter().map(|(_, reader, _)| reader));
+        self.turns.offer(now, candidates, &mut self.relays);
     }
 }

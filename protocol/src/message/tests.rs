@@ -135,6 +135,7 @@ fn example_messages() -> Vec<Message> {
             )]),
             rate: Some(7),
             round_trips: BoundedVec::truncated([(OTHER_NODE, 9)]),
+            mirror: OptionalTrailingField(Some(KEY)),
         }),
         Message::ChainPlan(ChainPlan {
             assignments: BoundedVec::truncated([(KEY, Assignment::Follow(OTHER_NODE))]),
@@ -198,12 +199,18 @@ fn messages_without_appended_fields_are_decoded() {
                 is_link_busy: OptionalTrailingField(false),
                 ..report
             })),
+            Message::ChainReport(report) => {
+                Some(Message::ChainReport(ChainReport { mirror: OptionalTrailingField(None), ..report }))
+            }
             _ => None,
         })
         .collect();
     let parse_hex_line = |line: &str| {
-        let node: String = EXAMPLE_NODE.0.iter().map(|byte| format!("{byte:02x}")).collect();
-        let hex = line.replace("<node>", &node);
+        let plain = |id: [u8; 16]| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = line
+            .replace("<node>", &plain(EXAMPLE_NODE.0))
+            .replace("<other>", &plain(OTHER_NODE.0))
+            .replace("<key>", &plain(KEY.0));
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect::<Vec<u8>>()
     };
     let golden: Vec<Vec<u8>> = include_str!("golden_before.txt").lines().map(parse_hex_line).collect();

@@ -53,7 +53,7 @@ impl LinkState {
 impl Site {
     /// Adds a download of `size` bytes to the chain for `key`. Returns `None` if this node has no peers, is already in
     /// that chain, or is in too many chains.
-    pub fn join_chain(&self, key: &KeyHash, size: Option<u64>) -> Option<ChainLink> {
+    pub fn join_chain(&self, key: &KeyHash, size: Option<u64>, mirror: Option<Key>) -> Option<ChainLink> {
         if self.has_no_peers() {
             return None;
         }
@@ -64,7 +64,7 @@ impl Site {
         }
         state.chain_links.insert(key, link.clone());
         drop(state);
-        self.0.feed_state_machine(Input::Chain(ChainInput::Join { key, size }));
+        self.0.feed_state_machine(Input::Chain(ChainInput::Join { key, size, mirror }));
         Some(ChainLink { site: self.clone(), key, state: link })
     }
 }
@@ -116,9 +116,9 @@ impl ChainLink {
         self.state.borrow().predecessor
     }
 
-    /// Returns whether the download follows a peer, and it is this node's turn to compare that peer with upstream.
+    /// Returns whether it is this node's turn to compare the peers that relay to it with other sources.
     pub fn has_turn_to_compare(&self) -> bool {
-        self.predecessor().is_some() && self.site.0.lock_state().cluster.may_compare_chain_with_upstream()
+        self.site.0.lock_state().cluster.may_compare_chain_with_upstream()
     }
 
     /// Requests a new assignment because the predecessor has failed. Does nothing if there already is a new one.

@@ -10,6 +10,7 @@ use imirror_protocol::download::{ChainPlace, HeldLease, MirrorRole, SiteRequest,
 use imirror_protocol::{DownloadRoute, Key, LeaseRequestDetails, NodeId, PeerDownloadPlan};
 use parking_lot::Mutex;
 
+use super::rates::origin_key;
 use crate::cluster::site::{ChainLink, DownloadLease, DownloadLeaseOutcome, Site};
 use crate::content::{KeyHash, Url};
 use crate::family::classify_url;
@@ -176,7 +177,7 @@ impl Sources {
 
     /// Joins the relay chain for `key`, if that is possible.
     pub(crate) fn join_chain(&self, site: &Site, key: &KeyHash, size: Option<u64>) {
-        let link = site.join_chain(key, size);
+        let link = site.join_chain(key, size, self.comparable_mirrors.first().map(origin_key));
         self.state.lock().chain = link.map(Arc::new);
     }
 
