@@ -145,3 +145,9 @@ fn trials_of_many_equal_mirrors_cost_little() {
         crowd.machines.iter_mut().zip(100..).for_each(|(machine, rate)| machine.mirror_rate = Some(rate * MEGABIT));
     });
 }
+
+#[test]
+fn slow_majority_is_found_by_measurement_without_a_further_copy() {
+    let site = Site { workstations: &[100, 10, 10].repeat(4), reports_speeds: false, ..SITE };
+    site.assert(15.0, ONCE, |crowd| start_in_turn(crowd, |it| it % 3 == 0));
+}

@@ -62,26 +62,41 @@ pub(super) struct Relay {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Demotion {
     pub(super) rate: u64,
-    /// Whether the node sends slowly, which a fast download does not refute.
-    pub(super) is_for_sending: bool,
+    /// The reader to which the node has sent slowly, or `None` if the node itself has read slowly.
+    accuser: Option<NodeId>,
     until: Instant,
 }
 
+impl Demotion {
+    fn new(now: Instant, rate: u64, accuser: Option<NodeId>) -> Self {
+        Self { rate, accuser, until: now + DEMOTION_DURATION }
+    }
+
+    /// Returns whether the node sends slowly, which a fast download does not refute.
+    pub(super) const fn is_for_sending(&self) -> bool {
+        self.accuser.is_some()
+    }
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Relays(BTreeMap<NodeId, Relay>);
+pub(super) struct Relays {
+    nodes: BTreeMap<NodeId, Relay>,
+    /// Until this time, a sender has recently been demoted by mistake.
+    doubts_readers_until: Instant,
+}
 
 impl Relays {
     pub(super) fn get(&self, node: NodeId) -> Relay {
-        self.0.get(&node).copied().unwrap_or_default()
+        self.nodes.get(&node).copied().unwrap_or_default()
     }
 
     pub(super) fn update(&mut self, node: NodeId, change: impl FnOnce(&mut Relay)) {
-        self.0.entry(node).and_modify(change);
+        self.nodes.entry(node).and_modify(change);
     }
 
     /// Returns the nodes that are downloading or have only just finished.
     pub(super) fn active(&self, now: Instant) -> impl Iterator<Item = NodeId> {
-        self.0.iter().filter(move |(_, relay)| now < relay.active_until).map(|(node, _)| *node)
+        self.nodes.iter().filter(move |(_, relay)| now < relay.active_until).map(|(node, _)| *node)
     }
 
     pub(super) fn record_report(
@@ -91,56 +106,65 @@ impl Relays {
         (address, link): (u128, Link),
         rate: Option<u64>,
     ) {
-        if self.0.len() >= RELAYS_MAX && !self.0.contains_key(&node) {
+        if self.nodes.len() >= RELAYS_MAX && !self.nodes.contains_key(&node) {
             return;
         }
-        let relay = self.0.entry(node).or_insert(Relay { position: address, ..Relay::default() });
+        let relay = self.nodes.entry(node).or_insert(Relay { position: address, ..Relay::default() });
         relay.expire(now);
         (relay.link, relay.active_until) = (link, now + SILENCE_TIMEOUT);
         if let Some(rate) = rate {
             relay.is_speeding_up = relay.rate.is_some_and(|before| rate.saturating_sub(before) > before / 8);
             let sustained = rate.min(relay.rate.replace(rate).unwrap_or(0));
             relay.best_rate = relay.best_rate.max(sustained);
-            relay.demotion.take_if(|demotion| !demotion.is_for_sending && is_clearly_faster(sustained, demotion.rate));
+            relay
+                .demotion
+                .take_if(|demotion| !demotion.is_for_sending() && is_clearly_faster(sustained, demotion.rate));
         }
     }
 
     /// Records that `reader` gets bytes from `source` too slowly. Either node can be the cause, so the reader is
-    /// demoted first, and the source only if another reader is slow behind it too.
+    /// demoted, and the source only if another reader has been slow behind it too. Where that has proved wrong, slow
+    /// readers are common, and only one that has been faster before counts against its source.
     pub(super) fn record_slow_hop(&mut self, now: Instant, source: NodeId, reader: NodeId) {
-        if self.get(source).slow_reader.is_some_and(|earlier| earlier != reader) {
-            return self.record_slow_sender(now, source, reader);
-        }
-        self.update(source, |relay| relay.slow_reader = Some(reader));
-        self.demote(now, reader, self.get(reader).rate, false);
+        let Relay { rate, best_rate, slow_reader, .. } = self.get(reader);
+        let rate = rate.unwrap_or(0);
+        // The node that was slow behind this reader may be fast.
+        slow_reader.into_iter().for_each(|node| self.update(node, |relay| relay.demotion = None));
+        self.update(reader, |relay| (relay.demotion, relay.slow_reader) = (Some(Demotion::new(now, rate, None)), None));
+        let is_credible = now >= self.doubts_readers_until || is_clearly_faster(best_rate, rate);
+        self.update(source, |relay| {
+            if relay.slow_reader.replace(reader).is_some_and(|earlier| earlier != reader) && is_credible {
+                relay.demotion.get_or_insert(Demotion::new(now, rate, Some(reader)));
+            }
+        });
     }
 
-    /// Records that `reader` is reading only from `source`, whose demotion ends if that rate refutes it.
-    pub(super) fn record_sole_source(&mut self, source: NodeId, reader: NodeId) {
-        let rate = self.get(reader).rate.unwrap_or(0);
-        let is_refuted = |demotion: &Demotion| demotion.is_for_sending && is_clearly_faster(rate, demotion.rate);
-        self.update(source, |relay| relay.demotion = relay.demotion.filter(|demotion| !is_refuted(demotion)));
+    /// Records that `reader` has been behind `source` for a while, and reads from nobody else. A sender's demotion is
+    /// undone if it now sends fast, or if the reader that accused it is just as slow behind another node.
+    pub(super) fn record_sole_source(&mut self, now: Instant, source: NodeId, reader: NodeId) {
+        let Some(rate) = self.get(reader).rate else { return };
+        for (node, relay) in &mut self.nodes {
+            let is_refuted = |demotion: &mut Demotion| match *node == source {
+                true => demotion.is_for_sending() && is_clearly_faster(rate, demotion.rate),
+                false => demotion.accuser == Some(reader) && !is_clearly_faster(rate, demotion.rate),
+            };
+            if relay.demotion.take_if(is_refuted).is_some() {
+                self.doubts_readers_until = now + DEMOTION_DURATION;
+            }
+        }
     }
 
     /// Records that `source` has turned out to be the cause of `reader`'s low rate.
     pub(super) fn record_slow_sender(&mut self, now: Instant, source: NodeId, reader: NodeId) {
+        let demotion = Demotion::new(now, self.get(reader).rate.unwrap_or(0), Some(reader));
         self.update(reader, |relay| relay.demotion = None);
-        self.demote(now, source, self.get(reader).rate, true);
+        self.update(source, |relay| relay.demotion = Some(demotion));
     }
 
     /// Returns whether `source` is demoted, or may be the reason why `reader` is.
     pub(super) fn is_doubtful_source(&self, source: NodeId, reader: NodeId) -> bool {
         let source = self.get(source);
         source.demotion.is_some() || source.slow_reader == Some(reader) && self.get(reader).demotion.is_some()
-    }
-
-    /// Demotes `node`, and restores the reader that was slow behind it.
-    fn demote(&mut self, now: Instant, node: NodeId, rate: Option<u64>, is_for_sending: bool) {
-        if let Some(reader) = self.get(node).slow_reader {
-            self.update(reader, |relay| relay.demotion = None);
-        }
-        let demotion = Demotion { rate: rate.unwrap_or(0), is_for_sending, until: now + DEMOTION_DURATION };
-        self.update(node, |relay| (relay.demotion, relay.slow_reader) = (Some(demotion), None));
     }
 
     /// Redistributes the positions of the nodes in `order`, so that they follow each other on the ring in that order.
@@ -157,8 +181,8 @@ impl Relays {
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, relay| now.since(relay.active_until) < POSITION_TTL);
-        self.0.values_mut().for_each(|relay| relay.expire(now));
+        self.nodes.retain(|_, relay| now.since(relay.active_until) < POSITION_TTL);
+        self.nodes.values_mut().for_each(|relay| relay.expire(now));
     }
 }
 
@@ -166,7 +190,7 @@ impl Relay {
     /// Returns the rate at which the node will probably relay. A slow sender counts less than its measured rate, so that
     /// it comes after the readers that it has slowed down.
     pub(super) fn expected_rate(&self) -> u64 {
-        let measured = self.demotion.map(|it| if it.is_for_sending { it.rate / 2 } else { it.rate });
+        let measured = self.demotion.map(|it| if it.is_for_sending() { it.rate / 2 } else { it.rate });
         measured.unwrap_or(u64::MAX).min(self.link.send_rate)
     }
 

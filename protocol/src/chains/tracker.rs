@@ -5,7 +5,8 @@
 //! rates:
 //!
 //! 1. It surveys the round-trip times, and adopts an order that crosses congested cables less often.
-//! 2. If there is no such order, it moves one of the two nodes of the slow hop to the end of all chains.
+//! 2. If there is no such order, it moves the reader of the slow hop back in all chains, and perhaps its source too. A
+//!    node returns once a measurement clears it.
 //! 3. A slow leader looks like a thin uplink, so the first two nodes of a long download change places once, and again
 //!    if the rate falls. If the former leader is slow, it then shows as a slow hop.
 //!
@@ -196,7 +197,7 @@ impl Tracker {
             let tolerated = bytes_in(BACKLOG_TIME_MIN, self.relays.get(reader).rate.unwrap_or(0)).max(IN_FLIGHT_BYTES);
             let since = self.lagging.get(&reader).filter(|lag| lag.source == source).map_or(now, |lag| lag.since);
             if by_source.len() == 1 && now.since(since) >= SETTLING_TIME {
-                self.relays.record_sole_source(source, reader);
+                self.relays.record_sole_source(now, source, reader);
             }
             (bytes > tolerated).then_some((reader, LaggingReader { source, since }))
         });
@@ -234,9 +235,15 @@ impl Tracker {
             let reader = self.relays.get(*reader);
             // The order already accounts for the links.
             let expected = source_rate.min(source.link.send_rate).min(reader.link.send_rate);
-            reader.demotion.or(source.demotion).is_none() && is_clearly_faster(expected, *rate)
+            // A leader stays first even if it is accused, and only a further reader can clear it.
+            reader.demotion.is_none()
+                && source.demotion.is_none_or(|it| it.is_for_sending())
+                && is_clearly_faster(expected, *rate)
         };
         if let Some((_, reader, source)) = self.measured_hops(now).filter(is_slow).min() {
+            if self.relays.get(source).demotion.is_some() {
+                self.turns.offer(now, [reader], &mut self.relays);
+            }
             self.relays.record_slow_hop(now, source, reader);
             self.rearrange_chains(now, Duration::ZERO);
         } else if let Some(key) = self.find_untried_leader() {
