@@ -298,6 +298,8 @@ impl Tracker {
                 && successor.demotion.is_none()
                 && successor.link.send_rate >= leader.link.send_rate
                 && !second.leads()
+ // A turn compares different mirrors without the risk of changing to the slower one.
+ && (successor.mirror == leader.mirror || first.progress.source != Some(LeaderSource::Upstream))
                 && !is_clearly_faster(rate, successor.rate.unwrap_or(0))
                 && first.can_hand_lead_to(second, &self.relays)
         };
