@@ -99,7 +99,7 @@ fn fast_nodes_pass_a_slow_one_that_has_started_first() {
     let site = Site { servers: &[1000, 10, 100, 100], uplink: 20, ..SITE };
     site.assert(85.0, NEVER, prepare);
     Site { servers: &[100, 10, 100, 100, 100, 100, 100, 100, 100, 100, 100, 100], ..site }.assert(60.0, NEVER, prepare);
-    Site { reports_speeds: false, ..site }.assert(35.0, NEVER, prepare);
+    Site { reports_speeds: false, ..site }.assert(25.0, NEVER, prepare);
 }
 
 #[test]
@@ -149,5 +149,5 @@ fn trials_of_many_equal_mirrors_cost_little() {
 #[test]
 fn slow_majority_is_found_by_measurement_without_a_further_copy() {
     let site = Site { workstations: &[100, 10, 10].repeat(4), reports_speeds: false, ..SITE };
-    site.assert(15.0, ONCE, |crowd| start_in_turn(crowd, |it| it % 3 == 0));
+    site.assert(12.0, ONCE, |crowd| start_in_turn(crowd, |it| it % 3 == 0));
 }

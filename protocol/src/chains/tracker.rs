@@ -228,19 +228,7 @@ impl Tracker {
         if self.survey.is_some() || self.start_survey_if_due(now) {
             return;
         }
-        let is_slow = |(rate, reader, source): &(u64, NodeId, NodeId)| {
-            let (is_source_behind, source) = (self.lagging.contains_key(source), self.relays.get(*source));
-            // A source that has fallen behind may have become slow itself.
-            let source_rate = source.rate.filter(|_| is_source_behind).unwrap_or(source.best_rate);
-            let reader = self.relays.get(*reader);
-            // The order already accounts for the links.
-            let expected = source_rate.min(source.link.send_rate).min(reader.link.send_rate);
-            // A leader stays first even if it is accused, and only a further reader can clear it.
-            reader.demotion.is_none()
-                && source.demotion.is_none_or(|it| it.is_for_sending())
-                && is_clearly_faster(expected, *rate)
-        };
-        if let Some((_, reader, source)) = self.measured_hops(now).filter(is_slow).min() {
+        if let Some((source, reader)) = self.first_slow_hop(now) {
             if self.relays.get(source).demotion.is_some() {
                 self.turns.offer(now, [reader], &mut self.relays);
             }
@@ -249,6 +237,22 @@ impl Tracker {
         } else if let Some(key) = self.find_untried_leader() {
             self.invite_second_node_to_lead(now, key);
         }
+    }
+
+    /// Returns the source and the reader of the slow hop with the fastest source. The hops behind it may be slow only
+    /// because of its reader.
+    fn first_slow_hop(&self, now: Instant) -> Option<(NodeId, NodeId)> {
+        let slow_hops = self.measured_hops(now).filter_map(|(rate, reader_id, source_id)| {
+            let (source, reader) = (self.relays.get(source_id), self.relays.get(reader_id));
+            // A source that has fallen behind may have become slow itself.
+            let source_rate = source.rate.filter(|_| self.lagging.contains_key(&source_id)).unwrap_or(source.best_rate);
+            // The order already accounts for the links.
+            let expected = source_rate.min(source.link.send_rate).min(reader.link.send_rate);
+            // A leader stays first even if it is accused, and only a further reader can clear it.
+            let is_open = reader.demotion.is_none() && source.demotion.is_none_or(|it| it.is_for_sending());
+            (is_open && is_clearly_faster(expected, rate)).then_some((expected, source_id, reader_id))
+        });
+        slow_hops.max().map(|(_, source, reader)| (source, reader))
     }
 
     fn rearrange_chains(&mut self, now: Instant, wait: Duration) {
@@ -323,12 +327,14 @@ impl Tracker {
     }
 
     fn offer_turn(&mut self, now: Instant) {
-        // A repair that has only just been made may still help.
-        let is_stuck = |reader: &NodeId| {
-            now >= self.next_repair_at
+        // The last repair or turn may still help. Among the slow nodes at the end of a chain, only the first
+        // compares, or they would all turn to the sources of the fast ones.
+        let is_stuck = |(_, reader, source): &(u64, NodeId, NodeId)| {
+            now >= self.next_repair_at.max(self.turns.ends_at)
                 && self.lagging.get(reader).is_some_and(|lag| now.since(lag.since) >= TIME_BEFORE_TURN)
+                && self.relays.get(*reader).demotion.and(self.relays.get(*source).demotion).is_none()
         };
-        let slowest_first: BTreeSet<_> = self.measured_hops(now).filter(|(_, reader, _)| is_stuck(reader)).collect();
+        let slowest_first: BTreeSet<_> = self.measured_hops(now).filter(is_stuck).collect();
         let untried = reader_with_untried_mirror(now, self.chains.values(), &self.relays);
         let candidates = untried.into_iter().chain(slowest_first.into_iter().map(|(_, reader, _)| reader));
         self.turns.offer(now, candidates, &mut self.relays);

@@ -25,6 +25,8 @@ pub(super) const TIME_BEFORE_TURN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Turns {
+    /// When the latest turn ends.
+    pub(super) ends_at: Instant,
     next_at: Instant,
     pause: Duration,
 }
@@ -36,8 +38,8 @@ impl Turns {
             && let Some(node) = candidates.into_iter().find(|node| !has_had_turn(now, &relays.get(*node)))
         {
             self.pause += PAUSE_STEP;
-            self.next_at = now + self.pause;
-            relays.update(node, |relay| relay.compares_until = now + TURN_DURATION);
+            (self.next_at, self.ends_at) = (now + self.pause, now + TURN_DURATION);
+            relays.update(node, |relay| relay.compares_until = self.ends_at);
         }
     }
 }
