@@ -269,6 +269,14 @@ impl Chain {
         }
     }
 
+    /// Returns whether `node` follows, and is clearly ahead of a node before it.
+    pub(super) fn is_ahead_of_a_predecessor(&self, node: NodeId) -> bool {
+        let Some((predecessors, [member, ..])) = self.index_of(node).map(|index| self.members.split_at(index)) else {
+            return false;
+        };
+        !member.leads() && predecessors.iter().any(|other| member.lead_over(other) > IN_FLIGHT_BYTES)
+    }
+
     /// Returns each reader with its source, and the number of bytes that the source has but the reader lacks.
     pub(super) fn backlogs(&self) -> impl Iterator<Item = (NodeId, NodeId, u64)> {
         self.members.iter().enumerate().filter_map(|(index, reader)| {

@@ -128,7 +128,7 @@ impl Tracker {
             assignments: BoundedVec::truncated(assignments),
             invitation,
             is_alone: !self.is_crowded(now),
-            may_compare: now < self.relays.get(node).compares_until,
+            may_compare: now < self.relays.get(node).compares_until && !self.is_waiting_for_source(node),
             starts_survey,
         };
         Some((node, plan))
@@ -158,6 +158,12 @@ impl Tracker {
         }
         self.offer_turn(now);
         self.assign_sources(now, self.chains.keys().copied().collect());
+    }
+
+    /// Returns whether the tracker has put `node` behind a source that must catch up first. That wait is no reason to
+    /// leave the chain.
+    fn is_waiting_for_source(&self, node: NodeId) -> bool {
+        self.chains.values().any(|chain| chain.is_ahead_of_a_predecessor(node))
     }
 
     fn is_crowded(&self, now: Instant) -> bool {
@@ -229,11 +235,7 @@ impl Tracker {
             return;
         }
         if let Some((source, reader)) = self.first_slow_hop(now) {
-            if self.relays.get(source).demotion.is_some() {
-                self.turns.offer(now, [reader], &mut self.relays);
-            }
-            self.relays.record_slow_hop(now, source, reader);
-            self.rearrange_chains(now, Duration::ZERO);
+            self.repair_hop(now, source, reader);
         } else if let Some(key) = self.find_untried_leader() {
             self.invite_second_node_to_lead(now, key);
         }
@@ -253,6 +255,21 @@ impl Tracker {
             (is_open && is_clearly_faster(expected, rate)).then_some((expected, source_id, reader_id))
         });
         slow_hops.max().map(|(_, source, reader)| (source, reader))
+    }
+
+    fn repair_hop(&mut self, now: Instant, source: NodeId, reader: NodeId) {
+        // No order helps against a slow leader, so one of its readers first looks for a better source.
+        let follows = || self.chains.values().flat_map(Chain::backlogs).any(|(node, ..)| node == source);
+        if self.relays.get(source).demotion.is_some()
+            && now >= self.turns.ends_at
+            && !follows()
+            && self.turns.offer(now, [reader], &mut self.relays)
+        {
+            self.next_repair_at = now + SETTLING_TIME;
+        } else {
+            self.relays.record_slow_hop(now, source, reader);
+            self.rearrange_chains(now, Duration::ZERO);
+        }
     }
 
     fn rearrange_chains(&mut self, now: Instant, wait: Duration) {

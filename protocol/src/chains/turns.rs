@@ -32,15 +32,19 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// Gives the next turn to the first of `candidates` that has had none recently, if a turn is due.
-    pub(super) fn offer(&mut self, now: Instant, candidates: impl IntoIterator<Item = NodeId>, relays: &mut Relays) {
-        if now >= self.next_at
-            && let Some(node) = candidates.into_iter().find(|node| !has_had_turn(now, &relays.get(*node)))
-        {
-            self.pause += PAUSE_STEP;
-            (self.next_at, self.ends_at) = (now + self.pause, now + TURN_DURATION);
-            relays.update(node, |relay| relay.compares_until = self.ends_at);
-        }
+    /// Gives the next turn to the first of `candidates` that has had none recently. Returns whether a turn has begun.
+    pub(super) fn offer(
+        &mut self,
+        now: Instant,
+        candidates: impl IntoIterator<Item = NodeId>,
+        relays: &mut Relays,
+    ) -> bool {
+        let is_due = |node: &NodeId| now >= self.next_at && !has_had_turn(now, &relays.get(*node));
+        let Some(node) = candidates.into_iter().find(is_due) else { return false };
+        self.pause += PAUSE_STEP;
+        (self.next_at, self.ends_at) = (now + self.pause, now + TURN_DURATION);
+        relays.update(node, |relay| relay.compares_until = self.ends_at);
+        true
     }
 }
 
