@@ -38,5 +38,6 @@ target_of() { # FILE
 
 # Writes SHA256SUMS for the release in the current directory.
 write_checksums() {
-  find . -maxdepth 1 -type f \( -name install -o -name 'imirror*' \) -printf '%P\n' | LC_ALL=C sort | xargs sha256sum >SHA256SUMS
+  find . -maxdepth 1 -type f \( -name install -o -name 'imirror*' -o -name '*LICENSE*' \) -printf '%P\n' |
+    LC_ALL=C sort | xargs sha256sum >SHA256SUMS
 }

@@ -16,7 +16,8 @@ use imirror_tests::origin::{Misbehaviour, Page};
 use imirror_tests::pseudo_random_bytes;
 
 use super::{
-    PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, debian_family, documented_commands, run_command, source_tree_path,
+    PackageFixture, ROOT_FILESYSTEM_BUILD_SCRIPT, assert_third_party_licences, debian_family, documented_commands,
+    run_command, source_tree_path,
 };
 
 /// Configures podman, and creates a minimal system in `/tmp/bases/debian`, using [`ROOT_FILESYSTEM_BUILD_SCRIPT`].
@@ -182,6 +183,9 @@ fn container_image_builds_and_runs() {
     let stat_command = "podman exec imirror stat -c '%U:%G %a' /var/lib/imirror/token /var/lib/imirror/node.key /run/imirror/control.sock";
     assert_eq!(machine.shell(stat_command), "imirror:imirror 600\nimirror:imirror 600\nimirror:imirror 600\n");
     machine.shell("podman exec imirror test -s /etc/ssl/certs/ca-certificates.crt -a -x /usr/bin/gpgv");
+    assert_third_party_licences(
+        &machine.shell("podman exec imirror cat /usr/share/doc/imirror/THIRD-PARTY-LICENSES.txt"),
+    );
     fixture.download_test_package();
 
     let (site, before) = (fixture.first_node_site_info(), fixture.status());

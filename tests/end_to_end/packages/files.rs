@@ -6,7 +6,7 @@ use std::process::Command;
 
 use imirror_tests::node::imirror_binary;
 
-use super::{documented_commands_by_heading, run_command, source_tree_path};
+use super::{assert_third_party_licences, documented_commands_by_heading, run_command, source_tree_path};
 
 fn read_source_tree_file(name: &str) -> String {
     std::fs::read_to_string(source_tree_path(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
@@ -97,6 +97,24 @@ fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
     for (name, text) in [("as_it_is.toml", &text), ("used.toml", &used)] {
         std::fs::write(dir.path().join(name), text).unwrap();
         run_command(Command::new(imirror_binary()).args(["config", "check", "--config"]).arg(dir.path().join(name)));
+    }
+}
+
+#[test]
+fn binary_installs_the_licences_of_its_crates_and_their_c_code() {
+    let root = tempfile::tempdir().unwrap();
+    run_command(Command::new(imirror_binary()).args(["install", "--root"]).arg(root.path()));
+    let text = std::fs::read_to_string(root.path().join("usr/share/doc/imirror/THIRD-PARTY-LICENSES.txt")).unwrap();
+    assert_third_party_licences(&text);
+    for (code, notice) in [
+        ("fiat-crypto in ring", "fiat-crypto authors"),
+        ("foca", "Mozilla Public License"),
+        ("liblzma", "BSD Zero Clause License"),
+        ("mimalloc", "Microsoft Corporation, Daan Leijen"),
+        ("the standard library's Unicode tables", "Licence: Unicode License v3"),
+        ("zstd", "Meta Platforms"),
+    ] {
+        assert!(text.contains(notice), "the notice of {code} is missing");
     }
 }
 

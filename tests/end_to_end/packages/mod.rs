@@ -69,6 +69,13 @@ pub(super) fn source_tree_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join(name)
 }
 
+/// Asserts that `text` is the complete file with the licences of the dependencies.
+#[track_caller]
+fn assert_third_party_licences(text: &str) {
+    let expected = std::fs::read_to_string(source_tree_path("deploy/licenses/THIRD-PARTY-LICENSES.txt")).unwrap();
+    assert!(text == expected, "the third-party licences differ from those in the source tree");
+}
+
 /// Returns the commands in `docs/install.md` and `docs/publish.md`, grouped by heading.
 fn documented_commands_by_heading() -> Vec<(String, Vec<String>)> {
     let pages = ["docs/install.md", "docs/publish.md"];
@@ -280,6 +287,7 @@ impl PackageFixture {
             "man --where imirror imirror-join imirror-site-show
              bash -c 'source /usr/share/bash-completion/completions/imirror; complete -p imirror'
              imirror config check; test -d /etc/imirror/conf.d; imirror status; imirror site show
+             grep -qs '^Crate: ring ' /usr/share/doc/imirror/THIRD-PARTY-* /usr/share/licenses/imirror/THIRD-PARTY-*
              test -f /usr/share/doc/imirror/examples/prometheus/alerts.yml",
         );
         // Reloading must work on systems that lack `/usr/bin/kill`.

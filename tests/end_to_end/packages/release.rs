@@ -8,8 +8,8 @@ use imirror_tests::origin::{Origin, Page};
 use tempfile::TempDir;
 
 use super::{
-    DistributionFamily, PackageFixture, SigningKey, debian_family, documented_commands, fedora_family, run_command,
-    source_tree_path,
+    DistributionFamily, PackageFixture, SigningKey, assert_third_party_licences, debian_family, documented_commands,
+    fedora_family, run_command, source_tree_path,
 };
 
 /// The URL of the release in the manual's commands.
@@ -58,6 +58,7 @@ impl Publisher {
     /// Builds a release, serves it under `/dist` on `origin`, and returns the output of `deploy/release`.
     pub(crate) fn publish(&self, origin: &Origin, options: &[&str]) -> String {
         let output = run_command(self.release_command().args(["--glibc", "2.34"]).args(options));
+        assert_third_party_licences(&std::fs::read_to_string(self.dist().join("THIRD-PARTY-LICENSES.txt")).unwrap());
         origin.serve_directory(self.dir.path());
         output
     }
@@ -209,6 +210,15 @@ fn packages_pass_lintian_and_rpmlint() {
     let packages = package_stand_in(Path::new("/bin/true"), &dist, &options);
     for rpm in packages.lines().filter(|package| package.ends_with(".rpm")) {
         assert_eq!(std::fs::read(rpm).unwrap()[4], 3, "the lead of a package in format 4 has major version 3");
+    }
+    for package in packages.lines() {
+        let extract = match package.ends_with(".rpm") {
+            true => "bsdtar -xOf \"$0\" './usr/share/licenses/*/THIRD-PARTY-LICENSES.txt'",
+            false => {
+                "dpkg-deb --fsys-tarfile \"$0\" | tar -xO --wildcards './usr/share/doc/*/THIRD-PARTY-LICENSES.txt'"
+            }
+        };
+        assert_third_party_licences(&run_command(Command::new("sh").args(["-ec", extract, package])));
     }
     let mut sign = Command::new(source_tree_path("deploy/repositories"));
     run_command(sign.arg(&dist).args([EXAMPLE_URL, "test@example.org"]).env("GNUPGHOME", publisher.key.home()));

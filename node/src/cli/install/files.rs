@@ -26,7 +26,7 @@ macro_rules! source {
     };
 }
 
-const INSTALLED_TEXT_FILES: [(&str, &str); 13] = [
+const INSTALLED_TEXT_FILES: [(&str, &str); 14] = [
     (CONFIG_PATH, source!("deploy/etc/imirror.toml")),
     ("/etc/ufw/applications.d/imirror", source!("deploy/ufw/imirror")),
     ("/usr/lib/firewalld/services/imirror.xml", source!("deploy/firewalld/imirror.xml")),
@@ -37,6 +37,7 @@ const INSTALLED_TEXT_FILES: [(&str, &str); 13] = [
     ("/usr/lib/sysusers.d/imirror.conf", source!("deploy/sysusers.d/imirror.conf")),
     ("/usr/lib/tmpfiles.d/imirror.conf", source!("deploy/tmpfiles.d/imirror.conf")),
     ("/usr/share/doc/imirror/README.md", source!("deploy/installed-README.md")),
+    ("/usr/share/doc/imirror/THIRD-PARTY-LICENSES.txt", source!("deploy/licenses/THIRD-PARTY-LICENSES.txt")),
     ("/usr/share/doc/imirror/copyright", source!("deploy/deb/copyright")),
     ("/usr/share/doc/imirror/examples/grafana/imirror.json", source!("deploy/grafana/imirror.json")),
     ("/usr/share/doc/imirror/examples/prometheus/alerts.yml", source!("deploy/prometheus/alerts.yml")),
