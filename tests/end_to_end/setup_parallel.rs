@@ -188,12 +188,14 @@ fn dnf_raises_parallel_downloads_for_the_node_but_not_for_mirrors() {
         for n in $(seq 40); do printf '%%package -n package%s\nSummary: test\n%%description -n package%s\ntest\n%%files -n package%s\n' $n $n $n; done
         } >all.spec
         rpmbuild -bb --quiet --define "_topdir $PWD/build" all.spec; mv build/RPMS/*/* .; createrepo_c -q .; cp repodata/* ."#;
-    const DOWNLOAD_PACKAGES_SCRIPT: &str = "rm -rf /var/cache/dnf /var/cache/libdnf5
+    const DOWNLOAD_PACKAGES_SCRIPT: &str = "rm -rf ${delete:-/var/cache/dnf /var/cache/libdnf5}
         dnf -y --releasever=1 $options install --downloadonly 'package*'";
     for system in ClientDistribution::BOTH {
         let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\ngpgcheck=0\nbaseurl=http://MIRROR/rpm\n")];
         let lab = ConcurrencyFixture::new(system, "dnf", BUILD_REPOSITORY_SCRIPT, &files, DOWNLOAD_PACKAGES_SCRIPT);
         lab.assert_peak_concurrency("", 15, 0);
+        // With cached metadata, the hook maps the repositories only after dnf has added its internal ones.
+        lab.assert_peak_concurrency("delete='/var/cache/*dnf*/*/packages'", 15, 0);
         lab.assert_peak_concurrency("options=--setopt=max_parallel_downloads=1", 1, 0);
         // The node fails during the run.
         lab.assert_peak_concurrency("", 0, 3);

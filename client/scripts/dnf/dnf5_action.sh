@@ -20,11 +20,13 @@ query_options() { # KEY…
   for key; do call_dnf get conf "\"key\":\"$key\""; done
 }
 
-# Prints dnf5's collected JSON responses as `KEY=VALUE` and `ID.KEY=VALUE` lines.
+# Prints dnf5's collected JSON responses as `KEY=VALUE` and `ID.KEY=VALUE` lines. Omits dnf5's internal repositories,
+# such as @System and @commandline, which download nothing but would count as repositories that bypass the node.
 # Reads $replies.
 print_values() {
   printf %s "$replies" | sed 's/" *}\([],]\| \]\)/"\n/g' |
-    sed -n -e 's/\\\(["\\/]\)/\1/g' -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' | sort
+    sed -n -e '/"key": "@/d' -e 's/\\\(["\\/]\)/\1/g' \
+      -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' | sort
 }
 
 # Converts `ID.KEY=VALUE` lines to the format of .repo files.
