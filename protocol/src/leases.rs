@@ -294,10 +294,6 @@ impl DownloadLeases {
         self.unresponsive_until.remove(&node);
     }
 
-    pub(crate) fn holds(&self, key: Key) -> bool {
-        self.leases.contains_key(&key)
-    }
-
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let next_timeout = self.pending.values().map(|request| request.until).min();
         next_timeout.into_iter().chain((!self.leases.is_empty()).then_some(self.renew_at)).min()

@@ -95,7 +95,7 @@ pub struct ChainPlan {
     pub assignments: BoundedVec<(Key, Assignment), ENTRIES_PER_MESSAGE_MAX>,
     /// A file for which the node should take the lead if it can, with the leader's source.
     pub invitation: Option<(Key, LeaderSource)>,
-    /// Whether no other node is downloading, so that the node can lead new downloads without waiting for the tracker.
+    /// Unused, and always false. In version 0.10, it let a lone node lead without waiting for the tracker.
     pub is_alone: bool,
     /// Whether it is the node's turn to compare its predecessors with upstream.
     pub may_compare: bool,

@@ -5,9 +5,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::messages::{
-    Assignment, ChainEvent, ChainPlan, ChainReport, DownloadProgress, ENTRIES_PER_MESSAGE_MAX, LeaderSource,
-};
+use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, DownloadProgress, ENTRIES_PER_MESSAGE_MAX};
 use super::{CHAINED_DOWNLOADS_MAX, REPORT_INTERVAL, SILENCE_TIMEOUT, SURVEY_PING_TIMEOUT};
 use crate::comparison::rate_of;
 use crate::identity::{Key, NodeId};
@@ -25,10 +23,6 @@ const SILENT_TRACKER_SKIP_PERIOD: Duration = Duration::from_secs(10);
 
 /// The number of report intervals over which the node's rate is measured.
 const RATE_WINDOW_INTERVALS: usize = 3;
-
-/// A lone node does not wait for the tracker if a file has at most this many bytes, because the round trip would be a
-/// noticeable part of the download.
-const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A download ignores the tracker after this many assignments, so that a faulty tracker cannot keep it from finishing.
 const ASSIGNMENTS_PER_DOWNLOAD_MAX: u32 = 64;
@@ -75,7 +69,6 @@ pub(crate) struct Reporter {
     /// When the tracker counts as silent, if it owes this node a response.
     response_due_at: Option<Instant>,
     skipped_until: BTreeMap<NodeId, Instant>,
-    alone_until: Instant,
     follows_until: Instant,
     may_compare: bool,
 
@@ -157,7 +150,7 @@ impl Reporter {
             (self.measure_at, self.is_tracker_outdated) = (Some(now + REPORT_INTERVAL), true);
             self.samples = VecDeque::from([(now, self.received_bytes)]);
         }
-        let mut download = OwnDownload {
+        let download = OwnDownload {
             mirror,
             progress: DownloadProgress { key, size: size.unwrap_or(0), received: 0, source: None },
             assignment: None,
@@ -166,10 +159,7 @@ impl Reporter {
             gives_up_at: None,
             is_known_to_tracker: false,
         };
-        match now < self.alone_until && size.is_some_and(|size| size <= SMALL_FILE_BYTES_MAX) {
-            true => download.assign(LEAD, out),
-            false => self.is_report_due = true,
-        }
+        self.is_report_due = true;
         self.downloads.insert(key, download);
     }
 
@@ -237,14 +227,6 @@ impl Reporter {
         self.may_compare
     }
 
-    /// Records which downloads hold the site's lease. A download that has led without waiting for the tracker may be
-    /// reported before its progress has been measured.
-    pub(crate) fn record_leases(&mut self, has_lease: impl Fn(Key) -> bool) {
-        for download in self.downloads.values_mut().filter(|it| !it.is_known_to_tracker && has_lease(it.progress.key)) {
-            download.progress.source.get_or_insert(LeaderSource::Upstream);
-        }
-    }
-
     /// Builds the report for `tracker`, which gets at least `response_time` to respond.
     pub(crate) fn take_report(&mut self, now: Instant, tracker: NodeId, response_time: Duration) -> ChainReport {
         if self.tracker.replace(tracker) != Some(tracker) {
@@ -283,7 +265,6 @@ impl Reporter {
             return false;
         }
         (self.response_due_at, self.may_compare) = (None, plan.may_compare);
-        self.alone_until = if plan.is_alone { now + 2 * REPORT_INTERVAL } else { now };
         for &(key, assignment) in plan.assignments.iter() {
             let Some(download) = self.downloads.get_mut(&key) else { continue };
             download.assignment_count += 1;

@@ -127,7 +127,7 @@ impl Tracker {
         let plan = ChainPlan {
             assignments: BoundedVec::truncated(assignments),
             invitation,
-            is_alone: !self.is_crowded(now),
+            is_alone: false,
             may_compare: now < self.relays.get(node).compares_until && !self.is_waiting_for_source(node),
             starts_survey,
         };
@@ -164,10 +164,6 @@ impl Tracker {
     /// leave the chain.
     fn is_waiting_for_source(&self, node: NodeId) -> bool {
         self.chains.values().any(|chain| chain.is_ahead_of_a_predecessor(node))
-    }
-
-    fn is_crowded(&self, now: Instant) -> bool {
-        self.relays.active(now).nth(1).is_some()
     }
 
     fn assign_sources(&mut self, now: Instant, keys: BTreeSet<Key>) {

@@ -98,7 +98,6 @@ impl Cluster {
     fn send_chain_report(&mut self) {
         let tracker = self.chain_reporter.chosen_tracker().unwrap_or_else(|| self.choose_tracker());
         let response_time = self.membership.response_timeouts().for_lease_from(tracker);
-        self.chain_reporter.record_leases(|key| self.site_leases.holds(key));
         let report = self.chain_reporter.take_report(self.now, tracker, response_time);
         match tracker == self.own {
             true => self.handle_chain_report(tracker, &report),
