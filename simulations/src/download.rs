@@ -277,7 +277,7 @@ impl Connection {
         self.failure = Some(match offer {
             None => {
                 let timeout = if self.is_open { timeouts::PEER_SILENCE } else { timeouts::PEER_RESPONSE };
-                let timeout = timeout.max(2 * cluster.response_timeout_for(peer_id));
+                let timeout = timeout.max(cluster.transfer_timeout_for(peer_id));
                 has_passed(timeout, self.alive_at).then_some(PeerRequestOutcome::Broken)?
             }
             Some(Offer::Nothing) => PeerRequestOutcome::NotHere,

@@ -251,13 +251,13 @@ impl Site {
         first_byte_timeout: Duration,
     ) -> Option<(TrackedPeerRequest, PeerResponse<PeerStream>)> {
         let mut tracked_request = TrackedPeerRequest::begin(self, peer);
-        let response_time = self.min_timeout_for_peer(peer);
+        let timeout_min = self.transfer_timeout_for(peer);
         let exchange = async {
             let broken = |_| TransferError { peer, kind: TransferErrorKind::Broken };
             let stream = self.open_object_request_stream(peer).await.map_err(broken)?;
             let timeouts = TransferTimeouts {
-                first_byte: first_byte_timeout.max(2 * response_time),
-                stall: timeouts::PEER_SILENCE.max(2 * response_time),
+                first_byte: first_byte_timeout.max(timeout_min),
+                stall: timeouts::PEER_SILENCE.max(timeout_min),
                 traffic: stream.link_traffic(),
             };
             transfer::send_object_request(peer, stream, &request, timeouts).await

@@ -35,7 +35,7 @@ impl Cluster {
     }
 
     pub(super) fn load_as_download_source(&self, peer: NodeId) -> u8 {
-        if self.zones.zone_report_of(peer).is_some_and(|report| report.is_link_busy.0) {
+        if self.has_busy_link(peer) {
             return u8::MAX;
         }
         self.load_of(peer).max(if self.is_workstation(peer) { WORKSTATION_LOAD_MIN } else { 0 })

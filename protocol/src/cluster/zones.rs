@@ -9,6 +9,7 @@ use core::time::Duration;
 
 use super::peers::PeerConnections;
 use super::{Cluster, PEER_SCAN_INTERVAL_MIN};
+use crate::download::timeouts;
 use crate::identity::{Key, NodeId};
 use crate::link::{Link, NetworkInterface};
 use crate::message::{LinkMeasurement, Message, ZoneReport};
@@ -104,6 +105,16 @@ impl Cluster {
     /// zero for a responsive peer on the same LAN, for which the normal timeouts are sufficient.
     pub fn response_timeout_for(&self, peer: NodeId) -> Duration {
         self.membership.response_timeouts().for_peer(peer)
+    }
+
+    /// Returns the shortest silence after which a transfer from `peer` may fail. It is zero for an idle peer on the LAN.
+    pub fn transfer_timeout_for(&self, peer: NodeId) -> Duration {
+        let for_congestion = if self.has_busy_link(peer) { timeouts::CONGESTED_PEER } else { Duration::ZERO };
+        for_congestion.max(2 * self.response_timeout_for(peer))
+    }
+
+    pub(super) fn has_busy_link(&self, peer: NodeId) -> bool {
+        self.zones.zone_report_of(peer).is_some_and(|report| report.is_link_busy.0)
     }
 
     /// Returns how long to allow for a response from the peer that is slowest to reach. See

@@ -24,6 +24,10 @@ pub const PEER_RESPONSE: Duration = Duration::from_millis(500);
 /// QUIC needs a few hundred milliseconds to recover each time that the last packets of a burst are lost.
 pub const PEER_SILENCE: Duration = Duration::from_millis(900);
 
+/// Replaces [`PEER_RESPONSE`] and [`PEER_SILENCE`] for a peer whose clients fill its link. A full queue can drop several of
+/// QUIC's retransmissions in a row, each of which waits twice as long as the last.
+pub const CONGESTED_PEER: Duration = Duration::from_secs(3);
+
 /// A transfer fails after this long without data although the peer is alive, because it waits for its disk or is
 /// sending other files.
 pub const BUSY_PEER: Duration = Duration::from_secs(6);
@@ -64,7 +68,7 @@ const APT_AND_DNF: Duration = Duration::from_secs(30);
 
 const _: () = {
     // Two late keep-alive messages cause no timeout, and a silent peer can respond to a probe before it times out.
-    assert!(is_ascending(&[PEER_KEEP_ALIVE.saturating_mul(3), PEER_RESPONSE, PEER_SILENCE, BUSY_PEER]));
+    assert!(is_ascending(&[PEER_KEEP_ALIVE.saturating_mul(3), PEER_RESPONSE, PEER_SILENCE, CONGESTED_PEER, BUSY_PEER]));
     assert!(is_ascending(&[HOLDER_PAUSE.0, HOLDER_PAUSE.1, PEER_SILENCE]));
     // A repair does not look like silence.
     assert!(is_ascending(&[CHAIN_REPAIR, OTHER_CLIENTS_MIRROR, WAITING_RELAY, STALLED_RELAY]));

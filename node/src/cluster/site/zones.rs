@@ -44,10 +44,9 @@ impl Site {
         !self.has_no_peers() && self.0.lock_state().cluster.has_multiple_zones()
     }
 
-    /// Returns the shortest timeout that is safe for a request to `peer`. The result is zero for a responsive peer on
-    /// the same LAN. See [`imirror_protocol::Cluster::response_timeout_for`].
-    pub fn min_timeout_for_peer(&self, peer: NodeId) -> Duration {
-        self.0.lock_state().cluster.response_timeout_for(peer)
+    /// See [`imirror_protocol::Cluster::transfer_timeout_for`].
+    pub(in crate::cluster) fn transfer_timeout_for(&self, peer: NodeId) -> Duration {
+        self.0.lock_state().cluster.transfer_timeout_for(peer)
     }
 
     /// Returns a node of another zone that can download `key` if upstream is unreachable from this node.
