@@ -37,6 +37,10 @@ use peers::ClusterCallbacks;
 /// The grace period for responses that are in progress when the node is told to stop.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
+/// How long a thread of the blocking pool waits for a job before it exits. The pool wakes its threads in turn, so it keeps
+/// as many as it gets jobs in this time.
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The stack size of the runtime's threads. Unoptimised code keeps several copies of each nested future on the stack, so
 /// that an ordinary miss nearly fills Rust's default of 2 MiB. Optimised code keeps that default.
 const THREAD_STACK_BYTES: usize = if cfg!(debug_assertions) { 8 << 20 } else { 2 << 20 };
@@ -55,6 +59,7 @@ pub fn run(loaded: LoadedConfig) -> anyhow::Result<()> {
         .worker_threads(workers)
         .enable_all()
         .thread_name("imirror")
+        .thread_keep_alive(IDLE_THREAD_TIMEOUT)
         .thread_stack_size(THREAD_STACK_BYTES)
         .build()?;
     let result = runtime.block_on(serve(loaded, inherited));

@@ -42,9 +42,8 @@ pub(super) const NODE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr:
 /// How long a node may take to release what it no longer needs. It keeps an unread download for half a minute.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(75);
 
-/// How long the nodes may stay busy after the last request. They try to replicate a package until its request count has
-/// decayed. The count halves each minute, and reaches hundreds of times the threshold in a long run.
-const BACKGROUND_WORK_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long the nodes may keep spare threads after the last request.
+const BACKGROUND_WORK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// An idle node has at most this many threads in addition to one for each core.
 const IDLE_THREADS_MAX: usize = 10;
@@ -127,8 +126,8 @@ impl Site {
         (0..self.nodes.len()).map(|node| self.usage(node)).fold(Usage::default(), Usage::max)
     }
 
-    /// Waits until the nodes' thread pools have shrunk, which even one job a second prevents. The allocator keeps about
-    /// 2 MiB for each thread, and that memory would hide a leak.
+    /// Waits until the nodes' thread pools have shrunk. The allocator keeps about 2 MiB for each thread, and that memory
+    /// would hide a leak.
     pub(super) fn wait_for_spare_threads_to_exit(&self) {
         let limit = IDLE_THREADS_MAX + std::thread::available_parallelism().unwrap().get();
         let threads = |node: &Node| std::fs::read_dir(format!("/proc/{}/task", node.pid())).unwrap().count();
