@@ -38,7 +38,8 @@ pub enum MirrorRole {
     Own,
     /// The mirror is used only if another fails or is silent, because any client can make a server known as a mirror.
     Fallback,
-    /// A later client has named the mirror. If it is faster, it supplies a [`Purpose::VerifiedRest`].
+    /// A later client has named the mirror. Any client can name a server, so speed alone does not let it write to a shared
+    /// file. If it is faster, it supplies a [`Purpose::VerifiedRest`].
     OtherClients,
 }
 
