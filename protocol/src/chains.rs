@@ -19,12 +19,14 @@
 //! | `tracker.rs` | collects the reports, and repairs the chains |
 //! | `chain.rs` | the order of the nodes for one file |
 //! | `chain/sources.rs` | the source of each of those nodes |
+//! | `bypass.rs` | returns the readers of a shared source to the chain if that is faster |
 //! | `relays.rs` | what the tracker remembers about each node from file to file |
 //! | `turns.rs` | lets one follower at a time try sources outside the chain |
 //! | `rooms.rs` | finds an order that rarely crosses the cables between switches |
 
 use core::time::Duration;
 
+mod bypass;
 mod chain;
 mod messages;
 mod relays;

@@ -7,6 +7,9 @@ pub(crate) const ASSUMED_INTERFACE_MBITS: u32 = 1000;
 /// Fast Ethernet, and above one with 10 Mbit/s.
 const WIRELESS_SEND_MBITS: u64 = 25;
 
+/// The assumed rate of all hops of a wireless chain together, in Mbit/s. Each hop crosses a channel of 100 Mbit/s twice.
+const WIRELESS_CHAIN_MBITS: u64 = 50;
+
 const BYTES_PER_MEGABIT: u64 = 125_000;
 
 /// A workstation uploads at no more than its interface's speed divided by this.
@@ -38,6 +41,11 @@ impl Link {
             (false, false) => receive_rate,
         };
         Self { send_rate, receive_rate, is_wireless }
+    }
+
+    /// Returns the rate at which the node may be able to relay while `crowd` nodes like it do the same.
+    pub(crate) fn relay_rate_in_crowd(self, crowd: u64) -> u64 {
+        if self.is_wireless { WIRELESS_CHAIN_MBITS * BYTES_PER_MEGABIT / crowd.max(1) } else { self.send_rate }
     }
 }
 

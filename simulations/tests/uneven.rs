@@ -119,6 +119,16 @@ fn laptops_read_from_a_wired_server() {
 }
 
 #[test]
+fn laptops_form_a_chain_if_their_server_is_slow_but_not_if_their_channel_is() {
+    let site = Site { servers: &[1000], workstations: &[WIRELESS; 5], ..SITE };
+    site.assert(8.5, NEVER, |crowd| {
+        first_holds_the_files(crowd);
+        crowd.change_lan(|lan| lan.limit_node(0, 15 * MEGABIT, 15 * MEGABIT));
+    });
+    Site { shared_link: 30, ..site }.assert(5.5, NEVER, first_holds_the_files);
+}
+
+#[test]
 fn laptops_read_from_a_wired_workstation() {
     let workstations = &[WIRELESS, 1000, WIRELESS, WIRELESS, WIRELESS, WIRELESS];
     Site { workstations, ..SITE }.assert(16.0, ONCE, |crowd| start_in_turn(crowd, |_| true));

@@ -53,7 +53,7 @@ pub(super) struct Member {
     pub(super) progress: DownloadProgress,
     /// What the node is doing, as far as the tracker knows. `None` means that it is waiting for an assignment.
     pub(super) assignment: Option<Assignment>,
-    /// The rate at which a wired predecessor could send, if the node reads from a shared source instead.
+    /// The rate at which the predecessor could send, if the node reads from a shared source instead.
     pub(super) bypassed_rate: Option<u64>,
     failed_sources: Vec<NodeId>,
     has_failed_a_reader: bool,

@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::SILENCE_TIMEOUT;
+use super::bypass::Bypass;
 use crate::comparison::is_clearly_faster;
 use crate::identity::{Key, NodeId};
 use crate::link::Link;
@@ -23,14 +24,10 @@ const POSITION_TTL: Duration = Duration::from_secs(4 * 24 * 3600);
 /// The maximum number of nodes that a tracker remembers.
 const RELAYS_MAX: usize = 4096;
 
-/// A reader of a shared source returns to the chain after this many reviews in a row have found it slow.
-const SLOW_REVIEWS_MAX: u8 = 4;
-
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Relay {
     pub(super) link: Link,
-    /// The number of reviews in a row at which a shared source was clearly slower than a predecessor could be.
-    slow_reviews: u8,
+    pub(super) bypass: Bypass,
     /// The node's place on the ring along which all chains run. It starts as the node's address.
     pub(super) position: u128,
     /// The hash of the origin of its client's mirror.
@@ -194,21 +191,10 @@ impl Relay {
         measured.unwrap_or(u64::MAX).min(self.link.send_rate)
     }
 
-    /// Compares the node's rate with that of the predecessor which it bypasses. The speeds of the interfaces do not show
-    /// a slow cable or disk, which a chain would use only once.
-    pub(super) fn review_shared_source(&mut self, bypassed_rate: u64) {
-        let is_slow = self.rate.is_some_and(|rate| is_clearly_faster(bypassed_rate, rate));
-        self.slow_reviews = if is_slow { self.slow_reviews.saturating_add(1) } else { 0 };
-    }
-
-    pub(super) const fn is_slow_at_shared_source(&self) -> bool {
-        self.slow_reviews >= SLOW_REVIEWS_MAX
-    }
-
     fn expire(&mut self, now: Instant) {
         self.demotion.take_if(|demotion| now >= demotion.until);
         if now >= self.active_until {
-            (self.rate, self.slow_reviews, self.active_since) = (None, 0, now);
+            (self.rate, self.bypass, self.active_since) = (None, Bypass::default(), now);
         }
         if now.since(self.active_until) >= RATE_TTL {
             *self =

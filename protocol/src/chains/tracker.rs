@@ -10,8 +10,8 @@
 //! 3. A slow leader looks like a thin uplink, so the first two nodes of a long download change places once, and again
 //!    if the rate falls. If the former leader is slow, it then shows as a slow hop.
 //!
-//! A node is compared only with its own source. False reports therefore affect only the liar's readers, and the second
-//! of those gets the liar demoted.
+//! A node is compared only with its own source. False reports can attract readers, but those return to the chain if they
+//! are slow, and the second slow reader there gets the liar demoted.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -151,7 +151,7 @@ impl Tracker {
         }
         self.review_at = Some(now + REPORT_INTERVAL);
         self.count_downloads();
-        self.review_shared_sources();
+        self.review_bypasses(now);
         self.find_lagging_readers(now);
         if now >= self.next_repair_at {
             self.repair(now);
@@ -182,10 +182,16 @@ impl Tracker {
         members().for_each(|member| self.relays.update(member.node, |relay| relay.downloads += 1));
     }
 
-    fn review_shared_sources(&mut self) {
+    fn review_bypasses(&mut self, now: Instant) {
         let members = self.chains.values().flat_map(|chain| &chain.members);
         let readers: BTreeMap<_, _> = members.filter_map(|member| Some((member.node, member.bypassed_rate?))).collect();
-        readers.into_iter().for_each(|(node, rate)| self.relays.update(node, |relay| relay.review_shared_source(rate)));
+        for node in self.relays.active(now).collect::<Vec<_>>() {
+            self.relays.update(node, |relay| {
+                if let Some(rate) = relay.rate {
+                    relay.bypass = relay.bypass.after_review(rate, readers.get(&node).copied());
+                }
+            });
+        }
     }
 
     fn find_lagging_readers(&mut self, now: Instant) {
@@ -315,8 +321,8 @@ impl Tracker {
                 && successor.demotion.is_none()
                 && successor.link.send_rate >= leader.link.send_rate
                 && !second.leads()
- // A turn compares different mirrors without the risk of changing to the slower one.
- && (successor.mirror == leader.mirror || first.progress.source != Some(LeaderSource::Upstream))
+                // A turn compares different mirrors without the risk of changing to the slower one.
+                && (successor.mirror == leader.mirror || first.progress.source != Some(LeaderSource::Upstream))
                 && !is_clearly_faster(rate, successor.rate.unwrap_or(0))
                 && first.can_hand_lead_to(second, &self.relays)
         };

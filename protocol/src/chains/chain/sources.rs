@@ -44,8 +44,7 @@ impl Chain {
             let bypass = shared.zip(predecessor).filter(|(shared, predecessor)| {
                 self.is_better_than_predecessor(*shared, &self.members[index], *predecessor, crowd, relays)
             });
-            let bypassed = bypass.map(|(_, predecessor)| relays.get(predecessor).link);
-            self.members[index].bypassed_rate = bypassed.filter(|link| !link.is_wireless).map(|link| link.send_rate);
+            self.members[index].bypassed_rate = bypass.map(|(_, it)| relays.get(it).link.relay_rate_in_crowd(crowd));
             shared = better_of(shared, node);
             let assignment = match bypass.map_or(predecessor, |(shared, _)| shared.node) {
                 Some(source) => Assignment::Follow(source),
@@ -73,12 +72,10 @@ impl Chain {
         let is_faster = match link.is_wireless {
             // The crowd would have to share the channel as well.
             true => shared.rate > link.send_rate,
-            false => {
-                (shared.rate / crowd.max(1)).min(reader.link.receive_rate) > link.send_rate
-                    && !reader.is_slow_at_shared_source()
-            }
+            false => (shared.rate / crowd.max(1)).min(reader.link.receive_rate) > link.send_rate,
         };
         is_faster
+            && reader.bypass.is_allowed()
             && shared.node.is_none_or(|node| match self.index_of(node) {
                 Some(index) => {
                     !self.members[index].has_failed_a_reader && member.can_follow(&self.members[index], relays)

@@ -1,0 +1,58 @@
+//! Checks whether a node gains from bypassing its predecessor for a shared source. The speeds of the interfaces do not
+//! show a slow cable or disk, which a chain would use only once. A slow reader therefore tries the chain, and stays there
+//! only if that helps. All rates are in bytes per second.
+
+use crate::comparison::is_clearly_faster;
+
+/// A reader tries the chain after this many reviews in a row have found it slow.
+const SLOW_REVIEWS_MAX: u8 = 3;
+
+/// The number of reviews after which the reported rate is that of the chain.
+const TRIAL_REVIEWS: u8 = 6;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Bypass {
+    Allowed {
+        slow_reviews: u8,
+        /// The rate that the chain has failed to improve, for example because the uplink is the limit.
+        accepted_rate: Option<u64>,
+    },
+    TryingChain {
+        rate_before: u64,
+        reviews: u8,
+    },
+    Forbidden,
+}
+
+impl Default for Bypass {
+    fn default() -> Self {
+        Self::Allowed { slow_reviews: 0, accepted_rate: None }
+    }
+}
+
+impl Bypass {
+    pub(super) const fn is_allowed(self) -> bool {
+        matches!(self, Self::Allowed { .. })
+    }
+
+    /// Returns the state after a review. `bypassed_rate` is what the predecessor could send, if the node bypasses one.
+    pub(super) fn after_review(self, rate: u64, bypassed_rate: Option<u64>) -> Self {
+        match self {
+            Self::Allowed { slow_reviews, accepted_rate } => {
+                let is_slow = bypassed_rate.is_some_and(|bypassed| is_clearly_faster(bypassed, rate))
+                    && accepted_rate.is_none_or(|accepted| is_clearly_faster(rate, accepted));
+                match if is_slow { slow_reviews + 1 } else { 0 } {
+                    SLOW_REVIEWS_MAX.. => Self::TryingChain { rate_before: rate, reviews: 1 },
+                    slow_reviews => Self::Allowed { slow_reviews, accepted_rate },
+                }
+            }
+            Self::TryingChain { rate_before, reviews: reviews @ ..TRIAL_REVIEWS } => {
+                Self::TryingChain { rate_before, reviews: reviews + 1 }
+            }
+            Self::TryingChain { rate_before, .. } if !is_clearly_faster(rate, rate_before) => {
+                Self::Allowed { slow_reviews: 0, accepted_rate: Some(rate_before) }
+            }
+            Self::TryingChain { .. } | Self::Forbidden => Self::Forbidden,
+        }
+    }
+}
