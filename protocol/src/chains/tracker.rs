@@ -21,7 +21,7 @@ use super::chain::{Chain, IN_FLIGHT_BYTES};
 use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, LeaderSource};
 use super::relays::Relays;
 use super::rooms::{Survey, SurveyResult};
-use super::turns::{TIME_BEFORE_TURN, Turns, reader_with_untried_mirror};
+use super::turns::{TIME_BEFORE_TURN, Turns};
 use super::{REPORT_INTERVAL, SURVEY_PING_TIMEOUT};
 use crate::comparison::{REMAINING_TIME_FOR_TRIAL_MIN, bytes_in, is_clearly_faster};
 use crate::download::timeouts;
@@ -263,9 +263,8 @@ impl Tracker {
         // No order helps against a slow leader, so one of its readers first looks for a better source.
         let follows = || self.chains.values().flat_map(Chain::backlogs).any(|(node, ..)| node == source);
         if self.relays.get(source).demotion.is_some()
-            && now >= self.turns.ends_at
             && !follows()
-            && self.turns.offer(now, [reader], &mut self.relays)
+            && self.turns.offer_to_stuck_readers(now, [reader], &mut self.relays)
         {
             self.next_repair_at = now + SETTLING_TIME;
         } else {
@@ -346,16 +345,16 @@ impl Tracker {
     }
 
     fn offer_turn(&mut self, now: Instant) {
-        // The last repair or turn may still help. Among the slow nodes at the end of a chain, only the first
+        // The last repair may still help. Among the slow nodes at the end of a chain, only the first
         // compares, or they would all turn to the sources of the fast ones.
         let is_stuck = |(_, reader, source): &(u64, NodeId, NodeId)| {
-            now >= self.next_repair_at.max(self.turns.ends_at)
+            now >= self.next_repair_at
                 && self.lagging.get(reader).is_some_and(|lag| now.since(lag.since) >= TIME_BEFORE_TURN)
                 && self.relays.get(*reader).demotion.and(self.relays.get(*source).demotion).is_none()
         };
         let slowest_first: BTreeSet<_> = self.measured_hops(now).filter(is_stuck).collect();
-        let untried = reader_with_untried_mirror(now, self.chains.values(), &self.relays);
-        let candidates = untried.into_iter().chain(slowest_first.into_iter().map(|(_, reader, _)| reader));
-        self.turns.offer(now, candidates, &mut self.relays);
+        let readers = slowest_first.into_iter().map(|(_, reader, _)| reader);
+        self.turns.offer_for_other_mirror(now, self.chains.values(), &mut self.relays);
+        self.turns.offer_to_stuck_readers(now, readers, &mut self.relays);
     }
 }
