@@ -1,14 +1,17 @@
-//! Checks whether a node gains from bypassing its predecessor for a shared source. The speeds of the interfaces do not
-//! show a slow cable or disk, which a chain would use only once. A slow reader therefore tries the chain, and stays there
-//! only if that helps. All rates are in bytes per second.
+//! Checks whether nodes gain from bypassing their predecessors for a shared source. The speeds of the interfaces do not
+//! show a slow cable or disk, which a chain would use only once. Slow readers therefore try the chain together, and stay
+//! there only if that helps. All rates are the means of those readers, in bytes per second.
 
 use crate::comparison::is_clearly_faster;
 
-/// A reader tries the chain after this many reviews in a row have found it slow.
+/// The readers try the chain after this many reviews in a row have found them slow.
 const SLOW_REVIEWS_MAX: u8 = 3;
 
 /// The number of reviews after which the reported rate is that of the chain.
 const TRIAL_REVIEWS: u8 = 6;
+
+/// The number of reviews, about a minute, for which the readers stay in a chain that has proved faster.
+const FORBIDDEN_REVIEWS: u8 = 240;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Bypass {
@@ -21,7 +24,9 @@ pub(super) enum Bypass {
         rate_before: u64,
         reviews: u8,
     },
-    Forbidden,
+    Forbidden {
+        reviews: u8,
+    },
 }
 
 impl Default for Bypass {
@@ -35,11 +40,11 @@ impl Bypass {
         matches!(self, Self::Allowed { .. })
     }
 
-    /// Returns the state after a review. `bypassed_rate` is what the predecessor could send, if the node bypasses one.
-    pub(super) fn after_review(self, rate: u64, bypassed_rate: Option<u64>) -> Self {
+    /// Returns the state after a review. `bypassed_rate` is what the predecessors could send.
+    pub(super) fn after_review(self, rate: u64, bypassed_rate: u64) -> Self {
         match self {
             Self::Allowed { slow_reviews, accepted_rate } => {
-                let is_slow = bypassed_rate.is_some_and(|bypassed| is_clearly_faster(bypassed, rate))
+                let is_slow = is_clearly_faster(bypassed_rate, rate)
                     && accepted_rate.is_none_or(|accepted| is_clearly_faster(rate, accepted));
                 match if is_slow { slow_reviews + 1 } else { 0 } {
                     SLOW_REVIEWS_MAX.. => Self::TryingChain { rate_before: rate, reviews: 1 },
@@ -52,7 +57,9 @@ impl Bypass {
             Self::TryingChain { rate_before, .. } if !is_clearly_faster(rate, rate_before) => {
                 Self::Allowed { slow_reviews: 0, accepted_rate: Some(rate_before) }
             }
-            Self::TryingChain { .. } | Self::Forbidden => Self::Forbidden,
+            Self::TryingChain { .. } => Self::Forbidden { reviews: 0 },
+            Self::Forbidden { reviews: FORBIDDEN_REVIEWS.. } => Self::default(),
+            Self::Forbidden { reviews } => Self::Forbidden { reviews: reviews + 1 },
         }
     }
 }

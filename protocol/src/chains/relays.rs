@@ -5,7 +5,6 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::SILENCE_TIMEOUT;
-use super::bypass::Bypass;
 use crate::comparison::is_clearly_faster;
 use crate::identity::{Key, NodeId};
 use crate::link::Link;
@@ -27,7 +26,6 @@ const RELAYS_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Relay {
     pub(super) link: Link,
-    pub(super) bypass: Bypass,
     /// The node's place on the ring along which all chains run. It starts as the node's address.
     pub(super) position: u128,
     /// The hash of the origin of its client's mirror.
@@ -194,7 +192,7 @@ impl Relay {
     fn expire(&mut self, now: Instant) {
         self.demotion.take_if(|demotion| now >= demotion.until);
         if now >= self.active_until {
-            (self.rate, self.bypass, self.active_since) = (None, Bypass::default(), now);
+            (self.rate, self.active_since) = (None, now);
         }
         if now.since(self.active_until) >= RATE_TTL {
             *self =

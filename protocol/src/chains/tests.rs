@@ -97,7 +97,7 @@ fn node_that_was_slow_earlier_keeps_the_lead_of_a_small_file_only() {
         for number in 0..2 {
             let progress = DownloadProgress { key: KEY, size, received: 0, source: None };
             chain.record(START, node(number), (progress, ChainEvent::Joined(None)), &relays);
-            chain.assign(START, 3, &relays);
+            chain.assign(START, 3, bypass::Bypass::default(), &relays);
         }
         assert_eq!(chain.members[0].node, node(leader));
     }
@@ -173,7 +173,7 @@ fn all_readers_leave_a_slow_leader_when_one_of_them_takes_the_lead() {
     for (number, received) in [(0, 20_000_000), (1, 0), (2, 0)] {
         relays.record_report(START, node(number), place(number), None);
         chain.record(START, node(number), (progress(received), ChainEvent::Joined(None)), &relays);
-        chain.assign(START, 3, &relays);
+        chain.assign(START, 3, bypass::Bypass::default(), &relays);
     }
     relays.record_slow_sender(START, node(0), node(1));
     chain.record(START, node(1), (progress(0), ChainEvent::TookLead), &relays);

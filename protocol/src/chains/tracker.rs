@@ -17,6 +17,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::bypass::Bypass;
 use super::chain::{Chain, IN_FLIGHT_BYTES};
 use super::messages::{Assignment, ChainEvent, ChainPlan, ChainReport, LeaderSource};
 use super::relays::Relays;
@@ -57,6 +58,9 @@ pub(crate) struct Tracker {
     survey_interval: Duration,
     next_repair_at: Instant,
     turns: Turns,
+    bypass: Bypass,
+    /// The nodes that last read from a shared source, each with the rate of the predecessor that it bypassed.
+    bypassing: BTreeMap<NodeId, u64>,
     review_at: Option<Instant>,
     unsent: BTreeMap<NodeId, UnsentPlan>,
 }
@@ -151,7 +155,7 @@ impl Tracker {
         }
         self.review_at = Some(now + REPORT_INTERVAL);
         self.count_downloads();
-        self.review_bypasses(now);
+        self.review_bypass();
         self.find_lagging_readers(now);
         if now >= self.next_repair_at {
             self.repair(now);
@@ -170,7 +174,7 @@ impl Tracker {
         let crowd = if keys.is_empty() { 0 } else { self.relays.active(now).count() as u64 };
         for key in keys {
             let Some(chain) = self.chains.get_mut(&key) else { continue };
-            for (node, assignment) in chain.assign(now, crowd, &self.relays) {
+            for (node, assignment) in chain.assign(now, crowd, self.bypass, &self.relays) {
                 self.unsent.entry(node).or_default().assignments.insert(key, assignment);
             }
         }
@@ -182,16 +186,16 @@ impl Tracker {
         members().for_each(|member| self.relays.update(member.node, |relay| relay.downloads += 1));
     }
 
-    fn review_bypasses(&mut self, now: Instant) {
-        let members = self.chains.values().flat_map(|chain| &chain.members);
-        let readers: BTreeMap<_, _> = members.filter_map(|member| Some((member.node, member.bypassed_rate?))).collect();
-        for node in self.relays.active(now).collect::<Vec<_>>() {
-            self.relays.update(node, |relay| {
-                if let Some(rate) = relay.rate {
-                    relay.bypass = relay.bypass.after_review(rate, readers.get(&node).copied());
-                }
-            });
+    fn review_bypass(&mut self) {
+        if self.bypass.is_allowed() {
+            let members = self.chains.values().flat_map(|chain| &chain.members);
+            self.bypassing = members.filter_map(|member| Some((member.node, member.bypassed_rate?))).collect();
         }
+        let measured =
+            || self.bypassing.iter().filter_map(|(node, bypassed)| Some((self.relays.get(*node).rate?, *bypassed)));
+        let count = measured().count() as u64;
+        let (rate, bypassed) = measured().fold((0, 0), |sum, it| (sum.0 + it.0 / count, sum.1 + it.1 / count));
+        self.bypass = self.bypass.after_review(rate, bypassed);
     }
 
     fn find_lagging_readers(&mut self, now: Instant) {

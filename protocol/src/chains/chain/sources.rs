@@ -5,6 +5,7 @@ use alloc::vec::Vec;
 
 use super::{Chain, Member};
 use crate::chains::Assignment;
+use crate::chains::bypass::Bypass;
 use crate::chains::relays::Relays;
 use crate::download::timeouts;
 use crate::identity::NodeId;
@@ -26,7 +27,13 @@ struct SharedSource {
 impl Chain {
     /// Gives each node its source, and returns the assignments that have changed. `crowd` is the number of nodes that
     /// are downloading any file. A lone node leads, so that it can read from several peers at once.
-    pub(in crate::chains) fn assign(&mut self, now: Instant, crowd: u64, relays: &Relays) -> Vec<(NodeId, Assignment)> {
+    pub(in crate::chains) fn assign(
+        &mut self,
+        now: Instant,
+        crowd: u64,
+        bypass: Bypass,
+        relays: &Relays,
+    ) -> Vec<(NodeId, Assignment)> {
         let mut changes = Vec::new();
         if now < self.settles_at {
             return changes;
@@ -41,12 +48,13 @@ impl Chain {
         for index in 0..self.members.len() {
             let Member { node, assignment: before, .. } = self.members[index];
             let predecessor = self.predecessor_for(index, crowd > 1, relays);
-            let bypass = shared.zip(predecessor).filter(|(shared, predecessor)| {
-                self.is_better_than_predecessor(*shared, &self.members[index], *predecessor, crowd, relays)
+            let change = shared.zip(predecessor).filter(|(shared, predecessor)| {
+                bypass.is_allowed()
+                    && self.is_better_than_predecessor(*shared, &self.members[index], *predecessor, crowd, relays)
             });
-            self.members[index].bypassed_rate = bypass.map(|(_, it)| relays.get(it).link.relay_rate_in_crowd(crowd));
+            self.members[index].bypassed_rate = change.map(|(_, it)| relays.get(it).link.relay_rate_in_crowd(crowd));
             shared = better_of(shared, node);
-            let assignment = match bypass.map_or(predecessor, |(shared, _)| shared.node) {
+            let assignment = match change.map_or(predecessor, |(shared, _)| shared.node) {
                 Some(source) => Assignment::Follow(source),
                 None if self.members[index].leads() => continue,
                 None if index > 0 => Assignment::Lead { replaces: None },
@@ -75,7 +83,6 @@ impl Chain {
             false => (shared.rate / crowd.max(1)).min(reader.link.receive_rate) > link.send_rate,
         };
         is_faster
-            && reader.bypass.is_allowed()
             && shared.node.is_none_or(|node| match self.index_of(node) {
                 Some(index) => {
                     !self.members[index].has_failed_a_reader && member.can_follow(&self.members[index], relays)
