@@ -11,7 +11,6 @@ use quinn::{
     VarInt,
 };
 
-use super::congestion::LimitedCubicFactory;
 use super::identity::Identity;
 use super::packet_filter::{ConnectionIds, FilteredSocket, PacketFilter};
 use crate::os::net;
@@ -124,7 +123,6 @@ fn quic_transport_config() -> TransportConfig {
     mtu_discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut transport = TransportConfig::default();
     transport
-        .congestion_controller_factory(Arc::new(LimitedCubicFactory))
         .mtu_discovery_config(Some(mtu_discovery))
         .max_concurrent_bidi_streams(REQUEST_STREAMS_PER_PEER_MAX.into())
         .max_concurrent_uni_streams(UNIDIRECTIONAL_STREAMS_MAX.into())

@@ -4,7 +4,6 @@
 //! Nodes communicate only over QUIC. If the network blocks UDP, each node serves clients on its own and logs the
 //! reason. There is no fallback transport, because it would need its own connection management.
 
-mod congestion;
 pub mod description;
 pub mod discovery;
 pub mod endpoint;
