@@ -59,8 +59,8 @@ pub(crate) struct Tracker {
     next_repair_at: Instant,
     turns: Turns,
     bypass: Bypass,
-    /// The nodes that last read from a shared source, each with the rate of the predecessor that it bypassed.
-    bypassing: BTreeMap<NodeId, u64>,
+    /// The slowest link that last read from a shared source, with the rate of the predecessor that it bypassed.
+    bypassing: Option<(Link, u64)>,
     review_at: Option<Instant>,
     unsent: BTreeMap<NodeId, UnsentPlan>,
 }
@@ -155,7 +155,7 @@ impl Tracker {
         }
         self.review_at = Some(now + REPORT_INTERVAL);
         self.count_downloads();
-        self.review_bypass();
+        self.review_bypass(now);
         self.find_lagging_readers(now);
         if now >= self.next_repair_at {
             self.repair(now);
@@ -186,16 +186,18 @@ impl Tracker {
         members().for_each(|member| self.relays.update(member.node, |relay| relay.downloads += 1));
     }
 
-    fn review_bypass(&mut self) {
+    fn review_bypass(&mut self, now: Instant) {
         if self.bypass.is_allowed() {
             let members = self.chains.values().flat_map(|chain| &chain.members);
-            self.bypassing = members.filter_map(|member| Some((member.node, member.bypassed_rate?))).collect();
+            let readers = members.filter_map(|member| Some((self.relays.get(member.node).link, member.bypassed_rate?)));
+            self.bypassing = readers.min_by_key(|(link, _)| link.send_rate);
         }
-        let measured =
-            || self.bypassing.iter().filter_map(|(node, bypassed)| Some((self.relays.get(*node).rate?, *bypassed)));
-        let count = measured().count() as u64;
-        let (rate, bypassed) = measured().fold((0, 0), |sum, it| (sum.0 + it.0 / count, sum.1 + it.1 / count));
-        self.bypass = self.bypass.after_review(rate, bypassed);
+        // The leaders among such nodes use the same source, and often get more than their share.
+        let (link, bypassed_rate) = self.bypassing.unwrap_or_default();
+        let alike = self.relays.active(now).map(|node| self.relays.get(node)).filter(|relay| relay.link == link);
+        let rates: Vec<u64> = alike.filter_map(|relay| relay.rate).collect();
+        let mean = rates.iter().map(|rate| rate / rates.len() as u64).sum();
+        self.bypass = self.bypass.after_review(mean, if rates.is_empty() { 0 } else { bypassed_rate });
     }
 
     fn find_lagging_readers(&mut self, now: Instant) {
