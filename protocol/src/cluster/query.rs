@@ -104,7 +104,7 @@ impl Cluster {
         let mut sources = self.health.best_download_sources(
             self.now,
             key,
-            holders.into_iter().map(|peer| (peer, self.load_as_download_source(peer), self.link_of(peer).send_rate)),
+            holders.into_iter().map(|peer| (peer, self.load_as_download_source(peer), self.link_of(peer))),
         );
         for source in &mut sources {
             source.hedge_after = source.hedge_after.max(self.response_timeout_for(source.peer));

@@ -99,6 +99,15 @@ fn slow_holders_together_approach_their_combined_rate() {
 }
 
 #[test]
+fn wireless_holder_sends_only_if_no_wired_holder_can() {
+    let laptop = || Server { is_wireless: true, ..holder(MB) };
+    let share_beside = |first, time| assert_completes_within(&Bench::new(10 * MB, [first, laptop()]), time).sent[1];
+    assert_eq!(share_beside(holder(MB), 10_500), 0);
+    assert!(share_beside(laptop(), 6000) > 4 * MB);
+    assert!(share_beside(Server { outage: 500..NEVER, ..holder(MB) }, 11_000) > 9 * MB);
+}
+
+#[test]
 fn silent_holder_costs_only_the_wait_for_a_second_request() {
     let bench = Bench::new(20 * MB, [Server { pause: 50..NEVER, ..holder(100 * MB) }, holder(100 * MB)]);
     assert_eq!(assert_completes_within(&bench, 450).sent.iter().sum::<u64>(), 20 * MB);

@@ -7,6 +7,7 @@ use core::time::Duration;
 use super::{Scheduler, Transfer};
 use crate::comparison::{DECISION_INTERVAL, rate_of, time_for};
 use crate::download::{Body, Circumstances, DownloadKind, Identity, Purpose, Source, timeouts};
+use crate::identity::NodeId;
 use crate::time::Instant;
 use crate::transfer::VERIFICATION_BLOCK_BYTES;
 
@@ -91,7 +92,7 @@ impl Scheduler {
         }
         let oldest = self.at_front().next().filter(|_| self.at_front().count() < PARALLEL_TRANSFERS_MAX)?;
         let source = match oldest.source {
-            Source::Peer(_) => Source::Peer(self.idle_holders(circumstances).next()?),
+            Source::Peer(_) => Source::Peer(self.further_holder(circumstances)?),
             Source::Mirror(index) => {
                 // Without a digest, another mirror must repeat bytes to prove its version. That is worthwhile only if
                 // no response is open.
@@ -107,6 +108,14 @@ impl Scheduler {
             }
         };
         Some((source, oldest.range.clone()))
+    }
+
+    /// Returns the best holder to read from beside the present ones. A wireless holder never joins a wired one: if the
+    /// channel is what slows the download, its bytes would only cross that channel twice.
+    fn further_holder(&self, circumstances: &Circumstances) -> Option<NodeId> {
+        let is_wireless = |peer| circumstances.holders.sources.iter().any(|it| it.peer == peer && it.is_wireless);
+        let has_wired_holder = !self.transfers.iter().filter_map(|it| it.source.peer()).all(is_wireless);
+        self.idle_holders(circumstances).find(|peer| !(has_wired_holder && is_wireless(*peer)))
     }
 
     /// Returns whether a response that starts at `at` is worth the bytes that it repeats.
@@ -171,7 +180,7 @@ impl Scheduler {
             Some((time_for(bytes, transfer.rate.last_rate.filter(|_| can_split)?), index))
         });
         let slowest = remaining_times.max().filter(|(time, _)| may_split && *time > REMAINING_TIME_FOR_SPLIT_MIN);
-        let Some(((_, index), peer)) = slowest.zip(self.idle_holders(circumstances).next()) else { return };
+        let Some(((_, index), peer)) = slowest.zip(self.further_holder(circumstances)) else { return };
         let range = self.first_unrequested_range().unwrap_or_else(|| {
             let slow = &mut self.transfers[index];
             let middle = slow.range.start.midpoint(slow.range.end).next_multiple_of(VERIFICATION_BLOCK_BYTES);

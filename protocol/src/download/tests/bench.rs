@@ -34,11 +34,23 @@ pub(super) struct Server {
     pub(super) lies: bool,
     pub(super) ignores_ranges: bool,
     pub(super) is_busy: bool,
+    pub(super) is_wireless: bool,
 }
 
 pub(super) const fn holder(rate: u64) -> Server {
     let (pause, fade, outage) = (0..0, 0..0, 0..0);
-    Server { role: None, rate, latency: STEP, pause, fade, outage, lies: false, ignores_ranges: false, is_busy: false }
+    Server {
+        role: None,
+        rate,
+        latency: STEP,
+        pause,
+        fade,
+        outage,
+        lies: false,
+        ignores_ranges: false,
+        is_busy: false,
+        is_wireless: false,
+    }
 }
 
 pub(super) const fn mirror(rate: u64) -> Server {
@@ -140,6 +152,7 @@ impl Bench {
             peer: NodeId([number; 16]),
             hedge_after,
             is_busy: server.is_busy,
+            is_wireless: server.is_wireless,
         })
     }
 }
