@@ -68,7 +68,7 @@ impl Store {
 
     /// Adds the entry of a completed download. If `blob` is given, the object is also kept open in the in-memory cache of
     /// hot objects.
-    pub(super) fn add_entry(&self, entry: &Arc<CacheEntry>, blob: Option<Blob>) {
+    pub(super) fn add_entry(&self, entry: &Arc<CacheEntry>, blob: Option<Arc<Blob>>) {
         let entry_guard = self.lock_entry_changes();
         self.queue_index_change(&entry_guard, IndexChange::Put(entry.clone()));
         if self.lock_change_queue().is_none() {
@@ -77,7 +77,7 @@ impl Store {
             let _ = std::fs::remove_file(self.0.files.path("clean"));
         }
         match blob {
-            Some(blob) => self.0.hot.insert(entry.key, HotObject::new(entry.clone(), Arc::new(blob))),
+            Some(blob) => self.0.hot.insert(entry.key, HotObject::new(entry.clone(), blob)),
             None => drop(self.0.hot.remove(&entry.key)),
         }
     }

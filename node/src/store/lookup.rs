@@ -74,16 +74,22 @@ impl Store {
         }
     }
 
-    /// Closes the former file of the object of `entry` under all keys, which frees its disk space. Blocks on the disk.
-    pub(super) fn close_replaced_file(&self, entry: &CacheEntry) {
+    /// Closes the former file of the object of `entry` under all keys, which frees its disk space. Those keys then
+    /// use `replacement`, which need not be verified again. Blocks on the disk.
+    pub(super) fn close_replaced_file(&self, entry: &CacheEntry, replacement: Option<&Arc<Blob>>) {
         // A small object keeps no file open. It can have thousands of keys, and listing them would delay every commit.
         if entry.size <= IN_MEMORY_OBJECT_BYTES_MAX {
             return;
         }
         let keys = self.0.files.keys_of_object(&entry.object).unwrap_or_default();
         let _entry_guard = self.lock_entry_changes();
-        let is_replaced = |key: &&KeyHash| self.0.hot.peek(*key).is_some_and(|hot| hot.blob.is_file_deleted());
-        keys.iter().filter(is_replaced).for_each(|key| drop(self.0.hot.remove(key)));
+        for key in keys {
+            let Some(hot) = self.0.hot.peek(&key).filter(|hot| hot.blob.is_file_deleted()) else { continue };
+            match replacement.filter(|_| hot.entry.object == entry.object) {
+                Some(blob) => self.0.hot.insert(key, HotObject::new(hot.entry.clone(), blob.clone())),
+                None => drop(self.0.hot.remove(&key)),
+            }
+        }
     }
 
     /// Updates the last-used time of an entry that was read from the index. This makes eviction of the entry less

@@ -605,7 +605,9 @@ async fn file_that_a_second_download_has_replaced_does_not_stay_open() {
     let replaced = store.open_blob(&first).await.unwrap();
     cache_content(&store, URL_B, &[1; 20_000]).await;
     store.keep_object_open(&first, &replaced);
-    assert!(replaced.is_file_deleted() && !store.open_blob(&first).await.unwrap().is_file_deleted());
+    let current = store.open_blob(&first).await.unwrap();
+    assert!(replaced.is_file_deleted() && !current.is_file_deleted());
+    assert!(current.try_read_bytes(0..20_000, store.clock().now()).is_some(), "the new file counts as verified");
 }
 
 /// A store observer for which the test sets the objects that other nodes keep.

@@ -131,12 +131,13 @@ impl PartialObject {
         partials.record_journal_deleted(&self.metadata.key);
         drop(partials);
         self.ended.store(true, Ordering::Relaxed);
-        let blob = mapping.and_then(|m| Blob::from_new_object(object, m, block_hashes, self.store.clock()));
+        let blob =
+            mapping.and_then(|m| Blob::from_new_object(object, m, block_hashes, self.store.clock())).map(Arc::new);
         // Release the download's reserved disk space before the new object counts towards the cache size. Counting its
         // size twice, even briefly, could cause a needless eviction.
         self.release_reservation();
         if is_replacement {
-            self.store.close_replaced_file(&entry);
+            self.store.close_replaced_file(&entry, blob.as_ref());
         }
         self.store.add_entry(&entry, blob);
         drop(files_guard);
