@@ -158,6 +158,7 @@ impl Fetcher {
             if matches!(search.route(), Some(protocol::DownloadRoute::Parent(_))) {
                 candidate.delegation = fetch.to_delegation_message(false);
             }
+            fetch.requester.record_source();
             let response = search.unless_reassigned(self.request_file_from_peer(fetch, &candidate).boxed()).await;
             let Some((body, mut offer)) = response.flatten() else { continue };
             if self.peer_copy_needs_revalidation(fetch, &offer) {

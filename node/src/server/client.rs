@@ -45,7 +45,7 @@ use crate::proxy::read_ahead::ReadAheadLimiter;
 use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::repository::KnownRepositories;
 use crate::telemetry::{Outcome, RequestedContentKind, Telemetry};
-use crate::upstream::{ClientId, Requester, original_parallelism};
+use crate::upstream::{ClientId, RequestOrder, Requester, original_parallelism};
 use crate::web::backend::NodeQueries;
 use crate::web::queries::percent_decode;
 
@@ -80,6 +80,7 @@ pub(super) struct ClientConnectionState {
     pub(super) permitted: bool,
     pub(super) sendfile_queue: SendfileQueue,
     is_active: AtomicBool,
+    order: RequestOrder,
 }
 
 type HandlerResult = Result<Response<ResponseBody>, Infallible>;
@@ -251,7 +252,8 @@ impl ClientConnectionState {
     ) -> Arc<Self> {
         let permitted = service.clients.permits(address);
         let (connection, is_active) = (ClientConnection::for_new_connection(address), AtomicBool::new(false));
-        Arc::new(Self { service, address, connection, local, destination, permitted, sendfile_queue, is_active })
+        let order = RequestOrder::default();
+        Arc::new(Self { service, address, connection, local, destination, permitted, sendfile_queue, is_active, order })
     }
 
     /// Records that the client has sent a request on this connection. During shutdown, only a connection without any
@@ -309,9 +311,10 @@ impl ClientConnectionState {
         recorder
     }
 
-    /// Returns the requester of a request. A request that is started early already has one in its extensions.
+    /// Returns the requester of a request. Once a request has been started, it has one in its extensions.
     pub(super) fn requester_for<B>(&self, request: &Request<B>) -> Requester {
-        let new = || Requester::for_client(ClientId::Address(self.address), original_parallelism(request.headers()));
+        let client = ClientId::Address(self.address);
+        let new = || Requester::next_in_order(client, original_parallelism(request.headers()), &self.order);
         request.extensions().get().cloned().unwrap_or_else(new)
     }
 
@@ -319,9 +322,12 @@ impl ClientConnectionState {
     /// early, before hyper has parsed it.
     pub(super) async fn build_response(
         &self,
-        request: Request<Option<Incoming>>,
+        mut request: Request<Option<Incoming>>,
         mut recorder: ResponseRecorder,
     ) -> (ProxyResponse, ResponseRecorder) {
+        // The request must take its place in the order before it first waits, which lets later requests start.
+        let requester = self.requester_for(&request);
+        request.extensions_mut().insert(requester.clone());
         let head_only = request.method() == Method::HEAD;
         let is_connect = request.method() == Method::CONNECT;
         let service = &self.service;
@@ -344,6 +350,7 @@ impl ClientConnectionState {
             }),
             false => service.access_denied_response(self.address, request.uri().path()),
         };
+        requester.record_source();
         recorder.record_client_system(user_agent.as_ref());
         if head_only {
             proxy_response.content = ResponseContent::Empty;

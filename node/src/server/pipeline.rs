@@ -43,8 +43,8 @@ const EARLY_STARTED_REQUESTS_MAX: usize = 32;
 /// close the stalled connection after about a minute, which would truncate the response.
 const UNREAD_EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a request waits for its predecessor to reach the queue of an upstream server, so that upstream gets the
-/// requests in the client's order. A predecessor that takes longer is probably waiting for a peer.
+/// How long a request waits for its predecessor to reach the queue of an upstream server, where it may have to wait
+/// for a connection. A predecessor that takes longer is probably waiting for a peer.
 const ORDERING_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// The pipelined requests that a client has sent on one connection and that hyper has not read yet. Dropping the

@@ -52,9 +52,11 @@ use TurnResult::{Finished, Http2Closed, NeedsOwnConnection, NotReached};
 impl UpstreamClient {
     /// Sends a request without a body under the limits of its host.
     pub(super) async fn send_within_limits(&self, request: &OutgoingRequest<'_>) -> Result<Exchange, Fault> {
+        request.requester.work.place.wait_for_earlier_requests().await;
         let (mut profile, _unanswered) = (profile_of(request), request.requester.count_unanswered());
         profile.can_multiplex &= self.0.allows_http2;
         let ticket = self.0.queues.enqueue(&request.origin, profile, request.requester);
+        request.requester.record_source();
         let (mut http2_failures, mut http2_status) = (0, None);
         loop {
             let attempt = async {

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::limiter::{ClientId, Parallelism, RequestId, TICK, Waiter, count};
+use super::order::{PlaceInOrder, RequestOrder};
 use super::queue::HostQueue;
 
 /// The precision with which silence is measured.
@@ -39,6 +40,7 @@ struct Interest {
 #[derive(Default)]
 pub(super) struct UpstreamWork {
     pub(super) links: Mutex<WorkLinks>,
+    pub(super) place: PlaceInOrder,
     progress: watch::Sender<WorkProgress>,
     /// Counts the signs that upstream is working on the requests.
     activity: AtomicU64,
@@ -94,15 +96,29 @@ impl Default for Requester {
 impl Requester {
     /// Creates a requester whose requests are demand, as far as the client's parallelism allows.
     pub fn for_client(client: ClientId, parallelism: Parallelism) -> Self {
-        let requester = Self::extra_work();
-        requester.change_waiter(|_| Some(Waiter { client, parallelism, is_early: false }));
-        requester
+        Self::new(Some(Waiter { client, parallelism, is_early: false }), PlaceInOrder::default())
+    }
+
+    /// Like [`Self::for_client`], for a request that must not overtake the earlier ones in `order`.
+    pub fn next_in_order(client: ClientId, parallelism: Parallelism, order: &RequestOrder) -> Self {
+        Self::new(Some(Waiter { client, parallelism, is_early: false }), order.next_place())
     }
 
     /// Creates a requester whose requests use only the connections that demand leaves, until a client joins them.
     pub fn extra_work() -> Self {
-        let work = Arc::<UpstreamWork>::default();
-        Self { interest: Arc::new(Mutex::new(Interest { waiter: None, works: vec![work.clone()] })), work }
+        Self::new(None, PlaceInOrder::default())
+    }
+
+    fn new(waiter: Option<Waiter>, place: PlaceInOrder) -> Self {
+        let work = Arc::new(UpstreamWork { place, ..UpstreamWork::default() });
+        work.replace_waiter(None, waiter);
+        Self { interest: Arc::new(Mutex::new(Interest { waiter, works: vec![work.clone()] })), work }
+    }
+
+    /// Records that the cache, a peer, another download or upstream is serving the request, so that the client's later
+    /// requests can go upstream.
+    pub fn record_source(&self) {
+        self.work.place.record_source();
     }
 
     /// Sets whether the client has pipelined its request and is still receiving earlier responses.
@@ -128,6 +144,7 @@ impl Requester {
         if !interest.works.iter().any(|work| Arc::ptr_eq(work, &other.work)) {
             other.work.replace_waiter(None, interest.waiter);
             interest.works.push(other.work.clone());
+            self.record_source();
         }
     }
 
