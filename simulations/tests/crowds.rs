@@ -123,6 +123,16 @@ fn slow_node_holds_nobody_back_wherever_it_is() {
 }
 
 #[test]
+fn leader_keeps_its_place_if_a_change_would_repeat_much_of_the_file() {
+    for seed in SEEDS {
+        let mut world = OFFICE.start(seed);
+        world.network.upstream_latency = SECOND;
+        let outcome = OFFICE.run_in(&mut world, |_| {});
+        assert!(outcome.uplink < 1.05, "{outcome:.2?}");
+    }
+}
+
+#[test]
 fn relay_that_fades_is_left_and_remembered_for_the_next_file() {
     let mut world = OFFICE.start(0);
     let first = OFFICE.run_in(&mut world, |crowd| {

@@ -24,6 +24,10 @@ const VERIFIED_RESTS_MAX: usize = 8;
 const LATE_REPLACEMENT_DIVISOR: u64 = 8;
 const LATE_REPLACEMENT_BYTES_MIN: u64 = 1 << 20;
 
+/// An invited replacement has not proved faster, so it may repeat only one part in this many of the remaining bytes. On a
+/// long or full uplink, a change of the leader would otherwise repeat most of a package.
+const LATE_INVITED_REPLACEMENT_DIVISOR: u64 = 16;
+
 #[derive(Debug, Default)]
 pub(super) struct Steering {
     /// The source that is being measured, and the bytes that the comparison still expects from it.
@@ -67,12 +71,19 @@ impl Scheduler {
             self.transfers.iter().find(|it| matches!(it.purpose, Purpose::Trial | Purpose::Replacement))
         {
             let repeated = self.front().unwrap_or(0).saturating_sub(pending.range.start);
-            let limit =
-                (self.remaining_bytes().unwrap_or(0) / LATE_REPLACEMENT_DIVISOR).max(LATE_REPLACEMENT_BYTES_MIN);
+            let is_invited = pending.purpose == Purpose::Replacement && self.steering.is_invited;
+            let limit = match self.remaining_bytes().unwrap_or(0) {
+                remaining if is_invited => remaining / LATE_INVITED_REPLACEMENT_DIVISOR,
+                remaining => (remaining / LATE_REPLACEMENT_DIVISOR).max(LATE_REPLACEMENT_BYTES_MIN),
+            };
             if now < self.steering.gives_up_at && (pending.purpose == Purpose::Trial || repeated <= limit) {
                 return self.poll_again_at(self.steering.gives_up_at);
             }
-            self.handle_failure(now, pending.id, Failure::INTERRUPTED, comparison);
+            match is_invited {
+                // So short a wait says nothing against the source.
+                true => self.transfers.retain(|transfer| transfer.purpose != Purpose::Replacement),
+                false => self.handle_failure(now, pending.id, Failure::INTERRUPTED, comparison),
+            }
         }
         if let Some(invitation) = circumstances.invitation.filter(|_| self.search.predecessor().is_some()) {
             let source = match invitation {
