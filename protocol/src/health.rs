@@ -12,7 +12,6 @@ use core::time::Duration;
 use crate::comparison::time_for;
 use crate::download::timeouts;
 use crate::identity::{Key, NodeId, rendezvous_hash};
-use crate::link::Link;
 use crate::popularity::{COUNTER_UNITS_PER_REQUEST, DecayingCounter};
 use crate::time::Instant;
 
@@ -70,8 +69,8 @@ pub struct SourcePeer {
     pub hedge_after: Duration,
     /// Whether the peer reports a busy CPU or link, so that its present rate says little about its usual one.
     pub is_busy: bool,
-    /// Whether the peer sends over a radio channel, which it shares with other machines.
-    pub is_wireless: bool,
+    /// Whether the peer and this node are both wireless, so that each byte probably crosses one channel twice.
+    pub shares_channel: bool,
 }
 
 /// Each failed request adds to a peer's penalty score, which halves every minute. A peer whose score exceeds this value
@@ -203,29 +202,30 @@ impl PeerHealth {
         Key(mixed)
     }
 
-    /// Returns the best sources among `holders`, which yields each peer with its load and its link.
+    /// Returns the best sources among `holders`, which yields each peer with its load and the rate at which its
+    /// link can send.
     pub(crate) fn best_download_sources(
         &self,
         now: Instant,
         key: Key,
-        holders: impl Iterator<Item = (NodeId, u8, Link)>,
+        holders: impl Iterator<Item = (NodeId, u8, u64)>,
     ) -> Vec<SourcePeer> {
         let mut ranked: Vec<_> = holders
             .filter(|(peer, ..)| !self.is_banned(now, *peer))
-            .map(|(peer, load, link)| {
+            .map(|(peer, load, rate)| {
                 let (is_unreliable, cost, tie_breaker) = self.source_sort_key(now, peer, load, key);
-                let time = time_for((1 + u64::from(cost)) * RANKED_REQUEST_BYTES, link.send_rate);
-                ((is_unreliable, time, tie_breaker), peer, load, link.is_wireless)
+                let time = time_for((1 + u64::from(cost)) * RANKED_REQUEST_BYTES, rate);
+                ((is_unreliable, time, tie_breaker), peer, load)
             })
             .collect();
         ranked.sort_unstable();
         ranked.truncate(SOURCES_PER_DOWNLOAD_MAX);
         ranked
             .into_iter()
-            .map(|((is_unreliable, ..), peer, load, is_wireless)| SourcePeer {
+            .map(|((is_unreliable, ..), peer, load)| SourcePeer {
                 peer,
-                is_wireless,
                 is_busy: load >= BUSY_LOAD_MIN,
+                shares_channel: false,
                 hedge_after: self.hedge_delay(now, peer, is_unreliable),
             })
             .collect()
@@ -271,7 +271,7 @@ mod tests {
     fn ranked_peers(health: &PeerHealth, now: Instant, loads: &[(u8, u8)]) -> Vec<u8> {
         let holders = loads.iter().map(|(node, load)| (NodeId([*node; 16]), *load));
         health
-            .best_download_sources(now, KEY, holders.map(|(peer, load)| (peer, load, Link::default())))
+            .best_download_sources(now, KEY, holders.map(|(peer, load)| (peer, load, 1)))
             .iter()
             .map(|source| source.peer.0[0])
             .collect()
@@ -279,8 +279,7 @@ mod tests {
 
     #[test]
     fn holder_with_a_slow_link_ranks_below_a_fast_one_that_has_some_load() {
-        let link = |send_rate| Link { send_rate, ..Link::default() };
-        let holders = [(NodeId([1; 16]), 0, link(1_250_000)), (NodeId([2; 16]), 128, link(12_500_000))];
+        let holders = [(NodeId([1; 16]), 0, 1_250_000), (NodeId([2; 16]), 128, 12_500_000)];
         let ranked = PeerHealth::new(NodeId([0; 16])).best_download_sources(NOW, KEY, holders.into_iter());
         assert_eq!(ranked[0].peer, NodeId([2; 16]));
     }
@@ -358,9 +357,7 @@ mod tests {
 
         fn simulate_request(&mut self, now: Instant, key: Key) {
             let mut at = now;
-            for source in
-                self.health.best_download_sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0, Link::default())))
-            {
+            for source in self.health.best_download_sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0, 1))) {
                 let peer = source.peer.0[0];
                 self.health.request_started(now, source.peer);
                 self.request_counts[usize::from(peer)] += 1;
@@ -432,9 +429,7 @@ mod tests {
         let mut request_counts = [0u32; 4];
         for requester in 0..100u8 {
             let health = PeerHealth::new(NodeId::of_public_key(&[requester]));
-            let first =
-                health.best_download_sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0, Link::default())))[0]
-                    .peer;
+            let first = health.best_download_sources(NOW, KEY, (0..4).map(|peer| (NodeId([peer; 16]), 0, 1)))[0].peer;
             request_counts[usize::from(first.0[0])] += 1;
         }
         assert!(request_counts.iter().all(|count| (12..40).contains(count)), "{request_counts:?}");

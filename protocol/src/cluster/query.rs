@@ -104,10 +104,11 @@ impl Cluster {
         let mut sources = self.health.best_download_sources(
             self.now,
             key,
-            holders.into_iter().map(|peer| (peer, self.load_as_download_source(peer), self.link_of(peer))),
+            holders.into_iter().map(|peer| (peer, self.load_as_download_source(peer), self.link_of(peer).send_rate)),
         );
         for source in &mut sources {
             source.hedge_after = source.hedge_after.max(self.response_timeout_for(source.peer));
+            source.shares_channel = self.link_of(source.peer).is_wireless && self.link_of(self.own).is_wireless;
         }
         sources
     }

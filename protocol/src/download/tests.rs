@@ -99,8 +99,8 @@ fn slow_holders_together_approach_their_combined_rate() {
 }
 
 #[test]
-fn wireless_holder_sends_only_if_no_wired_holder_can() {
-    let laptop = || Server { is_wireless: true, ..holder(MB) };
+fn holder_on_the_same_channel_sends_only_if_no_wired_holder_can() {
+    let laptop = || Server { shares_channel: true, ..holder(MB) };
     let share_beside = |first, time| assert_completes_within(&Bench::new(10 * MB, [first, laptop()]), time).sent[1];
     assert_eq!(share_beside(holder(MB), 10_500), 0);
     assert!(share_beside(laptop(), 6000) > 4 * MB);

@@ -110,12 +110,12 @@ impl Scheduler {
         Some((source, oldest.range.clone()))
     }
 
-    /// Returns the best holder to read from beside the present ones. A wireless holder never joins a wired one: if the
-    /// channel is what slows the download, its bytes would only cross that channel twice.
+    /// Returns the best holder to read from beside the present ones. A holder on this node's wireless channel never joins
+    /// a wired one: if the channel is what slows the download, its bytes would only cross that channel twice.
     fn further_holder(&self, circumstances: &Circumstances) -> Option<NodeId> {
-        let is_wireless = |peer| circumstances.holders.sources.iter().any(|it| it.peer == peer && it.is_wireless);
-        let has_wired_holder = !self.transfers.iter().filter_map(|it| it.source.peer()).all(is_wireless);
-        self.idle_holders(circumstances).find(|peer| !(has_wired_holder && is_wireless(*peer)))
+        let shares_channel = |peer| circumstances.holders.sources.iter().any(|it| it.peer == peer && it.shares_channel);
+        let has_wired_holder = !self.transfers.iter().filter_map(|it| it.source.peer()).all(shares_channel);
+        self.idle_holders(circumstances).find(|peer| !(has_wired_holder && shares_channel(*peer)))
     }
 
     /// Returns whether a response that starts at `at` is worth the bytes that it repeats.

@@ -34,7 +34,7 @@ pub(super) struct Server {
     pub(super) lies: bool,
     pub(super) ignores_ranges: bool,
     pub(super) is_busy: bool,
-    pub(super) is_wireless: bool,
+    pub(super) shares_channel: bool,
 }
 
 pub(super) const fn holder(rate: u64) -> Server {
@@ -49,7 +49,7 @@ pub(super) const fn holder(rate: u64) -> Server {
         lies: false,
         ignores_ranges: false,
         is_busy: false,
-        is_wireless: false,
+        shares_channel: false,
     }
 }
 
@@ -152,7 +152,7 @@ impl Bench {
             peer: NodeId([number; 16]),
             hedge_after,
             is_busy: server.is_busy,
-            is_wireless: server.is_wireless,
+            shares_channel: server.shares_channel,
         })
     }
 }
