@@ -311,7 +311,7 @@ impl ClientConnectionState {
         recorder
     }
 
-    /// Returns the requester of a request. Once a request has been started, it has one in its extensions.
+    /// Returns the requester that is stored in the request's extensions, or else creates one.
     pub(super) fn requester_for<B>(&self, request: &Request<B>) -> Requester {
         let client = ClientId::Address(self.address);
         let new = || Requester::next_in_order(client, original_parallelism(request.headers()), &self.order);
@@ -325,7 +325,7 @@ impl ClientConnectionState {
         mut request: Request<Option<Incoming>>,
         mut recorder: ResponseRecorder,
     ) -> (ProxyResponse, ResponseRecorder) {
-        // The request must take its place in the order before it first waits, which lets later requests start.
+        // Later pipelined requests can start at the first `await`, so this request must enter `self.order` before that.
         let requester = self.requester_for(&request);
         request.extensions_mut().insert(requester.clone());
         let head_only = request.method() == Method::HEAD;

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 /// The longest wait for earlier requests. It covers a request for a download lease on a busy link.
 const WAIT_FOR_EARLIER_REQUESTS_MAX: Duration = Duration::from_millis(200);
 
-/// The requests of one client connection that have no source yet.
+/// The requests of one client connection for which the node has not yet chosen a source: the cache, a peer or upstream.
 #[derive(Default)]
 pub struct RequestOrder(Mutex<Vec<watch::Receiver<bool>>>);
 
@@ -36,7 +36,8 @@ impl RequestOrder {
 }
 
 impl PlaceInOrder {
-    /// Waits until each earlier request has a source or has been dropped. Only a request without a source waits.
+    /// Waits until each earlier request has a source or has ended. Returns at once if this request already has a
+    /// source, for example when it is retried.
     pub(super) async fn wait_for_earlier_requests(&self) {
         if !self.earlier.is_empty() && !*self.has_source.borrow() {
             let mut earlier = self.earlier.clone();

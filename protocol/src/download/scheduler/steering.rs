@@ -80,7 +80,7 @@ impl Scheduler {
                 return self.poll_again_at(self.steering.gives_up_at);
             }
             match is_invited {
-                // So short a wait says nothing against the source.
+                // An invitation has a short deadline, so missing it does not count as a failure of the source.
                 true => self.transfers.retain(|transfer| transfer.purpose != Purpose::Replacement),
                 false => self.handle_failure(now, pending.id, Failure::INTERRUPTED, comparison),
             }
