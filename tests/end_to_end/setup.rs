@@ -2,7 +2,7 @@
 //! download, apt falls back to upstream without the node, and `--undo` removes every change.
 
 use std::cell::Cell;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
 use imirror_tests::namespace::Namespace;
@@ -427,6 +427,31 @@ fn apt_falls_back_when_the_node_dies_or_hangs_during_a_download() {
             assert!(output.contains(&lab.digest), "{signal}: {output}");
         });
         lab.node.signal("-CONT");
+    }
+}
+
+#[test]
+#[ignore = "needs root and tests/install-dependencies"]
+fn apt_continues_with_another_node_when_its_node_stops() {
+    for system in ClientDistribution::BOTH {
+        let mut lab = AptFixture::with_distribution(system);
+        let second = Node::start(&[lab.origin.address()], "");
+        let nodes = format!("{} {}", lab.node.address(), second.address());
+        lab.client.sh(&format!("cd /usr/local/lib/imirror; rm -f site; printf '%s\\n' {nodes} >nodes"));
+        let page = lab.origin.page(PACKAGE_PATH);
+        lab.origin.put(PACKAGE_PATH, page.clone().with_misbehaviour(Misbehaviour::NoResponse));
+        std::thread::scope(|scope| {
+            let download = scope.spawn(|| lab.client.sh(APT_DOWNLOAD_SCRIPT));
+            lab.node.wait_for(|| !lab.origin.requests(PACKAGE_PATH).is_empty());
+            lab.origin.put(PACKAGE_PATH, page);
+            // The first signal closes the node's port, so that apt cannot connect again while the process is exiting.
+            lab.node.signal("-TERM");
+            lab.node.wait_for(|| TcpStream::connect(lab.node.address()).is_err());
+            lab.node.kill();
+            let output = download.join().unwrap();
+            assert!(output.contains(&lab.digest), "{system:?}: {output}");
+        });
+        assert!(lab.origin.requests(PACKAGE_PATH).iter().all(|seen| seen.headers.contains_key("via")), "{system:?}");
     }
 }
 

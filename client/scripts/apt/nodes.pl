@@ -62,6 +62,18 @@ sub is_node_up {
   return run_probe(sub { responds_as_node($node) });
 }
 
+# Returns another node, or else the present one as soon as it has restarted. Returns an empty string if that takes longer
+# than a probe may.
+sub choose_next_node {
+  my ($uri) = @_;
+  return run_probe(sub { choose_node($uri) // wait_for_restart() });
+}
+
+sub wait_for_restart {
+  select undef, undef, undef, 0.1 while !responds_as_node($node);    ## no critic (SleepViaSelect)
+  return $node;
+}
+
 # Returns whether an imirror node responds at this address. Checks the response body, because on another network this
 # address may belong to a server that accepts any request.
 sub responds_as_node {

@@ -40,6 +40,9 @@ my ($configuration, %setting);
 # The fixed list of nodes, and the chosen node as HOST:PORT, which is undefined if no node responded.
 my (@listed_nodes, $node);
 
+# How often a node that stops may still be replaced. The limit protects against a node that crashes after each start.
+my $node_changes_left = 2;
+
 # apt's requests that the node has not finished yet, keyed by their URL on the node, and the time of the last message
 # from the node's transport.
 my (%pending, $last_node_message);

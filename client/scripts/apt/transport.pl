@@ -11,10 +11,7 @@ sub main {
   local @SIG{qw(INT TERM HUP)} = (\&end_session) x 3;
   local $SIG{PIPE} = 'IGNORE';
   $apt = new_peer(\*STDIN, \*STDOUT);
-  {
-    delete local @ENV{grep { /_proxy\z/i } keys %ENV};
-    $node_transport = start_transport('http');
-  }
+  start_node_transport();
   # apt's transports for HTTP and HTTPS are the same program, so the capabilities message of the HTTP transport is valid
   # for both schemes.
   queue_message($apt, receive_message($node_transport) // exit 1);
@@ -64,6 +61,11 @@ sub relay_messages {
   }
 }
 
+sub start_node_transport {
+  delete local @ENV{grep { /_proxy\z/i } keys %ENV};
+  return $node_transport = start_transport('http');
+}
+
 # Returns the upstream transport, and starts it if necessary.
 sub upstream { return $upstream_transport //= start_upstream_transport() }
 
@@ -102,6 +104,7 @@ sub handle_node_message {
     : $status eq '400' ? field($message, 'Message') || 'the request failed'
     : $status eq '103' ? 'the node responded with a redirect'
     : return queue_message($apt, with_uri($message, $uri));
+  return replace_node($uri, $why) if field($message, 'FailReason') eq 'ConnectionRefused' && $node_changes_left-- > 0;
   delete $pending{$node_url};
   return handle_metadata($node_url, $request, with_uri($message, $uri)) if !$why && is_mutable_metadata($request);
   my $hides_error = $why && is_hidden_error($uri, $node_url, $message);
@@ -147,10 +150,32 @@ sub handle_upstream_message {
 
 sub retry_upstream {
   my ($node_url, $request) = @_;
-  # Delete a partial file that was requested from the node by digest. Its bytes are unverified, so the upstream download
-  # must not resume from them.
-  unlink field($request, 'Filename') if delete $has_started{$node_url} && is_by_digest($node_url);
+  discard_unverified_part($node_url, $request);
   return queue_message(upstream(), $request);
+}
+
+# Deletes a partial file that was requested from the node by digest, so that no other download resumes from its bytes.
+sub discard_unverified_part {
+  my ($node_url, $request) = @_;
+  unlink field($request, 'Filename') if delete $has_started{$node_url} && is_by_digest($node_url);
+  return;
+}
+
+# Moves the pending requests from a node that has stopped to another node, or to the same one after its restart.
+# Otherwise every client of that node would download the rest of its upgrade over the uplink.
+sub replace_node {
+  my ($uri, $why) = @_;
+  my $next = choose_next_node($uri) or return abandon_node($why);
+  debug("Continuing with $next: $why");
+  # apt's transport never tries an address again once that has refused a connection.
+  stop_transport($node_transport);
+  discard_unverified_part($_, $pending{$_}) for keys %pending;
+  my @requests = delete @pending{sort keys %pending};
+  $node = $next;
+  receive_message(start_node_transport()) // die "$TRANSPORTS/http did not start\n";
+  queue_message($node_transport, node_configuration($uri));
+  handle_apt_message($_) for @requests;
+  return;
 }
 
 # Stops using a node that is down, and tells the transports for other servers not to try it.
