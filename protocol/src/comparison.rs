@@ -180,6 +180,8 @@ struct Meter {
     /// Whether the rate comes from a trial that the source has lost. The trial competed with a running transfer, so the
     /// rate is no reason to leave the source once a download uses it.
     has_lost_trial: bool,
+    /// When the source's last trial ended, and whether the source won.
+    last_trial: Option<(Instant, bool)>,
     expires_at: Instant,
     /// The pause after the last trial in which the source was silent, and the end of that pause.
     retry: (Duration, Instant),
@@ -343,20 +345,35 @@ impl SourceComparison {
             let leaves_site = alternative.is_mirror() && !situation.current.is_mirror();
             Some(if leaves_site { best_rate?.max(rate) } else { rate }.saturating_add(other_peers))
         };
-        if let Some(index) = self.fastest_alternative(now, situation, rate_against) {
+        // Relays share the uplink with this node's own downloads, so the rate of those says little about what a further
+        // connection would get. It justifies a trial, but not a further copy of the file.
+        let is_proven = |source: SourceId| {
+            situation.current != SourceId::Relays
+                || !source.is_mirror()
+                || self.has_won_trial(now, source) == Some(true)
+        };
+        if let Some(index) = self.fastest_alternative(now, situation, |it| rate_against(it).filter(|_| is_proven(it))) {
             return Decision::Change(index);
         }
+        let unproven = self.fastest_alternative(now, situation, rate_against);
         let planned = situation.alternatives.iter().enumerate().find_map(|(index, &source)| {
-            let is_unknown = source != situation.current
-                && (self.rate(now, source).is_none() || self.may_have_recovered(now, source));
+            let is_promising = self.may_have_recovered(now, source)
+                || unproven == Some(index) && self.has_won_trial(now, source).is_none();
+            let is_unknown = source != situation.current && (self.rate(now, source).is_none() || is_promising);
             let rate = rate_against(source)
                 .filter(|rate| is_unknown && expected >= bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, *rate))?;
-            Some((index, self.plan_trial(now, situation, source, (rate, remaining))?))
+            Some((index, self.plan_trial(now, situation, (source, is_promising), (rate, remaining))?))
         });
         let Some((index, trial)) = planned.filter(|_| self.challenged.is_none()) else { return Decision::Stay };
         self.challenged = Some(situation.current);
         self.trial_expires_at = now + trial.response_timeout + trial.time_limit;
         Decision::Try(index, trial)
+    }
+
+    /// Returns whether `source` has won its last trial, or `None` if it has had no recent one.
+    fn has_won_trial(&self, now: Instant, source: SourceId) -> Option<bool> {
+        let (ended_at, has_won) = self.meters.get(&source)?.last_trial?;
+        (now.since(ended_at) < RATE_TTL).then_some(has_won)
     }
 
     /// Returns whether `source` was last silent, and is due for another trial. Silence says nothing about its rate.
@@ -365,18 +382,18 @@ impl SourceComparison {
     }
 
     /// Returns a trial of `source` that is long enough to be conclusive, if the budget allows one. `rate` and
-    /// `remaining` describe all transfers from the current source.
+    /// `remaining` describe all transfers from the current source. A promising source can always use the reserve.
     fn plan_trial(
         &self,
         now: Instant,
         situation: Situation<'_>,
-        source: SourceId,
+        (source, is_promising): (SourceId, bool),
         (rate, remaining): (u64, u64),
     ) -> Option<Trial> {
         // A server that limits each connection can send a second's worth at once, so only more than that is certain.
         let certain = rate.saturating_mul(EXTRA_COPY_SPEEDUP).max(1);
         let has_reserve = now >= self.reserve_returns_at && (self.credit >= 0 || is_trickle(rate));
-        let reserve = if has_reserve || self.may_have_recovered(now, source) { RESERVE_BYTES } else { 0 };
+        let reserve = if has_reserve || is_promising { RESERVE_BYTES } else { 0 };
         let least = if situation.owner == SourceOwner::OtherNode {
             certain
         } else {
@@ -416,7 +433,7 @@ impl SourceComparison {
         let has_lost = rate <= trial.rate_to_beat;
         self.update_meter(now, trial.source, |meter| {
             meter.add_sample(now, rate);
-            meter.has_lost_trial = has_lost;
+            (meter.has_lost_trial, meter.last_trial) = (has_lost, Some((now, !has_lost)));
         });
         self.challenged = None;
         if has_lost {

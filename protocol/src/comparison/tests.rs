@@ -165,6 +165,17 @@ fn relay_is_compared_only_if_a_small_trial_is_conclusive() {
 }
 
 #[test]
+fn relay_is_left_for_a_mirror_that_was_fast_earlier_only_if_that_wins_a_trial() {
+    for (present_rate, expected) in [(40_000, SourceId::Relays), (MB, FIRST)] {
+        let mut node = Node::with_link(MB);
+        node.download(4 * MB, &[FIRST], |_, _| MB);
+        let rate = |source, _| if source == FIRST { present_rate } else { 40_000 };
+        assert_eq!(node.download(MB, &[SourceId::Relays, FIRST], rate).1, expected);
+        assert!((1..RESERVE_BYTES).contains(&node.trial_bytes), "{}", node.trial_bytes);
+    }
+}
+
+#[test]
 fn pause_of_this_node_does_not_count_against_the_source() {
     let (mut comparison, start) = (SourceComparison::new(0), Instant::default());
     comparison.begin_transfer(start, HOLDER, 100 * MB);
