@@ -438,3 +438,22 @@ fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
     let output = String::from_utf8_lossy(&doctor.stdout).into_owned();
     assert!(output.contains(&format!("{}:3142 responds over TCP but not over UDP", lan.host(0).address())), "{output}");
 }
+
+#[test]
+#[ignore = "needs root, iproute2 and nftables"]
+fn packages_use_the_connection_of_the_metadata_unless_it_has_lost_packets() {
+    const LOSE_PACKETS: &str = "nft add rule bridge lan out oifname p1 meta length gt 1000 numgen inc mod 8 eq 1 drop";
+    const PATHS: [&str; 3] = ["/dists/stable/main/Contents-all", "/pool/a_1_all.deb", "/pool/b_1_all.deb"];
+    for (script, connections) in [(":", 1), (LOSE_PACKETS, 2)] {
+        let lan = Lan::new(1);
+        let (origin, node) = (start_origin(&lan), start_node(&lan, 0, SITE_TOKEN, ""));
+        lan.shell(script, &[]);
+        for (path, count) in PATHS.into_iter().zip(1..) {
+            origin.put(path, Page::new(pseudo_random_bytes(count, 500_000)));
+            assert_eq!(node.get(&origin.url(path)).body.len(), 500_000);
+            node.wait_for_objects(count);
+        }
+        let accepted = lan.shell("nstat -asz TcpPassiveOpens | awk '/^Tcp/ { print $2 }'", &[]);
+        assert_eq!(accepted.trim().parse(), Ok(connections), "{script}");
+    }
+}

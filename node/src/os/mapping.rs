@@ -1,8 +1,8 @@
 //! Read-only memory mappings of files. They provide zero-copy slices that the `sendfile` module recognises by their
 //! address.
 //!
-//! This is the only file with `unsafe` code. Accessing a mapped page that the kernel cannot load kills the process with
-//! SIGBUS. That happens if the file is truncated or the disk cannot read the page. The store never truncates files, but
+//! Accessing a mapped page that the kernel cannot load kills the process with SIGBUS.
+//! That happens if the file is truncated or the disk cannot read the page. The store never truncates files, but
 //! disks fail. Data is therefore sent with `sendfile`, which returns an error instead, and code that accesses the bytes
 //! directly calls [`FileMapping::read`] first. In a file that is still being downloaded, a range is read only after it
 //! has been completely written.

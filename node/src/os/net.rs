@@ -1,8 +1,9 @@
-//! Listening sockets and the addresses of this machine.
+//! Sockets, and the addresses of this machine.
 
 use std::fs::Permissions;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
@@ -13,6 +14,20 @@ use rustix::fs::Mode;
 use socket2::{Domain, Protocol, SockAddr, SockRef, Socket, Type};
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Returns whether packets have arrived out of order on `stream`, which normally means that some were lost. The result is
+/// always false before Linux 5.4.
+#[expect(unsafe_code, reason = "neither rustix nor socket2 can read TCP_INFO")]
+pub fn has_lost_packets(stream: &tokio::net::TcpStream) -> bool {
+    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: The structure consists of integers, so any bytes are valid. The kernel writes at most `length` of them.
+    unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        libc::getsockopt(stream.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &mut length)
+            == 0
+            && info.tcpi_rcv_ooopack > 0
+    }
+}
 
 /// Creates a TCP listener. A listener on `[::]` also accepts IPv4, and falls back to `0.0.0.0` if the machine has no
 /// IPv6.

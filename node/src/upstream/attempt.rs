@@ -23,7 +23,7 @@ use super::{
 use crate::cluster::site::DetourPurpose;
 use crate::config::ParentProxy;
 use crate::content::Url;
-use crate::family::ExpectedChecksum;
+use crate::family::{ContentClass, ExpectedChecksum, classify_url};
 use crate::fault::{Cause, Fault, RetryPolicy};
 use crate::os::rate::RateLimiter;
 use crate::rules::carries_credentials;
@@ -79,9 +79,10 @@ impl AttemptResult {
 impl UpstreamClient {
     /// Returns the idle connections that a request for `url` can use.
     pub(super) fn pool_route(&self, url: &Url) -> PoolRoute {
+        let is_for_package = classify_url(url).class == ContentClass::Package;
         match self.0.connector.parent_proxy_for(url.host()).filter(|_| !url.is_https()) {
-            Some(_) => self.0.pool.route(&self.0.parent_queue.name),
-            None => self.0.pool.route(&origin_of(url)),
+            Some(_) => self.0.pool.route(&self.0.parent_queue.name, is_for_package),
+            None => self.0.pool.route(&origin_of(url), is_for_package),
         }
     }
 

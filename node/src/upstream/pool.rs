@@ -33,6 +33,7 @@ struct IdleConnection {
     route: Arc<str>,
     connection: Connection,
     since: Timestamp,
+    was_for_package: bool,
 }
 
 /// The part of the pool that a request can use: the connections with the same scheme, host and port, or those to the
@@ -41,6 +42,7 @@ struct IdleConnection {
 pub(super) struct PoolRoute {
     pool: Arc<ConnectionPool>,
     route: Arc<str>,
+    is_for_package: bool,
 }
 
 impl ConnectionPool {
@@ -48,8 +50,8 @@ impl ConnectionPool {
         Self { idle: Mutex::default(), clock }
     }
 
-    pub(super) fn route(self: &Arc<Self>, route: &str) -> PoolRoute {
-        PoolRoute { pool: self.clone(), route: route.into() }
+    pub(super) fn route(self: &Arc<Self>, route: &str, is_for_package: bool) -> PoolRoute {
+        PoolRoute { pool: self.clone(), route: route.into(), is_for_package }
     }
 
     /// Closes the connections that have been idle for `timeout`, and returns whether there were any.
@@ -67,8 +69,11 @@ impl PoolRoute {
         self.pool.close_idle_connections(IDLE_CONNECTION_TIMEOUT);
         let mut connections = self.pool.idle.lock();
         while let Some(last) = connections.iter().rposition(|idle| idle.route == self.route) {
-            let mut connection = connections.remove(last).connection;
-            if connection.stream.is_open_and_silent() {
+            let IdleConnection { mut connection, was_for_package, .. } = connections.remove(last);
+            // A package manager opens new connections after its refresh. A connection that has lost packets would be
+            // slower than those, because the server's TCP does not repeat its slow start.
+            let is_slowed = self.is_for_package && !was_for_package && connection.stream.has_lost_packets();
+            if !is_slowed && connection.stream.is_open_and_silent() {
                 return Some(connection);
             }
         }
@@ -85,7 +90,12 @@ impl PoolRoute {
         if connections.len() < IDLE_CONNECTIONS_MAX
             && connections.iter().filter(|idle| idle.route == self.route).count() < IDLE_CONNECTIONS_PER_SERVER_MAX
         {
-            connections.push(IdleConnection { route: self.route.clone(), connection, since: self.pool.clock.now() });
+            connections.push(IdleConnection {
+                route: self.route.clone(),
+                connection,
+                since: self.pool.clock.now(),
+                was_for_package: self.is_for_package,
+            });
         }
     }
 }

@@ -16,6 +16,7 @@ use tokio_rustls::client::TlsStream;
 use super::queue::Ticket;
 use super::tls::ALPN_HTTP2;
 use crate::cluster::links::PeerStream;
+use crate::os::net;
 
 /// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -38,9 +39,27 @@ pub struct UpstreamStream {
     _detour_slot: Option<OwnedSemaphorePermit>,
 }
 
-trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
+trait Transport: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {
+    fn socket(&self) -> Option<&TcpStream>;
+}
 
-impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Transport for T {}
+impl Transport for TcpStream {
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self)
+    }
+}
+
+impl Transport for TlsStream<UpstreamStream> {
+    fn socket(&self) -> Option<&TcpStream> {
+        self.get_ref().0.transport.socket()
+    }
+}
+
+impl Transport for PeerStream {
+    fn socket(&self) -> Option<&TcpStream> {
+        None
+    }
+}
 
 impl UpstreamStream {
     pub(super) fn plain(stream: TcpStream) -> Self {
@@ -83,6 +102,10 @@ impl UpstreamStream {
     pub(super) fn is_open_and_silent(&mut self) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
         Pin::new(self).poll_read(&mut cx, &mut ReadBuf::new(&mut [0])).is_pending()
+    }
+
+    pub(super) fn has_lost_packets(&self) -> bool {
+        self.transport.socket().is_some_and(net::has_lost_packets)
     }
 
     pub(super) fn received_bytes_counter(&self) -> ReceivedBytesCounter {
