@@ -325,11 +325,12 @@ impl Tracker {
                 && first.remaining_bytes() > bytes_in(REMAINING_TIME_FOR_TRIAL_MIN, rate / leader.downloads.max(1))
                 && successor.demotion.is_none()
                 && successor.link.send_rate >= leader.link.send_rate
-                && !second.leads()
                 // A turn compares different mirrors without the risk of changing to the slower one.
                 && (successor.mirror == leader.mirror || first.progress.source != Some(LeaderSource::Upstream))
                 && !is_clearly_faster(rate, successor.rate.unwrap_or(0))
                 && first.can_hand_lead_to(second, &self.relays)
+                // A successor that leads any download already shows what it can do.
+                && !self.chains.values().flat_map(|chain| &chain.members).any(|it| it.node == second.node && it.leads())
         };
         self.chains
             .iter()
